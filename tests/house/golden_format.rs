@@ -33,8 +33,8 @@ fn expected() -> Vec<Record> {
         (2, A, 2, 0, b""),
         (3, B, 1, 1, &operation),
         (4, A, 3, 2, b"third"),
-        (5, B, 2, 3, b"in doubt"), // vocabulary: quoted, as the golden files have it
-        (6, B, 3, 3, b"in doubt as well"), // vocabulary: quoted
+        (5, B, 2, 3, b"in doubt"),
+        (6, B, 3, 3, b"in doubt as well"),
         (7, C, 1, 4, b"alpha"),
         (8, C, 2, 4, b"be"),
         (11, B, 4, 8, b"of a producer"),
