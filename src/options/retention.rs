@@ -18,10 +18,12 @@ use crate::error::{Error, Result};
 /// # drop(options);
 /// ```
 ///
-/// Bytes are those of batches on disk, purged ones not counted. The newest batch of a stream stays, however large it
-/// is. Limits are checked about once a second, and an age 64 times in its length if that is longer. Where many small
-/// batches are counted together, up to a thirty-second of a limit in bytes goes with what is beyond it. Files go after
-/// a sync: a log that gets more than the disk takes may hold ten seconds' worth beyond its limits.
+/// Sizes are those of batches on disk, excluding purged and deleted records. Records shared with forks count
+/// towards each stream's limit, but only once towards the limit of the log. A size limit never removes the newest
+/// batch it covers, and the limit per stream is accurate to about 1/32.
+///
+/// Sizes are checked about once a second, and ages 64 times per `max_age`. Files are removed after a sync, so a log
+/// that is written faster than the disk can keep up may exceed its limits by ten seconds' worth of data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Retention {
     pub(crate) max_age: Option<Duration>,

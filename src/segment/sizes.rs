@@ -1,7 +1,8 @@
-//! How many bytes batches take, by the index of their segment: no frame is read for it.
+//! Sizes of batches, derived from the segment index so that few frames have to be read.
 
-use super::{OpenSegment, SegmentIndex, View};
+use super::{Frame, OpenSegment, SegmentIndex, View, Wanted};
 use crate::error::Result;
+use crate::format::RECORD_ENTRY_BYTES;
 use crate::format::control::Point;
 use crate::format::index::{Place, Run};
 
@@ -10,32 +11,42 @@ use crate::format::index::{Place, Run};
 pub(crate) struct BatchSizes {
     /// By stream.
     pub(crate) runs: Vec<Run>,
-    /// Where each batch begins, in order.
-    starts: Vec<u64>,
-    /// Where the last one ends.
-    end: u64,
+    /// The index by SeqId, which lists every batch except some that follow a very small one.
+    places: Vec<Place>,
 }
 
 impl BatchSizes {
-    /// Bytes from a batch to the next one: what the log wrote about itself counts for the batch before it.
-    pub(crate) fn bytes(&self, place: Place) -> u64 {
-        let next = self.starts.partition_point(|start| *start <= place.position());
-        self.starts.get(next).copied().unwrap_or(self.end).saturating_sub(place.position())
+    /// Returns the size of a batch of `records` records if the index alone determines it.
+    ///
+    /// The distance to the next index entry may include other batches and control records. Those use SeqIds, so the
+    /// distance is the batch's size only if the SeqIds differ by exactly its number of records.
+    fn indexed_bytes(&self, place: Place, records: u32) -> Option<u64> {
+        let k = self.places.binary_search_by_key(&place.position(), |place| place.position()).ok()?;
+        let (this, next) = (self.places.get(k)?, self.places.get(k + 1)?);
+        next.position()
+            .checked_sub(this.position())
+            .filter(|_| next.delta.checked_sub(this.delta) == Some(records))
     }
+}
+
+/// A batch with at least one record that a stream or one of its forks can still read.
+#[derive(Debug)]
+pub(crate) struct LiveBatch {
+    pub(crate) stream: [u8; 16],
+    pub(crate) place: Place,
+    /// Size on disk, excluding purged records.
+    pub(crate) bytes: u64,
 }
 
 impl OpenSegment {
     pub(crate) fn batch_sizes(&self) -> Result<BatchSizes> {
         let runs = self.all_runs()?;
-        let end = self.with_index(|index| match index {
-            SegmentIndex::Unread => 0,
-            SegmentIndex::Stored(index) => index.identity.data_end,
-            SegmentIndex::Built(index) => index.next_position,
+        let places = self.with_index(|index| match index {
+            SegmentIndex::Unread => Vec::new(),
+            SegmentIndex::Stored(index) => (0..index.place_count()).filter_map(|k| index.place(k)).collect(),
+            SegmentIndex::Built(index) => index.places().to_vec(),
         })?;
-        let mut starts: Vec<u64> =
-            runs.iter().flat_map(|run| &run.frames).map(|place| place.position()).collect();
-        starts.sort_unstable();
-        Ok(BatchSizes { runs, starts, end })
+        Ok(BatchSizes { runs, places })
     }
 
     /// Where a batch of a stream ends; `None` if it is damaged, or another frame than the index says.
@@ -51,7 +62,7 @@ impl OpenSegment {
             true => self.frame_of(&mut View::scattered(), end)?.position,
             false => u64::MAX,
         };
-        for run in self.batch_sizes()?.runs {
+        for run in self.all_runs()? {
             let before = run.frames.partition_point(|place| place.position() < upto);
             for place in run.frames.iter().take(before).rev() {
                 // More may have been committed since.
@@ -64,41 +75,62 @@ impl OpenSegment {
         Ok(())
     }
 
-    /// Bytes of the batches in here that hold anything after what is `dead` of their streams. If there are `most` or
-    /// more, the error is the SeqId of the first batch after so many. The last batch of the log is never counted.
-    pub(crate) fn live_bytes(
-        &self,
-        most: u64,
-        is_last: bool,
-        dead: impl Fn(&[u8; 16]) -> u64,
-    ) -> Result<Result<u64, u64>> {
-        let sizes = self.batch_sizes()?;
-        let mut live = Vec::new();
-        for run in &sizes.runs {
-            let upto = dead(&run.stream);
-            // The batch in which the purge point lies may go on after it.
-            let first = |place: &Place| run.first_log_offset + u64::from(place.delta);
-            let k = run.frames.partition_point(|place| first(place) <= upto);
-            let ends = k.checked_sub(1).and_then(|last| run.frames.get(last).map(|place| (last, *place)));
-            let within = match ends {
-                Some((last, place)) => {
-                    let end = self.end_of_batch(&run.stream, place)?;
-                    end.is_none_or(|end| end.log_offset > upto).then_some(last)
-                }
-                None => None,
-            };
-            let from = within.unwrap_or(k);
-            live.extend(run.frames.iter().skip(from).map(|place| (place.position(), sizes.bytes(*place))));
+    /// Returns the size on disk of the batch at `place`, given the `next` batch of the same stream in this segment.
+    /// A damaged batch may count as empty.
+    pub(crate) fn batch_bytes(&self, sizes: &BatchSizes, place: Place, next: Option<&Place>) -> Result<u64> {
+        if let Some(bytes) =
+            next.and_then(|next| sizes.indexed_bytes(place, next.delta.checked_sub(place.delta)?))
+        {
+            return Ok(bytes);
         }
-        live.sort_unstable();
-        let (mut bytes, last) = (0, live.last().copied().filter(|_| is_last));
-        for (position, size) in live {
-            if bytes >= most || last == Some((position, size)) {
-                let next = self.frame_at(&mut View::scattered(), position)?.ok();
-                return Ok(Err(next.map_or(self.base(), |frame| frame.header.first_seq)));
-            }
-            bytes += size;
-        }
-        Ok(Ok(bytes))
+        let frame = self.frame_at(&mut View::scattered(), place.position())?;
+        Ok(frame.map_or(0, |frame| frame.header.frame_bytes()))
     }
+
+    /// Returns the size of the batch that contains SeqId `seq`, from `log_offset` on.
+    pub(crate) fn batch_tail_bytes(&self, seq: u64, log_offset: u64) -> Result<u64> {
+        let mut view = View::scattered();
+        let frame = self.frame_of(&mut view, seq)?;
+        Ok(tail_bytes(&view, &frame, log_offset))
+    }
+
+    /// Returns the live batches in the order they were appended.
+    pub(crate) fn live_batches(&self, wanted: impl Fn(&[u8; 16]) -> Wanted) -> Result<Vec<LiveBatch>> {
+        let sizes = self.batch_sizes()?;
+        let mut batches = Vec::new();
+        for run in &sizes.runs {
+            let wanted = wanted(&run.stream);
+            let offset = |place: &Place| run.first_log_offset.saturating_add(place.delta.into());
+            for (k, place) in run.frames.iter().enumerate() {
+                let next = run.frames.get(k + 1);
+                // Forks end at batch boundaries, so the live records are always a suffix of the batch.
+                let first_live = wanted.first_live(offset(place));
+                let bytes = if first_live == offset(place) {
+                    self.batch_bytes(&sizes, *place, next)?
+                } else if next.is_some_and(|next| offset(next) <= first_live) {
+                    0
+                } else {
+                    let mut view = View::scattered();
+                    let frame = self.frame_at(&mut view, place.position())?;
+                    frame.map_or(0, |frame| tail_bytes(&view, &frame, first_live))
+                };
+                if bytes > 0 {
+                    batches.push(LiveBatch { stream: run.stream, place: *place, bytes });
+                }
+            }
+        }
+        batches.sort_unstable_by_key(|batch| batch.place.position());
+        Ok(batches)
+    }
+}
+
+/// Returns the size of the records of `frame` from `log_offset` on, including their table entries.
+fn tail_bytes(view: &View, frame: &Frame, log_offset: u64) -> u64 {
+    let skipped = log_offset.saturating_sub(frame.header.first_log_offset);
+    let records = u64::from(frame.header.count).saturating_sub(skipped);
+    if records == 0 {
+        return 0;
+    }
+    let start = view.record_start(frame, skipped as usize) as u64;
+    frame.header.frame_bytes().saturating_sub(start) + records * RECORD_ENTRY_BYTES as u64
 }

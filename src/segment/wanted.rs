@@ -4,6 +4,7 @@
 //! stream and each of those forks is purged beyond it.
 
 use crate::format::control::Point;
+use crate::format::frame::FrameHeader;
 
 /// Which records in the frames of one stream are still wanted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -45,9 +46,17 @@ impl Wanted {
         self.forks.get(k).filter(|held| held.first <= last).map(|held| held.fork)
     }
 
-    /// Everything up to this log_offset is dead.
-    pub(crate) fn floor(&self) -> u64 {
-        self.forks.first().map_or(u64::MAX, |held| held.first - 1).min(self.purged.log_offset)
+    /// Returns the first log offset from `from` on that the stream or one of its forks can still read.
+    pub(crate) fn first_live(&self, from: u64) -> u64 {
+        let k = self.forks.partition_point(|held| held.last < from);
+        let inherited = self.forks.get(k).map_or(u64::MAX, |held| held.first);
+        inherited.min(self.purged.log_offset.saturating_add(1)).max(from)
+    }
+
+    /// Returns the SeqId of the first live record in a batch of the stream.
+    pub(crate) fn first_live_in(&self, batch: &FrameHeader) -> Option<u64> {
+        let dead = self.first_live(batch.first_log_offset) - batch.first_log_offset;
+        (dead < u64::from(batch.count)).then(|| batch.first_seq + dead)
     }
 }
 
@@ -90,7 +99,8 @@ mod tests {
                 );
             }
         }
-        assert_eq!((wanted.floor(), wanted.fork_with(6, 9)), (2, Some([2; 16])));
-        assert_eq!((Wanted::default().floor(), Wanted::default().has(at(1))), (0, true));
+        assert_eq!([1, 4, 6, 13, 22].map(|from| wanted.first_live(from)), [3, 4, 9, 21, 22]);
+        assert_eq!(wanted.fork_with(6, 9), Some([2; 16]));
+        assert!(Wanted::default().has(at(1)));
     }
 }

@@ -318,3 +318,96 @@ fn a_slow_disk_does_not_put_off_the_next_round() {
         until("records are dropped", || log.stats().retention.dropped_records > before);
     }
 }
+
+/// Runs `history` and applies `limit` afterwards, once with `purge_beyond` and once with background retention.
+/// The history may call `run_maintenance` to make the background task cache sizes that later become stale.
+fn after_retention(limit: Retention, history: impl Fn(&Log)) -> [Log; 2] {
+    let manual = open(&by_hand(), &MemoryStorage::new());
+    history(&manual);
+    manual.purge_beyond(&limit, None).unwrap();
+
+    let background = open(&by_hand().retention_up_to_cursors(limit), &MemoryStorage::new());
+    history(&background);
+    background.run_maintenance().unwrap();
+    [manual, background]
+}
+
+fn size_limits(bytes: u64) -> [Retention; 2] {
+    [Retention::new().max_log_bytes(bytes), Retention::new().max_stream_bytes(bytes)]
+}
+
+#[test]
+fn deleted_records_after_a_fork_do_not_count_towards_a_size_limit() {
+    let [source, fork, other, third] = [1, 2, 3, 4].map(stream);
+    for limit in size_limits(20_000) {
+        for (batches, batch_bytes) in [(300, 400), (30, 10_000), (1, 50_000)] {
+            let logs = after_retention(limit, |log| {
+                log.append(source, &batch(0, 1, 10)).unwrap();
+                log.fork(source, fork, LogOffset(1)).unwrap();
+                log.append(fork, &batch(0, 1, 10)).unwrap();
+                log.append(other, &batch(0, 100, 100)).unwrap();
+                for n in 0..batches {
+                    log.append(source, &batch(n, 1, batch_bytes)).unwrap();
+                    if n % 5 == 0 {
+                        log.append(third, &batch(n, 1, 10)).unwrap();
+                    }
+                }
+                log.delete_stream(source).unwrap();
+            });
+            for log in logs {
+                let left = [fork, other, third].map(|id| offsets(&log, id).len() as u64);
+                assert_eq!(left, [2, 100, batches.div_ceil(5)], "{limit:?}, {batches} batches");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_purged_part_of_a_batch_does_not_count_towards_a_size_limit() {
+    for limit in size_limits(100_000) {
+        let logs = after_retention(limit, |log| {
+            let mut uneven = Batch::one(&payload(0, 90_000));
+            (1..10).for_each(|n| uneven.push(&payload(n, 10)));
+            let large = log.append(stream(1), &uneven).unwrap().first_seq_id;
+            log.run_maintenance().unwrap();
+            log.purge(stream(1), large).unwrap();
+            log.append(stream(1), &batch(10, 1, 50_000)).unwrap();
+        });
+        for log in logs {
+            assert_eq!(offsets(&log, stream(1)), (2..=11).collect::<Vec<_>>(), "{limit:?}");
+        }
+    }
+}
+
+#[test]
+fn cursor_updates_do_not_count_towards_a_size_limit() {
+    for limit in size_limits(20_000) {
+        let logs = after_retention(limit, |log| {
+            log.append(stream(1), &batch(0, 1, 10)).unwrap();
+            for _ in 0..500 {
+                log.advance_cursor(stream(2), "busy", log.committed()).unwrap();
+            }
+            log.append(stream(1), &batch(1, 1, 10)).unwrap();
+        });
+        for log in logs {
+            assert_eq!(offsets(&log, stream(1)), [1, 2], "{limit:?}");
+        }
+    }
+}
+
+#[test]
+fn forking_expired_records_held_by_a_cursor_does_not_evict_newer_ones() {
+    let logs = after_retention(Retention::new().max_log_bytes(100_000), |log| {
+        log.advance_cursor(stream(1), "stalled", SeqId(0)).unwrap();
+        for (id, batches) in [(1, 200), (2, 20)] {
+            for n in 0..batches {
+                log.append(stream(id), &batch(n, 1, 2_000)).unwrap();
+            }
+        }
+        log.run_maintenance().unwrap();
+        log.fork(stream(1), stream(3), LogOffset(1)).unwrap();
+    });
+    for log in logs {
+        assert_eq!(offsets(&log, stream(2)).len(), 20);
+    }
+}

@@ -1,15 +1,16 @@
 //! What is beyond the limits: an age, or a number of bytes.
 
-use super::live_bytes::LiveBytes;
 use super::oldest::Oldest;
+use super::stream_sizes::StreamSizes;
 use crate::error::Result;
+use crate::log::metadata::forks::Part;
 use crate::log::reader::by_time::{first_batch_since, readable};
 use crate::options::Retention;
 
 impl Oldest<'_> {
     /// Purges what a retention does not keep. Without `live`, only what is too old. False if something is left to be
     /// done.
-    pub(super) fn apply(&mut self, retention: &Retention, live: Option<&mut LiveBytes>) -> Result<bool> {
+    pub(super) fn apply(&mut self, retention: &Retention, live: Option<&mut StreamSizes>) -> Result<bool> {
         let mut whole = true;
         if let Some(age) = retention.max_age {
             let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
@@ -18,75 +19,63 @@ impl Oldest<'_> {
             let end = first_batch_since(self.log, oldest)?.unwrap_or(newest + 1);
             whole = self.find_before(end)?;
         }
-        if let Some(live) = live.filter(|_| retention.max_bytes().is_some()) {
-            whole &= self.count(live)?;
-            if let Some(most) = retention.max_stream_bytes {
-                self.find_streams(live, most);
+        if let Some(sizes) = live {
+            if let Some(limit) = retention.max_stream_bytes {
+                whole &= self.count(sizes)?;
+                self.find_streams(sizes, limit)?;
             }
-            if let Some(most) = retention.max_log_bytes {
-                whole &= self.find_bytes(live, most)?;
+            if let Some(limit) = retention.max_log_bytes {
+                whole &= self.find_bytes(limit)?;
             }
         }
         Ok(self.purge()? && whole)
     }
 
-    /// Brings the figures up to date. False if a segment is left: then they are too low, and less is dropped.
-    fn count(&self, live: &mut LiveBytes) -> Result<bool> {
+    /// Brings `sizes` up to date. Returns `false` if the round ended first, which leaves the sizes too low.
+    fn count(&self, sizes: &mut StreamSizes) -> Result<bool> {
+        let first_live = |stream: &[u8; 16]| self.log.core.metadata.read().wanted(stream).first_live(1);
         let segments = self.log.core.snapshot();
         let mut whole = true;
-        for segment in segments.iter().filter(|segment| !segment.is_empty()) {
-            if !live.lacks(segment) {
+        for segment in segments.iter() {
+            if segment.is_empty() || sizes.has_counted(segment) {
                 continue;
             }
-            let counted = segment.look().and_then(|open| live.count(&open, |stream| self.dead(stream)));
+            let counted = segment.look().and_then(|open| sizes.count(&open, first_live));
             readable(self.log, segment, counted.map(Some))?;
             if (self.is_enough)() {
                 whole = false;
                 break;
             }
         }
-        live.pass(|stream| self.dead(stream));
+        sizes.prune(first_live);
         Ok(whole)
     }
 
-    /// Looks for the streams that have more than `most` bytes. What a fork has of others counts for it too.
-    fn find_streams(&mut self, live: &LiveBytes, most: u64) {
-        live.beyond(most).for_each(|(stream, upto)| self.add(stream, upto));
-        let control_state = self.log.core.metadata.read();
-        for (fork, _) in control_state.forks().ends() {
-            let purged = control_state.purged(&fork).unwrap_or_default().log_offset;
-            let beyond = live.beyond_of(&fork, control_state.forks().parts(&fork), purged, most);
-            beyond.into_iter().for_each(|upto| self.add(fork, upto));
+    /// Marks the oldest records of each stream that exceeds `limit` bytes, including those it inherited.
+    fn find_streams(&mut self, sizes: &StreamSizes, limit: u64) -> Result<()> {
+        let metadata = &self.log.core.metadata;
+        let forks: Vec<_> = metadata.read().forks().ends().map(|(fork, _)| fork).collect();
+        for stream in sizes.larger_than(limit).chain(forks) {
+            let state = metadata.read();
+            let purged = state.purged(&stream).unwrap_or_default().log_offset;
+            let parts = [state.forks().parts(&stream), &[Part::own(stream)]].concat();
+            drop(state);
+            if let Some(last) = sizes.cutoff(&parts, purged, limit, |seq| self.tail_bytes(seq, purged + 1))? {
+                self.add(stream, last);
+            }
         }
+        Ok(())
     }
 
-    /// Looks for what there is besides the newest `most` bytes. Records that a cursor holds are no part of them. False
-    /// if a segment is left.
-    fn find_bytes(&mut self, live: &LiveBytes, most: u64) -> Result<bool> {
-        let found: u64 = self.found().iter().map(|stream| live.upto(stream, self.gone(stream))).sum();
-        let mut beyond = live.all().saturating_sub(found).saturating_sub(most);
+    /// Returns the size of the batch that contains SeqId `seq`, from `log_offset` on.
+    fn tail_bytes(&self, seq: u64, log_offset: u64) -> Result<u64> {
         let segments = self.log.core.snapshot();
-        for (k, segment) in segments.iter().enumerate() {
-            if beyond == 0 {
-                break;
-            }
-            if self.looked_at(segment) {
-                continue;
-            }
-            let is_last = k + 1 == segments.len();
-            let gone = |stream: &[u8; 16]| self.gone(stream);
-            let bytes = segment.look().and_then(|open| open.live_bytes(beyond, is_last, gone));
-            match readable(self.log, segment, bytes.map(Some))? {
-                Some(Err(end)) => return self.find_in(segment, end).map(|()| true),
-                Some(Ok(bytes)) => beyond = beyond.saturating_sub(bytes),
-                None => {}
-            }
-            self.find_in(segment, segment.end_seq())?;
-            if (self.is_enough)() {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        let Some(segment) = segments.iter().find(|segment| segment.base() <= seq && seq < segment.end_seq())
+        else {
+            return Ok(0);
+        };
+        let bytes = segment.look().and_then(|open| open.batch_tail_bytes(seq, log_offset));
+        Ok(readable(self.log, segment, bytes.map(Some))?.unwrap_or(0))
     }
 }
 
@@ -114,7 +103,7 @@ mod tests {
     /// What is left, and how many rounds it took.
     fn drop_beyond(retention: &Retention, has_time: bool) -> (usize, u32) {
         let log = filled();
-        let (mut live, mut beyond, mut rounds) = (LiveBytes::new(&[*retention]), Beyond::default(), 1);
+        let (mut live, mut beyond, mut rounds) = (StreamSizes::new(&[*retention]), Beyond::default(), 1);
         let mut round = || {
             let mut oldest = Oldest {
                 log: log.state(),

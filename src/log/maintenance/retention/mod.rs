@@ -4,8 +4,9 @@
 //! short, with pauses of twenty times their length: appends don't feel them. What a round leaves is the next one's.
 
 mod limits;
-mod live_bytes;
+mod log_size;
 mod oldest;
+mod stream_sizes;
 
 use std::time::Duration;
 
@@ -18,8 +19,8 @@ use crate::log::{Cursor, Log, PurgePoint};
 use crate::options::{Options, Retention};
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{Instant, OrderedMutex};
-use live_bytes::LiveBytes;
 use oldest::{Beyond, Dropped, Oldest};
+use stream_sizes::StreamSizes;
 
 /// A round that takes longer is continued by the next one.
 const TURN: Duration = Duration::from_millis(20);
@@ -48,7 +49,7 @@ pub(crate) struct Retainer {
 
 #[derive(Debug, Default)]
 struct State {
-    live: Option<LiveBytes>,
+    live: Option<StreamSizes>,
     up_to_cursors: Beyond,
     past_cursors: Beyond,
     /// Up to here was committed when a round last left nothing to be done.
@@ -101,7 +102,7 @@ impl Retainer {
             (&options.retention_past_cursors, past_cursors, true),
         ];
         let live = live.get_or_insert_with(|| {
-            LiveBytes::new(&[options.retention_up_to_cursors, options.retention_past_cursors])
+            StreamSizes::new(&[options.retention_up_to_cursors, options.retention_past_cursors])
         });
         let (mut whole, mut any) = (Ok(true), false);
         for (retention, beyond, past_cursors) in kinds {
@@ -179,7 +180,7 @@ impl Log {
             is_enough: &|| false,
             dropped: Dropped::default(),
         };
-        oldest.apply(retention, Some(&mut LiveBytes::new(&[*retention])))?;
+        oldest.apply(retention, Some(&mut StreamSizes::new(&[*retention])))?;
         let dropped = oldest.dropped.records;
         if dropped > 0 {
             log.free_dead()?;

@@ -1,7 +1,8 @@
 //! Purges the oldest records, by the control records of any purge.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
+use super::log_size::LogSize;
 use crate::error::Result;
 use crate::format::control::{Control, Point};
 use crate::ids::StreamId;
@@ -20,6 +21,7 @@ pub(super) struct Beyond {
     before: u64,
     /// Each stream up to here, once there is time and no cursor before it.
     places: HashMap<[u8; 16], Point>,
+    log_size: LogSize,
 }
 
 /// What became of records.
@@ -44,26 +46,15 @@ pub(super) struct Oldest<'a> {
 }
 
 impl Oldest<'_> {
-    /// Up to this log_offset everything in a stream's own frames is dead.
-    pub(super) fn dead(&self, stream: &[u8; 16]) -> u64 {
-        self.log.core.metadata.read().wanted(stream).floor()
+    /// Marks everything but the newest `limit` live bytes for purging. Returns `false` if another round is needed.
+    pub(super) fn find_bytes(&mut self, limit: u64) -> Result<bool> {
+        let Beyond { places, log_size, .. } = &mut *self.beyond;
+        let is_current = log_size.update(self.log, limit, places, self.is_enough)?;
+        let cutoff = log_size.cutoff();
+        Ok((cutoff <= self.beyond.before || self.find_before(cutoff)?) && is_current)
     }
 
-    /// As [`dead`](Self::dead), once what was found is purged.
-    pub(super) fn gone(&self, stream: &[u8; 16]) -> u64 {
-        let to_go = |stream: &[u8; 16]| self.beyond.places.get(stream).copied().unwrap_or_default();
-        self.log.core.metadata.read().wanted_after(stream, to_go).floor()
-    }
-
-    /// The streams in whose frames something is to go.
-    pub(super) fn found(&self) -> HashSet<[u8; 16]> {
-        let control_state = self.log.core.metadata.read();
-        let forks = control_state.forks();
-        let of_others = self.beyond.places.keys().flat_map(|stream| forks.parts(stream));
-        of_others.map(|part| part.stream).chain(self.beyond.places.keys().copied()).collect()
-    }
-
-    pub(super) fn looked_at(&self, segment: &Segment) -> bool {
+    fn looked_at(&self, segment: &Segment) -> bool {
         segment.end_seq() <= self.beyond.before
     }
 
@@ -91,7 +82,7 @@ impl Oldest<'_> {
     }
 
     /// Everything in a segment before SeqId `end` goes.
-    pub(super) fn find_in(&mut self, segment: &Segment, end: u64) -> Result<()> {
+    fn find_in(&mut self, segment: &Segment, end: u64) -> Result<()> {
         let end = end.min(segment.end_seq());
         let found = segment.look().and_then(|open| {
             open.last_before(end, |stream, place| {
