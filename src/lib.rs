@@ -35,7 +35,7 @@ pub use log::{
     AppendOptions, Appended, Backlog, CheckpointStats, CommitObserver, CommitStats, CompactReport,
     CompactionStats, Cursor, DirectoryStats, FileStats, Holder, Log, LogStats, Observers, Origin,
     PassedCursor, PendingAppend, PurgePoint, Reader, Record, RecordRef, RecoveryReport, RetentionStats,
-    SegmentStats, SnapshotOptions, SnapshotReport, StreamStats, TornTail, Watermarks,
+    SegmentStats, SnapshotOptions, SnapshotReport, StreamStats, TornTail, Watermarks, WithForks,
 };
 pub use options::{CompactOptions, Durability, Maintenance, Options, ReadMode, Retention};
 

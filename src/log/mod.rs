@@ -30,7 +30,7 @@ pub use maintenance::compact::report::{CompactReport, CompactionStats};
 pub use maintenance::retention::{PassedCursor, RetentionStats};
 pub use metadata::{Backlog, Cursor, PurgePoint};
 pub use observers::{CommitObserver, Observers};
-pub use reader::{Reader, Record, RecordRef};
+pub use reader::{Reader, Record, RecordRef, WithForks};
 pub use recovery::{RecoveryReport, TornTail};
 pub use snapshot::{Origin, SnapshotOptions, SnapshotReport};
 pub use stats::{
@@ -185,6 +185,9 @@ impl Log {
     }
 
     /// Reads the whole log, or a range of it, in order.
+    ///
+    /// Each record is returned once, in the stream it was appended to. Use [`Reader::with_forks`] to include the
+    /// records that forks have inherited.
     ///
     /// # Errors
     /// [`Error::Closed`].

@@ -7,6 +7,7 @@ mod place;
 mod point;
 mod purged;
 mod record;
+mod with_forks;
 
 use std::fmt;
 use std::ops::{Bound, RangeBounds};
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 pub(in crate::log) use point::record;
 pub use record::{Record, RecordRef};
+pub use with_forks::WithForks;
 
 use crate::error::{Error, Result};
 use crate::format::DATA_START;
@@ -61,6 +63,8 @@ pub struct Reader {
     purges: u64,
     /// Whole log: what was purged by then.
     purged: Purged,
+    /// Whole log: also return purged records that a fork still contains.
+    include_inherited: bool,
     finished: bool,
 }
 
@@ -152,8 +156,35 @@ impl Reader {
             first_error: None,
             purges: 0,
             purged: Purged::default(),
+            include_inherited: false,
             finished: next_seq >= end_seq,
         }
+    }
+
+    /// Converts a reader of the whole log into one that also returns the records inherited by [forks].
+    ///
+    /// Each record is returned once for every stream that contains it, even if the stream it was appended to has
+    /// been purged or deleted. The copies are adjacent and have the same SeqId. A reader of a single stream already
+    /// returns inherited records and is unaffected.
+    ///
+    /// ```
+    /// # use stratalog::{Batch, Log, LogOffset, StreamId};
+    /// # let dir = tempfile::tempdir()?;
+    /// # let log = Log::open(dir.path())?;
+    /// let (draft, published) = (StreamId::named("draft"), StreamId::named("published"));
+    /// log.append(draft, &Batch::one(b"hello"))?;
+    /// log.fork(draft, published, LogOffset(1))?;
+    /// assert_eq!(log.reader(..)?.with_forks().count(), 2);
+    /// log.delete_stream(draft)?;
+    /// assert_eq!(log.reader(..)?.with_forks().count(), 1);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// [forks]: crate::Log::fork
+    #[must_use]
+    pub fn with_forks(mut self) -> WithForks {
+        self.include_inherited = true;
+        WithForks::new(self)
     }
 
     /// The next record, or `None` if nothing more is committed, or the range is at its end.

@@ -37,7 +37,7 @@ impl Log {
     /// target is purged of stops with [`Error::Purged`]; subscribe again.
     ///
     /// [`reader`](Log::reader) and [`record`](Log::record) find a record in the stream to which it was appended, and
-    /// only until that is purged.
+    /// only until that is purged. [`Reader::with_forks`](crate::Reader::with_forks) returns it for each fork as well.
     ///
     /// ```
     /// # use stratalog::{Batch, Log, LogOffset, StreamId};

@@ -149,6 +149,21 @@ impl ControlState {
         self.purged.keys().map(|stream| (*stream, self.wanted(stream)))
     }
 
+    /// Returns the streams that can read the record appended to `stream` at `log_offset`: the stream itself,
+    /// followed by its forks in ID order.
+    pub(crate) fn streams_with(
+        &self,
+        stream: &[u8; 16],
+        log_offset: u64,
+    ) -> impl DoubleEndedIterator<Item = [u8; 16]> {
+        let mut forks = self.forks.heirs(stream);
+        forks.retain(|(_, last)| log_offset <= last.log_offset);
+        forks.sort_unstable();
+        std::iter::once(*stream)
+            .chain(forks.into_iter().map(|(fork, _)| fork))
+            .filter(move |stream| self.purged(stream).is_none_or(|purged| purged.log_offset < log_offset))
+    }
+
     pub(crate) fn forks(&self) -> &Forks {
         &self.forks
     }

@@ -11,9 +11,10 @@ use crate::log::state::LogState;
 use crate::segment::{OpenSegment, Segment, first_late};
 
 impl Log {
-    /// The SeqId of the first record that was appended at `unix_micros` (microseconds since 1970) or later, and can
-    /// be read; the next one due if there is none. Costs a look into the index of one segment. Where records were
-    /// purged and their segment is still there, also a look at each batch up to the next record.
+    /// Returns the SeqId of the first record appended at or after `unix_micros` (microseconds since 1970) that a
+    /// stream or one of its forks can still read, or the next SeqId if there is none.
+    ///
+    /// This searches the index of one segment, then skips purged batches one by one.
     ///
     /// Times never decrease, but where [`reset_time`](Log::reset_time) was called: records before that may be passed
     /// though they are dated later.
@@ -37,12 +38,13 @@ impl Log {
         log.core.check_open()?;
         // What is committed after this is later.
         let due = self.committed().next();
-        let purged = |stream: [u8; 16]| log.core.metadata.purged(StreamId::from_bytes(stream)).seq;
         let found = search(log, unix_micros, u64::MAX, |segment| {
-            let live =
-                |header: &crate::format::frame::FrameHeader| header.next_seq() - 1 > purged(header.stream);
-            let batch = segment.batch_since(unix_micros, live)?;
-            Ok(batch.map(|batch| batch.header.first_seq.max(purged(batch.header.stream) + 1)))
+            let mut first_live = None;
+            segment.batch_since(unix_micros, |header| {
+                first_live = log.core.metadata.read().wanted(&header.stream).first_live_in(header);
+                first_live.is_some()
+            })?;
+            Ok(first_live)
         })?;
         Ok(found.map_or(due, SeqId))
     }

@@ -114,7 +114,12 @@ impl Reader {
         };
         self.purged.last = Some((header.stream, upto));
         if upto.seq >= header.first_seq {
-            self.next_seq = self.next_seq.max(header.next_seq().min(upto.seq + 1));
+            let first_live = if self.include_inherited {
+                self.log.core.metadata.read().wanted(&header.stream).first_live_in(header).unwrap_or(u64::MAX)
+            } else {
+                upto.seq + 1
+            };
+            self.next_seq = self.next_seq.max(header.next_seq().min(first_live));
         }
         self.next_seq >= header.next_seq()
     }

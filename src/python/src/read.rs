@@ -19,7 +19,7 @@ const SLICE: Duration = Duration::from_millis(50);
 pub(crate) struct Reader(Here<Mutex<Source>>);
 
 struct Source {
-    reader: stratalog::Reader,
+    reader: stratalog::WithForks,
     /// What ended the last call: that one returned the records before it.
     failed: Option<stratalog::Error>,
 }
@@ -37,7 +37,7 @@ impl Reader {
             Some(stream) => log.stream_reader_by_seq_id(stream, range)?,
             None => log.reader(range)?,
         };
-        Ok(Reader(Here::new(Mutex::new(Source { reader, failed: None }))))
+        Ok(Reader(Here::new(Mutex::new(Source { reader: reader.with_forks(), failed: None }))))
     }
 }
 

@@ -91,8 +91,19 @@ pub(crate) fn observe(log: &Log, coding: Coding, twice: bool) -> Result<State, U
         seen.streams[n as usize] = stream;
     }
     whole.sort_unstable();
-    let mut found = Vec::new();
     let mut times = Vec::new();
+    if twice {
+        let mut with_forks = Vec::new();
+        for record in log.reader(..)?.with_forks() {
+            let record = record?;
+            let (of, rec) = identify(coding, &record).map_err(Unseen::Broken)?;
+            with_forks.push((rec.seq, of, record.log_offset.0));
+            times.push((record.unix_micros, rec.seq));
+        }
+        with_forks.sort_unstable();
+        same("P3", "reading with forks returns every record of every stream", &whole, &with_forks)?;
+    }
+    let mut found = Vec::new();
     let mut clock = i64::MIN;
     for record in log.reader(..)? {
         let record = record?;
@@ -103,7 +114,6 @@ pub(crate) fn observe(log: &Log, coding: Coding, twice: bool) -> Result<State, U
             return Err(Unseen::Broken(Broken::new("P3", "timestamps that never decrease", found)));
         }
         clock = record.unix_micros;
-        times.push((clock, rec.seq));
     }
     // The log as a whole shows a record in the stream to which it was appended. A fork has some from before.
     let shown: BTreeSet<_> = found.iter().copied().collect();

@@ -11,6 +11,8 @@ use crate::{log_directory, number};
 
 /// Print records as JSON Lines. `ingest` makes the same log of them again.
 ///
+/// A record shared by forks is printed once for each collection that contains it.
+///
 /// Reads while a writer works, and changes nothing. After a crash, records that no witness declares
 /// durable are not printed until a writer, or `recover`, has opened the log; a note says so.
 #[derive(Debug, clap::Args)]

@@ -1,6 +1,6 @@
 //! What `cat` and `tail` share: which records, and how they are printed.
 
-use stratalog::{Error, Log, Reader, Record, SeqId, StreamId};
+use stratalog::{Error, Log, Reader, Record, SeqId, StreamId, WithForks};
 
 use crate::collection::{self, Names};
 use crate::error::CliError;
@@ -79,9 +79,11 @@ impl Source {
 /// Prints the records of a reader.
 pub(super) struct RecordPrinter<'a> {
     source: &'a Source,
-    pub(super) reader: Reader,
+    pub(super) reader: WithForks,
     lines: RecordLines,
     printed: u64,
+    /// The number of leading records to omit.
+    pub(super) omit: u64,
     /// A record came that is too late to be printed.
     is_over: bool,
     /// The user named the first record, so it is an error if that one is purged.
@@ -96,9 +98,10 @@ impl<'a> RecordPrinter<'a> {
     pub(super) fn new(source: &'a Source, log: &Log, reader: Reader) -> Self {
         RecordPrinter {
             source,
-            reader,
+            reader: reader.with_forks(),
             lines: source.lines(log),
             printed: 0,
+            omit: 0,
             is_over: false,
             explicit_start: false,
             skip_damaged: false,
@@ -162,6 +165,10 @@ impl<'a> RecordPrinter<'a> {
     pub(super) fn print(&mut self, out: &mut Output, record: &Record) -> Result<(), CliError> {
         self.is_over |= self.source.until.is_some_and(|until| record.unix_micros >= until);
         if self.is_over {
+            return Ok(());
+        }
+        if self.omit > 0 {
+            self.omit -= 1;
             return Ok(());
         }
         self.printed += 1;

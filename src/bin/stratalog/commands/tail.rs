@@ -33,16 +33,22 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let stop = if args.follow { Some(StopSignal::install()?) } else { None };
     let log = log_directory::open_to_read(&args.source.dir)?;
+    let mut omit = 0;
     let reader = match (args.source.stream(), args.source.first_seq_id(&log)?) {
         (None, Some(first)) => log.reader(first..)?,
         (Some(stream), Some(first)) => log.stream_reader_by_seq_id(stream, first..)?,
-        (None, None) => log.reader(last_records(&log, args.lines)?..)?,
+        (None, None) => {
+            let (first, records) = last_records(&log, args.lines)?;
+            omit = records.saturating_sub(args.lines);
+            log.reader(first..)?
+        }
         (Some(stream), None) => {
             let last = collection::last_log_offset(&log, stream)?;
             log.stream_reader(stream, LogOffset(last.saturating_sub(args.lines).saturating_add(1))..)?
         }
     };
     let mut printer = RecordPrinter::new(&args.source, &log, reader);
+    printer.omit = omit;
     let mut replaced = ReplacementCheck::new();
     let mut explain = args.lines > 0;
     loop {
@@ -69,38 +75,32 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     Ok(Exit::Success)
 }
 
-/// The SeqId from which on the log has `lines` records, or all of them. The log's own control records take
-/// SeqIds too, so the records are counted.
-fn last_records(log: &Log, lines: u64) -> Result<SeqId, CliError> {
+/// Finds a suffix of the log with at least `lines` records, or the whole log, and returns its first SeqId and its
+/// number of records. Records have to be counted, because control records use SeqIds and forks share them.
+fn last_records(log: &Log, lines: u64) -> Result<(SeqId, u64), CliError> {
     let newest = log.committed();
     let mut window = lines;
     loop {
-        let first = SeqId(newest.0.saturating_sub(window).saturating_add(1).max(1));
-        let found = count(log, first, newest, u64::MAX)?.0;
+        let first = SeqId(newest.0.saturating_sub(window) + 1);
+        let found = count(log, first, newest)?;
         if found >= lines || first == SeqId(1) {
-            return Ok(count(log, first, newest, found.saturating_sub(lines))?.1);
+            return Ok((first, found));
         }
         window = window.saturating_mul(2).max(1024);
     }
 }
 
-/// Counts the records from `first` to `last`, at most `limit` of them. Returns the SeqId after the last one that
-/// it counted, too.
-fn count(log: &Log, first: SeqId, last: SeqId, limit: u64) -> Result<(u64, SeqId), CliError> {
-    let (mut found, mut next) = (0, first);
-    if first > last {
-        return Ok((0, first));
-    }
-    let mut reader = log.reader(first..=last)?;
-    while found < limit {
-        match reader.next_ref() {
-            Ok(Some(record)) => (found, next) = (found + 1, record.seq_id.next()),
-            Ok(None) => break,
+/// Counts the records from `first` to `last`.
+fn count(log: &Log, first: SeqId, last: SeqId) -> Result<u64, CliError> {
+    let mut found = 0;
+    for record in log.reader(first..=last)?.with_forks() {
+        match record {
+            Ok(_) => found += 1,
             // Reported when the records are printed.
             Err(error) if error.is_corruption() => break,
             Err(Error::Gone { .. } | Error::Purged { .. }) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    Ok((found, next))
+    Ok(found)
 }

@@ -60,6 +60,8 @@ class Log(Opened):
     ) -> Iterator[_native.Record]:
         """What is committed after the SeqId ``start``, up to ``end``: of one stream, or of all.
 
+        Without ``stream``, a record shared by forks is returned once for each stream that contains it.
+
         With ``wait`` it goes on at the tail: for ever, or until nothing came for so many seconds.
         """
         reader = self._store.read(stream, start, end)

@@ -61,6 +61,10 @@ pub(super) fn place(
     }
     let passed = cursor.map(|cursor| cursor.seq_id).max(last.map(|last| last.seq_id));
     let since = args.since.map(|since| log.first_seq_id_since(since)).transpose()?;
+    // The first record since that time may belong to another collection and precede this one's purge point. That is
+    // a loss only for a consumer that has a position of its own.
+    let purged = log.purge_point(StreamId::named(&args.collection)).filter(|_| passed.is_none());
+    let since = since.map(|first| purged.map_or(first, |purged| first.max(purged.seq_id.next())));
     let asked = args.from.map(SeqId).or(since).map(|first| SeqId(first.0 - 1));
     Ok(passed.max(asked).map_or(Bound::Unbounded, Bound::Excluded))
 }
