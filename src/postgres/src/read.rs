@@ -15,20 +15,19 @@ const COLLECTION: &str = "select next, purged, is_fork from collections where id
 
 const COLLECTIONS: &str = "select id from collections where next > 1";
 
-/// The collection, and with it the row that has record $2 and those after it: none that begins after $3 records or $4
-/// bytes. One statement sees all at one moment.
+/// The collection, and with it the row that has record $2 and those after it: none that begins at or after log_offset $3
+/// or after $4 bytes, and at most 1,000. One statement sees all at one moment.
 const RECORDS: &str = "
     select next, purged, is_fork, first, count, found.micros, records
     from collections left join lateral (
         select * from (
             select first, count, batches.micros, records,
-                sum(octet_length(records)) over (order by first) - octet_length(records) as before,
-                sum(count) over (order by first) - count as counted
+                sum(octet_length(records)) over (order by first) - octet_length(records) as before
             from batches
-            where collection = id and $2 < next and $2 > purged
+            where collection = id and $2 < next and $2 > purged and first < $3
                 and first >= (select max(first) from batches where collection = id and first <= $2)
             order by first limit 1000
-        ) sized where counted <= $3 and before < $4
+        ) sized where before < $4
     ) found on true
     where id = $1 order by first";
 
@@ -81,19 +80,30 @@ impl Core {
         most: usize,
         most_bytes: u64,
     ) -> Result<Vec<Record>> {
-        let mut records = self.rows(id, from, most, most_bytes).await?;
-        records.truncate(most);
-        let mut bytes = 0;
-        let fitting = records.iter().take_while(|record| {
-            bytes += record.payload.len() as u64;
-            bytes <= most_bytes
-        });
-        let fitting = fitting.count().max(1);
-        records.truncate(fitting);
-        Ok(records)
+        let (mut records, mut bytes, mut next) = (Vec::new(), 0, from);
+        loop {
+            let page = match self.rows(id, next, most - records.len(), most_bytes - bytes).await {
+                Ok(page) if page.is_empty() => return Ok(records),
+                Ok(page) => page,
+                // Return the records that precede the damage. The next call reports it.
+                Err(error) if error.kind() == ErrorKind::Repair && !records.is_empty() => return Ok(records),
+                Err(error) => return Err(error),
+            };
+            for record in page.into_iter().take(most - records.len()) {
+                bytes += record.payload.len() as u64;
+                if bytes > most_bytes && !records.is_empty() {
+                    return Ok(records);
+                }
+                next = record.log_offset.0 + 1;
+                records.push(record);
+            }
+            if records.len() == most || bytes >= most_bytes || next == self.known.collection(id).next {
+                return Ok(records);
+            }
+        }
     }
 
-    /// As [`records`](Self::records), with all that the last row has.
+    /// Reads one page of whole rows, starting at `from`. The limits are approximate in both directions.
     pub(crate) async fn rows(
         &self,
         id: StreamId,
@@ -106,7 +116,7 @@ impl Core {
             let values: Vec<Value> = vec![
                 Box::new(uuid(id)),
                 Box::new(stored(from)),
-                Box::new(stored(most as u64)),
+                Box::new(stored(from.saturating_add(most.max(1) as u64))),
                 Box::new(stored(most_bytes.max(1))),
             ];
             Query::look(RECORDS, values)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use stratalog::ingest::{Consumer as _, LocalIngest, LogRecord, OperationRecord, Producer as _};
+use stratalog::ingest::{Consumer as _, LogRecord, OperationRecord};
 use stratalog::{SeqId, StreamId, SubscribeOptions};
 use stratalog_client::ClientOptions;
 use stratalog_service::chroma::ScoutLogsRequest;
@@ -15,6 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tonic::{Code, Request};
 
+use crate::backend::TestLog;
 use crate::running::{Running, new_id, refused, run};
 
 #[test]
@@ -53,8 +54,7 @@ fn a_token_that_no_request_can_bear_is_refused_at_the_start() {
             let mut config = Config::default();
             config.token_file = Some(file.path().to_owned());
             config.listen.set_port(0);
-            let refused =
-                Server::bind(Arc::new(LocalIngest::ephemeral().unwrap()), config).await.unwrap_err();
+            let refused = Server::bind(TestLog::new().open(), config).await.unwrap_err();
             assert!(refused.to_string().contains(&format!("expected {expected}")), "{refused}");
         }
     });
@@ -63,11 +63,10 @@ fn a_token_that_no_request_can_bear_is_refused_at_the_start() {
 #[test]
 fn a_subscription_whose_token_is_refused_waits_until_it_is_taken_again() {
     run(async {
-        let (log, file) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let (log, file) = (TestLog::new(), tempfile::NamedTempFile::new().unwrap());
         let start = async |token: &str, address: Option<SocketAddr>| {
             std::fs::write(file.path(), token).unwrap();
-            let ingest = LocalIngest::open(log.path()).unwrap();
-            Running::over(ingest, |config| {
+            Running::on(&log, |config| {
                 config.token_file = Some(file.path().to_owned());
                 config.listen = address.unwrap_or(config.listen);
             })

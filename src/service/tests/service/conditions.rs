@@ -1,5 +1,6 @@
 //! A push under a condition is written only if nobody else wrote those ids since the writer looked.
 
+use stratalog::LogOffset;
 use stratalog_service::chroma::*;
 use tonic::{Code, Status};
 
@@ -39,8 +40,8 @@ fn a_condition_that_says_nothing_sensible_is_refused() {
         }
         refused(push_if(&mut service, &id, 6, &[""], 9).await, Code::InvalidArgument, "empty");
         refused(push_if(&mut service, &id, 0, &[], 9).await, Code::FailedPrecondition, "found 0");
-        let third = service.ingest.log().committed().previous().previous();
-        service.ingest.log().purge(id.parse().unwrap(), third).unwrap();
+        let third = service.ingest.seq_id_at(id.parse().unwrap(), LogOffset(3)).unwrap().unwrap();
+        service.ingest.purge_upto(id.parse().unwrap(), third).unwrap();
         refused(push_if(&mut service, &id, 2, &[], 9).await, Code::FailedPrecondition, "purged");
         assert_eq!(service.scout(&id).await.0, 6);
         service.end().await;

@@ -4,6 +4,8 @@ use std::process::{Command, Output};
 
 use stratalog_service::Config;
 
+use crate::backend::TestLog;
+
 fn stratalogd(arguments: &[&str], variables: &[(&str, &str)]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_stratalogd"));
     command.args(arguments).envs(variables.iter().copied()).output().unwrap()
@@ -63,11 +65,12 @@ fn a_wrong_key_or_value_is_named_with_what_is_right() {
 
 #[test]
 fn positions_of_another_log_are_read_before_anything_is_served() {
-    let directory = tempfile::tempdir().unwrap();
+    let log = TestLog::new();
+    let location = log.arguments();
     let start = |positions: &str| {
         let file = written(positions);
-        let arguments =
-            ["--dir", directory.path().to_str().unwrap(), "--positions", file.path().to_str().unwrap()];
+        let mut arguments = vec!["--positions", file.path().to_str().unwrap()];
+        arguments.extend(location.iter().map(String::as_str));
         // A port that nothing can listen on: it ends after it has read them.
         String::from_utf8(stratalogd(&[&arguments[..], &["--listen", "192.0.2.1:1"]].concat(), &[]).stderr)
             .unwrap()

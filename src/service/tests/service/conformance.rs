@@ -1,19 +1,18 @@
 //! A log that is served keeps every promise of the contract, as one in this process does: also where the network
 //! between them delays, and cuts connections.
 
-use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use stratalog::Options;
 use stratalog::ingest::conformance::Backend;
-use stratalog::ingest::{Ingest, IngestOptions, Result};
+use stratalog::ingest::{Ingest, Result};
 use stratalog_client::RemoteIngest;
 use stratalog_service::{Config, Server};
-use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
+use crate::backend::{TestLog, is_postgres};
 use crate::bad_network;
 
 /// The services of all tests.
@@ -22,7 +21,7 @@ static SERVICES: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 struct Remote {
     client: RemoteIngest,
     service: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
-    directory: TempDir,
+    log: TestLog,
     network: Network,
 }
 
@@ -33,11 +32,12 @@ enum Network {
     Bad,
 }
 
-fn serve(directory: &Path, network: Network) -> (RemoteIngest, (oneshot::Sender<()>, JoinHandle<()>)) {
-    // Small segments, so that purges free some; small batches, so that one over the limit costs little.
-    let log = Options::new().segment_bytes(64 << 10).checkpoint_bytes(64 << 10).max_batch_records(100_000);
-    let ingest = Arc::new(IngestOptions::new().log(log).open(directory).unwrap());
+fn serve(log: &TestLog, network: Network) -> (RemoteIngest, (oneshot::Sender<()>, JoinHandle<()>)) {
+    // Small segments, so that purges free some.
+    let options = Options::new().segment_bytes(64 << 10).checkpoint_bytes(64 << 10);
+    let ingest = log.open_with(options);
     let mut config = Config::default();
+    log.configure(&mut config);
     config.listen.set_port(0);
     config.drain_ms = 0;
     config.allow_reset = true;
@@ -67,9 +67,13 @@ impl Backend for Remote {
         Arc::new(self.client.clone())
     }
 
+    fn has_one_order(&self) -> bool {
+        !is_postgres()
+    }
+
     fn restart(&mut self) -> Result<Option<Arc<dyn Ingest>>> {
         self.end();
-        let (client, service) = serve(self.directory.path(), self.network);
+        let (client, service) = serve(&self.log, self.network);
         (self.client, self.service) = (client, Some(service));
         Ok(Some(self.ingest()))
     }
@@ -82,9 +86,9 @@ impl Drop for Remote {
 }
 
 fn remote(network: Network) -> Remote {
-    let directory = tempfile::tempdir().unwrap();
-    let (client, service) = serve(directory.path(), network);
-    Remote { client, service: Some(service), directory, network }
+    let log = TestLog::new();
+    let (client, service) = serve(&log, network);
+    Remote { client, service: Some(service), log, network }
 }
 
 mod good_network {

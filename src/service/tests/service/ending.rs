@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
 use stratalog::LogOffset;
-use stratalog::ingest::{Consumer as _, IngestOptions, LocalIngest};
+use stratalog::ingest::IngestOptions;
 use stratalog::storage::SimulatedStorage;
 use stratalog_service::chroma::PushLogsRequest;
 use stratalog_service::chroma::log_service_client::LogServiceClient;
@@ -15,14 +15,14 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
+use crate::backend::TestLog;
 use crate::running::{Running, new_id, push, record, refused, run};
 
 #[test]
 fn what_was_acknowledged_is_there_after_an_end_under_load() {
     run(async {
-        let directory = tempfile::tempdir().unwrap();
-        let service =
-            Running::over(LocalIngest::open(directory.path()).unwrap(), |config| config.drain_ms = 50).await;
+        let log = TestLog::new();
+        let service = Running::on(&log, |config| config.drain_ms = 50).await;
         let producers: Vec<_> = (0..8)
             .map(|_| {
                 let (mut client, id) = (service.client.clone(), new_id());
@@ -39,13 +39,17 @@ fn what_was_acknowledged_is_there_after_an_end_under_load() {
                 })
             })
             .collect();
-        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        // With more records than producers, at least one push has been acknowledged.
+        while service.ingest.status().unwrap().newest_seq_id.0 < 20 {
+            assert!(producers.iter().all(|producer| !producer.is_finished()), "a push failed");
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
         service.end().await;
         let mut told = Vec::new();
         for producer in producers {
             told.push(producer.await.unwrap());
         }
-        let mut again = Running::over(LocalIngest::open(directory.path()).unwrap(), |_| ()).await;
+        let mut again = Running::on(&log, |_| ()).await;
         assert!(told.iter().map(|(_, acknowledged)| acknowledged).sum::<u64>() > 0);
         for (id, acknowledged) in told {
             // One more may have been written, of which nobody was told.
@@ -97,16 +101,23 @@ fn after_a_sync_that_failed_nobody_is_told_to_try_again_and_the_service_ends() {
     });
 }
 
-/// A program, and the first line that it says. Nobody hears the others.
-fn started(arguments: &[&str]) -> (Child, String) {
+/// Starts `stratalogd` on `log` and waits until it listens.
+fn serving(log: &TestLog, extra: &[&str]) -> (Child, String) {
+    let location = log.arguments();
+    let location: Vec<_> = location.iter().map(String::as_str).collect();
+    started(&[&["--listen", "127.0.0.1:0"], &location[..], extra].concat(), "listening on")
+}
+
+/// Starts `stratalogd`, returns the first line of output that contains `awaited`, and closes the pipe.
+fn started(arguments: &[&str], awaited: &str) -> (Child, String) {
     let mut service = Command::new(env!("CARGO_BIN_EXE_stratalogd"))
         .args(arguments)
         .env("STRATALOG_DRAIN_MS", "0")
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut said = String::new();
-    BufReader::new(service.stdout.take().unwrap()).read_line(&mut said).unwrap();
+    let lines = BufReader::new(service.stdout.take().unwrap()).lines();
+    let said = lines.map(Result::unwrap).find(|line| line.contains(awaited)).unwrap_or_default();
     (service, said)
 }
 
@@ -118,8 +129,8 @@ fn end(mut service: Child) {
 
 #[test]
 fn a_service_that_nobody_hears_ends_cleanly() {
-    let directory = tempfile::tempdir().unwrap();
-    let (service, said) = started(&["--listen", "127.0.0.1:0", "--dir", directory.path().to_str().unwrap()]);
+    let log = TestLog::new();
+    let (service, said) = serving(&log, &[]);
     assert!(said.contains("listening on 127.0.0.1:"), "{said}");
     end(service);
 }
@@ -128,7 +139,7 @@ fn a_service_that_nobody_hears_ends_cleanly() {
 #[test]
 #[cfg(feature = "postgres")]
 fn a_service_that_waits_for_its_database_says_so_and_can_be_ended() {
-    let (service, said) = started(&["--backend", "postgres://log@127.0.0.1:1/log"]);
+    let (service, said) = started(&["--backend", "postgres://log@127.0.0.1:1/log"], "waiting");
     assert!(said.contains("waiting for the database"), "{said}");
     end(service);
 }
@@ -136,20 +147,19 @@ fn a_service_that_waits_for_its_database_says_so_and_can_be_ended() {
 #[test]
 fn a_collection_of_another_log_goes_on_after_its_position() {
     let (directory, id) = (tempfile::tempdir().unwrap(), new_id());
-    let [log, positions] = ["log", "positions"].map(|name| directory.path().join(name));
+    let (log, positions) = (TestLog::new(), directory.path().join("positions"));
     std::fs::write(&positions, format!("{id} 5000\n")).unwrap();
-    let (place, file) = (log.to_str().unwrap(), positions.to_str().unwrap());
-    end(started(&["--listen", "127.0.0.1:0", "--dir", place, "--positions", file]).0);
-    let (ingest, id) = (LocalIngest::open(&log).unwrap(), id.parse().unwrap());
+    end(serving(&log, &["--positions", positions.to_str().unwrap()]).0);
+    let (ingest, id) = (log.open(), id.parse().unwrap());
     assert_eq!(ingest.log_offsets(id).unwrap(), LogOffset(5_001)..LogOffset(5_001));
     assert_eq!(ingest.cursors(id).unwrap()[0].log_offset, LogOffset(5_000));
 }
 
 #[test]
 fn a_service_whose_log_fails_ends_with_exit_code_1() {
-    let directory = tempfile::tempdir().unwrap();
-    let log = directory.path().join("log");
-    let (mut service, said) = started(&["--listen", "127.0.0.1:0", "--dir", log.to_str().unwrap()]);
+    let location = TestLog::directory_only();
+    let log = location.directory();
+    let (mut service, said) = serving(&location, &[]);
     let address = said.split([' ', ',']).find(|word| word.starts_with("127.0.0.1:")).unwrap().to_owned();
     run(async {
         let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy();

@@ -3,7 +3,6 @@
 //! `KILLS=1000 cargo test -p stratalog-service --test service killed` takes some minutes.
 
 use std::net::TcpListener;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -14,13 +13,15 @@ use stratalog::ingest::{Consumer as _, Ingest as _, OperationRecord, Producer as
 use stratalog::{LogOffset, SeqId, StreamId, SubscribeOptions};
 use stratalog_client::{ClientOptions, RemoteIngest};
 
+use crate::backend::TestLog;
+
 const CLIENTS: u64 = 8;
 /// Some share a collection.
 const COLLECTIONS: u64 = 3;
 
-fn start(directory: &Path, address: &str) -> Child {
+fn start(log: &TestLog, address: &str) -> Child {
     let mut command = Command::new(env!("CARGO_BIN_EXE_stratalogd"));
-    command.args(["--listen", address, "--dir", directory.to_str().unwrap()]);
+    command.args(["--listen", address]).args(log.arguments());
     command.stdout(Stdio::null()).spawn().unwrap()
 }
 
@@ -62,9 +63,9 @@ fn read_all(client: &RemoteIngest, id: StreamId) -> Vec<(LogOffset, String)> {
 #[test]
 fn what_was_acknowledged_is_there_once_and_subscribers_see_it_once() {
     let kills: u64 = std::env::var("KILLS").map_or(8, |kills| kills.parse().unwrap());
-    let directory = tempfile::tempdir().unwrap();
+    let log = TestLog::new();
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-    let mut service = start(directory.path(), &address);
+    let mut service = start(&log, &address);
     let (stop, client) = (Arc::new(AtomicBool::new(false)), connect(&address));
     let seen: Vec<_> = (0..COLLECTIONS)
         .map(|n| {
@@ -96,7 +97,7 @@ fn what_was_acknowledged_is_there_once_and_subscribers_see_it_once() {
         thread::sleep(Duration::from_millis(100 + kill * 37 % 150));
         service.kill().unwrap();
         service.wait().unwrap();
-        service = start(directory.path(), &address);
+        service = start(&log, &address);
     }
     stop.store(true, Ordering::Relaxed);
     let mut acknowledged = vec![Vec::new(); COLLECTIONS as usize];

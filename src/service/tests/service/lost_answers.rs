@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use stratalog::ingest::{Consumer as _, Error, Ingest as _, OperationRecord, Producer as _, SubmitOptions};
+use stratalog::ingest::{Error, Ingest as _, OperationRecord, Producer as _, SubmitOptions};
 use stratalog::{Error as LogError, ErrorKind, LogOffset, ProducerId, StreamId};
 use stratalog_client::wire::once::CallId;
 use stratalog_client::{ClientOptions, RemoteIngest};
@@ -12,6 +12,7 @@ use stratalog_service::v1::ingest_client::IngestClient;
 use stratalog_service::v1::{DeleteRequest, SubmitRequest};
 use tonic::{Code, Request};
 
+use crate::backend::TestLog;
 use crate::bad_network;
 use crate::running::{Running, refused, run};
 
@@ -65,7 +66,8 @@ fn where_no_service_is_nothing_was_written() {
 #[test]
 fn a_batch_that_was_called_unwritten_is_not_sent_when_the_service_comes_back() {
     run(async {
-        let service = Running::with(|_| ()).await;
+        let log = TestLog::new();
+        let service = Running::on(&log, |_| ()).await;
         let address = service.address;
         // It ends between two tries to connect, which are a second apart by then.
         let client = aside(move || connect(address, 2_700).unwrap()).await;
@@ -75,7 +77,7 @@ fn a_batch_that_was_called_unwritten_is_not_sent_when_the_service_comes_back() {
         };
         let outcome = submit(client.clone()).await.unwrap_err();
         assert!(matches!(outcome, Error::Log(LogError::Unreachable { .. })), "{outcome}");
-        let service = Running::with(|config| config.listen = address).await;
+        let service = Running::on(&log, |config| config.listen = address).await;
         submit(client.clone()).await.unwrap();
         assert_eq!(service.ingest.log_offsets(COLLECTION).unwrap().end, LogOffset(2), "it was written twice");
         aside(move || drop(client)).await;

@@ -1,7 +1,11 @@
 //! What Chroma's clients are promised, over a real connection.
+//!
+//! The suite runs on either backend: see [`backend`]. The only tests that always use a directory are those that call
+//! `TestLog::directory_only` or pass their own storage to `Running::over`.
 #![allow(clippy::unwrap_used)]
 
 mod access;
+mod backend;
 mod bad_network;
 mod compaction;
 mod conditions;

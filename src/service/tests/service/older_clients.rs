@@ -69,8 +69,8 @@ fn a_window_is_cut_short_at_the_end_of_the_log_only() {
         refused(service.client.pull_logs(pull(1, 2_000)).await, Code::ResourceExhausted, "ask for");
         let last = service.client.pull_logs(pull(1_901, 2_000)).await.unwrap().into_inner();
         assert_eq!(last.records.len(), 100);
-        let log = service.ingest.log();
-        log.append(id.parse().unwrap(), &stratalog::Batch::one(b"no record")).unwrap();
+        let malformed = stratalog::Batch::one(b"no record");
+        service.ingest.submit_batch(id.parse().unwrap(), &malformed, &Default::default()).unwrap();
         refused(service.client.pull_logs(pull(1_901, 2_000)).await, Code::DataLoss, "2001");
         service.end().await;
     });
@@ -95,7 +95,8 @@ fn an_older_client_gets_what_there_is_of_a_window() {
             let found = service.client.pull_logs(pull(start, until)).await.unwrap().into_inner();
             assert_eq!(found.records.len(), count, "from {start} until {until}");
         }
-        service.ingest.log().purge(id.parse().unwrap(), service.ingest.log().committed()).unwrap();
+        let newest = service.ingest.status().unwrap().newest_seq_id;
+        service.ingest.purge_upto(id.parse().unwrap(), newest).unwrap();
         refused(service.client.pull_logs(pull(1, now())).await, Code::NotFound, "purged");
         service.end().await;
     });

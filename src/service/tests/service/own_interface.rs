@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use stratalog::ingest::{Consumer as _, Ingest as _, LocalIngest, LogRecord, OperationRecord, Producer as _};
+use stratalog::ingest::{Consumer as _, Ingest as _, LogRecord, OperationRecord, Producer as _};
 use stratalog::{Log, LogOffset, StreamId, SubscribeOptions};
 use stratalog_client::RemoteIngest;
 use stratalog_service::v1::ingest_client::IngestClient;
@@ -14,6 +14,7 @@ use stratalog_service::v1::{
 use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
+use crate::backend::{TestLog, is_postgres};
 use crate::running::{Running, new_id, record, refused, run};
 
 async fn connect(service: &Running) -> IngestClient<Channel> {
@@ -175,10 +176,8 @@ fn records_in_columns_are_those_records() {
 #[test]
 fn a_snapshot_is_a_log_here_and_the_next_one_takes_its_place() {
     run(async {
-        let (log, here) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let directory = log.path().join("log");
-        let ingest = LocalIngest::open(&directory).unwrap();
-        let service = Running::over(ingest, |config| config.directory = directory).await;
+        let (log, here) = (TestLog::directory_only(), tempfile::tempdir().unwrap());
+        let service = Running::on(&log, |_| ()).await;
         let (mut client, id, target) = (connect(&service).await, new_id(), here.path().join("copy"));
         let remote = format!("http://{}", service.address);
         let remote =
@@ -197,10 +196,22 @@ fn a_snapshot_is_a_log_here_and_the_next_one_takes_its_place() {
             assert_eq!(copied.await.unwrap(), count);
         }
         assert_eq!(std::fs::read_dir(here.path()).unwrap().count(), 1, "nothing else is left");
-        let mut left =
-            std::fs::read_dir(log.path().join("log")).unwrap().map(|file| file.unwrap().file_name());
+        let mut left = std::fs::read_dir(log.directory()).unwrap().map(|file| file.unwrap().file_name());
         assert!(left.all(|name| !name.to_string_lossy().starts_with("stratalog-snapshot")));
         tokio::task::spawn_blocking(move || drop(remote)).await.unwrap();
+        service.end().await;
+    });
+}
+
+#[test]
+fn snapshots_are_supported_only_for_directories() {
+    run(async {
+        let service = Running::with(|_| ()).await;
+        let outcome = connect(&service).await.snapshot(SnapshotRequest {}).await.map(drop);
+        match is_postgres() {
+            true => refused(outcome, Code::InvalidArgument, "snapshot"),
+            false => outcome.unwrap(),
+        }
         service.end().await;
     });
 }
@@ -209,13 +220,11 @@ fn a_snapshot_is_a_log_here_and_the_next_one_takes_its_place() {
 #[test]
 fn a_snapshot_that_the_end_of_the_service_cuts_off_is_none() {
     run(async {
-        let log = tempfile::tempdir().unwrap();
-        let ingest = LocalIngest::open(log.path()).unwrap();
+        let service = Running::on(&TestLog::directory_only(), |_| ()).await;
         let records = vec![OperationRecord::add("a").embedding(vec![0.5f32; 1 << 20]); 8];
         for _ in 0..3 {
-            ingest.submit_embeddings(StreamId::from_u128(1), &records).unwrap();
+            service.ingest.submit_embeddings(StreamId::from_u128(1), &records).unwrap();
         }
-        let service = Running::over(ingest, |config| config.directory = log.path().to_owned()).await;
         let mut parts = connect(&service).await.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
         parts.message().await.unwrap().unwrap();
         let ended = tokio::spawn(service.end());

@@ -115,3 +115,54 @@ fn a_push_of_a_thousand_records_of_two_kib_is_one_batch() {
         service.end().await;
     });
 }
+
+async fn assert_window(service: &mut Running, id: &str, start: i64, size: i32) {
+    let found: Vec<_> =
+        service.pull(id, start, size).await.unwrap().iter().map(|one| one.log_offset).collect();
+    assert_eq!(found, (start..start + i64::from(size)).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_window_may_start_and_end_inside_a_push() {
+    run(async {
+        let (mut service, id) = (Running::with(|_| ()).await, new_id());
+        for _ in 0..3 {
+            service.push(&id, 3).await.unwrap();
+        }
+        for start in 1..=9 {
+            for size in 1..=10 - start {
+                assert_window(&mut service, &id, start.into(), size).await;
+            }
+        }
+        service.end().await;
+    });
+}
+
+#[test]
+fn a_window_may_span_over_a_thousand_pushes() {
+    run(async {
+        let (mut service, id) = (Running::with(|_| ()).await, new_id());
+        for _ in 0..1_100 {
+            service.push(&id, 1).await.unwrap();
+        }
+        assert_window(&mut service, &id, 1, 1_100).await;
+        assert_window(&mut service, &id, 50, 1_001).await;
+        service.end().await;
+    });
+}
+
+#[test]
+fn records_before_a_window_do_not_count_towards_its_byte_limit() {
+    run(async {
+        let (mut service, id) = (Running::with(|_| ()).await, new_id());
+        for _ in 0..3 {
+            service.push(&id, 9).await.unwrap();
+        }
+        let read = |bytes| {
+            service.ingest.read_log(id.parse().unwrap(), stratalog::LogOffset(9), 100, bytes).unwrap()
+        };
+        let size = read(0)[0].record.payload().len() as u64;
+        assert_eq!([0, 3 * size - 1, 3 * size, 100 * size].map(|bytes| read(bytes).len()), [1, 2, 3, 19]);
+        service.end().await;
+    });
+}

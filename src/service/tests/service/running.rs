@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use stratalog::ingest::LocalIngest;
+use stratalog::ingest::Ingest;
 use stratalog_service::chroma::log_service_client::LogServiceClient;
 use stratalog_service::chroma::*;
 use stratalog_service::{Config, Server};
@@ -13,32 +13,51 @@ use tokio::sync::oneshot;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::backend::TestLog;
+
 pub(crate) type Client = LogServiceClient<Channel>;
 
 pub(crate) struct Running {
     pub(crate) client: Client,
     pub(crate) address: std::net::SocketAddr,
     pub(crate) status: Option<std::net::SocketAddr>,
-    pub(crate) ingest: LocalIngest,
+    pub(crate) ingest: Arc<dyn Ingest>,
+    /// Keeps the temporary directory alive.
+    _log: Option<TestLog>,
     stop: oneshot::Sender<()>,
     ended: tokio::task::JoinHandle<Result<(), String>>,
 }
 
 impl Running {
+    /// Serves an empty log on the backend under test.
     pub(crate) async fn with(change: impl FnOnce(&mut Config)) -> Running {
-        Running::over(LocalIngest::ephemeral().unwrap(), change).await
+        Running::on(&TestLog::new(), change).await
     }
 
-    pub(crate) async fn over(ingest: LocalIngest, change: impl FnOnce(&mut Config)) -> Running {
+    /// Opens `log` and serves it.
+    pub(crate) async fn on(log: &TestLog, change: impl FnOnce(&mut Config)) -> Running {
+        let mut config = Running::config();
+        log.configure(&mut config);
+        change(&mut config);
+        Running::start(log.open(), config, Some(log.clone())).await
+    }
+
+    /// Serves `ingest`, regardless of the backend under test.
+    pub(crate) async fn over(ingest: impl Ingest + 'static, change: impl FnOnce(&mut Config)) -> Running {
+        let mut config = Running::config();
+        change(&mut config);
+        Running::start(Arc::new(ingest), config, None).await
+    }
+
+    fn config() -> Config {
         let mut config = Config::default();
         config.listen.set_port(0);
         config.drain_ms = 0;
-        change(&mut config);
-        Running::start(ingest, config).await
+        config
     }
 
-    async fn start(ingest: LocalIngest, config: Config) -> Running {
-        let server = Server::bind(Arc::new(ingest.clone()), config).await.unwrap();
+    async fn start(ingest: Arc<dyn Ingest>, config: Config, log: Option<TestLog>) -> Running {
+        let server = Server::bind(Arc::clone(&ingest), config).await.unwrap();
         let (address, status) = (server.address(), server.status_address());
         let (stop, stopped) = oneshot::channel();
         let ended = tokio::spawn(async move {
@@ -49,7 +68,7 @@ impl Running {
         let channel = Channel::from_shared(format!("http://{address}")).unwrap().connect_lazy();
         let client = LogServiceClient::new(channel);
         let client = client.max_decoding_message_size(usize::MAX).max_encoding_message_size(usize::MAX);
-        Running { client, address, status, ingest, stop, ended }
+        Running { client, address, status, ingest, _log: log, stop, ended }
     }
 
     /// Ends it as SIGTERM does.

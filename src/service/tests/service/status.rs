@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use stratalog::SeqId;
-use stratalog::ingest::Consumer as _;
 use stratalog_service::v1::SubmitRequest;
 use stratalog_service::v1::ingest_client::IngestClient;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use crate::backend::is_postgres;
 use crate::running::{Running, new_id, run};
 
 async fn get(address: SocketAddr, path: &str) -> String {
@@ -43,7 +43,8 @@ fn metrics_and_the_page_say_what_the_service_does() {
         for line in [
             "stratalog_requests_total{method=\"Submit\",code=\"Ok\"} 2",
             "stratalog_requests_total{method=\"Submit\",code=\"InvalidArgument\"} 1",
-            "stratalog_newest_seq_id 6",
+            // PostgreSQL numbers each collection separately, and its cursors use no SeqIds.
+            if is_postgres() { "stratalog_newest_seq_id 3" } else { "stratalog_newest_seq_id 6" },
             r#"stratalog_cursors{name="a\"} 1\nb"} 1"#,
             "stratalog_cursor_lag_records{name=\"indexer\"} 2",
             "stratalog_requests_total{method=\"PushLogs\",code=\"Ok\"} 2",
