@@ -20,6 +20,7 @@ mod inspect;
 mod log;
 mod options;
 mod segment;
+mod snapshot;
 pub mod storage;
 mod sync;
 

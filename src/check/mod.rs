@@ -9,6 +9,7 @@
 //! What is damage, and what a crash may leave, the rule of recovery decides: see `docs/design.md`.
 
 mod control_records;
+mod copy;
 mod finding;
 mod freed_ranges;
 mod repair;
@@ -20,6 +21,7 @@ pub use crate::inspect::{
     CheckpointFacts, ControlFacts, DamagedRecord, FrameFacts, FrameKind, IndexFacts, Inspected, NoteFacts,
     SegmentFacts, inspect,
 };
+pub(crate) use copy::verify_copy;
 pub use finding::{Finding, Progress, Severity, VerifyReport};
 pub use repair::{RepairAction, RepairReport, plan_repair, repair};
 

@@ -297,7 +297,7 @@ impl Log {
         self.shared.close()
     }
 
-    fn state(&self) -> &Arc<LogState> {
+    pub(crate) fn state(&self) -> &Arc<LogState> {
         &self.shared.state
     }
 }

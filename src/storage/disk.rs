@@ -6,6 +6,7 @@ mod facts;
 mod file;
 mod file_system;
 mod lock;
+mod permissions;
 mod place;
 mod share;
 
@@ -24,6 +25,7 @@ use directory::Directory;
 use file::DiskFile;
 use file_system::FileSystem;
 use lock::{DiskLock, Held, Holding};
+pub(crate) use permissions::Permissions;
 pub(crate) use place::{DirectoryPlace, LockedDirectory};
 
 /// How often a name is looked up again, because it leads to another file by then or to a locked one.
@@ -200,6 +202,10 @@ impl Storage for DiskStorage {
 
     fn sync_directory(&self) -> io::Result<()> {
         self.directory.sync()
+    }
+
+    fn os_directory(&self) -> Option<&File> {
+        Some(self.directory.handle())
     }
 
     fn unix_micros(&self) -> i64 {

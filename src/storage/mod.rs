@@ -22,7 +22,7 @@ use std::io;
 use std::sync::Arc;
 
 pub use disk::DiskStorage;
-pub(crate) use disk::{DirectoryPlace, LockedDirectory};
+pub(crate) use disk::{DirectoryPlace, LockedDirectory, Permissions};
 pub(crate) use fork_guard::ForkGuard;
 pub(crate) use limits::{descriptors, is_out_of_descriptors};
 pub use mapping::Mapping;
@@ -105,6 +105,12 @@ pub trait Storage: Send + Sync + fmt::Debug {
     /// # Errors
     /// Returns the I/O error reported by the operating system. Which names are durable is then unknown.
     fn sync_directory(&self) -> io::Result<()>;
+
+    /// Returns the operating system's handle of the directory, if there is one. A new snapshot takes its owner and
+    /// mode from it; without one, only the current user can access the snapshot.
+    fn os_directory(&self) -> Option<&std::fs::File> {
+        None
+    }
 
     /// Microseconds since 1970. May step back; the log does not.
     fn unix_micros(&self) -> i64;

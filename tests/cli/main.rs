@@ -33,3 +33,4 @@ mod serve;
 mod snapshot;
 mod snapshot_killed;
 mod subscribe;
+mod unprivileged;

@@ -24,13 +24,9 @@ fn a_log_is_copied_beside_its_writer_and_comes_back() {
     let place = Place::new();
     let (dir, target, back) = (place.shown("log"), place.shown("backup"), place.shown("back"));
     let log = small().open(place.path("log")).unwrap();
-    // An idle writer says after a moment that its last commit is durable.
     let taken = |upto: u64| {
-        let mut taken = serde_json::Value::Null;
-        eventually("a snapshot of everything", || {
-            taken = run(&format!("snapshot --dir {dir} {target} --json")).json();
-            taken["seq_id"] == upto
-        });
+        let taken = run(&format!("snapshot --dir {dir} {target} --json")).json();
+        assert_eq!(taken["seq_id"], upto);
         taken
     };
     fill(&log, 100);
@@ -45,6 +41,7 @@ fn a_log_is_copied_beside_its_writer_and_comes_back() {
     assert!(said.contains("up to SeqId 130") && said.contains("shared"), "{said}");
 
     check_whole(&target);
+    log.close().unwrap();
     let all = run(&format!("cat --dir {dir} --raw")).fine();
     assert!(run(&format!("cat --dir {target} --raw")).fine() == all);
     run(&format!("restore {target} --dir {back}")).fine();
@@ -156,4 +153,20 @@ fn an_interrupted_ingest_is_resumed_in_a_restored_log() {
     run(&format!("ingest {input} --dir {back} --resume")).fine();
     assert_eq!(ids(&run(&format!("cat --dir {back}")).fine()), numbered_ids(0..50));
     assert!(names(&place.path("back")).contains(&"ingest.resume".to_owned()));
+}
+
+#[test]
+fn a_damaged_source_fails_with_the_command_that_verifies_it() {
+    let place = Place::new();
+    let [dir, target] = ["log", "copy"].map(|name| place.shown(name));
+    let log = small().open(&dir).unwrap();
+    fill(&log, 60);
+    log.close().unwrap();
+    let segment = std::fs::File::options().write(true).open(place.path("log/00000000000000000001.segment"));
+    segment.unwrap().set_len(10_000).unwrap();
+    for command in [format!("snapshot --dir {dir} {target}"), format!("restore {dir} --dir {target}")] {
+        let error = run(&command).refused(4);
+        assert!(error.contains(&format!("verify --dir {dir}")), "{error}");
+        assert_eq!(names(&place.path("")), ["log"]);
+    }
 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 ///
 /// `batch` and `options` stand above `format`: a batch is in the form in which frames store it
 /// before the log sees it, and the limits of some options are the format's own.
-const MAY_NAME: [(&str, &[&str]); 14] = [
+const MAY_NAME: [(&str, &[&str]); 15] = [
     ("error", &["ids"]),
     ("ids", &[]),
     ("sync", &[]),
@@ -24,6 +24,7 @@ const MAY_NAME: [(&str, &[&str]); 14] = [
     ("ingest", &["hub", "log", "storage", "batch", "options", "sync", "error", "ids"]),
     ("inspect", &["log", "segment", "format", "storage", "options", "error", "ids"]),
     ("check", &["inspect", "log", "segment", "format", "storage", "batch", "options", "error", "ids"]),
+    ("snapshot", &["check", "log", "storage", "error"]),
     ("fuzzing", &["format"]),
 ];
 

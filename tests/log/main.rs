@@ -49,6 +49,7 @@ mod recycling;
 mod refused_descriptors;
 mod retention;
 mod snapshot;
+mod snapshot_integrity;
 mod snapshot_is_not_written_to;
 mod snapshot_target;
 mod spares_follow_the_data;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use crate::support::wrapped::{HookedStorage, nothing};
-use crate::support::{abandon, all, all_of, batch, buffered, open, small, stream};
+use crate::support::{all, all_of, batch, buffered, open, small, stream};
 use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 use stratalog::{
     AppendOptions, Batch, Error, Log, LogOffset, Maintenance, Options, ProducerId, Record, SeqId, StreamId,
@@ -137,7 +137,7 @@ fn taken_beside_writers(options: &Options, read_only: bool) {
             let before = log.committed();
             let source = if read_only { Log::open_read_only(&at).unwrap() } else { log.clone() };
             let report = source.snapshot(&target).unwrap();
-            assert!(read_only || report.seq_id >= before, "{report:?}, {before} was committed");
+            assert!(report.seq_id >= before, "{report:?}, {before} was committed");
             assert_clean_in(&target);
             let copy = Log::open_read_only(&target).unwrap();
             for cursor in copy.cursors() {
@@ -179,23 +179,6 @@ fn it_is_whole_beside_a_writer_that_it_does_not_know() {
     taken_beside_writers(&small(), true);
     taken_beside_writers(&small().recycle(true), true);
     taken_beside_writers(&buffered(), true);
-}
-
-#[test]
-fn what_a_killed_writer_left_is_copied_as_far_as_it_is_known_to_be_committed() {
-    let dir = tempfile::tempdir().unwrap();
-    let log = small().open(dir.path().join("log")).unwrap();
-    for n in 0..50 {
-        log.append(stream(1), &batch(n, 1, 4_000)).unwrap();
-    }
-    abandon(log);
-    let reader = Log::open_read_only(dir.path().join("log")).unwrap();
-    let taken = reader.snapshot(dir.path().join("copy")).unwrap();
-    assert!(taken.seq_id >= SeqId(49), "{taken:?}");
-    assert_clean_in(&dir.path().join("copy"));
-    let copy = small().open(dir.path().join("copy")).unwrap();
-    assert!(copy.recovery().clean);
-    assert!(all(&copy) == upto(&reader, taken.seq_id));
 }
 
 #[test]

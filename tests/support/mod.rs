@@ -5,6 +5,7 @@ pub mod clock;
 pub mod faults;
 pub mod forge;
 pub mod many_segments;
+pub mod unprivileged;
 pub mod wrapped;
 
 use std::collections::BTreeMap;

@@ -1,7 +1,8 @@
 //! A copy of the service's log in a directory here.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -13,18 +14,32 @@ use crate::wire::failure;
 use crate::wire::once::random;
 use crate::wire::v1::SnapshotRequest;
 
-/// Puts the files into a directory beside `target`, and makes the snapshot from there: so `target` is replaced as a whole,
-/// or stays as it was.
+/// Downloads the files and takes a local snapshot of them, which verifies them before `target` is replaced.
 pub(crate) fn fetch(calls: &Arc<Calls>, target: &Path) -> Result<SnapshotReport> {
-    let mut name = target.file_name().unwrap_or_default().to_owned();
-    name.push(format!(".received-{:016x}", random()));
-    let place = target.with_file_name(name);
-    fs::create_dir(&place).map_err(|error| io_error(&place, error))?;
+    let place = create_download_directory(target)?;
     let (from, into) = (Arc::clone(calls), place.clone());
     let received = calls.spawn(async move { receive(&from, &into).await })?.wait();
     let made = received.and_then(|()| Ok(Log::open_read_only(&place)?.snapshot(target)?));
     let _ = fs::remove_dir_all(&place);
     made
+}
+
+/// Creates a private directory next to `target`, so that its files can be linked rather than copied. Falls back to the
+/// system's temporary directory if `target` exists but its parent is not writable.
+fn create_download_directory(target: &Path) -> Result<PathBuf> {
+    let mut name = target.file_name().unwrap_or_default().to_owned();
+    name.push(format!(".received-{:016x}", random()));
+    let create = |path: &Path| DirBuilder::new().mode(0o700).create(path);
+    let is_denied =
+        |e: &io::Error| matches!(e.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem);
+    let mut path = target.with_file_name(&name);
+    let mut created = create(&path);
+    if created.as_ref().is_err_and(is_denied) && target.is_dir() {
+        path = std::env::temp_dir().join(name);
+        created = create(&path);
+    }
+    created.map_err(|error| io_error(&path, error))?;
+    Ok(path)
 }
 
 async fn receive(calls: &Calls, place: &Path) -> Result<()> {
@@ -57,7 +72,9 @@ async fn receive(calls: &Calls, place: &Path) -> Result<()> {
                 return Err(LogError::Invalid(text).into());
             }
             let path = place.join(&part.file);
-            let file = File::create_new(&path).map_err(|error| io_error(&path, error))?;
+            let mode = (part.mode | 0o600) & 0o666;
+            let file = File::options().write(true).create_new(true).mode(mode).open(&path);
+            let file = file.map_err(|error| io_error(&path, error))?;
             open = Some((path, file));
         }
         if let Some((path, file)) = &mut open {

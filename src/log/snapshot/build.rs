@@ -15,6 +15,7 @@ use crate::format::checkpoint::{self, Checkpoint, CheckpointHead};
 use crate::format::control::Point;
 use crate::format::origin::OriginFile;
 use crate::ids::{LogId, SeqId};
+use crate::log::Log;
 use crate::log::maintenance::checkpoint::load;
 use crate::log::recovery::learn::{Learned, learn};
 use crate::log::recovery::listing::DirectoryListing;
@@ -31,9 +32,11 @@ use crate::storage::{Storage, atomic_file, named};
 /// How often a log may change under a look at it.
 const LOOKS: u32 = 10;
 
-pub(super) struct Build<'a> {
+pub(crate) struct Build<'a> {
     log: &'a LogState,
     log_id: Option<LogId>,
+    /// The result of [`last_seq`] when the snapshot was requested.
+    last_seq: u64,
     transfer: Transfer<'a>,
     /// What the copy has, by their bases.
     segments: BTreeSet<u64>,
@@ -61,23 +64,41 @@ struct State {
 }
 
 impl<'a> Build<'a> {
-    pub(super) fn new(
-        log: &'a LogState,
-        log_id: Option<LogId>,
+    pub(crate) fn new(
+        log: &'a Log,
+        last_seq: u64,
         target: &'a dyn Storage,
         previous: Option<&'a dyn Storage>,
     ) -> Self {
+        let (log_id, log) = (log.id(), log.state().as_ref());
         let transfer = Transfer { source: log.core.storage(), target, previous, written_bytes: 0 };
-        Build { log, log_id, transfer, segments: BTreeSet::new(), cut: None }
+        Build { log, log_id, last_seq, transfer, segments: BTreeSet::new(), cut: None }
     }
 
-    /// `files` are the caller's, and are copied too.
-    pub(super) fn run(mut self, files: &[String]) -> Result<SnapshotReport> {
+    /// `files` are the caller's, and are copied too. The copy is only marked as complete if `verify` accepts it.
+    pub(crate) fn run(
+        mut self,
+        files: &[String],
+        verify: fn(&dyn Storage) -> Result<()>,
+    ) -> Result<SnapshotReport> {
         let target = self.transfer.target;
         let failed = |error| in_copy(target, error);
         origin::begin(target).map_err(failed)?;
-        let mut state = self.one_moment()?;
+        // A log that lost its last segments and its checkpoints still looks valid, so check its length too.
+        let snapshot = self.log.origin.filter(|origin| !origin.is_written_to());
+        let required = self.log.core.newest().max(snapshot.map_or(0, |origin| origin.last_seq));
+        let mut state = retry(self.transfer.source, || self.look())?;
         let (next_seq, _) = state.learned.next();
+        if next_seq <= required {
+            let found =
+                format!("a log that ends at SeqId {}; a segment is missing or truncated", next_seq - 1);
+            return Err(Error::corrupt(
+                names::segment(next_seq),
+                0,
+                format!("records up to SeqId {required}"),
+                found,
+            ));
+        }
         for name in state.segments.iter().map(|base| names::index(*base)) {
             // The log may have an index of a later state of the last one.
             let is_cut = self.cut.is_some_and(|base| name == names::index(base));
@@ -92,7 +113,9 @@ impl<'a> Build<'a> {
             }
         }
         self.checkpoints(&mut state).map_err(failed)?;
-        let bytes = target::keep_only(target, &state.segments).map_err(failed)?;
+        target::keep_only(target, &state.segments).map_err(failed)?;
+        verify(target).map_err(failed)?;
+        let bytes = target::size(target).map_err(failed)?;
         let origin = OriginFile {
             source: self.log_id.unwrap_or_default(),
             own: LogId::default(),
@@ -108,24 +131,6 @@ impl<'a> Build<'a> {
         })
     }
 
-    fn one_moment(&mut self) -> Result<State> {
-        let mut looked = Ok(None);
-        for _ in 0..LOOKS {
-            looked = self.look();
-            let overtaken = |error: &Error| error.is_corruption() || error.is_not_found();
-            match &looked {
-                Ok(None) => {}
-                Err(error) if overtaken(error) => {}
-                _ => break,
-            }
-        }
-        looked?.ok_or_else(|| {
-            let changed = "segments were replaced each time they were looked at; take the snapshot again";
-            let changed = std::io::Error::new(ErrorKind::ResourceBusy, changed);
-            Error::io("copy", self.transfer.source.name(), changed)
-        })
-    }
-
     /// `None` if segments were replaced meanwhile.
     fn look(&mut self) -> Result<Option<State>> {
         let source = self.transfer.source;
@@ -136,7 +141,12 @@ impl<'a> Build<'a> {
 
         let listing = DirectoryListing::of(source)?;
         let newest = load(source, self.log.core.context.read_mode, &listing)?.newest;
-        let end = self.end(newest.as_ref())?;
+        self.log.refresh(ScanMode::Poll)?;
+        let has_unwitnessed = self.log.core.newest() < self.last_seq;
+        let mut end = self.end(newest.as_ref())?;
+        if has_unwitnessed {
+            self.include_unwitnessed(&mut end)?;
+        }
         let segments = DirectoryListing::of(source)?.segments;
         let unchanged =
             self.take_sealed(&segments, |next| next <= end.place.0, |next| next - 1 <= end.durable)?;
@@ -173,6 +183,27 @@ impl<'a> Build<'a> {
         })
     }
 
+    /// Extends `end` over the frames that recovery would keep but that readers do not see yet.
+    fn include_unwitnessed(&self, end: &mut End) -> Result<()> {
+        let scanned = scan_tail(self.log)?.replay.scanned;
+        let Some(last) = scanned.last().filter(|last| (last.base, last.end_position) > end.place) else {
+            return Ok(());
+        };
+        // Otherwise a power cut could remove records from the source that the copy has, and their SeqIds be reused.
+        for segment in scanned.iter().filter(|segment| segment.base >= end.place.0) {
+            let name = names::segment(segment.base);
+            match named::open(self.transfer.source, &name)?.sync() {
+                // Read-only media have nothing to sync, and report EROFS or EINVAL.
+                Err(e) if matches!(e.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput) => {}
+                synced => synced.map_err(|e| Error::io("sync", &name, e))?,
+            }
+        }
+        // These frames are copied rather than linked: after an earlier failed sync, only the page cache has them.
+        *end =
+            End { place: (last.base, last.end_position), salt: Some(last.salt), is_durable: false, ..*end };
+        Ok(())
+    }
+
     /// Takes segments that others follow, if they are `wanted` by where the next one begins; `shared` says whether all
     /// of one is durable. False if one is another than it was.
     fn take_sealed(
@@ -199,11 +230,14 @@ impl<'a> Build<'a> {
         Ok(unchanged)
     }
 
-    /// The segment in which the log ends. What was made ready for later frames is not copied. False if it is gone.
+    /// The segment in which the log ends. What was made ready for later frames is not copied. False if it was replaced.
     fn take_last(&mut self, end: &End) -> Result<bool> {
         let (base, position) = end.place;
         let name = names::segment(base);
-        let Some(file) = named::find(self.transfer.source, &name)? else { return Ok(false) };
+        let Some(file) = named::find(self.transfer.source, &name)? else {
+            // The caller retries, in case the segment was only freed concurrently.
+            return Err(Error::corrupt(name, 0, "the last segment of the log", "no such file"));
+        };
         if end
             .salt
             .is_some_and(|salt| read_header(file.as_ref(), &name).is_ok_and(|found| found.salt != salt))
@@ -264,6 +298,44 @@ impl<'a> Build<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns the newest SeqId that may have been acknowledged.
+///
+/// A read-only log hides the writer's last commit until a later frame witnesses it, which never happens if the writer
+/// was killed. A snapshot must include that commit.
+pub(crate) fn last_seq(log: &Log) -> Result<u64> {
+    let log = log.state();
+    if log.follower.is_none() {
+        return Ok(log.core.newest());
+    }
+    let (next_seq, _) = retry(log.core.storage(), || scan_tail(log).map(Some))?.next();
+    Ok(next_seq - 1)
+}
+
+/// Scans from the newest checkpoint to the last complete frame, as recovery does, without modifying the log.
+fn scan_tail(log: &LogState) -> Result<Learned> {
+    let (storage, context) = (log.core.storage(), &log.core.context);
+    let newest = load(storage, context.read_mode, &DirectoryListing::of(storage)?)?.newest;
+    // List again, because the checkpoint may be newer than the first listing.
+    learn(context.files(), &mut DirectoryListing::of(storage)?, newest.as_ref(), ScanMode::Follow)
+}
+
+/// Repeats `attempt` while it returns `None` or an error that a concurrent writer can cause by replacing segments.
+fn retry<T>(source: &dyn Storage, mut attempt: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    let mut result = Ok(None);
+    for _ in 0..LOOKS {
+        result = attempt();
+        match &result {
+            Ok(None) => {}
+            Err(error) if error.is_corruption() || error.is_not_found() => {}
+            _ => break,
+        }
+    }
+    result?.ok_or_else(|| {
+        let message = "segments were replaced during every attempt; take the snapshot again";
+        Error::io("copy", source.name(), std::io::Error::new(ErrorKind::ResourceBusy, message))
+    })
 }
 
 /// Cursors, purge points, freed SeqIds and producers. A checkpoint beside another writer may have said more of them

@@ -6,7 +6,7 @@ use crate::segment::names::{self, Name};
 /// Options of [`Log::snapshot_with`](crate::Log::snapshot_with).
 #[derive(Debug, Clone, Default)]
 pub struct SnapshotOptions {
-    pub(super) files: Vec<String>,
+    pub(crate) files: Vec<String>,
     pub(super) only_new: bool,
 }
 
@@ -26,7 +26,7 @@ impl SnapshotOptions {
     }
 
     /// A path could lead out of both directories, and a name of the log's own would be written over.
-    pub(super) fn validate(&self) -> Result<()> {
+    pub(crate) fn validate(&self) -> Result<()> {
         let is_theirs = |name: &str| {
             !matches!(name, "" | "." | "..") && !name.contains('/') && names::parse(name) == Name::Foreign
         };

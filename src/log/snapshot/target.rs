@@ -11,19 +11,25 @@ use crate::log::snapshot::options::SnapshotOptions;
 use crate::log::snapshot::origin;
 use crate::segment::names::{self, Name};
 use crate::storage::atomic_file::temporary;
-use crate::storage::{DirectoryEntry, DirectoryPlace, DiskStorage, LockedDirectory, Storage, named};
+use crate::storage::{
+    DirectoryEntry, DirectoryPlace, DiskStorage, LockedDirectory, Permissions, Storage, named,
+};
 
 /// What the name of a copy ends with until it is whole.
 const PARTIAL: &str = ".partial";
+/// The mode of the staging directory until the copy is complete.
+const PRIVATE: u32 = 0o700;
 /// What a snapshot may go to.
 const SNAPSHOT: &str = "no such directory, an empty one, or a snapshot of this log";
 
 /// Where a copy is made.
-pub(super) struct Target {
+pub(crate) struct Target {
     place: DirectoryPlace,
     filled: LockedDirectory,
     naming: Naming,
     files: Vec<String>,
+    /// The owner and mode of the finished directory.
+    permissions: Permissions,
 }
 
 /// How the copy gets its name.
@@ -46,48 +52,102 @@ enum Content {
 }
 
 impl Target {
-    pub(super) fn choose(log: &Log, path: &Path, options: &SnapshotOptions) -> Result<Target> {
+    /// Locks the directory in which `log`, which ends at `last_seq`, will be copied for `path`.
+    pub(crate) fn choose(log: &Log, last_seq: u64, path: &Path, options: &SnapshotOptions) -> Result<Target> {
         let place = DirectoryPlace::of(path)?;
         check_name(log, &place)?;
         let files = options.files.clone();
         let existing = match place.existing() {
             Err(locked @ Error::Locked { .. }) => {
                 // A log is refused for what it is, and not because somebody is at work in it.
-                has_snapshot(&DiskStorage::existing(&place.path())?, log, options)?;
+                has_snapshot(&DiskStorage::existing(&place.path())?, log, last_seq, options)?;
                 return Err(locked);
             }
             existing => existing?,
         };
-        let Some(existing) = existing else {
-            let (beside, filled) = make_beside(&place, &files)?;
-            return Ok(Target { place, filled, naming: Naming::New(beside), files });
+        let existing_permissions = existing.as_ref().map(LockedDirectory::permissions).transpose()?;
+        let (filled, naming) = match existing {
+            None => {
+                let (beside, filled) = make_beside(&place, &files)?;
+                (filled, Naming::New(beside))
+            }
+            Some(previous) if has_snapshot(&previous.storage, log, last_seq, options)? => {
+                check_replaceable(&place, &previous)?;
+                let (beside, filled) = make_beside(&place, &files)?;
+                (filled, Naming::Exchanged(beside, previous))
+            }
+            Some(empty) => (empty, Naming::Has),
         };
-        if !has_snapshot(&existing.storage, log, options)? {
-            return Ok(Target { place, filled: existing, naming: Naming::Has, files });
+        let source = log.state().core.storage();
+        let permissions = match (existing_permissions, source.os_directory()) {
+            (Some(existing), _) => existing,
+            (None, Some(directory)) => {
+                let found = Permissions::of(directory).map_err(|e| Error::io("stat", source.name(), e))?;
+                // The source may be a write-protected backup, or the world-writable root of a volume.
+                found.with_mode((found.mode | PRIVATE) & 0o2775)
+            }
+            (None, None) => filled.permissions()?.with_mode(PRIVATE),
+        };
+        if !matches!(naming, Naming::Has) {
+            filled.set_permissions(permissions.with_mode(PRIVATE))?;
         }
-        if !place.is_replaceable()? {
-            let found =
-                "the root of a file system, which nothing can replace; name a directory in it".to_owned();
-            return Err(occupied(&existing.storage, SNAPSHOT, found));
-        }
-        let (beside, filled) = make_beside(&place, &files)?;
-        Ok(Target { place, filled, naming: Naming::Exchanged(beside, existing), files })
+        let target = Target { place, filled, naming, files, permissions };
+        target.init_file_permissions(source, existing_permissions)?;
+        Ok(target)
     }
 
-    pub(super) fn storage(&self) -> &dyn Storage {
+    /// Makes new files no more accessible than those of the source and of the previous snapshot.
+    fn init_file_permissions(&self, source: &dyn Storage, existing: Option<Permissions>) -> Result<()> {
+        let mut common: Option<Permissions> = None;
+        for storage in std::iter::once(source).chain(self.previous()) {
+            let entries = list(storage)?.into_iter().filter(|entry| entry.is_file);
+            let mut listed: Vec<String> = entries.map(|entry| entry.name).collect();
+            listed.retain(|name| {
+                matches!(names::parse(name), Name::Segment(_) | Name::Checkpoint) || self.files.contains(name)
+            });
+            // The oldest segment comes first and determines the owner.
+            listed.sort_unstable();
+            for name in listed {
+                let file = named::find(storage, &name)?;
+                let Some(file) = file.as_ref().and_then(|file| file.os_file()) else { continue };
+                let found = Permissions::of(file).map_err(|e| Error::io("stat", &name, e))?;
+                common.get_or_insert(found).mode &= found.mode;
+            }
+        }
+        let Some(common) = common else { return Ok(()) };
+        // A directory that was prepared for a user or group other than root must be usable by them.
+        self.filled.init_file_permissions(Permissions {
+            uid: existing.map(|directory| directory.uid).filter(|uid| *uid != 0).unwrap_or(common.uid),
+            gid: existing.map(|directory| directory.gid).filter(|gid| *gid != 0).unwrap_or(common.gid),
+            mode: (common.mode | 0o600) & 0o777,
+        });
+        Ok(())
+    }
+
+    pub(crate) fn storage(&self) -> &dyn Storage {
         &self.filled.storage
     }
 
     /// The snapshot that will be replaced.
-    pub(super) fn previous(&self) -> Option<&dyn Storage> {
+    pub(crate) fn previous(&self) -> Option<&dyn Storage> {
         match &self.naming {
             Naming::Exchanged(_, previous) => Some(&previous.storage),
             Naming::Has | Naming::New(_) => None,
         }
     }
 
+    /// Removes the staging directory after a failure, unless it holds files that the next attempt can reuse.
+    pub(crate) fn abandon(self) {
+        if let Naming::New(beside) | Naming::Exchanged(beside, _) = &self.naming {
+            let _ = beside.remove();
+        }
+    }
+
     /// The copy is whole and gets its name.
-    pub(super) fn finish(self) -> Result<()> {
+    pub(crate) fn finish(self) -> Result<()> {
+        if !matches!(self.naming, Naming::Has) {
+            self.filled.set_permissions(self.permissions)?;
+        }
         match self.naming {
             Naming::Has => Ok(()),
             Naming::New(beside) => self.place.take(&beside, false),
@@ -99,6 +159,19 @@ impl Target {
             }
         }
     }
+}
+
+/// Refuses a snapshot that cannot be exchanged atomically. Updating it in place would leave no backup after a crash.
+fn check_replaceable(place: &DirectoryPlace, previous: &LockedDirectory) -> Result<()> {
+    let obstacle = if previous.is_mount_point()? {
+        "that is a mount point"
+    } else if place.has_read_only_parent() {
+        "whose parent directory is not writable"
+    } else {
+        return Ok(());
+    };
+    let found = format!("one {obstacle}; use a subdirectory as the target of repeated snapshots");
+    Err(occupied(&previous.storage, "a snapshot that can be replaced by renaming it", found))
 }
 
 /// Refuses a directory that the log would take for a file of its own.
@@ -119,11 +192,11 @@ fn check_name(log: &Log, place: &DirectoryPlace) -> Result<()> {
 ///
 /// # Errors
 /// `Occupied` if it holds anything else.
-fn has_snapshot(storage: &DiskStorage, log: &Log, options: &SnapshotOptions) -> Result<bool> {
+fn has_snapshot(storage: &DiskStorage, log: &Log, last_seq: u64, options: &SnapshotOptions) -> Result<bool> {
     let refused = match content(storage, &options.files)? {
         Content::Nothing | Content::Unfinished => return Ok(false),
         Content::Copy(_) if options.only_new => Some("a copy of a log".to_owned()),
-        Content::Copy(copy) => not_replaced(log, &copy),
+        Content::Copy(copy) => not_replaced(log, last_seq, &copy),
         Content::Other(found) => Some(found),
     };
     let expected = if options.only_new { "no such directory or an empty one" } else { SNAPSHOT };
@@ -153,8 +226,13 @@ fn check_free(storage: &dyn Storage, content: Content) -> Result<()> {
 }
 
 /// Refuses to fill a storage that holds anything but an unfinished copy.
-pub(super) fn check_empty(storage: &dyn Storage) -> Result<()> {
+pub(crate) fn check_empty(storage: &dyn Storage) -> Result<()> {
     check_free(storage, content(storage, &[])?)
+}
+
+/// Returns whether the storage holds no files from an earlier attempt.
+pub(crate) fn is_empty(storage: &dyn Storage) -> Result<bool> {
+    Ok(list(storage)?.iter().all(|entry| !entry.is_file))
 }
 
 fn occupied(storage: &dyn Storage, expected: &'static str, found: String) -> Error {
@@ -162,8 +240,8 @@ fn occupied(storage: &dyn Storage, expected: &'static str, found: String) -> Err
 }
 
 /// Why a snapshot must stay: `log` does not have all that is in it.
-fn not_replaced(log: &Log, copy: &OriginFile) -> Option<String> {
-    let (id, last) = (log.id().unwrap_or_default(), log.committed().0);
+fn not_replaced(log: &Log, last: u64, copy: &OriginFile) -> Option<String> {
+    let id = log.id().unwrap_or_default();
     let is_of = |id, upto| copy.source == id && copy.last_seq <= upto;
     let covered = is_of(id, last) || log.origin().is_some_and(|origin| is_of(origin.log_id, origin.seq_id.0));
     if copy.is_written_to() {
@@ -209,26 +287,29 @@ fn is_ours(name: &str, files: &[String]) -> bool {
     names::parse(name) != Name::Foreign || files.iter().any(|file| file == name)
 }
 
-/// Removes the log's files that are no part of a copy with these segments. Returns the bytes of the rest.
-pub(super) fn keep_only(storage: &dyn Storage, segments: &[u64]) -> Result<u64> {
-    let mut bytes = 0;
+/// Removes the log's files that are no part of a copy with these segments.
+pub(super) fn keep_only(storage: &dyn Storage, segments: &[u64]) -> Result<()> {
     for name in list(storage)?.into_iter().filter(|entry| entry.is_file).map(|entry| entry.name) {
         let is_part = match names::parse(&name) {
             Name::Segment(base) | Name::Index(base) => segments.binary_search(&base).is_ok(),
             Name::Checkpoint | Name::Foreign => true,
             _ => name == temporary(names::ORIGIN),
         };
-        if is_part {
-            bytes += named::size(named::open(storage, &name)?.as_ref(), &name)?;
-        } else {
+        if !is_part {
             named::remove(storage, &name)?;
         }
     }
-    Ok(bytes)
+    Ok(())
+}
+
+/// Returns the total size of the files in bytes.
+pub(super) fn size(storage: &dyn Storage) -> Result<u64> {
+    let files = list(storage)?.into_iter().filter(|entry| entry.is_file);
+    files.map(|entry| named::size(named::open(storage, &entry.name)?.as_ref(), &entry.name)).sum()
 }
 
 /// Removes a copy: from the first moment on it is an unfinished one. What came to it since stays.
-fn remove_all(storage: &dyn Storage, files: &[String]) -> Result<()> {
+pub(crate) fn remove_all(storage: &dyn Storage, files: &[String]) -> Result<()> {
     origin::begin(storage)?;
     let last = temporary(names::ORIGIN);
     for DirectoryEntry { name, .. } in list(storage)? {
@@ -236,5 +317,7 @@ fn remove_all(storage: &dyn Storage, files: &[String]) -> Result<()> {
             named::remove(storage, &name)?;
         }
     }
+    // Files that survived a power cut without the marker would be mistaken for a log.
+    named::sync_directory(storage)?;
     named::remove(storage, &last)
 }

@@ -6,18 +6,22 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::OnceLock;
 
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, Timespec, Timestamps, UTIME_NOW};
 use rustix::io::{Errno, retry_on_intr};
 
 use super::facts;
 use super::file_system::FileSystem;
+use super::permissions::Permissions;
 use crate::error::{Error, Result};
 use crate::storage::DirectoryEntry;
 use crate::sync::Mutex;
 
 /// The usual mode of a new file, before the umask.
 const NEW_FILE: u32 = 0o666;
+/// The missing feature to report when a file system cannot sync a directory.
+const DURABLE_NAMES: &str = "durable names (fsync of a directory)";
 
 #[derive(Debug)]
 pub(super) struct Directory {
@@ -30,6 +34,8 @@ pub(super) struct Directory {
     sync_failed: Mutex<bool>,
     /// A file system that counts no links cannot say that the directory was removed.
     counts_links: bool,
+    /// The owner and mode of new files. If unset, the process's user and umask apply.
+    pub(super) file_permissions: OnceLock<Permissions>,
 }
 
 impl Directory {
@@ -48,14 +54,32 @@ impl Directory {
         // that was killed before it came to that.
         let as_new = missing.is_empty().then_some(path).filter(|_| directory.is_empty());
         for new in missing.into_iter().chain(as_new) {
-            let parent = match new.parent() {
-                Some(parent) if !parent.as_os_str().is_empty() => parent,
-                _ => Path::new("."),
-            };
-            let parent = Self::open(parent)?;
-            parent.sync().map_err(|e| Error::io("sync directory", parent.shown(), e))?;
+            let new = Self::open(new)?;
+            let synced = new.sync_parent().map_err(|e| new.file_system.explain(e, DURABLE_NAMES));
+            synced.map_err(|e| Error::io("sync the parent of", new.shown(), e))?;
         }
         Ok(directory)
+    }
+
+    /// Makes this directory's entry in its parent durable, without needing read or write access to the parent.
+    ///
+    /// This skips [`check_journal`](Self::check_journal), which would modify the parent. The journal is shared, so
+    /// the first sync inside this directory detects its failure before anything is acknowledged.
+    fn sync_parent(&self) -> io::Result<()> {
+        if facts::is_mount_point(&self.handle)? {
+            // The parent belongs to another mount, which may not support syncing at all.
+            return self.handle.sync_all();
+        }
+        match self.open_at("..", OFlags::RDONLY | OFlags::DIRECTORY) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                Ok(rustix::fs::syncfs(&self.handle)?)
+            }
+            parent => parent?.sync_all(),
+        }
+    }
+
+    pub(super) fn handle(&self) -> &File {
+        &self.handle
     }
 
     pub(super) fn open(path: &Path) -> Result<Self> {
@@ -67,7 +91,14 @@ impl Directory {
             return Err(Error::NotALog { directory: shown, found: "a file".into() });
         }
         let (file_system, counts_links) = (FileSystem::of(&handle), kind.nlink() > 0);
-        Ok(Directory { file_system, counts_links, handle, shown, sync_failed: Mutex::new(false) })
+        Ok(Directory {
+            file_system,
+            counts_links,
+            handle,
+            shown,
+            sync_failed: Mutex::new(false),
+            file_permissions: OnceLock::new(),
+        })
     }
 
     pub(super) fn shown(&self) -> &str {
@@ -97,7 +128,7 @@ impl Directory {
         }
         let synced = self.handle.sync_all();
         let synced = synced
-            .map_err(|e| self.file_system.explain(e, "durable names (fsync of a directory)"))
+            .map_err(|e| self.file_system.explain(e, DURABLE_NAMES))
             .and_then(|()| self.check_journal());
         *failed = synced.is_err();
         synced
@@ -201,12 +232,17 @@ impl Directory {
 
     /// A new file; an error of the kind `AlreadyExists` if something has the name.
     pub(super) fn try_new_file(&self, name: &str) -> io::Result<File> {
-        self.open_at(name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)
+        let file = self.open_at(name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)?;
+        if let Some(permissions) = self.file_permissions.get() {
+            permissions.apply(&file)?;
+        }
+        Ok(file)
     }
 
     fn open_at(&self, name: &str, flags: OFlags) -> io::Result<File> {
         let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW;
-        let mode = Mode::from_raw_mode(NEW_FILE);
+        // Another user must not be able to open the file before its permissions are applied.
+        let mode = Mode::from_raw_mode(if self.file_permissions.get().is_some() { 0o600 } else { NEW_FILE });
         Ok(File::from(retry_on_intr(|| rustix::fs::openat(&self.handle, name, flags, mode))?))
     }
 

@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 
-use rustix::fs::{AtFlags, FileType, StatxFlags};
+use rustix::fs::{AtFlags, FileType, StatxAttributes, StatxFlags};
 use rustix::io::Errno;
 use rustix::path::Arg;
 
@@ -37,6 +37,17 @@ pub(super) fn id(file: &File) -> Result<Id, Errno> {
 /// What has this name in the directory: a link is not followed.
 pub(super) fn named(directory: impl AsFd, name: impl Arg + Copy) -> Result<(Id, FileType), Errno> {
     ask(directory, name, AtFlags::SYMLINK_NOFOLLOW)
+}
+
+/// Returns whether `directory` is the root of a mount. Bind mounts within one file system are only recognised on
+/// Linux 5.8 and later (see `statx(2)`).
+pub(super) fn is_mount_point(directory: &File) -> Result<bool, Errno> {
+    let status = rustix::fs::statx(directory, c"", AtFlags::EMPTY_PATH, StatxFlags::empty());
+    if status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)) {
+        return Ok(true);
+    }
+    let ((parent_device, _), _) = named(directory, c"..")?;
+    Ok(id(directory)?.0 != parent_device)
 }
 
 fn ask(at: impl AsFd, name: impl Arg + Copy, flags: AtFlags) -> Result<(Id, FileType), Errno> {

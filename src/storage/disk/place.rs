@@ -6,11 +6,11 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, RenameFlags};
+use rustix::fs::{Access, AtFlags, CWD, RenameFlags};
 use rustix::io::Errno;
 
-use super::DiskStorage;
 use super::directory::Directory;
+use super::{DiskStorage, Permissions, facts};
 use crate::error::{Error, Result};
 
 /// How often a directory is looked up again, because another one has its name by then.
@@ -29,6 +29,30 @@ pub(crate) struct LockedDirectory {
     pub(crate) storage: DiskStorage,
     /// `None` where the file system locks no directories.
     lock: Option<File>,
+}
+
+impl LockedDirectory {
+    pub(crate) fn permissions(&self) -> Result<Permissions> {
+        let directory = &self.storage.directory;
+        Permissions::of(directory.handle()).map_err(|e| Error::io("stat", directory.shown(), e))
+    }
+
+    /// Sets the owner and mode of the directory itself, durably.
+    pub(crate) fn set_permissions(&self, permissions: Permissions) -> Result<()> {
+        let directory = &self.storage.directory;
+        let result = permissions.apply(directory.handle()).and_then(|()| directory.sync());
+        result.map_err(|e| Error::io("set the permissions of", directory.shown(), e))
+    }
+
+    /// Sets the owner and mode of the files that will be created. Only the first call has an effect.
+    pub(crate) fn init_file_permissions(&self, permissions: Permissions) {
+        self.storage.directory.file_permissions.get_or_init(|| permissions);
+    }
+
+    pub(crate) fn is_mount_point(&self) -> Result<bool> {
+        let directory = &self.storage.directory;
+        facts::is_mount_point(directory.handle()).map_err(|e| Error::io("stat", directory.shown(), e.into()))
+    }
 }
 
 impl Drop for LockedDirectory {
@@ -96,7 +120,14 @@ impl DirectoryPlace {
                 }
             };
             // Between the open and the lock it may have been given another name, or removed.
-            let found = fs::metadata(self.path()).ok().map(|found| (found.dev(), found.ino()));
+            let found = fs::symlink_metadata(self.path()).ok();
+            if found.as_ref().is_some_and(fs::Metadata::is_symlink) {
+                // The caller's own links are already resolved. One planted at the staging path could make root
+                // change the owner of an unrelated directory.
+                let (directory, found) = (directory.shown().to_owned(), "a symbolic link".to_owned());
+                return Err(Error::Occupied { directory, expected: "a directory", found });
+            }
+            let found = found.map(|found| (found.dev(), found.ino()));
             if found == Some(directory.identity().map_err(io("stat"))?) {
                 return Ok(Some(LockedDirectory { storage: DiskStorage::of(directory), lock }));
             }
@@ -114,15 +145,10 @@ impl DirectoryPlace {
         }
     }
 
-    /// Whether a directory can have this place by a rename: it is no root of a file system of its own.
-    pub(crate) fn is_replaceable(&self) -> Result<bool> {
-        let device = |path: &Path| match fs::metadata(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            found => found.map(|found| Some(found.dev())),
-        };
-        let devices = device(&self.path()).and_then(|own| Ok((own, device(&self.parent)?)));
-        let (own, parent) = devices.map_err(|e| Error::io("stat", self.path().display().to_string(), e))?;
-        Ok(own.is_none() || own == parent)
+    /// Returns whether this process is known to lack write access to the parent directory.
+    pub(crate) fn has_read_only_parent(&self) -> bool {
+        let access = rustix::fs::accessat(CWD, &self.parent, Access::WRITE_OK, AtFlags::EACCESS);
+        matches!(access, Err(Errno::ACCESS | Errno::ROFS))
     }
 
     /// Gives the directory at `from` this place, durably. What was here is at `from` then, in the same moment.

@@ -16,8 +16,9 @@ pub(super) fn share(directory: &Directory, file: &File, name: &str) -> io::Resul
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
+    let may_link = directory.file_permissions.get().map_or(Ok(true), |wanted| wanted.allows_link_to(file))?;
     // Whatever is in the way of the link or the clone is in the way of a copy too, or of no matter to it.
-    Ok(directory.link(file, name).is_ok() || clone(directory, file, name)?)
+    Ok((may_link && directory.link(file, name).is_ok()) || clone(directory, file, name)?)
 }
 
 fn clone(directory: &Directory, file: &File, name: &str) -> io::Result<bool> {

@@ -284,7 +284,8 @@ fn temporary_directory() -> Result<PathBuf, CliError> {
 /// The demo starts in an empty directory, so all it finds is its own.
 fn check_empty(dir: &Path) -> Result<(), CliError> {
     fs::create_dir_all(dir).map_err(CliError::on("create directory", dir))?;
-    match fs::read_dir(dir).map_err(CliError::on("open directory", dir))?.next() {
+    let entries = fs::read_dir(dir).map_err(CliError::on("open directory", dir))?;
+    match entries.flatten().find(|entry| entry.file_name() != "lost+found") {
         None => Ok(()),
         Some(_) => {
             let message = format!("expected an empty directory, found files in {}", dir.display());

@@ -13,7 +13,7 @@ use crate::output::Output;
 ///
 /// The directory must be a new or an empty one: nothing is ever restored over a log. The log has the records, numbers,
 /// cursors and purges of the snapshot, and gets an id of its own when it is first written to. An interrupted run leaves
-/// a directory that is not a log; the next run continues it.
+/// a directory that is not a log; the next run continues it. A damaged or incomplete snapshot is refused.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The directory of the snapshot
@@ -29,8 +29,8 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let snapshot = log_directory::open_to_read(&args.snapshot).map_err(|e| e.in_directory(&args.snapshot))?;
-    let report = copy(&snapshot, &args.dir, SnapshotOptions::new().only_new())?;
-    log_directory::note_unwitnessed(&snapshot, &args.snapshot)?;
+    let report = copy(&snapshot, &args.dir, SnapshotOptions::new().only_new())
+        .map_err(|e| e.in_directory(&args.snapshot))?;
     out.result(args.json, &Copied { directory: &args.dir, report })?;
     Ok(Exit::Success)
 }

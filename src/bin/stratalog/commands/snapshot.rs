@@ -16,8 +16,9 @@ use crate::output::Output;
 /// Copy a log to a directory, as it is at one moment, also while a process writes to it.
 ///
 /// The copy is a log: every command works on it, and `restore` makes a log for writing from it. On the same file
-/// system it shares the files that never change again, so it takes a moment and little space. If the directory
+/// system it shares the files that never change again, so it takes little space. If the directory
 /// holds an earlier snapshot of the log, only what is new is written, and the new one takes its place as a whole.
+/// The copy is verified first: if it is damaged, the command fails and keeps the earlier snapshot.
 /// An interrupted run leaves TARGET.partial, which is not a log; the next run continues it.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -34,10 +35,8 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let log = log_directory::open_to_read(&args.dir)?;
-    log_directory::wait_for_witness(&log)?;
     let report = copy(&log, &args.target, SnapshotOptions::new())?;
     out.result(args.json, &Copied { directory: &args.target, report })?;
-    log_directory::note_unwitnessed(&log, &args.dir)?;
     Ok(Exit::Success)
 }
 

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::Read as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use stratalog::Error as LogError;
@@ -82,14 +83,14 @@ impl Copy {
             let mut bytes = Vec::new();
             open.take(PART_BYTES).read_to_end(&mut bytes)?;
             if !bytes.is_empty() {
-                return Ok(Some(SnapshotPart { file: String::new(), bytes: bytes.into(), is_last: false }));
+                return Ok(Some(SnapshotPart { bytes: bytes.into(), ..Default::default() }));
             }
         }
         let Some(path) = self.files.pop() else { return Ok(None) };
         debug_assert!(path.starts_with(self.directory.path()));
-        self.open = Some(File::open(&path)?);
+        let mode = self.open.insert(File::open(&path)?).metadata()?.mode() & 0o777;
         let file = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        Ok(Some(SnapshotPart { file, ..Default::default() }))
+        Ok(Some(SnapshotPart { file, mode, ..Default::default() }))
     }
 }
 

@@ -26,3 +26,4 @@ mod status;
 #[cfg(feature = "tls")]
 mod tls;
 mod traces;
+mod unprivileged;

@@ -1,0 +1,77 @@
+//! Verification of a snapshot or restored log that is still marked as unfinished.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::check::{Severity, scan};
+use crate::error::{Error, Result};
+use crate::segment::names;
+use crate::storage::atomic_file::temporary;
+use crate::storage::{Access, DirectoryEntry, Storage, StorageFile, StorageLock, named};
+
+/// Runs the checks of [`verify`](super::verify) on an unfinished copy. Damaged indexes are removed, since they can be
+/// rebuilt from their segments.
+///
+/// # Errors
+/// `Corrupt` for any other damage, and `Io` if a file cannot be read.
+pub(crate) fn verify_copy(storage: &dyn Storage) -> Result<()> {
+    let result = scan::scan(&WithoutMarker(storage), &mut |_| {})?;
+    if let Some(error) = result.refused {
+        return Err(error);
+    }
+    let bad_indexes: Vec<String> = result.bad_indexes.into_iter().map(names::index).collect();
+    let mut findings = result.report.findings.into_iter();
+    match findings.find(|finding| finding.severity > Severity::Note && !bad_indexes.contains(&finding.file)) {
+        Some(damage) => {
+            Err(Error::corrupt(damage.file, damage.position.unwrap_or(0), damage.expected, damage.found))
+        }
+        None => bad_indexes.iter().try_for_each(|name| named::remove(storage, name)),
+    }
+}
+
+/// Hides `ORIGIN.tmp`, the marker that makes every reader refuse an unfinished copy.
+#[derive(Debug)]
+struct WithoutMarker<'a>(&'a dyn Storage);
+
+impl Storage for WithoutMarker<'_> {
+    fn list(&self) -> io::Result<Vec<DirectoryEntry>> {
+        let marker = temporary(names::ORIGIN);
+        Ok(self.0.list()?.into_iter().filter(|entry| entry.name != marker).collect())
+    }
+
+    fn name(&self) -> String {
+        self.0.name()
+    }
+
+    fn lock(&self) -> Result<Box<dyn StorageLock>> {
+        self.0.lock()
+    }
+
+    fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn StorageFile>> {
+        self.0.create(name, len)
+    }
+
+    fn open(&self, name: &str, access: Access) -> io::Result<Arc<dyn StorageFile>> {
+        self.0.open(name, access)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.0.rename(from, to)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.0.remove(name)
+    }
+
+    fn sync_directory(&self) -> io::Result<()> {
+        self.0.sync_directory()
+    }
+
+    fn unix_micros(&self) -> i64 {
+        self.0.unix_micros()
+    }
+
+    fn random(&self) -> u64 {
+        self.0.random()
+    }
+}

@@ -1,0 +1,48 @@
+//! File ownership and modes, which snapshots preserve.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+
+/// The owner, group and mode of a file or directory.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Permissions {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) mode: u32,
+}
+
+impl Permissions {
+    pub(crate) fn of(file: &File) -> io::Result<Self> {
+        let metadata = file.metadata()?;
+        Ok(Permissions { uid: metadata.uid(), gid: metadata.gid(), mode: metadata.mode() & 0o7777 })
+    }
+
+    pub(crate) fn with_mode(self, mode: u32) -> Self {
+        Permissions { mode, ..self }
+    }
+
+    /// Applies the permissions as far as the process's privileges and the file system allow.
+    pub(super) fn apply(self, file: &File) -> io::Result<()> {
+        let has_group = permitted(fchown(file, Some(self.uid), Some(self.gid)))?
+            || permitted(fchown(file, None, Some(self.gid)))?;
+        // A different group gets no more access than all other users have.
+        let mode = if has_group { self.mode } else { self.mode & (!0o070 | (self.mode << 3)) };
+        permitted(file.set_permissions(fs::Permissions::from_mode(mode))).map(drop)
+    }
+
+    /// Returns false if `file` has the wrong owner and a copy could be given the right one. A hard link always has
+    /// the owner of the original.
+    pub(super) fn allows_link_to(self, file: &File) -> io::Result<bool> {
+        Ok(!rustix::process::geteuid().is_root() || file.metadata()?.uid() == self.uid)
+    }
+}
+
+/// Returns false if a call failed for lack of privileges, because the file system has no owners or modes, or because
+/// an ID is not mapped in this user namespace (`EINVAL`).
+fn permitted(result: io::Result<()>) -> io::Result<bool> {
+    match result.as_ref().map_err(io::Error::kind) {
+        Err(ErrorKind::PermissionDenied | ErrorKind::Unsupported | ErrorKind::InvalidInput) => Ok(false),
+        _ => result.map(|()| true),
+    }
+}
