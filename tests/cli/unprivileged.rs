@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
 use crate::program::*;
-use crate::support::unprivileged::{Sandbox, set_mode};
+use crate::support::unprivileged::{Sandbox, mode, set_mode};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_stratalog");
 
@@ -53,6 +53,20 @@ fn a_snapshot_that_cannot_be_replaced_atomically_is_kept() {
     let error = run_in(&sandbox, "snapshot --dir work/log backup").refused(2);
     assert!(error.contains("parent directory") && error.contains("subdirectory"), "{error}");
     assert!(files(&sandbox.path("backup")) == before);
+}
+
+#[test]
+fn a_write_protected_snapshot_stays_protected_and_restores_to_a_writable_log() {
+    let sandbox = sandbox(0o555);
+    let backup = sandbox.path("work/nightly");
+    run_in(&sandbox, "ingest work/input --dir log").fine();
+    run_in(&sandbox, "snapshot --dir log work/nightly").fine();
+    set_mode(&backup, 0o500);
+    run_in(&sandbox, "snapshot --dir log work/nightly").fine();
+    run_in(&sandbox, "restore work/nightly --dir work/restored").fine();
+    assert_eq!((mode(&backup), mode(sandbox.path("work/restored"))), (0o500, 0o700));
+    assert!(!backup.with_extension("partial").exists());
+    set_mode(&backup, 0o700);
 }
 
 #[test]

@@ -185,6 +185,10 @@ fn an_incomplete_backup_is_not_restored() {
         Damage::Remove.apply(path);
     }
     assert!(Log::restore(backup, &restored).unwrap_err().is_corruption());
+    let storage = DiskStorage::existing(backup).unwrap();
+    assert!(!check::verify(&storage, &mut |_| {}).unwrap().is_clean());
+    check::repair(std::sync::Arc::new(storage)).unwrap();
+    assert_eq!(Log::restore(backup, backup.with_file_name("repaired")).unwrap().seq_id, SeqId(RECORDS));
     paths(backup, "").iter().for_each(|path| Damage::Remove.apply(path));
     assert!(matches!(Log::restore(backup, &restored), Err(Error::NotALog { .. })));
     assert!(!restored.exists());

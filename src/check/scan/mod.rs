@@ -25,6 +25,7 @@ use crate::error::{Error, Result};
 use crate::ids::SeqId;
 use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::listing::{self, ListedFile};
+use crate::log::snapshot::origin;
 use crate::segment::names::{self, Name};
 use crate::segment::scan::read_header;
 use crate::storage::{Storage, StorageFile, named};
@@ -126,7 +127,11 @@ impl<'a> LogScan<'a> {
             Content::Segment(header) | Content::Headless(_, Some(header)) => Some(header.durable_upto),
             _ => None,
         });
-        self.found.end.durable = checkpoints.chain(headers).max().unwrap_or(0);
+        // A snapshot records its own length. An unreadable ORIGIN is reported with the other files.
+        let has_origin = self.files.iter().any(|file| file.kind == Name::Origin);
+        let origin = if has_origin { origin::read(self.storage).ok().flatten() } else { None };
+        let copied = origin.filter(|origin| !origin.is_written_to()).map(|origin| origin.last_seq);
+        self.found.end.durable = checkpoints.chain(headers).chain(copied).max().unwrap_or(0);
         self.found.end.last_micros = self.found.newest().map_or(0, |newest| newest.head.last_micros);
         self.found.controls = ControlRecords::new(self.found.newest());
         self.found.controls.keep(&order.not_freed);

@@ -153,6 +153,8 @@ impl Target {
             Naming::New(beside) => self.place.take(&beside, false),
             Naming::Exchanged(beside, previous) => {
                 self.place.take(&beside, true)?;
+                // The old snapshot may be write-protected.
+                let _ = previous.set_permissions(self.permissions.with_mode(PRIVATE));
                 // A failure leaves it to the next snapshot, which begins with its files.
                 let _ = remove_all(&previous.storage, &self.files).and_then(|()| beside.remove());
                 Ok(())

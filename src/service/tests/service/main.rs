@@ -1,7 +1,7 @@
 //! What Chroma's clients are promised, over a real connection.
 //!
 //! The suite runs on either backend: see [`backend`]. The only tests that always use a directory are those that call
-//! `TestLog::directory_only` or pass their own storage to `Running::over`.
+//! `TestLog::directory_only` or pass their own storage to `Running::over`, and those in [`unprivileged`].
 #![allow(clippy::unwrap_used)]
 
 mod access;
