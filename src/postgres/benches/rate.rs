@@ -43,7 +43,7 @@ fn main() {
         let mut rates = [Vec::new(), Vec::new(), Vec::new()];
         for _ in 0..rounds {
             let ours = through_the_log(&ingest, clients, &batch, time);
-            let bare = runtime.block_on(bare(&address, clients, &batch, time, one_node));
+            let bare = runtime.block_on(bare(&address, clients, &batch, time));
             for (all, rate) in rates.iter_mut().zip([ours, bare, ours / bare]) {
                 all.push(rate);
             }
@@ -87,7 +87,7 @@ fn through_the_log(ingest: &PostgresIngest, clients: usize, batch: &Batch, time:
 }
 
 /// Each client has a connection, and waits for each answer.
-async fn bare(address: &str, clients: usize, batch: &Batch, time: Duration, one_node: bool) -> f64 {
+async fn bare(address: &str, clients: usize, batch: &Batch, time: Duration) -> f64 {
     let (records, size) = (Arc::new(payload::encode(batch)), batch.len() as i32);
     let mut connections = Vec::new();
     for _ in 0..clients {
@@ -95,11 +95,7 @@ async fn bare(address: &str, clients: usize, batch: &Batch, time: Duration, one_
         config.target_session_attrs(tokio_postgres::config::TargetSessionAttrs::ReadWrite);
         let (client, connection) = config.connect(NoTls).await.unwrap();
         tokio::spawn(connection);
-        let commit = if one_node { "local" } else { "on" };
-        client
-            .batch_execute(&format!("set search_path to bench; set synchronous_commit to {commit}"))
-            .await
-            .unwrap();
+        client.batch_execute("set search_path to bench; set synchronous_commit to on").await.unwrap();
         connections.push((client.prepare(APPEND).await.unwrap(), client));
     }
     let started = Instant::now();

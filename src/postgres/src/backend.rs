@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::pin::Pin;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -10,7 +10,7 @@ use stratalog::ingest::Result;
 use stratalog::{Error, StreamId, Subscriptions};
 use tokio::runtime::{self, Handle, Runtime};
 use tokio::task;
-use tokio::time::{self, Instant};
+use tokio::time::Instant;
 
 use crate::append::Queue;
 use crate::database::Database;
@@ -20,9 +20,6 @@ use crate::options::PostgresOptions;
 use crate::pool::Pool;
 use crate::session::Way;
 use crate::{address, migrate, shards, tls, watch};
-
-/// A call that is on its way when its time is over may still end.
-const LAST_TRY: Duration = Duration::from_secs(1);
 
 /// [`Ingest`](stratalog::ingest::Ingest) over a log in PostgreSQL.
 ///
@@ -108,7 +105,13 @@ impl PostgresIngest {
             let (tls, schema) =
                 (tls::of(&address)?, address.schema.as_ref().unwrap_or(&options.schema).clone());
             let name = address.name.clone();
-            let way = Way { address, tls, schema, one_node_is_enough: options.one_node_is_enough };
+            let way = Way {
+                address,
+                tls,
+                schema,
+                one_node_is_enough: options.one_node_is_enough,
+                log_id: OnceLock::new(),
+            };
             databases.push(Database::new(name, Pool::new(way, options.connections)));
         }
         let threads = runtime::Builder::new_multi_thread()
@@ -119,18 +122,10 @@ impl PostgresIngest {
             .map_err(|error| {
                 Error::Invalid(format!("expected threads for the connections, found none: {error}"))
             })?;
-        let (until, names) = (Instant::now() + options.deadline, names(&databases));
+        let until = Instant::now() + options.deadline;
         let opened = wait(threads.handle(), async move {
-            let mut log_id = None;
-            for database in &databases {
-                let open = migrate::open(database, &names, log_id, until);
-                let opened = time::timeout_at(until + LAST_TRY, open).await;
-                log_id = Some(opened.unwrap_or_else(|_| {
-                    let (address, why) = (database.address().to_owned(), "no answer in time".to_owned());
-                    Err(Error::Unreachable { address, why })
-                })?);
-            }
-            Ok::<_, Error>((databases, log_id.unwrap_or_default().to_string()))
+            let log_id = migrate::open(&databases, until).await?;
+            Ok::<_, Error>((databases, log_id.to_string()))
         });
         let (databases, log_id) = match opened {
             Ok(opened) => opened,
@@ -156,10 +151,6 @@ impl PostgresIngest {
         state.core.run(watch::clean(Arc::downgrade(&state.core)));
         Ok(PostgresIngest(state))
     }
-}
-
-fn names(databases: &[Database]) -> String {
-    databases.iter().map(|database| database.name.as_str()).collect::<Vec<_>>().join(" ")
 }
 
 impl Core {

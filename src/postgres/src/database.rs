@@ -120,7 +120,10 @@ impl Database {
         };
         let passed = time::timeout_at(until, self.barrier.pass(commit)).await;
         let timeline = passed.unwrap_or_else(|_| {
-            let (address, why) = (self.address().to_owned(), "no commit in time".to_owned());
+            let (address, why) = (
+                self.address().to_owned(),
+                "a commit timed out; the server may be down or waiting for a synchronous standby".to_owned(),
+            );
             Err(Error::Unreachable { address, why })
         })?;
         *self.proven.lock() = Some((Instant::now(), timeline));

@@ -85,8 +85,9 @@ impl PostgresOptions {
         self
     }
 
-    /// Accepts a server without standbys, and does not wait for those it has: what it acknowledges is lost with it. For
-    /// development, and where the storage below is replicated. Default: false.
+    /// Accepts a server without a synchronous standby, whose acknowledged records are lost if its storage is. Intended for
+    /// development and for replicated storage. Commits still wait for a standby whenever `synchronous_standby_names` is
+    /// set. Default: false.
     #[must_use]
     pub fn one_node_is_enough(mut self, is_enough: bool) -> Self {
         self.one_node_is_enough = is_enough;
@@ -113,7 +114,7 @@ impl PostgresOptions {
     /// # Errors
     /// [`Error::Unreachable`](stratalog::Error::Unreachable) if no leader answers within the deadline;
     /// [`Error::Invalid`](stratalog::Error::Invalid) for an address that can't be one, for servers that could lose what
-    /// they have acknowledged, and for a list of databases that is not the log's.
+    /// they have acknowledged, for a connection pooler, and for a list of databases that is not the log's.
     pub fn connect(&self, address: &str) -> Result<PostgresIngest> {
         PostgresIngest::open(address, self)
     }

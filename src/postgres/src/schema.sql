@@ -1,12 +1,15 @@
 -- Version 1. Numbers are log_offsets, from 1. The SeqId of a record is its log_offset.
 
 create table log (
+    -- 0 until every shard of a new log has its tables.
     version int not null,
     -- The same in all databases of a log.
     id uuid not null,
     -- Of this database, and of all that the log is spread over, with a blank between them.
     name text not null,
-    databases text not null
+    databases text not null,
+    -- Random. The log's id is the XOR of its shards' ids. Used only during creation; older logs lack this column.
+    shard_id uuid not null
 );
 
 create table collections (

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use stratalog::{Error, ErrorKind};
@@ -15,12 +15,16 @@ use tokio_postgres::config::Host;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{AsyncMessage, Client, Connection, NoTls, Row, SimpleQueryMessage, Statement};
+use tokio_postgres::{AsyncMessage, Client, Config, Connection, NoTls, Row, SimpleQueryMessage, Statement};
+use uuid::Uuid;
 
 use crate::address::Address;
-use crate::failure::Failure;
+use crate::failure::{self, Failure};
 use crate::query::Query;
 use crate::tls::{self, Tls};
+
+/// Runs on every new connection to an open log and after every statement.
+const CHECK: &str = "select id, name, current_setting('synchronous_standby_names') <> '' from log";
 
 /// All that is needed to connect to any of the hosts.
 #[derive(Clone)]
@@ -29,6 +33,73 @@ pub(crate) struct Way {
     pub(crate) tls: Option<Tls>,
     pub(crate) schema: String,
     pub(crate) one_node_is_enough: bool,
+    /// Set when the log is opened. From then on, sessions verify that the database still holds this log.
+    pub(crate) log_id: OnceLock<Uuid>,
+}
+
+impl Way {
+    /// The settings that every session needs, spelled as `pg_settings` reports them.
+    fn settings(&self) -> [(&'static str, String); 6] {
+        [
+            ("search_path", self.quoted_schema()),
+            // Waits for a synchronous standby whenever one is configured, and otherwise only for the local flush.
+            ("synchronous_commit", "on".to_owned()),
+            // A warning is the only sign that the wait for a standby was cancelled.
+            ("client_min_messages", "warning".to_owned()),
+            ("lock_timeout", "3000".to_owned()),
+            ("idle_in_transaction_session_timeout", "60000".to_owned()),
+            ("default_transaction_isolation", "read committed".to_owned()),
+        ]
+    }
+
+    /// Returns the connection parameters with the session settings appended to `options`.
+    ///
+    /// Startup options override role and database defaults and the URL's own `options`. Unlike `SET`, they cannot
+    /// leak into a server connection that a pooler shares with other clients.
+    fn config(&self) -> Config {
+        let mut config = self.address.config.clone();
+        let mut options = config.get_options().unwrap_or_default().to_owned();
+        for (name, value) in self.settings() {
+            options.extend([" -c ", name, "="]);
+            for c in value.chars() {
+                if c == '\\' || c.is_whitespace() {
+                    options.push('\\');
+                }
+                options.push(c);
+            }
+        }
+        config.options(options);
+        config
+    }
+
+    pub(crate) fn quoted_schema(&self) -> String {
+        format!("\"{}\"", self.schema.replace('"', "\"\""))
+    }
+
+    fn pooler_error(&self) -> Failure {
+        Failure::Refused(Error::Invalid(format!(
+            "{}: the session's startup options were not applied, which indicates a connection pooler such as \
+             PgBouncer. Poolers are not supported because the log depends on session state; connect to PostgreSQL \
+             directly",
+            self.address.shown
+        )))
+    }
+
+    /// Verifies the log id and shard name in the result of [`CHECK`].
+    fn check_identity(&self, result: Result<Vec<Row>, tokio_postgres::Error>) -> Result<Row, String> {
+        let rows = match result {
+            Ok(rows) => rows,
+            Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Vec::new(),
+            Err(error) => return Err(failure::said(&error)),
+        };
+        let matches = |row: &Row| {
+            row.try_get(0).ok() == self.log_id.get().copied()
+                && row.try_get(1).ok() == Some(self.address.name.as_str())
+        };
+        rows.into_iter().find(matches).ok_or_else(|| {
+            "the database no longer holds the log or shard that was opened; restore it or correct the address".to_owned()
+        })
+    }
 }
 
 /// Used by one call at a time. When it is dropped, the connection ends, and nothing is cancelled: a commit that waits for
@@ -41,17 +112,19 @@ pub(crate) struct Session {
     warned: Arc<AtomicBool>,
     prepared: HashMap<&'static str, Statement>,
     connection: AbortHandle,
-    one_node_is_enough: bool,
+    way: Arc<Way>,
 }
 
 impl Session {
     /// Connects to one of the hosts, which must be the leader.
-    pub(crate) async fn connect(way: &Way, host: usize) -> Result<Session, Failure> {
+    pub(crate) async fn connect(way: &Arc<Way>, host: usize) -> Result<Session, Failure> {
         let shown = way.address.host(host);
         let (host, port) = &way.address.hosts[host];
-        let config = &way.address.config;
+        let config = way.config();
         let io = |error: std::io::Error| Failure::NotNow(error.to_string());
         let refused = |error: tokio_postgres::Error| match Failure::of(&error) {
+            // PgBouncer rejects startup options unless it is configured to ignore them.
+            Failure::Lost(why) if why.contains("unsupported startup parameter") => way.pooler_error(),
             Failure::Lost(why) if tls::is_refusal(&error) => {
                 let expected = "expected a server with a certificate that sslrootcert has signed, found";
                 Failure::Refused(Error::Invalid(format!("{shown}: {expected} {why}")))
@@ -84,7 +157,11 @@ impl Session {
         }
     }
 
-    async fn begin<S, T>(client: Client, connection: Connection<S, T>, way: &Way) -> Result<Session, Failure>
+    async fn begin<S, T>(
+        client: Client,
+        connection: Connection<S, T>,
+        way: &Arc<Way>,
+    ) -> Result<Session, Failure>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -98,27 +175,39 @@ impl Session {
             warned,
             prepared: HashMap::new(),
             connection,
-            one_node_is_enough: way.one_node_is_enough,
+            way: Arc::clone(way),
         };
-        session.timeline = session.set_up(way).await?;
+        session.check_settings().await?;
+        session.timeline = session.check_server(way).await?;
+        if way.log_id.get().is_some() {
+            way.check_identity(session.client.query_typed(CHECK, &[]).await).map_err(Failure::NotNow)?;
+        }
         // Those of the login say nothing of a commit.
         session.warned.store(false, Ordering::SeqCst);
         Ok(session)
     }
 
-    /// Makes each commit of this connection durable, and looks at the server. Returns its timeline.
-    async fn set_up(&self, way: &Way) -> Result<u32, Failure> {
-        let schema = way.schema.replace('"', "\"\"");
-        let commit = if way.one_node_is_enough { "local" } else { "on" };
-        let text = format!(
-            "set search_path to \"{schema}\"; set synchronous_commit to {commit}; set lock_timeout to '3s'; \
-             set idle_in_transaction_session_timeout to '60s'; \
-             set default_transaction_isolation to 'read committed'; \
-             select case when pg_is_in_recovery() then '' else left(pg_walfile_name(pg_current_wal_lsn()), 8) end, \
-             current_setting('fsync'), current_setting('full_page_writes'), current_setting('data_checksums'), \
-             current_setting('synchronous_commit'), current_setting('synchronous_standby_names')"
-        );
-        let said = self.client.simple_query(&text).await.map_err(|error| Failure::of(&error))?;
+    /// Verifies that the server process received our startup options, and so belongs to this connection alone.
+    ///
+    /// A pooler starts its server connections itself. If it replays the options with `SET`, their source is `session`.
+    async fn check_settings(&self) -> Result<(), Failure> {
+        let text = "select name, setting from pg_catalog.pg_settings where source = 'client'";
+        let messages = self.client.simple_query(text).await.map_err(|error| Failure::of(&error))?;
+        let applied = self.way.settings().iter().all(|(name, value)| {
+            messages.iter().any(|message| {
+                matches!(message, SimpleQueryMessage::Row(row) if row.get(0) == Some(name) && row.get(1) == Some(value))
+            })
+        });
+        if applied { Ok(()) } else { Err(self.way.pooler_error()) }
+    }
+
+    /// Verifies that the server is a primary that commits durably, and returns its timeline.
+    async fn check_server(&self, way: &Way) -> Result<u32, Failure> {
+        let text = "
+            select case when pg_is_in_recovery() then '' else left(pg_walfile_name(pg_current_wal_lsn()), 8) end,
+                current_setting('fsync'), current_setting('full_page_writes'), current_setting('data_checksums'),
+                current_setting('synchronous_standby_names')";
+        let said = self.client.simple_query(text).await.map_err(|error| Failure::of(&error))?;
         let row = said.iter().find_map(|one| match one {
             SimpleQueryMessage::Row(row) => Some(row),
             _ => None,
@@ -138,12 +227,7 @@ impl Session {
             .filter(|(k, _)| found(*k) != "on")
             .map(|(k, (name, remedy))| format!("{name} = {}: {remedy}", found(k)))
             .collect();
-        if found(4) != commit {
-            wrong.push(
-                "a connection pool that forgets settings: connect to the servers themselves".to_owned(),
-            );
-        }
-        if !way.one_node_is_enough && found(5).is_empty() {
+        if !way.one_node_is_enough && found(4).is_empty() {
             wrong.push(
                 "no synchronous_standby_names: name the standbys, such as 'ANY 1 (*)', or say that one node is enough"
                     .to_owned(),
@@ -160,28 +244,36 @@ impl Session {
     /// Carries out a call: one statement, which is a transaction.
     pub(crate) async fn call(&mut self, query: &Query) -> Result<Vec<Row>, Failure> {
         let failed = |error: tokio_postgres::Error| Failure::of(&error);
-        let statement = match self.prepared.get(query.text) {
-            Some(prepared) => prepared.clone(),
-            None => {
-                let prepared = self.client.prepare(query.text).await.map_err(failed)?;
-                self.prepared.insert(query.text, prepared.clone());
-                prepared
-            }
-        };
+        let statement = self.prepare(query.text).await.map_err(failed)?;
         let values: Vec<&(dyn ToSql + Sync)> = query.values.iter().map(|value| &**value as _).collect();
-        if !query.writes || self.one_node_is_enough {
+        if self.way.log_id.get().is_none() {
+            // The log is still being opened. A checked barrier follows these statements.
             let rows = self.client.query(&statement, &values).await.map_err(failed)?;
             return self.check_warnings().map(|()| rows);
         }
-        // Where no standby is named any more, all that wait are let go, without a word. Both are sent at once.
-        let named = self.client.simple_query("show synchronous_standby_names");
-        let (rows, named) = tokio::join!(self.client.query(&statement, &values), named);
+        let check = self.prepare(CHECK).await.map_err(failed)?;
+        // The check is pipelined behind the statement, so it adds no round trip.
+        let (rows, checked) =
+            tokio::join!(biased; self.client.query(&statement, &values), self.client.query(&check, &[]));
         let rows = rows.map_err(failed)?;
         self.check_warnings()?;
-        match named.map_err(failed)?.iter().any(names_a_standby) {
-            true => Ok(rows),
-            false => Err(Failure::Lost("the server has no synchronous_standby_names any more".to_owned())),
+        // The statement has committed, so any failure from here on leaves its outcome unknown.
+        let checked = self.way.check_identity(checked).map_err(Failure::Lost)?;
+        // Clearing synchronous_standby_names releases waiting commits without a warning.
+        let has_standby = checked.try_get(2).unwrap_or(false);
+        if query.writes && !has_standby && !self.way.one_node_is_enough {
+            return Err(Failure::Lost("the server has no synchronous_standby_names any more".to_owned()));
         }
+        Ok(rows)
+    }
+
+    async fn prepare(&mut self, text: &'static str) -> Result<Statement, tokio_postgres::Error> {
+        if let Some(prepared) = self.prepared.get(text) {
+            return Ok(prepared.clone());
+        }
+        let prepared = self.client.prepare(text).await?;
+        self.prepared.insert(text, prepared.clone());
+        Ok(prepared)
     }
 
     /// Carries out statements that are not called often.
@@ -232,10 +324,6 @@ where
             }
         }
     }))
-}
-
-fn names_a_standby(answer: &SimpleQueryMessage) -> bool {
-    matches!(answer, SimpleQueryMessage::Row(row) if row.get(0).is_some_and(|names| !names.is_empty()))
 }
 
 /// What is wrong with an answer that does not have the expected form.

@@ -17,7 +17,7 @@ fn refused(options: &PostgresOptions, address: &str, said: &[&str]) {
 #[test]
 fn a_server_without_a_standby_is_refused_unless_one_node_is_enough() {
     let options = PostgresOptions::new().schema(schema()).deadline(Duration::from_secs(5));
-    refused(&options, &address(), &["expected a standby", "found none", "one node is enough"]);
+    refused(&options, &address(), &["no synchronous_standby_names", "one node is enough"]);
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn a_schema_of_a_newer_version_is_refused_and_left_alone() {
 
 #[test]
 fn a_schema_may_have_any_name() {
-    for name in ["Two words", "a\"quote", "an'other", "drop table x; --"] {
+    for name in ["Two words", "a\"quote", "an'other", "drop table x; --", "back\\slash\t-c a=b"] {
         let ingest = open(name);
         ingest.submit_embedding(collection(1), &record("a")).unwrap();
         ingest.close().unwrap();

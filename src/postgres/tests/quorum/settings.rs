@@ -50,3 +50,12 @@ fn a_commit_that_is_let_go_because_no_standby_is_named_is_not_acknowledged() {
     assert_eq!(told.recv_timeout(Duration::from_secs(30)).unwrap().unwrap(), SeqId(2));
     assert_eq!(ingest.log_offsets(collection(1)).unwrap().end, LogOffset(3));
 }
+
+#[test]
+fn a_server_whose_standby_is_disconnected_is_refused() {
+    let standby = Standby::start();
+    standby.disconnect();
+    let options = PostgresOptions::new().schema(schema()).deadline(Duration::from_secs(3));
+    let error = options.connect(&address()).unwrap_err().to_string();
+    assert!(error.contains("expected a standby that commits wait for"), "{error}");
+}

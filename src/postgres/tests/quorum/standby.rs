@@ -19,12 +19,14 @@ static ALONE: Mutex<()> = Mutex::new(());
 pub(crate) struct Standby {
     receiver: Child,
     _directory: TempDir,
+    _names: Changed,
     _alone: MutexGuard<'static, ()>,
 }
 
 impl Standby {
     pub(crate) fn start() -> Standby {
         let (alone, directory) = (ALONE.lock(), tempfile::tempdir().unwrap());
+        let names = Changed::to("synchronous_standby_names", "ANY 1 (receiver)");
         let program = format!("{}/pg_receivewal", std::env::var("TEST_POSTGRES_BIN").unwrap());
         let target = format!("{}?application_name=receiver", address());
         let receiver = Command::new(program)
@@ -37,7 +39,7 @@ impl Standby {
         let streams =
             "select count(*) from pg_stat_replication where state = 'streaming' and sync_state = 'quorum'";
         until("a standby that streams", || sql(&address(), streams) == "1");
-        Standby { receiver, _directory: directory, _alone: alone }
+        Standby { receiver, _directory: directory, _names: names, _alone: alone }
     }
 
     fn signal(&self, signal: &str) {
@@ -60,6 +62,11 @@ impl Standby {
         told
     }
 
+    pub(crate) fn disconnect(&self) {
+        self.signal("-KILL");
+        until("no standby", || sql(&address(), "select count(*) from pg_stat_replication") == "0");
+    }
+
     pub(crate) fn thaw(&self) {
         self.signal("-CONT");
     }
@@ -78,21 +85,28 @@ impl Drop for Standby {
 }
 
 /// Changes a setting of the server until it is dropped. Only for a test that has the standby: others don't run then.
-pub(crate) struct Changed(&'static str);
+pub(crate) struct Changed {
+    setting: &'static str,
+    previous: String,
+}
 
 impl Changed {
     pub(crate) fn to(setting: &'static str, value: &str) -> Changed {
-        sql(&address(), &format!("alter system set {setting} = '{value}'"));
+        let changed = Changed { setting, previous: sql(&address(), &format!("show {setting}")) };
+        changed.set(value);
+        changed
+    }
+
+    fn set(&self, value: &str) {
+        sql(&address(), &format!("alter system set {} = '{value}'", self.setting));
         sql(&address(), "select pg_reload_conf()");
-        until("the setting", || sql(&address(), &format!("show {setting}")) == value);
-        Changed(setting)
+        until("the setting", || sql(&address(), &format!("show {}", self.setting)) == value);
     }
 }
 
 impl Drop for Changed {
     fn drop(&mut self) {
-        sql(&address(), &format!("alter system reset {}", self.0));
-        sql(&address(), "select pg_reload_conf()");
+        self.set(&self.previous);
     }
 }
 
