@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use secrecy::{ExposeSecret as _, SecretString};
 use stratalog::ingest::{Error, Result};
 use stratalog::{Delivery, Error as LogError, HubOptions};
 use tonic::metadata::{Ascii, MetadataValue};
@@ -33,11 +34,11 @@ pub struct ClientOptions {
     pub(crate) deadline: Duration,
     pub(crate) delivery: Delivery,
     pub(crate) hub: HubOptions,
-    token: Option<String>,
+    token: Option<SecretString>,
     #[cfg(feature = "tls")]
     root: Option<Vec<u8>>,
     #[cfg(feature = "tls")]
-    identity: Option<(Vec<u8>, Vec<u8>)>,
+    identity: Option<(Vec<u8>, secrecy::SecretSlice<u8>)>,
 }
 
 impl Default for ClientOptions {
@@ -86,7 +87,7 @@ impl ClientOptions {
     /// The token that the service asks for.
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Self {
-        self.token = Some(token.into());
+        self.token = Some(SecretString::from(token.into()));
         self
     }
 
@@ -103,7 +104,7 @@ impl ClientOptions {
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn identity(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
-        self.identity = Some((certificate.into(), key.into()));
+        self.identity = Some((certificate.into(), secrecy::SecretSlice::from(key.into())));
         self
     }
 
@@ -112,22 +113,20 @@ impl ClientOptions {
     /// # Errors
     /// [`Error::Unreachable`](stratalog::Error::Unreachable) if none answers within the deadline;
     /// [`Error::Remote`](stratalog::Error::Remote) if it refuses the token;
-    /// [`Error::Invalid`](stratalog::Error::Invalid) for an address, token or certificate that can't be one.
+    /// [`Error::Invalid`](stratalog::Error::Invalid) for an address, token or certificate that can't be one, and
+    /// for TLS options with an `http` address.
     pub fn connect(&self, address: &str) -> Result<RemoteIngest> {
         RemoteIngest::open(address, self)
     }
 
     pub(crate) fn endpoint(&self, address: &str) -> Result<Endpoint> {
-        let expected = "expected one such as http://127.0.0.1:50051";
-        // Of one that is meant for something else, the part before the `@` may be a password.
-        let shown = address.rsplit_once('@').map_or(address, |(_, host)| host);
-        let endpoint = Endpoint::from_shared(address.to_owned())
-            .map_err(|error| invalid(format!("address {shown:?}: {expected}: {error}")))?;
-        let uri = endpoint.uri();
-        let has_path = uri.path_and_query().is_some_and(|path| path != "/");
-        if !matches!(uri.scheme_str(), Some("http" | "https")) || uri.authority().is_none() || has_path {
-            return Err(invalid(format!("address: {expected}, found {shown:?}")));
-        }
+        // An invalid address is not quoted because it may contain a password.
+        let endpoint =
+            Endpoint::from_shared(address.to_owned()).ok().filter(|endpoint| is_origin(endpoint, address));
+        let Some(endpoint) = endpoint else {
+            let expected = "expected one such as http://127.0.0.1:50051, without credentials, path or query";
+            return Err(invalid(format!("invalid address: {expected}")));
+        };
         let endpoint = endpoint
             .connect_timeout(self.deadline.min(ANSWER_WITHIN))
             .http2_keep_alive_interval(ASK_AFTER)
@@ -143,7 +142,12 @@ impl ClientOptions {
     #[cfg(feature = "tls")]
     fn encrypted(&self, endpoint: Endpoint, address: &str) -> Result<Endpoint> {
         use tonic::transport::{Certificate, ClientTlsConfig, Identity};
-        if !address.starts_with("https:") {
+        if endpoint.uri().scheme_str() != Some("https") {
+            if self.root.is_some() || self.identity.is_some() {
+                return Err(invalid(format!(
+                    "address {address} is not encrypted, but certificates were given; use https:// or remove them"
+                )));
+            }
             return Ok(endpoint);
         }
         let root = self.root.as_ref().ok_or_else(|| {
@@ -153,14 +157,14 @@ impl ClientOptions {
         })?;
         let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(root));
         if let Some((certificate, key)) = &self.identity {
-            tls = tls.identity(Identity::from_pem(certificate, key));
+            tls = tls.identity(Identity::from_pem(certificate, key.expose_secret()));
         }
         endpoint.tls_config(tls).map_err(|error| invalid(format!("certificates: expected PEM form: {error}")))
     }
 
     #[cfg(not(feature = "tls"))]
     fn encrypted(&self, endpoint: Endpoint, address: &str) -> Result<Endpoint> {
-        match address.starts_with("https:") {
+        match endpoint.uri().scheme_str() == Some("https") {
             false => Ok(endpoint),
             true => {
                 Err(invalid(format!("address {address}: this program was built without TLS (feature `tls`)")))
@@ -170,11 +174,22 @@ impl ClientOptions {
 
     pub(crate) fn authorization(&self) -> Result<Option<MetadataValue<Ascii>>> {
         let Some(token) = &self.token else { return Ok(None) };
-        let value = format!("Bearer {token}").parse();
-        value
-            .map(Some)
-            .map_err(|_| invalid("token: expected visible ASCII characters, found others".to_owned()))
+        let mut value: MetadataValue<Ascii> = format!("Bearer {}", token.expose_secret())
+            .parse()
+            .map_err(|_| invalid("token: expected visible ASCII characters, found others".to_owned()))?;
+        value.set_sensitive(true);
+        Ok(Some(value))
     }
+}
+
+/// Returns whether `address` consists of nothing but the endpoint's HTTP scheme, host and port.
+fn is_origin(endpoint: &Endpoint, address: &str) -> bool {
+    let uri = endpoint.uri();
+    let (Some(scheme @ ("http" | "https")), Some(host)) = (uri.scheme_str(), uri.host()) else {
+        return false;
+    };
+    let port = uri.port().map(|port| format!(":{port}")).unwrap_or_default();
+    address.strip_suffix('/').unwrap_or(address).eq_ignore_ascii_case(&format!("{scheme}://{host}{port}"))
 }
 
 fn invalid(text: String) -> Error {

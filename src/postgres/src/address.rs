@@ -1,10 +1,15 @@
 //! Where the databases are.
 
+use std::collections::HashMap;
+use std::path::PathBuf;
 use std::str::FromStr as _;
 
+use percent_encoding::percent_decode_str;
 use stratalog::{Error, Result};
 use tokio_postgres::Config;
-use tokio_postgres::config::{Host, SslMode};
+use tokio_postgres::config::Host;
+
+use crate::{failure, security};
 
 const EXPECTED: &str = "expected postgres://USER@HOST,HOST,HOST/DATABASE, or several as NAME=postgres://... with a \
      blank between them";
@@ -17,7 +22,7 @@ pub(crate) struct Address {
     pub(crate) config: Config,
     pub(crate) hosts: Vec<(Host, u16)>,
     /// The file with the certificate that has signed the servers'.
-    pub(crate) root: Option<String>,
+    pub(crate) root: Option<PathBuf>,
     /// The schema with the tables, if it is named here.
     pub(crate) schema: Option<String>,
     /// Without the password.
@@ -73,18 +78,14 @@ fn one(text: &str) -> Result<Address> {
         // Not the text itself: it may have a password.
         return Err(Error::Invalid(format!("address: {EXPECTED}, found something else")));
     }
-    let (url, schema) = take(url, "schema=");
-    let (url, root) = take_root(&url);
+    let (mut config, mut parameters) = parse_url(url)?;
+    let schema = parameters.remove("schema");
     if let Some(schema) = &schema
         && (schema.is_empty() || !schema.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'))
     {
-        let text = format!("address: expected letters, digits and _ after schema=, found {schema:?}");
-        return Err(Error::Invalid(text));
+        return Err(Error::Invalid("address: schema must consist of letters, digits and _".to_owned()));
     }
-    let mut config = Config::from_str(&url).map_err(|error| {
-        let why = std::error::Error::source(&error).map(|why| format!(": {why}")).unwrap_or_default();
-        Error::Invalid(format!("address: {EXPECTED}: {error}{why}"))
-    })?;
+    let root = security::configure(&mut config, &parameters)?;
     if let (None, Some(password)) = (config.get_password(), std::env::var_os("PGPASSWORD")) {
         config.password(password.into_encoded_bytes());
     }
@@ -94,11 +95,6 @@ fn one(text: &str) -> Result<Address> {
     if hosts.is_empty() {
         return Err(Error::Invalid(format!("address: {EXPECTED}, found no host")));
     }
-    if config.get_ssl_mode() == SslMode::Require && root.is_none() {
-        let expected =
-            "expected sslrootcert=FILE with sslmode=require: the certificate that has signed the servers'";
-        return Err(Error::Invalid(format!("address: {expected}, found none")));
-    }
     let database = config.get_dbname().or(config.get_user()).unwrap_or_default().to_owned();
     let mut address = Address { name: name.to_owned(), config, hosts, root, schema, shown: String::new() };
     let named: Vec<_> = (0..address.hosts.len()).map(|host| address.host(host)).collect();
@@ -107,32 +103,52 @@ fn one(text: &str) -> Result<Address> {
     Ok(address)
 }
 
-/// Takes an option out of an address that the library below does not know.
-fn take(url: &str, key: &str) -> (String, Option<String>) {
-    let Some((before, query)) = url.split_once('?') else { return (url.to_owned(), None) };
-    let found = query.split('&').find_map(|part| part.strip_prefix(key)).map(str::to_owned);
-    let rest: Vec<_> = query.split('&').filter(|part| !part.starts_with(key)).collect();
-    (format!("{before}?{}", rest.join("&")), found)
-}
-
-/// Takes `sslrootcert` out of an address. With it, `sslmode` is `require`.
-fn take_root(url: &str) -> (String, Option<String>) {
-    let (url, root) = take(url, "sslrootcert=");
-    let Some((before, query)) = url.split_once('?') else { return (url, root) };
-    let mut rest: Vec<_> = query.split('&').filter(|part| !part.is_empty()).collect();
-    // Servers are always checked, as strictly as these ask for.
-    for strict in ["sslmode=verify-full", "sslmode=verify-ca"] {
-        rest.iter_mut().filter(|part| **part == strict).for_each(|part| *part = "sslmode=require");
+/// Parses a URL, and returns separately the decoded parameters that this crate interprets itself.
+///
+/// Hosts, user, database and file names appear in messages. A URL is therefore refused if a typo or missing
+/// percent-encoding could have moved part of a password into one of them.
+fn parse_url(url: &str) -> Result<(Config, HashMap<String, String>)> {
+    let malformed = || {
+        Error::Invalid(format!(
+            "address: malformed URL or unsupported parameter; {EXPECTED}. Percent-encode special characters in passwords"
+        ))
+    };
+    let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    // tokio-postgres takes everything before the first `@` as credentials.
+    let (credentials, rest) = url.split_at(url.find('@').map_or(0, |at| at + 1));
+    let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
+    if location.contains(['@', '=']) || credentials.to_lowercase().contains("password=") {
+        return Err(malformed());
     }
-    if root.is_some() && !rest.iter().any(|part| part.starts_with("sslmode=")) {
-        rest.push("sslmode=require");
+    let (mut own, mut others) = (HashMap::new(), Vec::new());
+    let mut may_be_password = query.contains('@');
+    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+        let (key, value) = parameter.split_once('=').ok_or_else(malformed)?;
+        let (key, value) = (decode(key), decode(value));
+        match key.as_str() {
+            "password" => {
+                may_be_password = true;
+                others.push(parameter);
+            }
+            _ if value.to_lowercase().contains("password=") => return Err(malformed()),
+            // As in libpq, the last occurrence wins.
+            "schema" | "sslmode" | "sslrootcert" | "channel_binding" => drop(own.insert(key, value)),
+            _ => others.push(parameter),
+        }
     }
-    (format!("{before}?{}", rest.join("&")), root)
+    match Config::from_str(&format!("{credentials}{location}?{}", others.join("&"))) {
+        Ok(config) => Ok((config, own)),
+        // The parser quotes unknown parameter names.
+        Err(_) if may_be_password => Err(malformed()),
+        Err(error) => Err(Error::Invalid(format!("address: {EXPECTED}: {}", failure::said(&error)))),
+    }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use tokio_postgres::config::SslMode;
+
     use super::*;
 
     #[test]
@@ -151,7 +167,6 @@ mod tests {
             "postgres://log:secret@h/log postgres://log:secret@g/log",
             "a=postgres://log:secret@h/log a=postgres://log:secret@g/log",
             "postgres://log:secret@h/log?sslmode=never",
-            "postgres://log:secret@h/log?sslmode=require",
             "a b=postgres://log:secret@h/log",
             "postgres:///log",
         ];
@@ -176,7 +191,7 @@ mod tests {
     fn a_root_certificate_asks_for_encryption() {
         let address =
             parse("postgres://log@h/log?sslrootcert=/etc/root.pem&connect_timeout=3").unwrap().remove(0);
-        assert_eq!(address.root.as_deref(), Some("/etc/root.pem"));
+        assert_eq!(address.root.as_deref(), Some("/etc/root.pem".as_ref()));
         assert_eq!(address.config.get_ssl_mode(), SslMode::Require);
         let strict = parse("postgres://log@h/log?sslmode=verify-full&sslrootcert=r").unwrap().remove(0);
         assert_eq!(strict.config.get_ssl_mode(), SslMode::Require);

@@ -38,6 +38,7 @@ mod payload;
 mod pool;
 mod query;
 mod read;
+mod security;
 mod session;
 mod shards;
 mod submit;

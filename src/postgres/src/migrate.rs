@@ -173,8 +173,9 @@ async fn check_distinct(databases: &[Database], until: Instant) -> Result<()> {
 
 /// While the cluster changes its leader there may be none.
 async fn wait_for_standby(database: &Database, until: Instant) -> Result<()> {
+    let query = Query::look(STANDBYS, Vec::new());
+    let mut found = database.call(&query, until).await?;
     loop {
-        let found = database.call(&Query::look(STANDBYS, Vec::new()), until).await?;
         let count = |column| found.rows.first().map_or(0, |row| row.get::<_, i64>(column));
         if count(0) > 0 {
             return Ok(());
@@ -192,6 +193,8 @@ async fn wait_for_standby(database: &Database, until: Instant) -> Result<()> {
             )));
         }
         time::sleep(PAUSE).await;
+        // If this poll runs into the deadline, the missing standby is the more useful error.
+        found = database.call(&query, until).await.unwrap_or(found);
     }
 }
 

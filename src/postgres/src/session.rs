@@ -126,8 +126,9 @@ impl Session {
             // PgBouncer rejects startup options unless it is configured to ignore them.
             Failure::Lost(why) if why.contains("unsupported startup parameter") => way.pooler_error(),
             Failure::Lost(why) if tls::is_refusal(&error) => {
-                let expected = "expected a server with a certificate that sslrootcert has signed, found";
-                Failure::Refused(Error::Invalid(format!("{shown}: {expected} {why}")))
+                let remedy =
+                    "check sslrootcert, the host name and the server's certificate, which must be X.509 v3";
+                Failure::Refused(Error::Invalid(format!("{shown}: {why}; {remedy}")))
             }
             Failure::Lost(why) => Failure::NotNow(why),
             other => other,

@@ -65,6 +65,15 @@ impl Store {
         Ok(Store(Here::new(Place::Service(connected))))
     }
 
+    /// Returns the address of a log in PostgreSQL without credentials, or `None` for any other log.
+    fn database_address(&self) -> PyResult<Option<String>> {
+        Ok(match self.0.get()? {
+            #[cfg(feature = "postgres")]
+            Place::Database(ingest) => Some(ingest.address()),
+            Place::Process(_) | Place::Service(_) => None,
+        })
+    }
+
     /// Appends a batch, and returns the first SeqId, the first log_offset and the count.
     #[pyo3(signature = (stream, batch, producer=None, next_offset=None))]
     fn append(

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use secrecy::{ExposeSecret as _, SecretString};
 use tonic::{Request, Status};
 
 use crate::config::ConfigError;
@@ -10,14 +11,15 @@ use crate::config::ConfigError;
 #[derive(Debug, Clone)]
 pub(crate) struct Access {
     /// `Bearer` and the token.
-    expected: Option<Box<[u8]>>,
+    expected: Option<SecretString>,
 }
 
 impl Access {
     pub(crate) fn load(token_file: Option<&Path>) -> Result<Self, ConfigError> {
         let Some(file) = token_file else { return Ok(Access { expected: None }) };
         let read = std::fs::read_to_string(file);
-        let text = read.map_err(|error| ConfigError(format!("token_file {}: {error}", file.display())))?;
+        // The path is not quoted because it may be the token itself, given by mistake.
+        let text = read.map_err(|error| ConfigError(format!("failed to read token_file: {error}")))?;
         match text.trim() {
             "" => Err(ConfigError(format!("token_file {}: expected a token, found none", file.display()))),
             // No other can be in a request's header.
@@ -25,14 +27,14 @@ impl Access {
                 "token_file {}: expected one line of visible ASCII characters, found others",
                 file.display()
             ))),
-            token => Ok(Access { expected: Some(format!("Bearer {token}").into_bytes().into()) }),
+            token => Ok(Access { expected: Some(format!("Bearer {token}").into()) }),
         }
     }
 
     pub(crate) fn check(&self, request: Request<()>) -> Result<Request<()>, Status> {
         let Some(expected) = &self.expected else { return Ok(request) };
         match request.metadata().get("authorization") {
-            Some(found) if same(found.as_bytes(), expected) => Ok(request),
+            Some(found) if same(found.as_bytes(), expected.expose_secret().as_bytes()) => Ok(request),
             Some(_) => {
                 Err(Status::unauthenticated("authorization: expected the server's token, found another"))
             }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use stratalog::ingest::{Error, Ingest, IngestOptions};
 use stratalog::{Durability, Options, SeqId};
+use stratalog_service::secret::REDACTED;
 use stratalog_service::{Config, config};
 use tokio::time;
 
@@ -41,6 +42,13 @@ pub(crate) async fn wait_for(config: &Config) -> Result<Opened, Box<dyn std::err
 /// The log, and where it is, in words.
 fn open(config: &Config) -> Result<(Arc<dyn Ingest>, String), Error> {
     if let Some(address) = &config.backend {
+        let address = address.expose_secret();
+        if address.contains(REDACTED) {
+            let text = format!(
+                "backend: --print-config replaced a secret with {REDACTED}; restore it or use PGPASSWORD"
+            );
+            return Err(stratalog::Error::Invalid(text).into());
+        }
         return in_postgres(address, config.one_node_is_enough);
     }
     let durability = match config.durability {

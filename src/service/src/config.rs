@@ -11,6 +11,7 @@ use figment::value::UncasedStr;
 use serde::{Deserialize, Serialize};
 
 use crate::output::Output;
+use crate::secret::{REDACTED, SecretUrl, may_contain_password};
 
 /// The prefix of the environment's variables. Two underscores stand for the dot: `STRATALOG_LIMITS__MESSAGE_BYTES`.
 pub const ENVIRONMENT: &str = "STRATALOG_";
@@ -30,7 +31,7 @@ pub struct Config {
     /// The directory of the log.
     pub directory: PathBuf,
     /// A log in PostgreSQL instead: `postgres://USER@HOST,HOST,HOST/DATABASE`.
-    pub backend: Option<String>,
+    pub backend: Option<SecretUrl>,
     /// Accepts a database server without standbys: what was acknowledged is lost with it.
     pub one_node_is_enough: bool,
     /// `sync`: a push that was acknowledged survives a power cut. `buffered`: a crash of the process only.
@@ -44,7 +45,7 @@ pub struct Config {
     /// A file with the token that requests must bear (`authorization: Bearer ...`). Without it: none.
     pub token_file: Option<PathBuf>,
     /// Where spans of requests go: a collector of OpenTelemetry, by OTLP over gRPC. Without it: nowhere.
-    pub trace_endpoint: Option<String>,
+    pub trace_endpoint: Option<SecretUrl>,
     /// Limits.
     pub limits: Limits,
     /// When space is given back.
@@ -159,21 +160,29 @@ impl Config {
         let mut figment = Figment::from(Serialized::defaults(Config::default()));
         if let Some(file) = file {
             if !file.is_file() {
+                let shown =
+                    if may_contain_password(&file.to_string_lossy()) { Path::new(REDACTED) } else { file };
                 let found = if file.exists() { "something else" } else { "none" };
-                return Err(ConfigError(format!("{}: expected a file, found {found}", file.display())));
+                return Err(ConfigError(format!("{}: expected a file, found {found}", shown.display())));
             }
+            check_syntax(file)?;
             figment = figment.merge(Toml::file_exact(file));
         }
         // Kubernetes tells each pod where a service `stratalog` is, in variables of the same prefix.
         let ours = |key: &UncasedStr| !key.starts_with("port") && !key.starts_with("service_");
         let figment = figment.merge(Env::prefixed(ENVIRONMENT).filter(ours).split("__"));
-        let config: Config = figment.extract().map_err(|error| ConfigError(said(&error)))?;
+        let config: Config = figment.extract().map_err(|error| ConfigError(said(error)))?;
         config.check()?;
         Ok(config)
     }
 
-    /// Refuses limits with which nothing could be served.
+    /// Refuses limits with which nothing could be served, and PEM data in place of a path, which would be printed.
     fn check(&self) -> Result<(), ConfigError> {
+        let mut files =
+            self.tls.iter().flat_map(|tls| [&tls.certificate, &tls.key].into_iter().chain(&tls.client_roots));
+        if files.any(|file| file.to_string_lossy().contains("-----BEGIN")) {
+            return Err(ConfigError("tls: give the path of a PEM file, not its contents".to_owned()));
+        }
         let limits = &self.limits;
         let ranges = [
             ("limits.message_bytes", limits.message_bytes, 1 << 16, i32::MAX as u64),
@@ -193,16 +202,37 @@ impl Config {
         }
     }
 
-    /// As a file for [`load`](Config::load).
+    /// As a file for [`load`](Config::load), with passwords redacted.
     #[must_use]
     pub fn to_toml(&self) -> String {
         toml::to_string_pretty(self).unwrap_or_default()
     }
 }
 
-/// What is wrong, and where.
-fn said(error: &figment::Error) -> String {
-    use figment::error::Kind;
+/// Reports a syntax error by line number. The parser's own message quotes the line, which may contain a password.
+fn check_syntax(file: &Path) -> Result<(), ConfigError> {
+    let text =
+        std::fs::read_to_string(file).map_err(|error| ConfigError(format!("{}: {error}", file.display())))?;
+    text.parse::<toml::Table>().map(drop).map_err(|error| {
+        let offset = error.span().map_or(0, |span| span.start);
+        let line = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+        ConfigError(format!(
+            "{}, line {line}: invalid TOML: {}",
+            file.display(),
+            error.message().replace('\n', "; ")
+        ))
+    })
+}
+
+/// Describes an error without quoting string values, which may be misplaced secrets.
+fn said(mut error: figment::Error) -> String {
+    use figment::error::{Actual, Kind};
+    if let Kind::InvalidType(Actual::Str(value), _)
+    | Kind::InvalidValue(Actual::Str(value), _)
+    | Kind::UnknownVariant(value, _) = &mut error.kind
+    {
+        REDACTED.clone_into(value);
+    }
     let mut text = error.to_string();
     if let Kind::UnknownField(found, known) = &error.kind {
         let distance = |key: &&&str| strsim::damerau_levenshtein(found, key);

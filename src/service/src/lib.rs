@@ -27,6 +27,7 @@ pub mod moving;
 mod output;
 mod purger;
 mod refusal;
+pub mod secret;
 mod server;
 mod status;
 mod traces;

@@ -9,9 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use backend::Opened;
+use clap::error::{ContextKind, ContextValue};
 use clap::{Parser, Subcommand};
 use stratalog::{LogOffset, StreamId};
 use stratalog_service::moving::{self, Place};
+use stratalog_service::secret::{REDACTED, SecretUrl, may_contain_password};
 use stratalog_service::{Config, Output, Server, config};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -38,7 +40,7 @@ struct Arguments {
     dir: Option<PathBuf>,
     /// A log in PostgreSQL instead: postgres://USER@HOST,HOST,HOST/DATABASE
     #[arg(long, value_name = "ADDRESS")]
-    backend: Option<String>,
+    backend: Option<SecretUrl>,
     /// Accept a database server without standbys: what was acknowledged is lost with it
     #[arg(long)]
     one_node_is_enough: bool,
@@ -46,7 +48,7 @@ struct Arguments {
     /// log_offset up to which it is compacted
     #[arg(long, value_name = "FILE")]
     positions: Option<PathBuf>,
-    /// Print the configuration as it would be used, and end
+    /// Print the configuration as it would be used, with passwords redacted, and exit
     #[arg(long)]
     print_config: bool,
 }
@@ -57,10 +59,10 @@ enum Task {
     Move {
         /// A directory, or postgres://USER@HOST,HOST,HOST/DATABASE
         #[arg(long, value_name = "PLACE")]
-        from: String,
+        from: SecretUrl,
         /// A directory, or postgres://USER@HOST,HOST,HOST/DATABASE
         #[arg(long, value_name = "PLACE")]
-        to: String,
+        to: SecretUrl,
         /// Only this one: a name or a UUID. May be given several times
         #[arg(long, value_name = "NAME")]
         collection: Vec<String>,
@@ -77,8 +79,18 @@ fn address(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| format!("expected {}", config::AN_ADDRESS))
 }
 
+/// Removes a misplaced connection string from a usage error.
+fn redact(mut error: clap::Error) -> clap::Error {
+    for kind in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand, ContextKind::InvalidValue] {
+        if error.get(kind).is_some_and(|value| may_contain_password(&value.to_string())) {
+            error.insert(kind, ContextValue::String(REDACTED.to_owned()));
+        }
+    }
+    error
+}
+
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = Arguments::try_parse().unwrap_or_else(|error| redact(error).exit());
     let mut output = Output::Text;
     match run(&arguments, &mut output) {
         Ok(()) => ExitCode::SUCCESS,
@@ -93,6 +105,7 @@ fn main() -> ExitCode {
 fn run(arguments: &Arguments, said: &mut Output) -> Result<(), Box<dyn Error + Send + Sync>> {
     if let Some(Task::Move { from, to, collection, keep, one_node_is_enough }) = &arguments.task {
         let only: Vec<_> = collection.iter().map(|name| StreamId::named(name)).collect();
+        let (from, to) = (from.expose_secret(), to.expose_secret());
         if from == to {
             return Err(
                 config::ConfigError::new("--to: expected another place than --from".to_owned()).into()
@@ -120,6 +133,10 @@ fn run(arguments: &Arguments, said: &mut Output) -> Result<(), Box<dyn Error + S
     }
     if config.directory.as_os_str().is_empty() && config.backend.is_none() {
         let text = "directory: expected a path, found an empty text";
+        return Err(config::ConfigError::new(text.to_owned()).into());
+    }
+    if may_contain_password(&config.directory.to_string_lossy()) {
+        let text = "directory: expected a path, found an address; use --backend for PostgreSQL";
         return Err(config::ConfigError::new(text.to_owned()).into());
     }
     config.one_node_is_enough |= arguments.one_node_is_enough;

@@ -92,7 +92,7 @@ impl Server {
             snapshot::remove_old(&config.directory);
         }
         let purger = Purger::new(ingest.as_ref(), keep, keep_deleted.map(Duration::from_secs))?;
-        let traces = config.trace_endpoint.as_deref().map(Traces::to).transpose()?;
+        let traces = config.trace_endpoint.as_ref().map(Traces::to).transpose()?;
         let listener = bind("listen", config.listen).await?;
         let address = listener.local_addr()?;
         let status = match config.status_listen {
@@ -299,7 +299,9 @@ fn with_tls(server: transport::Server, config: &Config) -> Result<transport::Ser
     use tonic::transport::{Certificate, Identity, ServerTlsConfig};
     let Some(files) = &config.tls else { return Ok(server) };
     let read = |what: &str, file: &std::path::Path| {
-        std::fs::read(file).map_err(|error| ConfigError(format!("tls.{what} {}: {error}", file.display())))
+        // The path is not quoted because it may be the key itself, given by mistake.
+        std::fs::read(file)
+            .map_err(|error| ConfigError(format!("failed to read the file in tls.{what}: {error}")))
     };
     let identity = Identity::from_pem(read("certificate", &files.certificate)?, read("key", &files.key)?);
     let mut tls = ServerTlsConfig::new().identity(identity).timeout(ANSWER_WITHIN);

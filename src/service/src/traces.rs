@@ -4,7 +4,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, Uri};
 use opentelemetry::trace::{
     Span as _, SpanBuilder, SpanContext, SpanId, SpanKind, Status, TraceContextExt as _, TraceFlags, TraceId,
     TraceState, Tracer as _, TracerProvider as _,
@@ -16,6 +16,7 @@ use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 use tonic::Code;
 
 use crate::config::ConfigError;
+use crate::secret::SecretUrl;
 
 /// How long the collector may take for the last spans.
 const LAST_SPANS: Duration = Duration::from_secs(1);
@@ -34,13 +35,28 @@ pub(crate) struct Begun {
 }
 
 impl Traces {
-    pub(crate) fn to(endpoint: &str) -> Result<Traces, ConfigError> {
-        let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).build();
-        let exporter = exporter.map_err(|error| {
-            ConfigError::new(format!(
-                "trace_endpoint: expected one such as http://127.0.0.1:4317, found {endpoint}: {error}"
-            ))
-        })?;
+    pub(crate) fn to(endpoint: &SecretUrl) -> Result<Traces, ConfigError> {
+        // The exporter would use plaintext for any unknown scheme, and ignores credentials and certificates.
+        let url = endpoint.expose_secret();
+        if url.contains('@') || !url.parse::<Uri>().is_ok_and(|uri| uri.scheme_str() == Some("http")) {
+            return Err(ConfigError(format!(
+                "trace_endpoint: expected one such as http://127.0.0.1:4317, found {endpoint:?}. TLS and credentials are \
+                 not supported; export through a local collector"
+            )));
+        }
+        for prefix in ["OTEL_EXPORTER_OTLP", "OTEL_EXPORTER_OTLP_TRACES"] {
+            for setting in ["CERTIFICATE", "CLIENT_CERTIFICATE", "CLIENT_KEY"] {
+                let name = format!("{prefix}_{setting}");
+                if std::env::var_os(&name).is_some_and(|value| !value.is_empty()) {
+                    return Err(ConfigError(format!(
+                        "trace_endpoint: {name} is set, but traces cannot be exported over TLS; unset it and export \
+                         through a local collector"
+                    )));
+                }
+            }
+        }
+        let exporter = SpanExporter::builder().with_tonic().with_endpoint(url).build();
+        let exporter = exporter.map_err(|error| ConfigError(format!("trace_endpoint: {error}")))?;
         let resource = Resource::builder().with_service_name("stratalogd").build();
         let provider =
             SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build();

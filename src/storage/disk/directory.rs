@@ -266,10 +266,18 @@ impl Directory {
     }
 }
 
-/// An address would become a directory of that name. It is not shown: it may have a password.
+/// Refuses a URL or connection string, which would otherwise become the name of a directory.
+///
+/// The error does not quote the path because it may contain a password.
 fn check_is_path(path: &Path) -> Result<()> {
-    if path.to_string_lossy().contains("://") {
-        let text = "directory: expected a path, found an address with ://; a log in files is opened by its directory";
+    const KEYWORDS: [&str; 7] = ["host=", "hostaddr=", "port=", "dbname=", "user=", "sslmode=", "service="];
+    let text = path.to_string_lossy().to_lowercase().replace(char::is_whitespace, "");
+    let is_connection_string = KEYWORDS.iter().any(|keyword| text.starts_with(keyword))
+        || text.contains("password=")
+        || text.split_once(':').is_some_and(|(_, rest)| rest.contains('@'));
+    if text.contains("://") || is_connection_string && !text.starts_with(['/', '.']) {
+        let text = "directory: expected a path, found an address or connection string. Where PostgreSQL is supported, \
+                    use a postgres:// URL; if this is a directory, start its path with ./";
         return Err(Error::Invalid(text.to_owned()));
     }
     Ok(())

@@ -82,7 +82,7 @@ fn serve(schema: &str) -> (RemoteIngest, (oneshot::Sender<()>, JoinHandle<()>)) 
     let ingest = Arc::new(options(schema).connect(&spread()).unwrap());
     let mut config = Config::default();
     config.listen.set_port(0);
-    (config.drain_ms, config.allow_reset, config.backend) = (0, true, Some(spread()));
+    (config.drain_ms, config.allow_reset, config.backend) = (0, true, Some(spread().into()));
     let server = SERVICES.block_on(Server::bind(ingest, config)).unwrap();
     let address = format!("http://{}", server.address());
     let (stop, stopped) = oneshot::channel::<()>();

@@ -1,42 +1,109 @@
-//! Connections are encrypted if the address names a certificate, and the server must have one that it has signed.
+//! A connection is encrypted as the address and the environment demand, or it is refused.
 
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::process::Command;
 
-use stratalog::ingest::Producer;
+use crate::processes::PrivateServer;
+use crate::support::{address, options, schema, sql};
 
-use crate::support::{address, collection, options, record, schema, sql, until};
+const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../service/tests/data");
+const ENCRYPTED: &str = "ssl: t";
+const PLAINTEXT: &str = "ssl: f";
 
-fn data(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../service/tests/data").join(name)
-}
-
-/// The server writes the file: it must be its own.
-fn give(name: &str) {
-    let text = std::fs::read_to_string(data(name)).unwrap();
-    let lines = format!("select unnest(string_to_array('{}', E'\\n'))", text.trim());
-    sql(&address(), &format!("copy ({lines}) to program 'umask 077; cat > {name}'"));
+/// Connects once per (URL parameters, environment, expected output), in a child process that has that environment.
+fn check(server: &PrivateServer, cases: &[(&str, &str, &str)]) {
+    for (parameters, variables, expected) in cases {
+        let output = Command::new(std::env::current_exe().unwrap())
+            .args(["--exact", "encrypted::report_encryption", "--include-ignored", "--nocapture"])
+            .current_dir(DATA)
+            .envs([
+                ("TEST_POSTGRES", server.address.as_str()),
+                ("TEST_PARAMETERS", parameters),
+                ("HOME", DATA),
+            ])
+            .envs(variables.split_whitespace().map(|variable| variable.split_once('=').unwrap()))
+            .output()
+            .unwrap();
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            output.status.success() && printed.contains(expected),
+            "{parameters} {variables}: {output:?}"
+        );
+    }
 }
 
 #[test]
-fn a_server_with_the_certificate_is_spoken_to_in_secret_and_another_is_refused() {
-    for name in ["server.pem", "server.key"] {
-        give(name);
+#[ignore = "runs as a child process of another test"]
+fn report_encryption() {
+    let (name, parameters) = (schema(), std::env::var("TEST_PARAMETERS").unwrap_or_default());
+    match options("encrypted").connect(&format!("{}?application_name={name}&{parameters}", address())) {
+        Ok(_ingest) => {
+            let query = "select bool_and(ssl) from pg_stat_ssl join pg_stat_activity using (pid)";
+            let plain = format!("{}?sslmode=disable", address());
+            println!("ssl: {}", sql(&plain, &format!("{query} where application_name = '{name}'")));
+        }
+        Err(error) => {
+            assert_eq!(error.kind(), stratalog::ErrorKind::InvalidCall, "{error}");
+            println!("{error}");
+        }
     }
-    for setting in ["ssl_cert_file = 'server.pem'", "ssl_key_file = 'server.key'", "ssl = on"] {
-        sql(&address(), &format!("alter system set {setting}"));
+}
+
+#[test]
+fn connections_are_encrypted_as_requested_or_refused() {
+    let server = PrivateServer::start();
+    let no_tls = "does not support TLS";
+    check(
+        &server,
+        &[
+            ("", "", PLAINTEXT),
+            ("sslmode=prefer", "", PLAINTEXT),
+            ("", "PGSSLMODE=require", no_tls),
+            ("", "PGREQUIRESSL=1", no_tls),
+            ("", "PGSSLMODE=verify-full PGSSLROOTCERT=root.pem", no_tls),
+            ("sslmode=require", "", no_tls),
+            ("sslmode=prefer&sslrootcert=root.pem", "", no_tls),
+        ],
+    );
+
+    // The server writes the files itself because it must own its key.
+    for (setting, name) in [("ssl_cert_file", "server.pem"), ("ssl_key_file", "server.key")] {
+        let text = std::fs::read_to_string(Path::new(DATA).join(name)).unwrap();
+        let lines = format!("select unnest(string_to_array('{}', E'\\n'))", text.trim());
+        sql(&server.address, &format!("copy ({lines}) to program 'umask 077; cat > {name}'"));
+        server.set(setting, name);
     }
-    sql(&address(), "select pg_reload_conf()");
-    until("a server that encrypts", || sql(&address(), "show ssl") == "on");
-    let schema = schema();
-    let with = |root: &str| format!("{}?sslrootcert={}", address(), data(root).display());
-    let ingest = options(&schema).connect(&with("root.pem")).unwrap();
-    ingest.submit_embedding(collection(1), &record("a")).unwrap();
-    assert_ne!(sql(&address(), "select count(*) from pg_stat_ssl where ssl"), "0");
-    let began = Instant::now();
-    let other = options(&schema).deadline(Duration::from_secs(300)).connect(&with("client.pem")).unwrap_err();
-    assert!(other.to_string().contains("expected a server with a certificate"), "{other}");
-    assert!(began.elapsed() < Duration::from_secs(100), "it tries again what can't succeed");
-    let none = options(&schema).connect(&with("server.key")).unwrap_err();
-    assert!(none.to_string().contains("expected certificates"), "{none}");
+    server.set("ssl", "on");
+    let untrusted = "invalid peer certificate";
+    check(
+        &server,
+        &[
+            ("", "", ENCRYPTED),
+            ("sslmode=allow", "", ENCRYPTED),
+            ("sslmode=prefer", "", ENCRYPTED),
+            ("sslmode=require", "PGSSLMODE=disable", ENCRYPTED),
+            ("sslmode=disable&ssl%6dode=require", "", ENCRYPTED),
+            ("sslmode=verify-ca&sslrootcert=root.pem", "", ENCRYPTED),
+            ("sslmode=verify-full&sslrootcert=.%2Froot.pem", "", ENCRYPTED),
+            ("sslrootcert=root.pem", "PGSSLMODE=disable", ENCRYPTED),
+            ("", "PGSSLMODE=verify-full PGSSLROOTCERT=root.pem PGGSSENCMODE=disable", ENCRYPTED),
+            ("sslmode=disable", "PGSSLMODE=require PGSSLROOTCERT=root.pem", PLAINTEXT),
+            ("", "PGSSLMODE=disable", PLAINTEXT),
+            ("sslrootcert=client.pem", "", untrusted),
+            ("sslmode=require", "PGSSLROOTCERT=client.pem", untrusted),
+            ("sslrootcert=server.key", "", "expected certificates"),
+            ("sslrootcert=system", "", "not supported"),
+            ("sslmode=disable&sslrootcert=root.pem", "", "conflicts"),
+            ("sslmode=verify-ca", "", "needs a root certificate"),
+            ("", "PGSSLMODE=verify-full", "needs a root certificate"),
+            ("", "PGSSLMODE=verify_full", "invalid sslmode"),
+            ("", "PGCHANNELBINDING=require", "channel binding"),
+            ("sslcert=client.pem", "", "sslcert"),
+            ("", "PGSSLCERT=client.pem", "PGSSLCERT"),
+            ("", "PGSSLCRL=revoked.pem", "PGSSLCRL"),
+            ("", "PGGSSENCMODE=require", "PGGSSENCMODE"),
+            ("", "PGSSLMINPROTOCOLVERSION=TLSv1.3", "PGSSLMINPROTOCOLVERSION"),
+            ("", "PGSERVICE=production", "PGSERVICE"),
+        ],
+    );
 }

@@ -23,7 +23,7 @@ fn a_process_that_serves() {
     let ingest = Arc::new(options(&told("SERVED_SCHEMA")).connect(&address()).unwrap());
     let mut config = Config::default();
     config.listen.set_port(told("SERVED_PORT").parse().unwrap());
-    config.backend = Some(address());
+    config.backend = Some(address().into());
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let server = Server::bind(ingest, config).await.unwrap();
         server.run(std::future::pending()).await.unwrap();

@@ -31,7 +31,7 @@ fn metrics_say_at_once_that_nothing_is_committed_and_the_service_ends_soon() {
     let mut config = Config::default();
     config.listen.set_port(0);
     (config.status_listen, config.drain_ms) = (Some(([127, 0, 0, 1], 0).into()), 0);
-    config.backend = Some(address());
+    config.backend = Some(address().into());
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let server = runtime.block_on(Server::bind(Arc::clone(&ingest) as _, config)).unwrap();
     let (status, (stop, stopped)) = (server.status_address().unwrap(), oneshot::channel::<()>());

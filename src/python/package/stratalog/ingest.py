@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -99,8 +98,9 @@ class Ingest(Opened):
         names of collections.
         """
         ingest = cls.__new__(cls)
-        # Without passwords.
-        ingest._begin(_native.Store.connect(address, dict(options)), re.sub(r"//[^/\s]*@", "//", address))
+        store = _native.Store.connect(address, dict(options))
+        # A service address is safe to show because the client accepts only a scheme, host and port.
+        ingest._begin(store, store.database_address() or address)
         return ingest
 
     def submit(

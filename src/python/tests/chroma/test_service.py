@@ -75,7 +75,7 @@ def test_a_directory_stays_with_its_log(tmp_path: Path) -> None:
 
 
 def test_an_address_that_is_none_is_refused() -> None:
-    with pytest.raises(ValueError, match=r"expected one such as 127.0.0.1:50051, found 'http://here'"):
+    with pytest.raises(ValueError, match=r"must be a host and port, such as 127.0.0.1:50051$"):
         stratalog.chroma.client(service="http://here")
 
 

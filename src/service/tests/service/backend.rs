@@ -68,7 +68,7 @@ impl TestLog {
     /// Points a service's configuration at this log.
     pub(crate) fn configure(&self, config: &mut Config) {
         config.directory = self.directory();
-        config.backend = self.url();
+        config.backend = self.url().map(Into::into);
     }
 
     /// The arguments that make `stratalogd` serve this log.

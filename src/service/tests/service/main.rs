@@ -22,6 +22,7 @@ mod own_interface;
 mod push_and_pull;
 mod refusals;
 mod running;
+mod secrets;
 mod status;
 #[cfg(feature = "tls")]
 mod tls;

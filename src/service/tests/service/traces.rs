@@ -43,7 +43,7 @@ fn a_request_is_a_span_in_the_trace_that_its_client_names() {
                 .add_service(served)
                 .serve_with_incoming(TcpListenerStream::new(listener)),
         );
-        let mut service = Running::with(|config| config.trace_endpoint = Some(endpoint)).await;
+        let mut service = Running::with(|config| config.trace_endpoint = Some(endpoint.into())).await;
         let (w3c, chroma) = ("0af7651916cd43dd8448eb211c80319c", "1bf7651916cd43dd8448eb211c80319c");
         let parent = "b7ad6b7169203331";
         for headers in [

@@ -36,8 +36,8 @@ def settings(service: str | None = None, **others: object) -> Settings:
     if service is not None:
         implementation = f"{__name__}.{ServiceLog.__name__}"
         host, _, port = service.rpartition(":")
-        if not host or "/" in host or not port.isdecimal():
-            raise ValueError(f"service: expected one such as 127.0.0.1:50051, found {service!r}")
+        if not host or "/" in host or "@" in host or not port.isdecimal():
+            raise ValueError("service must be a host and port, such as 127.0.0.1:50051")
         others |= {"chroma_logservice_host": host, "chroma_logservice_port": int(port)}
     return Settings(
         chroma_api_impl="chromadb.api.segment.SegmentAPI",

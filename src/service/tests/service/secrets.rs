@@ -1,0 +1,157 @@
+//! Passwords, tokens and private keys never appear in output, and TLS settings are never ignored.
+
+use std::process::Command;
+use std::time::Duration;
+
+use stratalog::StreamId;
+use stratalog::ingest::{Ingest as _, LocalIngest, OperationRecord, Producer as _};
+use stratalog_client::ClientOptions;
+use stratalog_service::Config;
+
+const SECRET: &str = "hunter2";
+
+const MALFORMED: [&str; 17] = [
+    "host=db password=hunter2",
+    "password = 'x hunter2' host = db",
+    "Server=db;Password=hunter2",
+    "log:hunter2@db/log",
+    "postgres:/log:hunter2@db/log",
+    "postgress://db/log?password=hunter2",
+    "postgres://log:x@hunter2@db/log",
+    "postgres://log:x@y?hunter2=z@db/log",
+    "postgres://log:x hunter2@db/log",
+    "postgres://log:hunter2/log",
+    "postgres://db:5432/log?password=x@hunter2",
+    "postgres://db/log?password=x&hunter2=y",
+    "postgres://db/log&password=hunter2",
+    "postgres://db/log?schema=a?password=hunter2",
+    "postgres://db/log?sslrootcert=a;password=hunter2",
+    "postgres://db/log?sslpassword=hunter2",
+    "http://log:hunter2@db:1",
+];
+
+/// Runs the daemon to completion, checks that it leaks no secret, and returns whether it succeeded and its output.
+fn run(arguments: &[&str], variables: &[(&str, &str)], config: &str) -> (bool, String) {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("config"), config).unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_stratalogd"))
+        .current_dir(&directory)
+        .args(arguments)
+        // No interface has this address, so a configuration that is wrongly accepted cannot hang the test.
+        .env("STRATALOG_LISTEN", "192.0.2.1:1")
+        .envs(variables.iter().copied())
+        .output()
+        .unwrap();
+    let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(!printed.contains(SECRET), "{arguments:?} {config}: {printed}");
+    for entry in directory.path().read_dir().unwrap() {
+        let name = entry.unwrap().file_name();
+        assert!(name == "config" || name == "stratalog-data", "{arguments:?} created {name:?}");
+    }
+    (output.status.success(), printed)
+}
+
+#[test]
+fn printed_configuration_is_redacted() {
+    for address in [
+        "postgres://log:hunter2@north,[::1]:5433/log",
+        "a=postgres://log@db/a?password=hunter2&sslmode=require b=postgres://log:hunter2@db/b",
+        "postgres://log@db/log?schema=second&sslrootcert=/etc/root.pem",
+    ] {
+        let (_, printed) = run(&["--print-config", "--backend", address], &[], "");
+        assert!(printed.contains(&address.replace(SECRET, "[REDACTED]")), "{printed}");
+    }
+    for address in MALFORMED {
+        let variables = [("STRATALOG_BACKEND", address), ("STRATALOG_TRACE_ENDPOINT", address)];
+        assert!(run(&["--print-config"], &variables, "").0);
+        assert!(run(&["--help"], &variables, "").0);
+        let mut config = Config::default();
+        (config.backend, config.trace_endpoint) = (Some(address.into()), Some(address.into()));
+        assert!(!format!("{config:?}").contains(SECRET));
+    }
+    let (_, printed) = run(&["--backend", "postgres://log:[REDACTED]@db/log"], &[], "");
+    assert!(printed.contains("--print-config"), "{printed}");
+}
+
+#[test]
+fn malformed_and_misplaced_addresses_are_refused_without_being_shown() {
+    let directory = tempfile::tempdir().unwrap();
+    let source = LocalIngest::open(directory.path()).unwrap();
+    source.submit_embedding(StreamId::from_u128(1), &OperationRecord::delete("a")).unwrap();
+    source.close().unwrap();
+    let log = directory.path().to_str().unwrap();
+    for address in MALFORMED {
+        for arguments in [
+            &["move", "--from", log, "--to", address][..],
+            &["move", "--from", address, "--to", log],
+            &["--backend", address],
+            &["--print-config", "--dir", address],
+            &["--config", address],
+            &["--listen", address],
+            &["move", address],
+            &[address],
+        ] {
+            assert!(!run(arguments, &[], "").0, "{arguments:?}");
+        }
+    }
+}
+
+#[test]
+fn configuration_errors_name_the_location_but_not_the_value() {
+    for (config, location) in [
+        ("\nbackend = \"postgres://log:hunter2@db/log", "line 2"),
+        ("backend = postgres://log:hunter2@db/log", "line 1"),
+        ("token = 'hunter2'", "token"),
+        ("token_file = 'hunter2'", "token_file"),
+        ("tls = 'hunter2'", "tls"),
+        ("durability = 'hunter2'", "durability"),
+        ("[tls]\ncertificate = 'config'\nkey = 'hunter2'", "tls"),
+        ("[tls]\ncertificate = 'config'\nkey = '-----BEGIN PRIVATE KEY-----hunter2'", "path of a PEM file"),
+        ("trace_endpoint = 'http://log:hunter2@collector:4317'", "trace_endpoint"),
+    ] {
+        let (succeeded, printed) = run(&["--config", "config"], &[], config);
+        assert!(!succeeded && printed.contains(location), "{config}: {printed}");
+    }
+}
+
+#[test]
+fn incomplete_or_unsupported_tls_settings_are_refused() {
+    let certificate =
+        ("STRATALOG_TLS__CERTIFICATE", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/server.pem"));
+    let key = ("STRATALOG_TLS__KEY", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/server.key"));
+    let empty_roots = ("STRATALOG_TLS__CLIENT_ROOTS", "config");
+    let traces = |endpoint| ("STRATALOG_TRACE_ENDPOINT", endpoint);
+    for (variables, reason) in [
+        (&[certificate][..], "`key`"),
+        (&[key], "`certificate`"),
+        (&[empty_roots], "`certificate`"),
+        (&[certificate, key, empty_roots], "tls:"),
+        (&[traces("https://collector:4317")], "trace_endpoint"),
+        (&[traces("grpcs://collector:4317")], "trace_endpoint"),
+        (&[traces("http://collector:4317"), ("OTEL_EXPORTER_OTLP_CERTIFICATE", "a")], "OTLP_CERTIFICATE"),
+    ] {
+        let (succeeded, printed) = run(&[], variables, "");
+        assert!(!succeeded && printed.contains(reason), "{variables:?}: {printed}");
+    }
+}
+
+#[test]
+fn the_client_shows_no_secret() {
+    let shown = format!("{:?}", ClientOptions::new().token(SECRET).identity("certificate", [251, 252]));
+    assert!(!shown.contains(SECRET) && !shown.contains("251, 252"), "{shown}");
+    for address in
+        MALFORMED.into_iter().chain(["http://db:1?token=hunter2", "http://db:1#hunter2", "http://a:hunter2"])
+    {
+        let error = ClientOptions::new().deadline(Duration::ZERO).connect(address).unwrap_err();
+        assert!(!format!("{error} {error:?}").contains(SECRET), "{error}");
+    }
+}
+
+#[test]
+fn the_client_refuses_tls_options_on_a_plaintext_address() {
+    let options = ClientOptions::new().deadline(Duration::ZERO);
+    for options in [options.clone().root("root"), options.identity("certificate", "key")] {
+        let error = options.connect("http://127.0.0.1:1").unwrap_err().to_string();
+        assert!(error.contains("use https://"), "{error}");
+    }
+}
