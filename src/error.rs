@@ -243,6 +243,8 @@ pub enum Error {
         /// What happened instead, in words.
         why: String,
     },
+    /// The call's [`Cancellation`](crate::ingest::Cancellation) was cancelled before it wrote anything.
+    Cancelled,
     /// The log is elsewhere, and its answer did not come: what the call was to write may be there or not. Read what the
     /// log holds now. A batch with a producer and a sequence number may be submitted again.
     OutcomeUnknown {
@@ -362,6 +364,7 @@ impl Error {
             Error::QueueFull { .. } | Error::Locked { .. } | Error::Unreachable { .. } | Error::Io { .. } => {
                 ErrorKind::Retry
             }
+            Error::Cancelled => ErrorKind::Retry,
             Error::Remote { kind, .. } => *kind,
             Error::Closed | Error::Poisoned(_) | Error::Internal(_) => ErrorKind::Reopen,
             Error::Corrupt(_) => ErrorKind::Repair,
@@ -552,6 +555,7 @@ impl fmt::Display for Error {
                 "a purge or a repair dropped SeqIds {first} to {}; read on from SeqId {next}",
                 next.previous()
             ),
+            Error::Cancelled => f.write_str("the call was cancelled; nothing was written"),
             Error::Unreachable { address, why } => write!(
                 f,
                 "expected a log at {address}, found none that answers: {why}; nothing was written, try again later"

@@ -45,6 +45,7 @@ mod record;
 mod submit_options;
 mod unseen_failures;
 
+pub use crate::log::cancellation::Cancellation;
 pub use codec::{
     DecodeError, EmbeddingView, EncodeError, MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES,
     MAX_PAYLOAD_BYTES, MetadataView, RECORD_VERSION, RecordView, ValueView,

@@ -11,6 +11,8 @@ pub enum Condition {
     NextOffset(LogOffset),
     /// None of these ids was written after that log_offset.
     /// Otherwise [`Error::IdConflict`](super::Error::IdConflict) names the id and its newest record.
+    /// A local log gives up with [`Error::Conflict`](crate::Error::Conflict) if other writers overtake the batch for
+    /// 30 seconds.
     NoneWritten {
         /// The ids the caller has looked at. Without any the condition holds.
         ids: Vec<String>,

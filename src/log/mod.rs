@@ -3,6 +3,7 @@
 
 pub(crate) mod append;
 pub(crate) mod calls;
+pub(crate) mod cancellation;
 mod close;
 pub(crate) mod core;
 mod follower;

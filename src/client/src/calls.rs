@@ -184,6 +184,10 @@ impl Calls {
                 return Err(self.unanswered(&status, may_have_arrived));
             }
             time::sleep(pause).await;
+            // On a loaded machine the sleep can overrun the deadline.
+            if Instant::now() >= end {
+                return Err(self.unanswered(&status, may_have_arrived));
+            }
             pause = (pause * 2).min(LONGEST_PAUSE);
         }
     }

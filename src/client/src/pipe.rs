@@ -72,7 +72,25 @@ impl Numbered {
     }
 }
 
+/// A request in the send queue of a connection.
+struct Outgoing {
+    request: SubmitRequest,
+    deadline: Instant,
+}
+
+impl Outgoing {
+    /// Adds the remaining time, so that the service does not write the batch after its caller has given up.
+    fn into_request(self) -> SubmitRequest {
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        SubmitRequest { timeout_ms: u32::try_from(remaining.as_millis()).ok(), ..self.request }
+    }
+}
+
 impl Batch {
+    fn outgoing(&self) -> Outgoing {
+        Outgoing { request: self.request.clone(), deadline: self.deadline }
+    }
+
     /// Whether its producer may have submitted `other` too.
     fn has_same_producer(&self, other: &Batch) -> bool {
         let producers = [self, other].map(|batch| batch.producer.callers().map(|(producer, _)| producer));
@@ -163,7 +181,7 @@ impl Pipe {
         let (send, sent) = mpsc::unbounded_channel();
         for batch in &mut self.unanswered {
             batch.is_repeated = batch.may_have_arrived;
-            let _ = send.send(batch.request.clone());
+            let _ = send.send(batch.outgoing());
         }
         // Batches leave as soon as there is a connection, and before there is any answer. A deadline that is over before
         // keeps them here.
@@ -171,7 +189,7 @@ impl Pipe {
         let may_leave = Arc::clone(&leave);
         let sent = UnboundedReceiverStream::new(sent).take_while(move |_| *may_leave.get_or_init(|| true));
         let mut client = self.calls.client();
-        let mut connecting = pin!(client.submit_all(self.calls.endless(sent)));
+        let mut connecting = pin!(client.submit_all(self.calls.endless(sent.map(Outgoing::into_request))));
         let connected = loop {
             tokio::select! {
                 connected = &mut connecting => break Some(connected),
@@ -202,10 +220,10 @@ impl Pipe {
     async fn answered(
         &mut self,
         answers: &mut Streaming<SubmitOutcome>,
-        send: &mpsc::UnboundedSender<SubmitRequest>,
+        send: &mpsc::UnboundedSender<Outgoing>,
     ) -> bool {
         let (mut any, mut is_closed) = (false, false);
-        // What waits to be sent leaves later, though its deadline is over.
+        // A queued batch is sent even after its deadline, with a timeout of 0.
         let leave = OnceLock::from(true);
         loop {
             if is_closed && self.unanswered.is_empty() {
@@ -231,7 +249,7 @@ impl Pipe {
                 },
                 batch = self.submitted.recv(), if !is_closed => match batch {
                     Some(batch) => {
-                        let _ = send.send(batch.request.clone());
+                        let _ = send.send(batch.outgoing());
                         self.add(batch);
                     }
                     None => is_closed = true,
@@ -327,11 +345,7 @@ impl Pipe {
 
     /// Tells batches that they have waited for too long. Those that their producers submitted after them fail too: see
     /// [`UnseenFailures`]. Unless `leave` says that they left, they don't any more. False if it is not time yet.
-    fn expire(
-        &mut self,
-        leave: &OnceLock<bool>,
-        send: Option<&mpsc::UnboundedSender<SubmitRequest>>,
-    ) -> bool {
+    fn expire(&mut self, leave: &OnceLock<bool>, send: Option<&mpsc::UnboundedSender<Outgoing>>) -> bool {
         let failures = Arc::clone(&self.failures);
         let mut failures = failures.lock();
         failures.forget_seen();
@@ -358,7 +372,7 @@ impl Pipe {
         let mut new = self.unanswered.split_off(before);
         new.retain(|batch| batch.waiting.is_some());
         if let Some(send) = send {
-            new.iter().for_each(|batch| drop(send.send(batch.request.clone())));
+            new.iter().for_each(|batch| drop(send.send(batch.outgoing())));
         }
         self.unanswered.append(&mut new);
         let waiting = self.unanswered.iter().filter(|batch| batch.waiting.is_some());

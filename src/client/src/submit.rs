@@ -140,6 +140,8 @@ impl RemoteIngest {
             producer: Some(producer.on_the_wire()),
             condition,
             fail_if_full: options.fails_if_full(),
+            // Reserves space for the size check. The remaining time is filled in when the batch is sent.
+            timeout_ms: Some(u32::MAX),
             ..Default::default()
         };
         let (size, limit) = (request.encoded_len() as u64, inner.max_message_bytes);

@@ -1,5 +1,7 @@
 //! Records on their way into the log.
 
+use std::time::Duration;
+
 use super::LocalIngest;
 use super::written::Written;
 use crate::batch::Batch;
@@ -9,7 +11,12 @@ use crate::ingest::contract::Producer;
 use crate::ingest::error::{Error, Result};
 use crate::ingest::pending::PendingSubmit;
 use crate::ingest::submit_options::{Condition, SubmitOptions};
+use crate::log::cancellation::Cancellation;
 use crate::log::{AppendOptions, Appended, PurgePoint};
+use crate::sync::Instant;
+
+/// How long a conditional submit competes with other writers before it reports a conflict.
+const CONTENTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Producer for LocalIngest {
     fn submit_batch(&self, collection: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
@@ -81,6 +88,7 @@ impl LocalIngest {
         options: &SubmitOptions,
         append: impl Fn(&AppendOptions) -> error::Result<T>,
     ) -> Result<T> {
+        let append = |options: &AppendOptions| Cancellation::check_current().and_then(|()| append(options));
         let mut of_log = AppendOptions::new();
         if let Some((producer, sequence)) = options.producer {
             of_log = of_log.producer(producer, sequence);
@@ -92,7 +100,7 @@ impl LocalIngest {
             None => Ok(append(&of_log)?),
             Some(Condition::NextOffset(next)) => Ok(append(&of_log.first_log_offset(*next))?),
             Some(Condition::NoneWritten { ids, since }) => {
-                let refused = match self.append_if_none_written(collection, ids, *since, &of_log, &append) {
+                let refused = match self.append_if_none_written(collection, ids, *since, &of_log, append) {
                     Err(refused) if options.producer.is_some() => refused,
                     outcome => return outcome,
                 };
@@ -116,10 +124,11 @@ impl LocalIngest {
         append: impl Fn(&AppendOptions) -> error::Result<T>,
     ) -> Result<T> {
         let mut written = Written::since(self.log(), collection, ids, since)?;
+        let deadline = Instant::now() + CONTENTION_TIMEOUT;
         loop {
             let seen = written.look()?;
             match append(&options.first_log_offset(seen.next())) {
-                Err(LogError::Conflict { .. }) => written.wait()?,
+                Err(LogError::Conflict { .. }) if Instant::now() < deadline => written.wait()?,
                 outcome => return Ok(outcome?),
             }
         }

@@ -16,6 +16,7 @@ use crate::log::append::outcome::{Ticket, in_a_waker};
 use crate::log::append::pending::Appended;
 use crate::log::append::writer::GroupWriter;
 use crate::log::calls;
+use crate::log::cancellation::Cancellation;
 use crate::log::core::LogCore;
 
 /// What became of a batch that was handed over.
@@ -163,6 +164,7 @@ impl Appender {
             self.call_committer(&mut state);
             self.wait_for_room(&mut state);
             state.check_running()?;
+            Cancellation::check_current()?;
         }
         state.check_conditions(stream, options, core.options.max_producers)?;
         self.will_need_witness(&mut state);

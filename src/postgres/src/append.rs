@@ -9,12 +9,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use stratalog::ingest::{Error, Result, UnseenFailures};
+use stratalog::ingest::{Cancellation, Error, Result, UnseenFailures};
 use stratalog::{Appended, Error as LogError, LogOffset, ProducerId, SeqId, StreamId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
+use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 use uuid::Uuid;
 
 use crate::backend::Core;
@@ -54,6 +55,7 @@ pub(crate) struct Submitted {
     /// The number that it must get.
     pub(crate) due: Option<LogOffset>,
     pub(crate) until: Instant,
+    pub(crate) cancellation: Cancellation,
     pub(crate) tell: oneshot::Sender<Told>,
     pub(crate) _room: Room,
 }
@@ -242,6 +244,33 @@ fn tell(outcomes: Vec<(Submitted, Told)>) {
     }
 }
 
+/// The offset condition of one batch, evaluated each time the statement is sent.
+///
+/// A cancelled batch cannot be removed from its group, because a retry must line up with the stored results of an earlier
+/// attempt that may have committed. It requires offset 0 instead, which no record gets.
+#[derive(Debug)]
+struct RequiredOffset {
+    offset: Option<LogOffset>,
+    cancellation: Cancellation,
+}
+
+impl ToSql for RequiredOffset {
+    fn to_sql(
+        &self,
+        ty: &Type,
+        out: &mut BytesMut,
+    ) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
+        let offset = if self.cancellation.is_cancelled() { Some(LogOffset(0)) } else { self.offset };
+        offset.map(|offset| stored(offset.0)).to_sql(ty, out)
+    }
+
+    fn accepts(ty: &Type) -> bool {
+        i64::accepts(ty)
+    }
+
+    to_sql_checked!();
+}
+
 fn append(id: StreamId, group: &[Submitted], call: Option<(Uuid, i64)>, known_next: u64) -> Query {
     let (caller, number) = call.unzip();
     let records = group.iter().map(|batch| &batch.records[..]).collect::<Vec<_>>().concat();
@@ -253,7 +282,10 @@ fn append(id: StreamId, group: &[Submitted], call: Option<(Uuid, i64)>, known_ne
             batch.producer.map(|(id, sequence)| (Uuid::from_bytes(*id.as_bytes()), ordered(sequence))).unzip()
         })
         .unzip();
-    let due: Vec<_> = group.iter().map(|batch| batch.due.map(|due| stored(due.0))).collect();
+    let due: Vec<_> = group
+        .iter()
+        .map(|batch| RequiredOffset { offset: batch.due, cancellation: batch.cancellation.clone() })
+        .collect();
     let (bytes, (row_sizes, row_counts)) = (records.len() as u64, payload::rows(&records, ROW_BYTES));
     let mut query = Query::write(
         APPEND,
@@ -295,6 +327,7 @@ fn appended(id: StreamId, batch: &Submitted, outcome: Outcome) -> Result<Appende
         ))
         .into()),
         (Outcome::Due(next), _) => {
+            batch.cancellation.check()?;
             let expected = batch.due.unwrap_or_default();
             Err(LogError::Conflict { stream: id, expected, next: LogOffset(next) }.into())
         }

@@ -6,14 +6,14 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stratalog::ingest::Result;
+use stratalog::ingest::{Cancellation, Result};
 use stratalog::{Error, StreamId, Subscriptions};
 use tokio::runtime::{self, Handle, Runtime};
 use tokio::task;
 use tokio::time::Instant;
 
 use crate::append::Queue;
-use crate::database::Database;
+use crate::database::{CANCELLATION, Database};
 use crate::feed::PostgresFeed;
 use crate::known::Known;
 use crate::options::PostgresOptions;
@@ -188,7 +188,7 @@ impl Core {
         F: Future<Output = Result<T, E>> + Send + 'static,
     {
         self.check_open()?;
-        wait(&self.threads, work(Arc::clone(self)))
+        wait(&self.threads, CANCELLATION.scope(Cancellation::current(), work(Arc::clone(self))))
     }
 
     /// Does what blocks, on whatever thread.

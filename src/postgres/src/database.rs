@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use stratalog::ingest::Cancellation;
 use stratalog::{Error, Result};
 use tokio::time::{self, Instant};
 use uuid::Uuid;
@@ -20,6 +21,11 @@ const PROVEN: Duration = Duration::from_secs(1);
 /// Between two tries, at first; then twice as long each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+
+tokio::task_local! {
+    /// The token of the caller that the current task works for. Background tasks have none.
+    pub(crate) static CANCELLATION: Cancellation;
+}
 
 pub(crate) struct Database {
     pub(crate) name: String,
@@ -47,7 +53,7 @@ impl Database {
         &self.pool.way.address.shown
     }
 
-    /// Makes a call until there is an answer, or the time is over.
+    /// Makes a call until there is an answer, the deadline expires, or the caller cancels it.
     pub(crate) async fn call(&self, query: &Query, until: Instant) -> Result<Answer> {
         let (mut pause, mut tries, mut is_repeated) = (FIRST_PAUSE, 0, false);
         let (begun, mut why) = (Instant::now(), "no connection".to_owned());
@@ -84,7 +90,14 @@ impl Database {
 
     /// One try, after so many others. `None` if the time was over before it was sent.
     async fn attempt(&self, query: &Query, others: u32, until: Instant) -> Option<Result<Answer, Failure>> {
-        let mut taken = match time::timeout_at(until, self.pool.take()).await.ok()? {
+        let taken = time::timeout_at(until, self.pool.take()).await.ok()?;
+        if let Ok(Err(cancelled)) = CANCELLATION.try_with(Cancellation::check) {
+            if let Ok(taken) = taken {
+                self.pool.put_back(taken);
+            }
+            return Some(Err(Failure::Refused(cancelled)));
+        }
+        let mut taken = match taken {
             Ok(taken) => taken,
             Err(failure) => return Some(Err(failure)),
         };

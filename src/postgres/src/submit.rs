@@ -4,7 +4,9 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use stratalog::ingest::{Condition, Error, PendingSubmit, Producer, RecordView, Result, SubmitOptions};
+use stratalog::ingest::{
+    Cancellation, Condition, Error, PendingSubmit, Producer, RecordView, Result, SubmitOptions,
+};
 use stratalog::{
     Appended, Batch, Error as LogError, LogOffset, ProducerId, PurgePoint, Record, SeqId, StreamId,
 };
@@ -82,6 +84,7 @@ struct Prepared {
     count: u32,
     producer: Option<(ProducerId, u64)>,
     until: Instant,
+    cancellation: Cancellation,
     room: Room,
 }
 
@@ -109,7 +112,14 @@ impl PostgresIngest {
             room => room?,
         };
         let producer = options.chosen_producer();
-        let batch = Prepared { records: records.into(), count: batch.len() as u32, producer, until, room };
+        let batch = Prepared {
+            records: records.into(),
+            count: batch.len() as u32,
+            producer,
+            until,
+            cancellation: Cancellation::current(),
+            room,
+        };
         let due = match options.chosen_condition() {
             None => None,
             Some(Condition::NextOffset(next)) => Some(*next),
@@ -144,8 +154,8 @@ impl Core {
         due: Option<LogOffset>,
     ) -> oneshot::Receiver<Told> {
         let (tell, told) = oneshot::channel();
-        let Prepared { records, count, producer, until, room } = batch;
-        self.submit(id, Submitted { records, count, producer, due, until, tell, _room: room });
+        let Prepared { records, count, producer, until, cancellation, room } = batch;
+        self.submit(id, Submitted { records, count, producer, due, until, cancellation, tell, _room: room });
         told
     }
 

@@ -70,7 +70,7 @@ fn batches_that_fail_before_they_are_sent_are_not_sent() {
     let (send, mut sent) = mpsc::unbounded_channel();
     assert!(waiting.pipe.expire(&OnceLock::from(true), Some(&send)));
     drop(send);
-    let sequence = |request: SubmitRequest| request.producer.map(|producer| producer.sequence);
+    let sequence = |sent: Outgoing| sent.request.producer.map(|producer| producer.sequence);
     assert_eq!((sent.try_recv().ok().and_then(sequence), sent.try_recv().is_err()), (Some(9), true));
 }
 

@@ -41,6 +41,7 @@ pub fn to_status(error: &Error) -> Status {
         (_, ErrorKind::Conflict) => Code::FailedPrecondition,
         (_, ErrorKind::Repair) => Code::DataLoss,
         _ if matches!(error, Error::Log(LogError::Unreachable { .. })) => Code::Unavailable,
+        _ if matches!(error, Error::Log(LogError::Cancelled)) => Code::Cancelled,
         // Not Unavailable: something may be written.
         _ => Code::Internal,
     };

@@ -112,9 +112,9 @@ impl IngestService {
     ) -> Answer<T> {
         let (metadata, _, message) = request.into_parts();
         let service = self.clone();
-        let made = self.remembered.once(&metadata, move || async move {
-            service.blocking(move |service| call(service, &message)).await
-        });
+        let made = self
+            .remembered
+            .once(&metadata, move |token| blocking::run_with(token, move || call(&service, &message)));
         made.await.map(Response::new)
     }
 

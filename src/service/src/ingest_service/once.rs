@@ -6,10 +6,13 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use stratalog::ingest::Cancellation;
 use stratalog_client::wire::once::{self, CallId};
 use tokio::sync::OnceCell;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
+
+use crate::blocking::CancelOnDrop;
 
 /// As many are remembered.
 const MOST: usize = 4_096;
@@ -41,13 +44,15 @@ impl Remembered {
     pub(super) async fn once<T, F>(
         &self,
         request: &MetadataMap,
-        call: impl FnOnce() -> F + Send + 'static,
+        call: impl FnOnce(Cancellation) -> F + Send + 'static,
     ) -> Result<T, Status>
     where
         T: prost::Message + Default,
         F: Future<Output = Result<T, Status>> + Send,
     {
-        let Some(id) = CallId::of(request)? else { return call().await };
+        let guard = CancelOnDrop::default();
+        let token = guard.token();
+        let Some(id) = CallId::of(request)? else { return call(token).await };
         let may_be_new = !id.was_made_to_another(&self.service, request);
         let cell = self.calls.lock().of(id, may_be_new).ok_or_else(|| {
             Status::aborted(
@@ -55,14 +60,18 @@ impl Remembered {
                  unknown",
             )
         })?;
-        // The call goes on though its client may have gone, and is made once.
+        // A separate task records the outcome of an attempt that is in flight when the client goes away.
         let made = tokio::spawn(async move {
-            let outcome = cell.get_or_init(|| async {
+            let outcome = cell.get_or_try_init(|| async {
                 let said =
                     |status: Status| (status.code(), status.message().to_owned(), status.details().to_vec());
-                call().await.map(|answer| answer.encode_to_vec()).map_err(said)
+                match call(token).await {
+                    // Nothing was written, so a retry must run the call.
+                    Err(status) if status.code() == Code::Cancelled => Err(said(status)),
+                    result => Ok(result.map(|answer| answer.encode_to_vec()).map_err(said)),
+                }
             });
-            outcome.await.clone()
+            outcome.await?.clone()
         });
         match made.await {
             Ok(Ok(answer)) => T::decode(answer.as_slice())

@@ -1,15 +1,20 @@
 //! Batches on their way into the log.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use stratalog::ingest::{Condition, Error, PendingSubmit, RecordView, SubmitOptions};
+use stratalog::ingest::{Cancellation, Condition, Error, PendingSubmit, RecordView, SubmitOptions};
 use stratalog::{Appended, Batch, LogOffset, ProducerId};
 use stratalog_client::wire::record;
 use tokio::sync::mpsc;
+use tokio::time::{self, Instant};
+use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::read::{end, ending};
 use super::{Answers, IngestService, columns};
+use crate::blocking::{self, CancelOnDrop};
 use crate::status::requests::Stream;
 use crate::v1::{
     Columns, Producer, Refused, SubmitOutcome, SubmitRequest, SubmitResponse, submit_outcome, submit_request,
@@ -24,15 +29,18 @@ type Begun = Result<PendingSubmit, Status>;
 
 /// What comes next in a stream of batches.
 enum Next {
-    Batch(Begun),
+    /// A batch and its deadline.
+    Batch(Begun, Option<Instant>),
     /// Nothing more is taken.
     End(Status),
 }
 
 impl IngestService {
     pub(super) async fn submit_one(&self, request: SubmitRequest) -> Result<SubmitResponse, Status> {
-        let pending = self.begin(request).await?;
-        Ok(submitted(&pending.await.map_err(|error| self.refused(&error))?))
+        let guard = CancelOnDrop::default();
+        let (token, deadline) = (guard.token(), deadline(&request)?);
+        let submit = async { self.begin(request, &token).await?.await.map_err(|error| self.refused(&error)) };
+        Ok(submitted(&before(deadline, &token, submit).await??))
     }
 
     /// Writes batch after batch, in their order, and answers each once it is committed.
@@ -40,6 +48,9 @@ impl IngestService {
         let (service, mut ended) = (self.clone(), self.ended.clone());
         let (begin, begun) = mpsc::channel(MOST_WAITING);
         let open = self.requests.stream(Stream::Submit);
+        // All batches share one token: skipping one and writing the next would break a producer's sequence.
+        let guard = CancelOnDrop::default();
+        let token = guard.token();
         tokio::spawn(async move {
             let _open = open;
             loop {
@@ -48,7 +59,9 @@ impl IngestService {
                     () = end(&mut ended) => Err(ending()),
                 };
                 let next = match request {
-                    Ok(Some(request)) => Next::Batch(service.begin(request).await),
+                    Ok(Some(request)) => {
+                        service.begin_in_stream(request, &token).await.unwrap_or_else(Next::End)
+                    }
                     Ok(None) => return,
                     Err(status) => Next::End(status),
                 };
@@ -58,18 +71,42 @@ impl IngestService {
                 }
             }
         });
-        Box::pin(self.outcomes(begun))
+        // The response stream owns the guard, and is dropped when the client goes away.
+        Box::pin(self.outcomes(begun, guard.token()).map(move |outcome| {
+            let _guard = &guard;
+            outcome
+        }))
+    }
+
+    async fn begin_in_stream(&self, request: SubmitRequest, token: &Cancellation) -> Result<Next, Status> {
+        let deadline = deadline(&request)?;
+        Ok(Next::Batch(before(deadline, token, self.begin(request, token)).await?, deadline))
     }
 
     /// The outcome of each, in their order.
-    fn outcomes(&self, mut begun: mpsc::Receiver<Next>) -> ReceiverStream<Result<SubmitOutcome, Status>> {
+    fn outcomes(
+        &self,
+        mut begun: mpsc::Receiver<Next>,
+        token: Cancellation,
+    ) -> ReceiverStream<Result<SubmitOutcome, Status>> {
         let (service, (send, sent)) = (self.clone(), mpsc::channel(1));
         tokio::spawn(async move {
             while let Some(next) = begun.recv().await {
                 let outcome = match next {
-                    Next::Batch(Ok(pending)) => pending.await.map_err(|error| service.refused(&error)),
-                    Next::Batch(Err(status)) => Err(status),
-                    Next::End(status) => return drop(send.send(Err(status)).await),
+                    Next::Batch(Ok(pending), deadline) => {
+                        let outcome = before(deadline, &token, pending).await;
+                        outcome.map(|outcome| outcome.map_err(|error| service.refused(&error)))
+                    }
+                    Next::Batch(Err(status), _) => Ok(Err(status)),
+                    Next::End(status) => Err(status),
+                };
+                let outcome = match outcome {
+                    // Another batch timed out. Ending the stream lets the client send this one again.
+                    Ok(Err(status)) if status.code() == Code::Cancelled => {
+                        return drop(send.send(Err(timed_out())).await);
+                    }
+                    Ok(outcome) => outcome,
+                    Err(status) => return drop(send.send(Err(status)).await),
                 };
                 service.requests.batch(outcome.as_ref().map_or_else(Status::code, |_| Code::Ok));
                 let outcome = match outcome {
@@ -89,17 +126,18 @@ impl IngestService {
     }
 
     /// Hands a batch to the log. It has its place there when this returns.
-    async fn begin(&self, request: SubmitRequest) -> Begun {
+    async fn begin(&self, request: SubmitRequest, token: &Cancellation) -> Begun {
         let looks = matches!(request.condition, Some(submit_request::Condition::NoneWritten(_)));
         let count = request.records.len() + request.operations.len() + in_columns(&request);
         if self.ingest.answers_at_once() && !looks && count <= FEW {
-            match self.hand_over(&request, true) {
+            match token.scope(|| self.hand_over(&request, true)) {
                 // It may wait for room, but not here.
                 Err(full) if full.code() == Code::ResourceExhausted && !request.fail_if_full => {}
                 begun => return begun,
             }
         }
-        self.blocking(move |service| service.hand_over(&request, request.fail_if_full)).await
+        let service = self.clone();
+        blocking::run_with(token.clone(), move || service.hand_over(&request, request.fail_if_full)).await
     }
 
     fn hand_over(&self, request: &SubmitRequest, fail_if_full: bool) -> Begun {
@@ -140,6 +178,31 @@ impl IngestService {
         };
         pending.map_err(|error| self.refused(&error))
     }
+}
+
+/// Returns the deadline of a batch that was just read, or an error if it arrived with no time left.
+fn deadline(request: &SubmitRequest) -> Result<Option<Instant>, Status> {
+    match request.timeout_ms {
+        Some(0) => Err(timed_out()),
+        timeout => Ok(timeout.map(|ms| Instant::now() + Duration::from_millis(ms.into()))),
+    }
+}
+
+/// Awaits `work`, and cancels `token` if the deadline expires first.
+async fn before<T>(
+    deadline: Option<Instant>,
+    token: &Cancellation,
+    work: impl Future<Output = T>,
+) -> Result<T, Status> {
+    let Some(deadline) = deadline else { return Ok(work.await) };
+    time::timeout_at(deadline, work).await.map_err(|_| {
+        token.cancel();
+        timed_out()
+    })
+}
+
+fn timed_out() -> Status {
+    Status::deadline_exceeded("a batch was not committed within its timeout")
 }
 
 fn in_columns(request: &SubmitRequest) -> usize {

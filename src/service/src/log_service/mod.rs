@@ -2,6 +2,7 @@
 
 mod compaction;
 mod inspect;
+mod locks;
 mod pull;
 mod push;
 mod repeated;
@@ -28,6 +29,7 @@ pub(crate) struct Service {
     ingest: Arc<dyn Ingest>,
     limits: Limits,
     purger: Arc<Purger>,
+    push_locks: Arc<locks::PushLocks>,
     /// Told when the log acknowledges nothing more.
     failed: Arc<Notify>,
 }
@@ -41,7 +43,7 @@ impl Service {
         purger: Arc<Purger>,
         failed: Arc<Notify>,
     ) -> Self {
-        Service { ingest, limits, purger, failed }
+        Service { ingest, limits, purger, push_locks: Arc::default(), failed }
     }
 
     /// Runs a call of the backend where it may block.

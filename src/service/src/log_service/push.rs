@@ -6,6 +6,7 @@ use tonic::Status;
 
 use super::repeated::{self, Pushed};
 use super::{COMPACTION, Service, check_database, check_no_key, collection};
+use crate::blocking::{self, CancelOnDrop};
 use crate::chroma::{PushLogsCondition, PushLogsRequest, PushLogsResponse};
 use crate::refusal;
 use stratalog_client::wire::record;
@@ -18,10 +19,20 @@ impl Service {
         let count = request.records.len();
         // A condition, and a client that may repeat a push, need a look at records. Many take time to convert.
         let is_plain = request.condition.is_none() && !request.database_name.is_empty() && count <= FEW;
-        let pushed = match is_plain {
-            true => self.looking(move |service| service.submit(request)).await?,
-            false => self.blocking(move |service| service.submit(request)).await?,
+        let id = collection(&request.collection_id)?;
+        let guard = CancelOnDrop::default();
+        let lock = self.push_locks.get(id);
+        let held = match request.condition {
+            Some(_) => (Some(lock.write().await), None),
+            None => (None, Some(lock.read().await)),
         };
+        let pushed = if is_plain && self.ingest.answers_at_once() {
+            self.submit(id, request)?
+        } else {
+            let service = self.clone();
+            blocking::run_with(guard.token(), move || service.submit(id, request)).await?
+        };
+        drop(held);
         let first = match pushed {
             Pushed::Now(pending) => pending.await.map_err(|error| self.of_push(&error))?.first_log_offset,
             Pushed::Before(first) => first,
@@ -33,8 +44,7 @@ impl Service {
         })
     }
 
-    fn submit(&self, request: PushLogsRequest) -> Result<Pushed, Status> {
-        let id = collection(&request.collection_id)?;
+    fn submit(&self, id: StreamId, request: PushLogsRequest) -> Result<Pushed, Status> {
         check_database(&request.database_name)?;
         check_no_key(request.cmek.as_ref())?;
         if request.records.is_empty() {

@@ -5,7 +5,7 @@
 //! each id occurs once, to apply the records a second time right after themselves changes nothing.
 
 use std::collections::HashSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use stratalog::ingest::{self, Condition, Operation, OperationRecord, PendingSubmit, SubmitOptions};
 use stratalog::{Error, LogOffset, StreamId};
@@ -17,6 +17,15 @@ use crate::refusal;
 
 /// The Python client tries five times, with pauses of under two seconds each.
 const RETRIES: Duration = Duration::from_secs(60);
+
+/// Attempts to append directly after the records that were compared, before appending unconditionally.
+const CONDITIONAL_ATTEMPTS: usize = 2;
+
+/// How long to wait for competing batches to become readable. A batch whose write fails never does.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Bytes read at a time to compare records.
+const COMPARE_BYTES: u64 = 1 << 20;
 
 /// What became of a push.
 pub(super) enum Pushed {
@@ -42,23 +51,41 @@ impl Service {
         let is_here = self.ingest.answers_at_once();
         let done =
             |pending: PendingSubmit| pending.wait().map(|appended| Pushed::Before(appended.first_log_offset));
+        let mut attempts = 0;
+        let mut assigned = LogOffset(0);
         loop {
-            let next = self.ingest.log_offsets(id).map_err(|error| refusal::status(&error))?.end;
+            let next = self.wait_for_offset(id, assigned).map_err(|error| refusal::status(&error))?;
             // What can't be read is no repetition.
             if let Some(first) = self.is_newest(id, records, next).unwrap_or(None) {
                 return Ok(Pushed::Before(first));
             }
-            let options = SubmitOptions::new().fail_if_full().condition(Condition::NextOffset(next));
+            // The condition detects a concurrent copy of this push, but on a busy collection it may never hold. There,
+            // the copy would not stay the newest batch long enough to be recognised anyway.
+            attempts += 1;
+            let mut options = SubmitOptions::new().fail_if_full();
+            if attempts <= CONDITIONAL_ATTEMPTS {
+                options = options.condition(Condition::NextOffset(next));
+            }
             // A log elsewhere says only in the end that it conflicts.
             let submitted = self.ingest.submit_async(id, records, &options);
             match submitted.and_then(|pending| if is_here { Ok(Pushed::Now(pending)) } else { done(pending) })
             {
                 // Somebody else's, or the first try of this one: look again.
-                Err(ingest::Error::Log(Error::Conflict { .. })) => {
-                    std::thread::sleep(Duration::from_millis(1))
-                }
+                Err(ingest::Error::Log(Error::Conflict { next, .. })) => assigned = next,
                 outcome => return outcome.map_err(|error| self.of_push(&error)),
             }
+        }
+    }
+
+    /// Waits until the records before `offset` are readable, and returns the end of the collection.
+    fn wait_for_offset(&self, id: StreamId, offset: LogOffset) -> Result<LogOffset, ingest::Error> {
+        let deadline = Instant::now() + COMMIT_TIMEOUT;
+        loop {
+            let end = self.ingest.log_offsets(id)?.end;
+            if end >= offset || Instant::now() >= deadline {
+                return Ok(end);
+            }
+            std::thread::sleep(Duration::from_millis(1));
         }
     }
 
@@ -75,13 +102,16 @@ impl Service {
         }
         let since = now_micros() - RETRIES.as_micros() as i64;
         let (mut due, mut encoded) = (first, Vec::new());
-        for record in records {
-            // One at a time: most differ in the first.
-            let found = self.ingest.read_log(id, due, 1, u64::MAX)?;
+        let mut found = Vec::new().into_iter();
+        for (index, record) in records.iter().enumerate() {
+            if found.as_slice().is_empty() {
+                // Reads start small because most pushes differ in the first record.
+                found = self.ingest.read_log(id, due, index + 1, COMPARE_BYTES)?.into_iter();
+            }
             encoded.clear();
             let is_same = record.encode_into(&mut encoded).is_ok()
                 && found
-                    .first()
+                    .next()
                     .is_some_and(|one| one.unix_micros >= since && *one.record.payload() == encoded);
             if !is_same {
                 return Ok(None);

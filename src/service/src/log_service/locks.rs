@@ -1,0 +1,31 @@
+//! Per-collection locks that keep conditional pushes from starving.
+//!
+//! A backend evaluates a condition optimistically and starts over if another batch arrives first, which on a busy
+//! collection is nearly always. A conditional push therefore holds its collection's lock exclusively, and other pushes
+//! share it. The locks only ensure progress: the backend still enforces the condition.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use stratalog::StreamId;
+use tokio::sync::RwLock;
+
+#[derive(Default)]
+pub(super) struct PushLocks(Mutex<HashMap<StreamId, Weak<RwLock<()>>>>);
+
+impl PushLocks {
+    pub(super) fn get(&self, id: StreamId) -> Arc<RwLock<()>> {
+        let mut locks = self.0.lock();
+        if let Some(lock) = locks.get(&id).and_then(Weak::upgrade) {
+            return lock;
+        }
+        // Removing unused entries before the map grows bounds it by the number of concurrent pushes.
+        if locks.len() == locks.capacity() {
+            locks.retain(|_, lock| lock.strong_count() > 0);
+        }
+        let lock = Arc::default();
+        locks.insert(id, Arc::downgrade(&lock));
+        lock
+    }
+}
