@@ -303,6 +303,15 @@ pub trait Consumer: Send + Sync {
     /// [`Error::Closed`](crate::Error::Closed).
     fn cursors(&self, collection: StreamId) -> Result<Vec<Cursor>>;
 
+    /// Returns the names of a collection's cursors. This is cheap enough to call before each submit: unlike
+    /// [`cursors`](Self::cursors), it does not wait until a replicated backend has replicated what it returns.
+    ///
+    /// # Errors
+    /// As [`cursors`](Self::cursors).
+    fn cursor_names(&self, collection: StreamId) -> Result<Vec<String>> {
+        Ok(self.cursors(collection)?.into_iter().map(|cursor| cursor.name).collect())
+    }
+
     /// How many records of the collection come after this cursor: not yet applied. Without such a
     /// cursor: all there are.
     ///

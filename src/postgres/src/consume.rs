@@ -122,6 +122,10 @@ impl Consumer for PostgresIngest {
         self.0.core.wait(move |core| async move { Ok(core.cursors(Some(collection)).await?) })
     }
 
+    fn cursor_names(&self, collection: StreamId) -> Result<Vec<String>> {
+        self.0.core.wait(move |core| async move { Ok(core.cursor_names(collection).await?) })
+    }
+
     fn backlog(&self, collection: StreamId, name: &str) -> Result<u64> {
         let name = name.to_owned();
         self.0.core.wait(move |core| async move { Ok(core.backlog(collection, name).await?) })

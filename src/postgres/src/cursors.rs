@@ -11,6 +11,7 @@ use crate::session::unexpected;
 
 const CURSORS: &str = "select collection, name, applied from cursors where $1::uuid is null or collection = $1 \
      order by collection, name";
+const CURSOR_NAMES: &str = "select name from cursors where collection = $1 order by name";
 const BACKLOGS: &str = "
     select id, next - 1 - passed, passed + 1,
         (select micros from batches where collection = id and first <= passed + 1 order by first desc limit 1)
@@ -107,6 +108,14 @@ impl Core {
             }
         }
         Ok(cursors)
+    }
+
+    /// Skips the replication barrier, which would add a commit to every push.
+    pub(crate) async fn cursor_names(&self, id: StreamId) -> Result<Vec<String>> {
+        let query = Query::look(CURSOR_NAMES, vec![Box::new(uuid(id))]);
+        let rows = self.of(id).call(&query, self.deadline()).await?.rows;
+        let name = |row: &Row| String::from_utf8(row.try_get(0).ok()?).ok();
+        rows.iter().map(|row| name(row).ok_or_else(|| unexpected("a cursor"))).collect()
     }
 
     /// Records after a cursor, or of a collection without it. It is asked for before each push, and shows none of them: so it

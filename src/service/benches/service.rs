@@ -248,6 +248,10 @@ fn dirty_list(collections: u128, runtime: &Runtime, ingest: &LocalIngest, client
             });
         }
     });
+    // Only collections that Chroma uses are listed.
+    for n in collections - 100..collections {
+        ingest.advance_cursor(collection(n), COMPACTION, stratalog::SeqId(0)).unwrap();
+    }
     let ask = |mut client: Client| async move {
         let request = GetAllCollectionInfoToCompactRequest { min_compaction_size: 1 };
         let found = client.get_all_collection_info_to_compact(request).await.unwrap().into_inner();

@@ -18,11 +18,13 @@
 //! ```
 
 mod access;
+pub mod advance;
 mod blocking;
 mod commits;
 pub mod config;
 mod ingest_service;
 mod log_service;
+mod markers;
 pub mod moving;
 mod output;
 mod purger;

@@ -12,6 +12,7 @@ use backend::Opened;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Parser, Subcommand};
 use stratalog::{LogOffset, StreamId};
+use stratalog_service::advance::{self, Replay};
 use stratalog_service::moving::{self, Place};
 use stratalog_service::secret::{REDACTED, SecretUrl, may_contain_password};
 use stratalog_service::{Config, Output, Server, config};
@@ -55,6 +56,30 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Task {
+    /// Moves a collection forward to Chroma's position after a restore, so that it accepts pushes again
+    ///
+    /// Uncompacted records are saved in a separate collection. If the log is in a directory, stop the service first. If the
+    /// command is interrupted, run it again with the same arguments.
+    Advance {
+        /// A directory, or postgres://USER@HOST,HOST,HOST/DATABASE
+        #[arg(long, value_name = "DIR_OR_URL")]
+        log: String,
+        /// The collection's UUID
+        #[arg(long, value_name = "ID")]
+        collection: StreamId,
+        /// The collection's log_position in Chroma's system database
+        #[arg(long, value_name = "OFFSET")]
+        position: u64,
+        /// The first record written after the restore. It and all later records are appended again after the position
+        #[arg(long, value_name = "OFFSET")]
+        replay_from: Option<u64>,
+        /// Save the uncompacted records without appending any of them again
+        #[arg(long, conflicts_with = "replay_from")]
+        no_replay: bool,
+        /// Accept a database server without standbys
+        #[arg(long)]
+        one_node_is_enough: bool,
+    },
     /// Takes collections from one log to another, with their numbers and cursors. Start it again if it was stopped
     Move {
         /// A directory, or postgres://USER@HOST,HOST,HOST/DATABASE
@@ -103,6 +128,23 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &Arguments, said: &mut Output) -> Result<(), Box<dyn Error + Send + Sync>> {
+    if let Some(Task::Advance { log, collection, position, replay_from, no_replay, one_node_is_enough }) =
+        &arguments.task
+    {
+        let replay =
+            replay_from.map(|first| Replay::From(LogOffset(first))).or(no_replay.then_some(Replay::Nothing));
+        let log = Place::existing(log, *one_node_is_enough)?;
+        let advanced = advance::run(log.ingest(), *collection, LogOffset(*position), replay)?;
+        log.ingest().close()?;
+        said.info(&format!(
+            "collection {collection} is at position {position} and accepts pushes; {} records were replayed",
+            advanced.replayed
+        ));
+        if let Some(saved) = advanced.saved {
+            said.info(&format!("its uncompacted records are saved in collection {saved}"));
+        }
+        return Ok(());
+    }
     if let Some(Task::Move { from, to, collection, keep, one_node_is_enough }) = &arguments.task {
         let only: Vec<_> = collection.iter().map(|name| StreamId::named(name)).collect();
         let (from, to) = (from.expose_secret(), to.expose_secret());

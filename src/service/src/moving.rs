@@ -72,7 +72,9 @@ impl Place {
         Place::open(place, one_node_is_enough)
     }
 
-    fn ingest(&self) -> &dyn Ingest {
+    /// Returns the open log.
+    #[must_use]
+    pub fn ingest(&self) -> &dyn Ingest {
         match self {
             Place::Directory(ingest) => ingest,
             #[cfg(feature = "postgres")]

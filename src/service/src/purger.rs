@@ -11,6 +11,7 @@ use stratalog::ingest::{self, Ingest};
 use stratalog::{LogOffset, SeqId, StreamId};
 
 use crate::log_service::COMPACTION;
+use crate::markers::{Markers, Ownership};
 
 /// After this time Chroma is asked again whether a collection is deleted: it is named to the compactor.
 const ASK_AGAIN: Duration = Duration::from_secs(600);
@@ -69,12 +70,12 @@ impl Purger {
     }
 
     /// Chroma does not know the collection. It may not know it yet, so this has to be said again until `keep_deleted` is
-    /// over. Then its records are dropped.
+    /// over. Then its records are dropped, if the collection is marked as Chroma's.
     pub(crate) fn deleted(&self, ingest: &dyn Ingest, id: StreamId) -> ingest::Result<()> {
         let range = ingest.log_offsets(id)?;
         // What has other cursors is read by others, though Chroma does not know it.
-        let is_others = ingest.cursors(id)?.iter().any(|cursor| cursor.name != COMPACTION);
-        if range.is_empty() || is_others {
+        let markers = Markers::read(ingest, id)?;
+        if range.is_empty() || markers.has_other_consumers() {
             return Ok(());
         }
         let now = Instant::now();
@@ -85,17 +86,19 @@ impl Purger {
             known.since = now;
         }
         (known.end, known.said) = (range.end, now);
-        let is_due = self.keep_deleted.is_some_and(|keep| known.since.elapsed() >= keep);
+        let is_due = markers.ownership() == Ownership::Chroma
+            && markers.fence().is_none()
+            && self.keep_deleted.is_some_and(|keep| known.since.elapsed() >= keep);
         if is_due {
             deleted.remove(&id);
         }
         drop(deleted);
         if is_due {
             self.set_back(id);
-            ingest.drop_cursor(id, COMPACTION)?;
-            // What is pushed meanwhile stays.
-            if let Some(last) = ingest.seq_id_at(id, range.end.previous())? {
-                ingest.purge_upto(id, last)?;
+            markers.purge(ingest, range.end.previous())?;
+            // Records that were pushed in the meantime stay, and are still Chroma's.
+            if ingest.log_offsets(id)?.is_empty() {
+                markers.release(ingest)?;
             }
         }
         Ok(())
@@ -121,6 +124,10 @@ impl Purger {
     pub(crate) fn purge_if_due(&self, ingest: &dyn Ingest, id: StreamId) -> ingest::Result<()> {
         let due = self.compacted.lock().get(&id).copied().filter(|known| known.at.elapsed() >= self.keep);
         let Some(due) = due else { return Ok(()) };
+        if Markers::read(ingest, id)?.ownership() != Ownership::Chroma {
+            self.set_back(id);
+            return Ok(());
+        }
         let least = ingest.cursors(id)?.iter().map(|cursor| cursor.seq_id).min();
         if let Some(least) = least {
             ingest.purge_upto(id, least.min(due.upto))?;

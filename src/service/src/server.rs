@@ -23,11 +23,13 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::access::Access;
+use crate::advance;
 use crate::chroma::log_service_server::LogServiceServer;
 use crate::commits::Commits;
 use crate::config::{Config, ConfigError};
 use crate::ingest_service::{IngestService, snapshot};
-use crate::log_service::{COMPACTION, Service};
+use crate::log_service::Service;
+use crate::markers::{self, Markers};
 use crate::output::Output;
 use crate::purger::Purger;
 use crate::status::requests::{CountRequests, Requests};
@@ -115,15 +117,22 @@ impl Server {
         self.status.as_ref()?.local_addr().ok()
     }
 
-    /// Lets a collection that moves here from another log go on after `log_offset`, up to which it is compacted. Call it
-    /// before the first push.
+    /// Marks a collection as Chroma's, compacted up to `log_offset`. An empty collection continues after that offset; one
+    /// that is already compacted further keeps its position.
     ///
     /// # Errors
-    /// If the collection holds records, and as the backend.
+    /// If the collection holds records and is not compacted up to `log_offset` (see [`advance`]), and the backend's errors.
     pub fn continue_collection(&self, id: StreamId, log_offset: LogOffset) -> Result<(), BoxError> {
-        self.ingest.continue_log(id, log_offset.next())?;
-        let seq_id = self.ingest.seq_id_at(id, log_offset)?.unwrap_or_default();
-        self.ingest.advance_cursor(id, COMPACTION, seq_id)?;
+        let ingest = self.ingest.as_ref();
+        if log_offset > markers::compacted(ingest, id)? {
+            if !ingest.log_offsets(id)?.is_empty() {
+                let instructions = advance::instructions(id, log_offset);
+                return Err(format!("it holds records before that position; {instructions}").into());
+            }
+            ingest.continue_log(id, log_offset.next())?;
+        }
+        Markers::read(ingest, id)?.claim(ingest)?;
+        markers::set_compacted(ingest, id, ingest.seq_id_at(id, log_offset)?.unwrap_or_default())?;
         Ok(())
     }
 
@@ -145,7 +154,8 @@ impl Server {
         let limit = usize::try_from(self.config.limits.message_bytes).unwrap_or(usize::MAX);
         let failed = Arc::new(Notify::new());
         let (ingest, purger) = (Arc::clone(&self.ingest), Arc::clone(&self.purger));
-        let service = Service::new(ingest, self.config.limits.clone(), purger, Arc::clone(&failed));
+        let service =
+            Service::new(ingest, self.config.limits.clone(), purger, Arc::clone(&failed), self.config.output);
         let service = LogServiceServer::new(service)
             .max_decoding_message_size(limit)
             .max_encoding_message_size(usize::MAX);

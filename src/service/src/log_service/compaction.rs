@@ -1,62 +1,78 @@
 //! How far collections are compacted, which ones have something to compact, and forks.
 
+use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use stratalog::{Backlog, LogOffset, StreamId};
 use tonic::Status;
 
-use super::{COMPACTION, Service, check_database, check_no_key, collection};
+use super::{COMPACTION, Service, check_database, check_no_key, collection, fence};
 use crate::chroma::{
     CollectionInfo, ForkLogsRequest, ForkLogsResponse, GetAllCollectionInfoToCompactResponse,
     InspectDirtyLogResponse, PurgeDirtyForCollectionRequest, UpdateCollectionLogOffsetRequest,
 };
+use crate::markers::{self, MAX_POSITION, Markers, Ownership};
 use crate::refusal::{self, invalid};
 
-/// The largest log_offset at which a collection from elsewhere may go on. SeqIds go on there too, and must not run out.
-const LARGEST_MOVED: u64 = 1 << 48;
-
 impl Service {
-    /// Says that everything up to a log_offset is compacted. Never back. A collection without records goes on there: its
-    /// records are in another log.
+    pub(super) fn markers(&self, id: StreamId) -> Result<Markers, Status> {
+        Markers::read(self.ingest.as_ref(), id).map_err(|error| refusal::status(&error))
+    }
+
+    /// Records that a collection is compacted up to an offset. The position never moves back.
     pub(super) fn update_offset(&self, request: &UpdateCollectionLogOffsetRequest) -> Result<(), Status> {
         let (id, to) = place(request)?;
         self.purger.in_use(id);
-        let status = |error| refusal::status(&error);
-        let range = self.ingest.log_offsets(id).map_err(status)?;
-        if to >= range.end && range.is_empty() {
-            if to.0 > LARGEST_MOVED {
-                return Err(invalid(format!("log_offset: expected up to {LARGEST_MOVED}, found {to}")));
+        let (ingest, status) = (self.ingest.as_ref(), |error| refusal::status(&error));
+        let range = ingest.log_offsets(id).map_err(status)?;
+        let markers = self.markers(id)?;
+        if to >= range.end {
+            // An empty collection can continue at Chroma's position, unless `advance` emptied it and has yet to replay.
+            let can_continue = range.is_empty() && (markers.fence().is_none() || range.end == LogOffset(1));
+            // Continuing fails if a push arrives first.
+            if !can_continue || to > MAX_POSITION || ingest.continue_log(id, to.next()).is_err() {
+                return Err(self.behind(id, to));
             }
-            self.ingest.continue_log(id, to.next()).map_err(status)?;
+            markers.remove_fences(ingest).map_err(status)?;
+            let last = range.end.previous();
+            self.output.info(&format!(
+                "collection {id} was empty at offset {last} and continues after Chroma's position {to}"
+            ));
         }
         if to.0 <= self.compacted(id).map_err(status)?
             && self.ingest.cursors(id).map_err(status)?.iter().any(is_compaction)
         {
             return Ok(());
         }
-        let Some(seq_id) = self.ingest.seq_id_at(id, to).map_err(status)? else {
-            let newest = self.ingest.log_offsets(id).map_err(status)?.end.previous();
-            return Err(Status::failed_precondition(format!(
-                "log_offset: expected up to {newest}, the newest of collection {id}, found {to}; a collection that \
-                 moves here must be told its place before the first push"
-            )));
+        let seq_id = ingest.seq_id_at(id, to).map_err(status)?.ok_or_else(|| self.behind(id, to))?;
+        let advanced = match markers.ownership() {
+            Ownership::Chroma | Ownership::Unconfirmed => markers::set_compacted(ingest, id, seq_id),
+            // One report is not enough to allow purging records that another program may have written.
+            Ownership::Unmarked | Ownership::ForeignFork => {
+                markers::advance_cursor(ingest, id, COMPACTION, seq_id)
+            }
         };
-        match self.ingest.advance_cursor(id, COMPACTION, seq_id) {
-            // Another call was faster.
-            Err(stratalog::ingest::Error::Log(stratalog::Error::CursorDirection { .. })) => {}
-            outcome => drop(outcome.map_err(status)?),
-        }
+        advanced.map_err(status)?;
+        self.scouted.lock().remove(&id);
         self.purger.advanced(id, seq_id);
         Ok(())
+    }
+
+    /// Fences a collection for which Chroma reported a position past its end, and returns the error for that report.
+    fn behind(&self, id: StreamId, position: LogOffset) -> Status {
+        if position > MAX_POSITION {
+            return invalid(format!("log_offset: expected up to {MAX_POSITION}, found {position}"));
+        }
+        match self.fence(id, position) {
+            Ok(()) => fence::refusal(id, position),
+            Err(error) => refusal::status(&error),
+        }
     }
 
     pub(super) fn rollback_offset(&self, request: &UpdateCollectionLogOffsetRequest) -> Result<(), Status> {
         let (id, to) = place(request)?;
         let status = |error| refusal::status(&error);
-        let seq_id = self.ingest.seq_id_at(id, to).map_err(status)?;
-        let seq_id = seq_id.ok_or_else(|| {
-            Status::failed_precondition(format!("log_offset: expected one that is written, found {to}"))
-        })?;
+        let seq_id = self.ingest.seq_id_at(id, to).map_err(status)?.ok_or_else(|| self.behind(id, to))?;
         self.purger.set_back(id);
         self.ingest.rollback_cursor(id, COMPACTION, seq_id).map_err(status)?;
         Ok(())
@@ -99,8 +115,10 @@ impl Service {
             return Err(invalid(found));
         }
         let ids: Vec<_> = request.collection_ids.iter().map(|id| collection(id)).collect::<Result<_, _>>()?;
-        let mut told = ids.into_iter().map(|id| self.purger.deleted(self.ingest.as_ref(), id));
-        told.try_for_each(|told| told.map_err(|error| refusal::status(&error)))
+        ids.into_iter().try_for_each(|id| {
+            self.scouted.lock().remove(&id);
+            self.purger.deleted(self.ingest.as_ref(), id).map_err(|error| refusal::status(&error))
+        })
     }
 
     /// A new collection with the records of another that are not compacted yet.
@@ -109,19 +127,51 @@ impl Service {
         let target = collection(&request.target_collection_id)?;
         check_database(&request.database_name)?;
         check_no_key(request.cmek.as_ref())?;
+        fence::check(source, &self.markers(source)?)?;
         self.check_uncompacted(source)?;
         self.purger.in_use(source);
         let status = |error| refusal::status(&error);
         let compacted = self.compacted(source).map_err(status)?;
         let last = self.ingest.fork_log(source, target, LogOffset(compacted + 1)).map_err(status)?;
+        // A fork of an empty source stays unmarked so that it can be repeated.
+        if last > LogOffset(0) {
+            self.markers(target)?.claim(self.ingest.as_ref()).map_err(status)?;
+        }
         Ok(ForkLogsResponse { compaction_offset: compacted, enumeration_offset: last.0 })
     }
 
-    /// What is not compacted, but for collections that Chroma has deleted.
+    /// Returns the backlogs of Chroma's collections, except those that it has deleted.
     fn dirty(&self) -> Result<Vec<Backlog>, Status> {
         let mut all = self.ingest.backlogs(COMPACTION, 1).map_err(|error| refusal::status(&error))?;
         all.retain(|one| !self.purger.is_deleted(one.stream));
+        let mut cursors = HashMap::<_, Vec<_>>::new();
+        let status = |error| refusal::status(&error);
+        if self.ingest.answers_at_once() {
+            for one in &all {
+                cursors.insert(one.stream, self.ingest.cursor_names(one.stream).map_err(status)?);
+            }
+        } else if !all.is_empty() {
+            // One query instead of a round trip per collection.
+            for cursor in self.ingest.status().map_err(status)?.cursors {
+                cursors.entry(cursor.stream).or_default().push(cursor.name);
+            }
+        }
+        all.retain(|one| {
+            self.is_listed(
+                one.stream,
+                &Markers::new(one.stream, cursors.remove(&one.stream).unwrap_or_default()),
+            )
+        });
         Ok(all)
+    }
+
+    /// Returns whether the compactor is told about a collection's backlog.
+    pub(super) fn is_listed(&self, id: StreamId, markers: &Markers) -> bool {
+        match markers.ownership() {
+            Ownership::Chroma | Ownership::Unconfirmed => true,
+            Ownership::Unmarked => self.scouted.lock().contains(&id),
+            Ownership::ForeignFork => false,
+        }
     }
 }
 

@@ -1,14 +1,17 @@
 //! The sixteen calls of `chroma.LogService`, over any backend.
 
 mod compaction;
+mod fence;
 mod inspect;
 mod locks;
 mod pull;
 mod push;
 mod repeated;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use stratalog::StreamId;
 use stratalog::ingest::{self, Ingest};
 use tokio::sync::Notify;
@@ -18,7 +21,7 @@ use crate::chroma::log_service_server::LogService;
 use crate::chroma::*;
 use crate::config::Limits;
 use crate::purger::Purger;
-use crate::{blocking, refusal};
+use crate::{Output, blocking, markers, refusal};
 
 /// The name of the cursor up to which a collection is compacted.
 pub const COMPACTION: &str = "compaction";
@@ -30,6 +33,10 @@ pub(crate) struct Service {
     limits: Limits,
     purger: Arc<Purger>,
     push_locks: Arc<locks::PushLocks>,
+    /// Unmarked collections that Chroma has scouted. Earlier versions left no trace of Chroma in a collection before its
+    /// first compaction, so these are listed to the compactor too. Forgetting one only delays that until the next query.
+    scouted: Arc<Mutex<HashSet<StreamId>>>,
+    output: Output,
     /// Told when the log acknowledges nothing more.
     failed: Arc<Notify>,
 }
@@ -42,8 +49,17 @@ impl Service {
         limits: Limits,
         purger: Arc<Purger>,
         failed: Arc<Notify>,
+        output: Output,
     ) -> Self {
-        Service { ingest, limits, purger, push_locks: Arc::default(), failed }
+        Service {
+            ingest,
+            limits,
+            purger,
+            push_locks: Arc::default(),
+            scouted: Arc::default(),
+            output,
+            failed,
+        }
     }
 
     /// Runs a call of the backend where it may block.
@@ -65,10 +81,7 @@ impl Service {
 
     /// The last compacted record; before the first that is there, if nobody has compacted any.
     fn compacted(&self, collection: StreamId) -> Result<u64, ingest::Error> {
-        let cursors = self.ingest.cursors(collection)?;
-        let at =
-            cursors.iter().find(|cursor| cursor.name == COMPACTION).map_or(0, |cursor| cursor.log_offset.0);
-        Ok(at.max(self.ingest.log_offsets(collection)?.start.0 - 1))
+        Ok(markers::compacted(self.ingest.as_ref(), collection)?.0)
     }
 }
 

@@ -5,9 +5,10 @@ use stratalog::{ErrorKind, LogOffset, StreamId};
 use tonic::Status;
 
 use super::repeated::{self, Pushed};
-use super::{COMPACTION, Service, check_database, check_no_key, collection};
+use super::{COMPACTION, Service, check_database, check_no_key, collection, fence};
 use crate::blocking::{self, CancelOnDrop};
 use crate::chroma::{PushLogsCondition, PushLogsRequest, PushLogsResponse};
+use crate::markers::Ownership;
 use crate::refusal;
 use stratalog_client::wire::record;
 
@@ -26,7 +27,11 @@ impl Service {
             Some(_) => (Some(lock.write().await), None),
             None => (None, Some(lock.read().await)),
         };
-        let pushed = if is_plain && self.ingest.answers_at_once() {
+        // The first push to a collection blocks while it writes the ownership marker.
+        let pushed = if is_plain
+            && self.ingest.answers_at_once()
+            && self.markers(id)?.ownership() == Ownership::Chroma
+        {
             self.submit(id, request)?
         } else {
             let service = self.clone();
@@ -55,6 +60,8 @@ impl Service {
             let found = request.records.len();
             return Err(refusal::invalid(format!("Too many records: expected up to {most}, found {found}")));
         }
+        let markers = self.markers(id)?;
+        fence::check(id, &markers)?;
         self.check_uncompacted(id)?;
         self.purger.in_use(id);
         let mut options = SubmitOptions::new().fail_if_full();
@@ -68,6 +75,7 @@ impl Service {
             let wrong = |why| refusal::invalid(format!("record {index}: {why}; nothing was written"));
             records.push(record.map_err(wrong)?);
         }
+        markers.claim(self.ingest.as_ref()).map_err(|error| self.of_push(&error))?;
         let names_none = request.database_name.is_empty();
         if names_none && options.chosen_condition().is_none() && repeated::changes_nothing_twice(&records) {
             return self.submit_unless_repeated(id, &records);
@@ -88,7 +96,11 @@ impl Service {
     pub(super) fn check_uncompacted(&self, id: StreamId) -> Result<(), Status> {
         let uncompacted = self.ingest.backlog(id, COMPACTION).map_err(|error| refusal::status(&error))?;
         match self.limits.uncompacted_records {
-            limit if uncompacted >= limit => Err(refusal::needs_compaction(uncompacted, limit)),
+            limit if uncompacted >= limit => {
+                // The compactor must learn of the collection even if no push has marked it yet.
+                self.scouted.lock().insert(id);
+                Err(refusal::needs_compaction(uncompacted, limit))
+            }
             _ => Ok(()),
         }
     }

@@ -9,6 +9,7 @@ use stratalog::ingest::{self, Ingest};
 
 use super::Status;
 use crate::log_service::COMPACTION;
+use crate::markers::Marker;
 
 /// Collections and cursors that are looked at one by one. The others are counted.
 const NAMED: usize = 50;
@@ -72,10 +73,16 @@ impl Figures {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         let since = |micros: i64| if micros > 0 { (now - micros as f64 / 1e6).max(0.0) } else { 0.0 };
         let mut of_name = BTreeMap::<String, Vec<StreamId>>::new();
+        let mut cursors = BTreeMap::new();
         for cursor in found.cursors {
+            // Each marker has a unique name, which would create one time series per collection.
+            if let Some(marker) = Marker::parse(&cursor.name) {
+                let none = Cursors { collections: 0, lag_records: None };
+                cursors.entry(marker.label().to_owned()).or_insert(none).collections += 1;
+                continue;
+            }
             of_name.entry(cursor.name).or_default().push(cursor.stream);
         }
-        let mut cursors = BTreeMap::new();
         for (k, (name, collections)) in of_name.into_iter().enumerate() {
             let mut one = Cursors { collections: collections.len() as u64, lag_records: None };
             if k < NAMED && collections.len() <= COUNTED {

@@ -1,0 +1,197 @@
+//! Durable facts about Chroma's use of a collection, stored as cursors.
+//!
+//! Cursors survive restarts, snapshots and `move`, and all replicas see them. A fork copies its source's cursors, so
+//! each marker names the collection it applies to:
+//!
+//! * `chroma:ID`: the collection belongs to Chroma. The marker moves with the `compaction` cursor.
+//! * `chroma-ahead:ID:POSITION`: a fence. Chroma's position was past the end of the log, so pushes are refused. The
+//!   marker stays at the last compacted record, which protects the unread records from purges.
+
+use stratalog::ingest::{Error, Ingest, Result};
+use stratalog::{Error as LogError, LogOffset, SeqId, StreamId};
+
+use crate::COMPACTION;
+
+const OWNER: &str = "chroma";
+const FENCE: &str = "chroma-ahead";
+
+/// The largest position accepted from Chroma. SeqIds skip ahead to it too, and must not run out.
+pub(crate) const MAX_POSITION: LogOffset = LogOffset(1 << 48);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Marker {
+    Owner(StreamId),
+    Fence(StreamId, LogOffset),
+}
+
+impl Marker {
+    pub(crate) fn parse(name: &str) -> Option<Marker> {
+        match name.split_once(':')? {
+            (OWNER, id) => Some(Marker::Owner(id.parse().ok()?)),
+            (FENCE, rest) => {
+                let (id, position) = rest.split_once(':')?;
+                Some(Marker::Fence(id.parse().ok()?, LogOffset(position.parse().ok()?)))
+            }
+            _ => None,
+        }
+    }
+
+    pub(crate) fn name(self) -> String {
+        match self {
+            Marker::Owner(id) => format!("{OWNER}:{id}"),
+            Marker::Fence(id, position) => format!("{FENCE}:{id}:{position}"),
+        }
+    }
+
+    /// The name without the collection, for metric labels.
+    pub(crate) fn label(self) -> &'static str {
+        match self {
+            Marker::Owner(_) => OWNER,
+            Marker::Fence(..) => FENCE,
+        }
+    }
+
+    fn collection(self) -> StreamId {
+        let (Marker::Owner(id) | Marker::Fence(id, _)) = self;
+        id
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ownership {
+    /// Marked as Chroma's. The service purges and deletes only these collections.
+    Chroma,
+    /// Has a `compaction` cursor but no marker, as Chroma's collections do in logs of earlier versions.
+    Unconfirmed,
+    /// Has neither.
+    Unmarked,
+    /// Forked from one of Chroma's collections, but not by Chroma.
+    ForeignFork,
+}
+
+/// The markers of one collection at the time they were read.
+pub(crate) struct Markers {
+    id: StreamId,
+    cursors: Vec<String>,
+}
+
+impl Markers {
+    pub(crate) fn new(id: StreamId, cursors: Vec<String>) -> Markers {
+        Markers { id, cursors }
+    }
+
+    pub(crate) fn read(ingest: &dyn Ingest, id: StreamId) -> Result<Markers> {
+        Ok(Markers::new(id, ingest.cursor_names(id)?))
+    }
+
+    fn iter(&self) -> impl Iterator<Item = Marker> {
+        self.cursors.iter().filter_map(|name| Marker::parse(name))
+    }
+
+    pub(crate) fn ownership(&self) -> Ownership {
+        if self.iter().any(|marker| marker == Marker::Owner(self.id)) {
+            Ownership::Chroma
+        } else if self.iter().any(|marker| marker.collection() != self.id) {
+            Ownership::ForeignFork
+        } else if self.cursors.iter().any(|name| name == COMPACTION) {
+            Ownership::Unconfirmed
+        } else {
+            Ownership::Unmarked
+        }
+    }
+
+    /// Returns Chroma's position if the collection is fenced.
+    pub(crate) fn fence(&self) -> Option<LogOffset> {
+        let positions = self.iter().filter_map(|marker| match marker {
+            Marker::Fence(id, position) if id == self.id => Some(position),
+            _ => None,
+        });
+        positions.max()
+    }
+
+    pub(crate) fn has_other_consumers(&self) -> bool {
+        self.cursors.iter().any(|name| !is_chroma_cursor(name))
+    }
+
+    /// Marks the collection as Chroma's, and drops the markers that it inherited as a fork.
+    pub(crate) fn claim(&self, ingest: &dyn Ingest) -> Result<()> {
+        if self.ownership() != Ownership::Chroma {
+            self.write(ingest, Marker::Owner(self.id), compacted(ingest, self.id)?)?;
+        }
+        self.remove(ingest, |marker| marker.collection() != self.id)
+    }
+
+    /// Fences the collection. Returns false if it already has a fence at or after `position`.
+    pub(crate) fn set_fence(&self, ingest: &dyn Ingest, position: LogOffset) -> Result<bool> {
+        if self.fence() >= Some(position) {
+            return Ok(false);
+        }
+        self.write(ingest, Marker::Fence(self.id, position), last_read(ingest, self.id)?)?;
+        self.remove_fences(ingest)?;
+        Ok(true)
+    }
+
+    /// Removes the fences that existed when the markers were read.
+    pub(crate) fn remove_fences(&self, ingest: &dyn Ingest) -> Result<()> {
+        self.remove(ingest, |marker| matches!(marker, Marker::Fence(..)))
+    }
+
+    /// Purges the records up to `last`, whether or not Chroma has compacted them.
+    pub(crate) fn purge(&self, ingest: &dyn Ingest, last: LogOffset) -> Result<()> {
+        let seq_id = ingest.seq_id_at(self.id, last)?.unwrap_or_default();
+        for name in self.cursors.iter().filter(|name| is_chroma_cursor(name)) {
+            advance_cursor(ingest, self.id, name, seq_id)?;
+        }
+        ingest.purge_upto(self.id, seq_id).map(drop)
+    }
+
+    /// Drops all of Chroma's cursors, so that the collection is no longer Chroma's.
+    pub(crate) fn release(&self, ingest: &dyn Ingest) -> Result<()> {
+        ingest.drop_cursor(self.id, COMPACTION)?;
+        self.remove(ingest, |_| true)
+    }
+
+    fn write(&self, ingest: &dyn Ingest, marker: Marker, at: LogOffset) -> Result<()> {
+        let seq_id = ingest.seq_id_at(self.id, at)?.unwrap_or_default();
+        advance_cursor(ingest, self.id, &marker.name(), seq_id)
+    }
+
+    fn remove(&self, ingest: &dyn Ingest, matches: impl Fn(Marker) -> bool) -> Result<()> {
+        let mut names = self.cursors.iter().filter(|name| Marker::parse(name).is_some_and(&matches));
+        names.try_for_each(|name| ingest.drop_cursor(self.id, name).map(drop))
+    }
+}
+
+pub(crate) fn is_chroma_cursor(name: &str) -> bool {
+    name == COMPACTION || Marker::parse(name).is_some()
+}
+
+/// Returns the offset of the last record that is compacted or purged.
+pub(crate) fn compacted(ingest: &dyn Ingest, id: StreamId) -> Result<LogOffset> {
+    let cursor = ingest.cursors(id)?.into_iter().find(|cursor| cursor.name == COMPACTION);
+    let purged = ingest.log_offsets(id)?.start.previous();
+    Ok(cursor.map_or(purged, |cursor| cursor.log_offset.max(purged)))
+}
+
+/// Like [`compacted`], but ignores progress that Chroma reported after the collection was fenced.
+pub(crate) fn last_read(ingest: &dyn Ingest, id: StreamId) -> Result<LogOffset> {
+    let cursors = ingest.cursors(id)?.into_iter();
+    let fences = cursors.filter(|cursor| matches!(Marker::parse(&cursor.name), Some(Marker::Fence(..))));
+    let last = fences.map(|cursor| cursor.log_offset).fold(compacted(ingest, id)?, LogOffset::min);
+    Ok(last.max(ingest.log_offsets(id)?.start.previous()))
+}
+
+/// Records that the collection is Chroma's and is compacted at least up to `seq_id`.
+pub(crate) fn set_compacted(ingest: &dyn Ingest, id: StreamId, seq_id: SeqId) -> Result<()> {
+    // The marker moves first, so that an interruption never leaves it holding back a purge.
+    advance_cursor(ingest, id, &Marker::Owner(id).name(), seq_id)?;
+    advance_cursor(ingest, id, COMPACTION, seq_id)
+}
+
+/// Creates or advances a cursor, unless it is already further ahead.
+pub(crate) fn advance_cursor(ingest: &dyn Ingest, id: StreamId, name: &str, seq_id: SeqId) -> Result<()> {
+    match ingest.advance_cursor(id, name, seq_id) {
+        Err(Error::Log(LogError::CursorDirection { .. })) => Ok(()),
+        result => result.map(drop),
+    }
+}
