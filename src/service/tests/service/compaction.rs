@@ -57,9 +57,9 @@ fn an_update_never_goes_back_and_never_past_the_end() {
             service.update(&id, to).await.unwrap();
             assert_eq!(service.scout(&id).await, (11, compacted));
         }
-        refused(service.update(&id, 11).await, Code::FailedPrecondition, "up to 10");
+        refused(service.update(&id, 11).await, Code::FailedPrecondition, "position 11");
         refused(service.update(&id, -1).await, Code::InvalidArgument, "found -1");
-        refused(service.rollback(&id, 11).await, Code::FailedPrecondition, "found 11");
+        refused(service.rollback(&id, 11).await, Code::FailedPrecondition, "position 11");
         refused(service.rollback(&new_id(), 0).await, Code::NotFound, "compaction");
         service.end().await;
     });

@@ -40,6 +40,7 @@ fn a_condition_that_says_nothing_sensible_is_refused() {
         }
         refused(push_if(&mut service, &id, 6, &[""], 9).await, Code::InvalidArgument, "empty");
         refused(push_if(&mut service, &id, 0, &[], 9).await, Code::FailedPrecondition, "found 0");
+        service.update(&id, 3).await.unwrap();
         let third = service.ingest.seq_id_at(id.parse().unwrap(), LogOffset(3)).unwrap().unwrap();
         service.ingest.purge_upto(id.parse().unwrap(), third).unwrap();
         refused(push_if(&mut service, &id, 2, &[], 9).await, Code::FailedPrecondition, "purged");

@@ -5,7 +5,7 @@ use tonic::{Code, Status};
 
 use crate::running::{Running, new_id, refused, run};
 
-async fn fork(service: &mut Running, source: &str, target: &str) -> Result<(u64, u64), Status> {
+pub(crate) async fn fork(service: &mut Running, source: &str, target: &str) -> Result<(u64, u64), Status> {
     let request = ForkLogsRequest {
         source_collection_id: source.into(),
         target_collection_id: target.into(),

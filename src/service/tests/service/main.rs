@@ -4,9 +4,11 @@
 //! `TestLog::directory_only` or pass their own storage to `Running::over`, and those in [`unprivileged`].
 #![allow(clippy::unwrap_used)]
 
+mod abandoned;
 mod access;
 mod backend;
 mod bad_network;
+mod behind_chroma;
 mod compaction;
 mod conditions;
 mod configuration;
@@ -19,6 +21,7 @@ mod lost_answers;
 mod older_clients;
 mod operators;
 mod own_interface;
+mod ownership;
 mod push_and_pull;
 mod refusals;
 mod running;

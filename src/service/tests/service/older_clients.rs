@@ -95,8 +95,8 @@ fn an_older_client_gets_what_there_is_of_a_window() {
             let found = service.client.pull_logs(pull(start, until)).await.unwrap().into_inner();
             assert_eq!(found.records.len(), count, "from {start} until {until}");
         }
-        let newest = service.ingest.status().unwrap().newest_seq_id;
-        service.ingest.purge_upto(id.parse().unwrap(), newest).unwrap();
+        service.update(&id, 2).await.unwrap();
+        service.ingest.purge_log(id.parse().unwrap()).unwrap();
         refused(service.client.pull_logs(pull(1, now())).await, Code::NotFound, "purged");
         service.end().await;
     });

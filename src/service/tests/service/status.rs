@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use stratalog::SeqId;
+use stratalog::{LogOffset, SeqId};
 use stratalog_service::v1::SubmitRequest;
 use stratalog_service::v1::ingest_client::IngestClient;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -29,7 +29,8 @@ fn metrics_and_the_page_say_what_the_service_does() {
         service.push(&id, 3).await.unwrap();
         service.push(&other, 1).await.unwrap();
         service.push("no id", 1).await.unwrap_err();
-        service.ingest.advance_cursor(id.parse().unwrap(), "indexer", SeqId(1)).unwrap();
+        let first = service.ingest.seq_id_at(id.parse().unwrap(), LogOffset(1)).unwrap().unwrap();
+        service.ingest.advance_cursor(id.parse().unwrap(), "indexer", first).unwrap();
         service.ingest.advance_cursor(id.parse().unwrap(), "a\"} 1\nb", SeqId(1)).unwrap();
         // Each batch of a stream counts.
         let mut client = IngestClient::connect(format!("http://{}", service.address)).await.unwrap();
@@ -44,7 +45,8 @@ fn metrics_and_the_page_say_what_the_service_does() {
             "stratalog_requests_total{method=\"Submit\",code=\"Ok\"} 2",
             "stratalog_requests_total{method=\"Submit\",code=\"InvalidArgument\"} 1",
             // PostgreSQL numbers each collection separately, and its cursors use no SeqIds.
-            if is_postgres() { "stratalog_newest_seq_id 3" } else { "stratalog_newest_seq_id 6" },
+            if is_postgres() { "stratalog_newest_seq_id 3" } else { "stratalog_newest_seq_id 8" },
+            "stratalog_cursors{name=\"chroma\"} 2",
             r#"stratalog_cursors{name="a\"} 1\nb"} 1"#,
             "stratalog_cursor_lag_records{name=\"indexer\"} 2",
             "stratalog_requests_total{method=\"PushLogs\",code=\"Ok\"} 2",

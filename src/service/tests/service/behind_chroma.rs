@@ -1,0 +1,219 @@
+//! A log that ends before Chroma's position refuses pushes until `stratalogd advance` moves it forward.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
+
+use stratalog::{LogOffset, SeqId, StreamId};
+use stratalog_service::chroma::log_service_client::LogServiceClient;
+use stratalog_service::chroma::*;
+use tonic::Code;
+
+use crate::backend::{TestLog, is_postgres};
+use crate::forks::fork;
+use crate::running::{Running, new_id, push, record, refused, run};
+
+const COMMAND: &str = "stratalogd advance";
+
+/// Returns the command's standard output, or its standard error if it fails.
+fn advance(log: &TestLog, id: &str, arguments: &str) -> Result<String, String> {
+    let output = Command::new(env!("CARGO_BIN_EXE_stratalogd"))
+        .args(["advance", "--collection", id, "--log"])
+        .args(&log.arguments()[1..])
+        .args(arguments.split(' '))
+        .output()
+        .unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+}
+
+/// Serves a collection of 15 records, 4 of them compacted, for which Chroma has reported position 100.
+async fn fenced() -> (TestLog, Running, String) {
+    let (log, id) = (TestLog::new(), new_id());
+    let mut service = Running::on(&log, |_| ()).await;
+    service.push(&id, 15).await.unwrap();
+    service.update(&id, 4).await.unwrap();
+    service.update(&id, 100).await.unwrap_err();
+    refused(service.push(&id, 1).await, Code::FailedPrecondition, COMMAND);
+    (log, service, id)
+}
+
+async fn assert_records(service: &mut Running, id: &str, first: i64, numbers: std::ops::Range<u64>) {
+    let expected: Vec<_> = numbers.map(record).collect();
+    assert_eq!(service.scout(id).await, (first + expected.len() as i64, first));
+    let pulled = service.pull(id, first, expected.len() as i32).await.unwrap();
+    assert_eq!(pulled.into_iter().filter_map(|one| one.record).collect::<Vec<_>>(), expected);
+}
+
+#[test]
+fn pushes_are_refused_until_the_unread_records_are_replayed() {
+    run(async {
+        let (log, service, id) = fenced().await;
+        service.end().await;
+        for arguments in
+            ["--position 100", "--position 100 --replay-from 4", "--position 100 --replay-from 16"]
+        {
+            assert!(advance(&log, &id, arguments).unwrap_err().contains("offsets 5 to 15"));
+        }
+        let mut service = Running::on(&log, |_| ()).await;
+        refused(
+            service.push(&id, 1).await,
+            Code::FailedPrecondition,
+            &format!("--collection {id} --position 100"),
+        );
+        refused(fork(&mut service, &id, &new_id()).await, Code::FailedPrecondition, COMMAND);
+        assert_records(&mut service, &id, 5, 4..15).await;
+        service.end().await;
+
+        let printed = advance(&log, &id, "--position 100 --replay-from 11").unwrap();
+        assert!(
+            advance(&log, &id, "--position 100 --replay-from 11").unwrap_err().contains("nothing to replay")
+        );
+        let mut service = Running::on(&log, |_| ()).await;
+        assert_eq!(service.dirty(1).await, [(id.clone(), 101)]);
+        assert_records(&mut service, &id, 101, 10..15).await;
+        assert_records(&mut service, printed.split_whitespace().last().unwrap(), 5, 4..15).await;
+        assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(106));
+        service.end().await;
+    });
+}
+
+#[test]
+fn every_report_of_a_position_past_the_end_stops_pushes_on_all_replicas() {
+    run(async {
+        let (log, ids) = (TestLog::new(), [(); 5].map(|()| new_id()));
+        let [updated, compacted, rolled_back, pulled, absent] = &ids;
+        let mut service = Running::on(&log, |_| ()).await;
+        let mut replica = if is_postgres() { Some(Running::on(&log, |_| ()).await) } else { None };
+        for id in &ids[..4] {
+            replica.as_mut().unwrap_or(&mut service).push(id, 10).await.unwrap();
+        }
+        service.update(updated, 11).await.unwrap_err();
+        service.update(compacted, 10).await.unwrap();
+        service.update(compacted, 100).await.unwrap_err();
+        service.rollback(rolled_back, 100).await.unwrap_err();
+        service.pull(pulled, 12, 1).await.unwrap_err();
+        service.pull(absent, 101, 1).await.unwrap_err();
+        for id in &ids {
+            refused(
+                replica.as_mut().unwrap_or(&mut service).push(id, 1).await,
+                Code::FailedPrecondition,
+                COMMAND,
+            );
+        }
+        service.update(absent, 100).await.unwrap();
+        service.end().await;
+
+        advance(&log, updated, "--position 11 --no-replay").unwrap();
+        advance(&log, compacted, "--position 100").unwrap();
+        // These two reports were wrong.
+        advance(&log, rolled_back, "--position 0").unwrap();
+        advance(&log, pulled, "--position 3 --no-replay").unwrap();
+        let mut service = match replica {
+            Some(replica) => replica,
+            None => Running::on(&log, |_| ()).await,
+        };
+        assert_records(&mut service, pulled, 4, 3..10).await;
+        for (id, next) in ids.iter().zip([12, 101, 11, 11, 101]) {
+            assert_eq!(service.push(id, 1).await.unwrap().first_inserted_record_offset, Some(next));
+        }
+        service.end().await;
+    });
+}
+
+#[test]
+fn reading_at_the_end_or_ahead_does_not_stop_pushes() {
+    run(async {
+        let (mut service, id) = (Running::with(|_| ()).await, new_id());
+        service.push(&id, 10).await.unwrap();
+        service.pull(&id, 11, 100).await.unwrap_err();
+        service.pull(&id, 101, 0).await.unwrap();
+        let older = PullLogsRequest {
+            collection_id: id.clone(),
+            start_from_offset: 101,
+            batch_size: 100,
+            ..Default::default()
+        };
+        service.client.pull_logs(older).await.unwrap();
+        service.push(&id, 1).await.unwrap();
+        service.end().await;
+    });
+}
+
+#[test]
+fn advance_does_not_purge_records_that_another_consumer_needs() {
+    run(async {
+        let (log, service, id) = fenced().await;
+        service.ingest.advance_cursor(StreamId::named(&id), "indexer", SeqId(0)).unwrap();
+        service.end().await;
+        assert!(advance(&log, &id, "--position 100 --no-replay").unwrap_err().contains("indexer"));
+        assert_eq!(log.open().log_offsets(StreamId::named(&id)).unwrap(), LogOffset(1)..LogOffset(16));
+    });
+}
+
+#[test]
+fn the_daemon_logs_the_command_once() {
+    let (log, id) = (TestLog::new(), new_id());
+    let mut daemon = Command::new(env!("CARGO_BIN_EXE_stratalogd"))
+        .args(["--listen", "127.0.0.1:0"])
+        .args(log.arguments())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(daemon.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let address =
+        lines.find_map(|line| Some(line.split_once("listening on ")?.1.split_once(',')?.0.to_owned()));
+    run(async {
+        let mut client = LogServiceClient::connect(format!("http://{}", address.unwrap())).await.unwrap();
+        client.push_logs(PushLogsRequest { records: vec![record(1)], ..push(&id) }).await.unwrap();
+        let report = UpdateCollectionLogOffsetRequest {
+            collection_id: id.clone(),
+            log_offset: 100,
+            ..Default::default()
+        };
+        for _ in 0..2 {
+            client.update_collection_log_offset(report.clone()).await.unwrap_err();
+        }
+    });
+    daemon.kill().unwrap();
+    let logged = String::from_utf8(daemon.wait_with_output().unwrap().stderr).unwrap();
+    assert_eq!(
+        logged.lines().filter(|line| line.contains(COMMAND) && line.contains(&id)).count(),
+        1,
+        "{logged}"
+    );
+}
+
+#[test]
+fn advance_resumes_after_a_crash_at_any_point() {
+    use std::sync::Arc;
+
+    use stratalog::ingest::{self, Consumer as _, IngestOptions, Producer as _};
+    use stratalog::storage::SimulatedStorage;
+    use stratalog_service::advance::{self, Replay};
+
+    let id = StreamId::from_u128(7);
+    let open = |storage: &SimulatedStorage| {
+        let options = stratalog::Options::new().segment_bytes(1 << 16);
+        IngestOptions::new().log(options).open_storage(Arc::new(storage.clone())).unwrap()
+    };
+    let run =
+        |log: &dyn ingest::Ingest| advance::run(log, id, LogOffset(100), Some(Replay::From(LogOffset(2))));
+    for call in 1.. {
+        let storage = SimulatedStorage::new(call);
+        let log = open(&storage);
+        log.submit_embeddings(id, &["a", "b", "c"].map(ingest::OperationRecord::delete)).unwrap();
+        storage.crash_at_call(storage.calls() + call);
+        if run(&log).is_ok() && storage.crashed().is_none() {
+            assert!(call > 10);
+            break;
+        }
+        let log = open(&storage.crashed().unwrap());
+        if let Err(error) = run(&log) {
+            assert!(error.to_string().contains("nothing to replay"), "call {call}: {error}");
+        }
+        let records = log.read_log(id, LogOffset(101), 10, u64::MAX).unwrap();
+        assert_eq!(records.iter().map(|one| one.record.id()).collect::<Vec<_>>(), ["b", "c"], "call {call}");
+        assert_eq!(log.cursor_names(id).unwrap(), [format!("chroma:{id}"), "compaction".to_owned()]);
+    }
+}
