@@ -23,6 +23,7 @@ mod blocking;
 mod commits;
 pub mod config;
 mod ingest_service;
+mod locks;
 mod log_service;
 mod markers;
 pub mod moving;

@@ -153,12 +153,6 @@ impl Server {
     async fn serve_until(self, stop: Stop) -> Result<(), BoxError> {
         let limit = usize::try_from(self.config.limits.message_bytes).unwrap_or(usize::MAX);
         let failed = Arc::new(Notify::new());
-        let (ingest, purger) = (Arc::clone(&self.ingest), Arc::clone(&self.purger));
-        let service =
-            Service::new(ingest, self.config.limits.clone(), purger, Arc::clone(&failed), self.config.output);
-        let service = LogServiceServer::new(service)
-            .max_decoding_message_size(limit)
-            .max_encoding_message_size(usize::MAX);
         let (end, ended) = watch::channel(false);
         let commits = Commits::of(self.ingest.as_ref())?;
         let requests = Requests::new(self.traces, self.config.output);
@@ -175,6 +169,18 @@ impl Server {
             Arc::clone(&self.purger),
             ended,
         );
+        let (ingest, purger) = (Arc::clone(&self.ingest), Arc::clone(&self.purger));
+        let service = Service::new(
+            ingest,
+            self.config.limits.clone(),
+            purger,
+            Arc::clone(&failed),
+            Arc::clone(&own.push_locks),
+            self.config.output,
+        );
+        let service = LogServiceServer::new(service)
+            .max_decoding_message_size(limit)
+            .max_encoding_message_size(usize::MAX);
         let own =
             IngestServer::new(own).max_decoding_message_size(limit).max_encoding_message_size(usize::MAX);
         let (health, health_service) = tonic_health::server::health_reporter();

@@ -23,6 +23,7 @@ use self::once::Remembered;
 use crate::blocking;
 use crate::commits::Commits;
 use crate::config::Config;
+use crate::locks::PushLocks;
 use crate::purger::Purger;
 use crate::status::requests::Requests;
 use crate::v1::ingest_server;
@@ -40,6 +41,8 @@ pub(crate) struct IngestService {
     remembered: Arc<Remembered>,
     requests: Arc<Requests>,
     purger: Arc<Purger>,
+    /// Shared with Chroma's interface.
+    pub(crate) push_locks: Arc<PushLocks>,
     message_bytes: u64,
     allow_reset: bool,
     /// Of the log, if it lies in one.
@@ -72,6 +75,7 @@ impl IngestService {
             remembered,
             requests,
             purger,
+            push_locks: Arc::default(),
             message_bytes,
             allow_reset,
             directory,

@@ -129,6 +129,7 @@ impl IngestService {
     async fn begin(&self, request: SubmitRequest, token: &Cancellation) -> Begun {
         let looks = matches!(request.condition, Some(submit_request::Condition::NoneWritten(_)));
         let count = request.records.len() + request.operations.len() + in_columns(&request);
+        let _held = self.push_locks.acquire(super::collection(&request.collection)?, looks).await;
         if self.ingest.answers_at_once() && !looks && count <= FEW {
             match token.scope(|| self.hand_over(&request, true)) {
                 // It may wait for room, but not here.

@@ -3,7 +3,6 @@
 mod compaction;
 mod fence;
 mod inspect;
-mod locks;
 mod pull;
 mod push;
 mod repeated;
@@ -20,6 +19,7 @@ use tonic::{Request, Response, Status, async_trait};
 use crate::chroma::log_service_server::LogService;
 use crate::chroma::*;
 use crate::config::Limits;
+use crate::locks::PushLocks;
 use crate::purger::Purger;
 use crate::{Output, blocking, markers, refusal};
 
@@ -32,7 +32,7 @@ pub(crate) struct Service {
     ingest: Arc<dyn Ingest>,
     limits: Limits,
     purger: Arc<Purger>,
-    push_locks: Arc<locks::PushLocks>,
+    push_locks: Arc<PushLocks>,
     /// Unmarked collections that Chroma has scouted. Earlier versions left no trace of Chroma in a collection before its
     /// first compaction, so these are listed to the compactor too. Forgetting one only delays that until the next query.
     scouted: Arc<Mutex<HashSet<StreamId>>>,
@@ -49,17 +49,10 @@ impl Service {
         limits: Limits,
         purger: Arc<Purger>,
         failed: Arc<Notify>,
+        push_locks: Arc<PushLocks>,
         output: Output,
     ) -> Self {
-        Service {
-            ingest,
-            limits,
-            purger,
-            push_locks: Arc::default(),
-            scouted: Arc::default(),
-            output,
-            failed,
-        }
+        Service { ingest, limits, purger, push_locks, scouted: Arc::default(), output, failed }
     }
 
     /// Runs a call of the backend where it may block.

@@ -22,11 +22,7 @@ impl Service {
         let is_plain = request.condition.is_none() && !request.database_name.is_empty() && count <= FEW;
         let id = collection(&request.collection_id)?;
         let guard = CancelOnDrop::default();
-        let lock = self.push_locks.get(id);
-        let held = match request.condition {
-            Some(_) => (Some(lock.write().await), None),
-            None => (None, Some(lock.read().await)),
-        };
+        let held = self.push_locks.acquire(id, request.condition.is_some()).await;
         // The first push to a collection blocks while it writes the ownership marker.
         let pushed = if is_plain
             && self.ingest.answers_at_once()

@@ -12,10 +12,16 @@ use stratalog::StreamId;
 use tokio::sync::RwLock;
 
 #[derive(Default)]
-pub(super) struct PushLocks(Mutex<HashMap<StreamId, Weak<RwLock<()>>>>);
+pub(crate) struct PushLocks(Mutex<HashMap<StreamId, Weak<RwLock<()>>>>);
 
 impl PushLocks {
-    pub(super) fn get(&self, id: StreamId) -> Arc<RwLock<()>> {
+    /// Locks a collection until the returned guard is dropped. Waiters are served in order.
+    pub(crate) async fn acquire(&self, id: StreamId, exclusive: bool) -> impl Send {
+        let lock = self.get(id);
+        if exclusive { (Some(lock.write_owned().await), None) } else { (None, Some(lock.read_owned().await)) }
+    }
+
+    fn get(&self, id: StreamId) -> Arc<RwLock<()>> {
         let mut locks = self.0.lock();
         if let Some(lock) = locks.get(&id).and_then(Weak::upgrade) {
             return lock;
