@@ -29,8 +29,14 @@ impl Service {
         if to >= range.end {
             // An empty collection can continue at Chroma's position, unless `advance` emptied it and has yet to replay.
             let can_continue = range.is_empty() && (markers.fence().is_none() || range.end == LogOffset(1));
-            // Continuing fails if a push arrives first.
-            if !can_continue || to > MAX_POSITION || ingest.continue_log(id, to.next()).is_err() {
+            if !can_continue || to > MAX_POSITION {
+                return Err(self.behind(id, to));
+            }
+            // The compactor reports to every replica, so another one may have continued the collection already.
+            // Otherwise a push may have arrived first.
+            if ingest.continue_log(id, to.next()).is_err()
+                && ingest.log_offsets(id).map_err(status)?.start <= to
+            {
                 return Err(self.behind(id, to));
             }
             markers.remove_fences(ingest).map_err(status)?;
