@@ -63,7 +63,7 @@ enum Task {
     Advance {
         /// A directory, or postgres://USER@HOST,HOST,HOST/DATABASE
         #[arg(long, value_name = "DIR_OR_URL")]
-        log: String,
+        log: SecretUrl,
         /// The collection's UUID
         #[arg(long, value_name = "ID")]
         collection: StreamId,
@@ -133,7 +133,7 @@ fn run(arguments: &Arguments, said: &mut Output) -> Result<(), Box<dyn Error + S
     {
         let replay =
             replay_from.map(|first| Replay::From(LogOffset(first))).or(no_replay.then_some(Replay::Nothing));
-        let log = Place::existing(log, *one_node_is_enough)?;
+        let log = Place::existing(log.expose_secret(), *one_node_is_enough)?;
         let advanced = advance::run(log.ingest(), *collection, LogOffset(*position), replay)?;
         log.ingest().close()?;
         said.info(&format!(
