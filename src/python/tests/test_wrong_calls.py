@@ -66,9 +66,9 @@ WRONG: dict[str, tuple[str, Callable[[Any], object]]] = {
         lambda ingest: ingest.submit_columns("a", ["b"], embeddings=[["0.5"]]),
     ),
     "a text as ids": ("a sequence of str", lambda ingest: ingest.submit_columns("a", "bc")),
-    "a coroutine as a callback": ("use follow", lambda ingest: ingest.subscribe("notes", coroutine)),
-    "a generator as a callback": ("has done its work", lambda ingest: ingest.subscribe("notes", generator)),
-    "a number as a callback": ("found 5", lambda ingest: ingest.subscribe("notes", 5)),
+    "a coroutine as a callback": ("use Ingest.follow", lambda ingest: ingest.subscribe("notes", coroutine)),
+    "a generator as a callback": ("before it returns", lambda ingest: ingest.subscribe("notes", generator)),
+    "a number as a callback": ("5 is not callable", lambda ingest: ingest.subscribe("notes", 5)),
     "a cursor that is not there": ("indxer", lambda ingest: list(ingest.read("notes", "indxer"))),
     "a truth as durability": ("seconds between two syncs", lambda _: Ingest.ephemeral(durability=True)),
 }

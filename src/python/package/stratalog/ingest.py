@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from types import TracebackType
 from typing import Any, TypedDict
 
@@ -15,6 +14,7 @@ from typing_extensions import Self, Unpack
 
 from . import _native
 from ._awaited import outcome
+from ._callbacks import synchronous
 from .errors import ClosedError, InvalidCallError
 from .opened import (
     _SUBSCRIBED,
@@ -212,15 +212,15 @@ class Ingest(Opened):
         ``start`` were purged, that is an error. What ``consume``
         raises is logged, and the same records are offered again after a pause; ``GiveUp`` ends it.
 
+        ``consume`` must handle the records before it returns. A coroutine or generator function raises
+        ``InvalidCallError``. If a call returns an awaitable, a future or a generator, the subscription stops without
+        moving its cursor, and ``status["last_error"]`` gives the reason.
+
         Options: ``id``; ``inline=True`` (``submit`` calls, and returns after that); ``max_batch_records``,
         ``max_batch_bytes``; ``max_tries``, ``first_pause``, ``longest_pause`` (seconds); ``advance_cursor=True``
         (moves the cursor ``start`` after each call that succeeds).
         """
-        kinds = (iscoroutinefunction, isgeneratorfunction, isasyncgenfunction)
-        if not callable(consume) or any(is_one(consume) for is_one in kinds):
-            expected = "a function that has done its work when it returns"
-            raise InvalidCallError(f"consume: expected {expected}, found {consume!r}; coroutines use follow")
-        subscription = self._store.subscribe(collection, consume, {"start": start, "end": end} | options)
+        subscription = self._store.subscribe(collection, synchronous(consume), {"start": start, "end": end} | options)
         _SUBSCRIBED.add((self._store, subscription))
         return Subscription(self._store, subscription)
 

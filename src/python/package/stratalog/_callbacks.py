@@ -1,0 +1,37 @@
+"""Checks that a subscription's callback has handled its records by the time it returns."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Generator
+from concurrent.futures import Future
+from functools import partial
+from inspect import isasyncgenfunction, isawaitable, iscoroutinefunction, isgeneratorfunction
+from typing import TypeVar
+
+from .errors import GiveUp, InvalidCallError
+
+T = TypeVar("T")
+
+_ADVICE = "a callback must handle its records before it returns; use Ingest.follow in asynchronous code"
+
+
+def synchronous(callback: Callable[[T], object]) -> Callable[[T], None]:
+    """Wraps ``callback`` so that deferring its work stops the subscription instead of acknowledging the records.
+
+    Raises ``InvalidCallError`` if the callback's definition already shows that it defers its work.
+    """
+    if not callable(callback):
+        raise InvalidCallError(f"the callback {callback!r} is not callable")
+    target = callback
+    while isinstance(target, partial):
+        target = target.func
+    for function in (target, type(target).__call__):
+        if iscoroutinefunction(function) or isgeneratorfunction(function) or isasyncgenfunction(function):
+            raise InvalidCallError(f"{callback!r} is a coroutine or generator function: {_ADVICE}")
+
+    def checked(records: T) -> None:
+        result = callback(records)
+        if isawaitable(result) or isinstance(result, (Generator, AsyncGenerator, Future, map, filter)):
+            raise GiveUp(f"the callback returned {result!r}: {_ADVICE}")
+
+    return checked

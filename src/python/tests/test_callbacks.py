@@ -1,0 +1,72 @@
+"""A callback that defers its work must not acknowledge records."""
+
+import time
+from concurrent.futures import Future
+from functools import partial
+from typing import Any
+
+import pytest
+from stratalog import Ingest
+from stratalog.errors import InvalidCallError
+
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+
+
+async def coroutine(_: object) -> None: ...
+
+
+def generator(_: object) -> Any:
+    yield
+
+
+async def async_generator(_: object) -> Any:
+    yield
+
+
+class AsyncCallable:
+    async def __call__(self, _: object) -> None: ...
+
+
+class CustomAwaitable:
+    def __init__(self, _: object) -> None: ...
+
+    def __await__(self) -> Any:
+        yield
+
+
+DECLARED = [coroutine, generator, async_generator, partial(coroutine), AsyncCallable(), partial(AsyncCallable())]
+RETURNED = [
+    lambda records: coroutine(records),
+    lambda records: generator(records),
+    lambda records: async_generator(records),
+    lambda records: map(print, records),
+    lambda _: Future(),
+    partial(lambda handle, records: handle(records), coroutine),
+    CustomAwaitable,
+]
+
+
+def test_asynchronous_callbacks_are_rejected(ingest: Ingest) -> None:
+    for callback in DECLARED:
+        with pytest.raises(InvalidCallError, match="before it returns"):
+            ingest.subscribe("notes", callback, "index", advance_cursor=True)
+    assert ingest.cursors("notes") == []
+
+
+@pytest.mark.parametrize("inline", [False, True])
+def test_a_deferred_result_stops_the_subscription_and_keeps_the_cursor(ingest: Ingest, inline: bool) -> None:
+    for count, callback in enumerate(RETURNED, 1):
+        with ingest.subscribe("notes", callback, "index", advance_cursor=True, inline=inline) as subscription:
+            ingest.submit("notes", [{"id": "a"}])
+            deadline = time.monotonic() + 60
+            while (status := subscription.status)["state"] != "stopped":
+                assert status["delivered"] == 0 and time.monotonic() < deadline
+                time.sleep(0.005)
+        assert "before it returns" in status["last_error"]
+        assert ingest.backlog("notes", "index") == count
+
+
+def test_other_results_are_ignored(ingest: Ingest) -> None:
+    with ingest.subscribe("notes", lambda records: records.ids, inline=True) as subscription:
+        ingest.submit("notes", [{"id": "a"}])
+        assert subscription.status["delivered"] == 1
