@@ -1,9 +1,11 @@
 from collections.abc import Callable, Iterator
+from hashlib import sha256
 from pathlib import Path
 
 import chromadb
 import pytest
 import stratalog.chroma
+from chromadb.api.client import Client
 from chromadb.api.shared_system_client import SharedSystemClient
 from chromadb.config import Settings, System
 from chromadb.ingest import Producer
@@ -40,3 +42,23 @@ def close_all() -> None:
     for system in SharedSystemClient._identifier_to_system.values():
         system.stop()
     SharedSystemClient.clear_system_cache()
+
+
+def contents(directory: Path) -> dict[Path, bytes | None]:
+    """Returns a digest of every file under ``directory``, and ``None`` for every subdirectory."""
+    return {path: sha256(path.read_bytes()).digest() if path.is_file() else None for path in directory.rglob("*")}
+
+
+def by_settings(path: Path) -> chromadb.ClientAPI:
+    """Opens a client with the three documented settings."""
+    log = "stratalog.chroma.StrataLog"
+    api = "chromadb.api.segment.SegmentAPI"
+    settings = Settings(chroma_api_impl=api, chroma_producer_impl=log, chroma_consumer_impl=log)
+    return chromadb.PersistentClient(path, settings)
+
+
+def by_system(path: Path) -> chromadb.ClientAPI:
+    """Opens a client on a running system, which creates its components in a different order."""
+    system = System(stratalog.chroma.settings(is_persistent=True, persist_directory=str(path)))
+    system.start()
+    return Client.from_system(system)

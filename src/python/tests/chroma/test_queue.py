@@ -11,6 +11,9 @@ import pytest
 from chromadb.errors import BatchSizeExceededError
 from chromadb.types import LogRecord, Operation, OperationRecord, ScalarEncoding
 from stratalog.chroma import StrataLog
+from stratalog.errors import InvalidCallError, RetryError
+
+from ..test_callbacks import DECLARED, RETURNED
 
 
 def record(id: str, operation: Operation = Operation.ADD, **parts: Any) -> OperationRecord:
@@ -154,3 +157,16 @@ def test_what_does_not_run_says_so(log: StrataLog) -> None:
     log.stop()
     with pytest.raises(RuntimeError, match="Component not running"):
         log.submit_embedding(uuid4(), record("a"))
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_a_consumer_that_defers_its_work_acknowledges_nothing(log: StrataLog) -> None:
+    collection = uuid4()
+    log.submit_embedding(collection, record("a"))
+    for callback in DECLARED:
+        with pytest.raises(InvalidCallError, match="before it returns"):
+            log.subscribe(collection, callback, start=0)
+    for callback in RETURNED:
+        subscription = log.subscribe(collection, callback, start=0)
+        with pytest.raises(RetryError, match="before it returns"):
+            log.catch_up(subscription)

@@ -52,7 +52,8 @@ def client(
 ) -> ClientAPI:
     """A Chroma client over the directory ``path``, or in memory. ``others`` are settings of Chroma's.
 
-    A directory that Chroma wrote before is taken over: see ``leave`` for the way back. With ``service``, such as
+    A directory written by Chroma's ``SegmentAPI`` is taken over; ``leave`` reverses that. A directory of Chroma's
+    default client (1.0 and later) raises ``RuntimeError`` and is left unchanged. With ``service``, such as
     ``127.0.0.1:50051``, the log is there and the directory must be new: see ``ServiceLog``.
     """
     if decided := {"is_persistent", "persist_directory"} & others.keys():

@@ -15,7 +15,7 @@ import shutil
 import sqlite3
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -35,6 +35,10 @@ _UNFINISHED = "stratalog.unfinished"
 _GUARD = "stratalog_has_the_log"
 _HERE = "by stratalog: open it with stratalog.chroma.client, or give it back with stratalog.chroma.leave"
 _BY_SERVICE = "by the log service at"
+_DEFAULT_CLIENT_TABLES = {"acquire_write", "embedding_metadata_array"}
+"""Tables that the default client of chromadb 1.5.9 adds to every database it opens, and ``SegmentAPI`` never does."""
+_BUSY_TIMEOUT = 1000
+"""Seconds to wait for a locked database, the same as Chroma's own connections."""
 _FILLER = UUID("6f1d2c1b-8f0e-5c57-9a53-1e7a7c0db1a7")
 """A stream for SeqIds that are not in use."""
 _LONGEST_FILLING = 10_000
@@ -49,6 +53,57 @@ def has_queue(db: SqliteDB) -> bool:
     with db.tx() as cursor:
         found = cursor.execute("SELECT 1 FROM sqlite_master WHERE name = 'embeddings_queue'").fetchone()
         return found is not None
+
+
+def check_directory(directory: str, uses_service: bool) -> None:
+    """Raises ``RuntimeError`` if the log cannot be used with ``directory``. Writes nothing."""
+    file = os.path.join(directory, "chroma.sqlite3")
+    if not os.path.isfile(file):
+        return
+    with closing(sqlite3.connect(file, timeout=_BUSY_TIMEOUT)) as db:
+        tables = {name for (name,) in db.execute("SELECT name FROM sqlite_master")}
+        keeper = _keeper(db)
+        if keeper is None:
+            if tables & _DEFAULT_CLIENT_TABLES:
+                raise RuntimeError(
+                    f"{directory} has been opened by Chroma's default client (1.0 or later), whose format "
+                    "stratalog.chroma cannot use. Nothing was changed. Keep using chromadb.PersistentClient, or copy "
+                    "the records to a new directory with get() and add()"
+                )
+            if uses_service and any(
+                db.execute(f"SELECT 1 FROM {table}").fetchone() for table in tables & {"embeddings_queue", "max_seq_id"}
+            ):
+                raise RuntimeError(f"{directory} has records of another log; a log service needs a new directory")
+        elif tables & _DEFAULT_CLIENT_TABLES and (names := _default_client_collections(db, directory, tables)):
+            advice = (
+                "Delete those collections with chromadb.PersistentClient"
+                if _BY_SERVICE in keeper
+                else f"Call stratalog.chroma.leave({directory!r}), then open it with chromadb.PersistentClient"
+            )
+            raise RuntimeError(
+                f"{directory} has collections written by Chroma's default client (1.0 or later), whose format "
+                f"stratalog.chroma cannot use: {', '.join(sorted(names))}. Nothing was changed. {advice}"
+            )
+
+
+def _default_client_collections(db: sqlite3.Connection, directory: str, tables: set[str]) -> set[str]:
+    """Returns the collections with settings, list metadata or an index that only Chroma's default client can read."""
+    db.row_factory = sqlite3.Row
+    with_lists = set()
+    if "embedding_metadata_array" in tables:
+        query = "SELECT DISTINCT segment_id FROM embedding_metadata_array JOIN embeddings USING (id)"
+        with_lists = {segment for (segment,) in db.execute(query)}
+    names = set()
+    query = "SELECT c.*, s.id AS segment FROM collections c JOIN segments s ON s.collection = c.id"
+    for row in map(dict, db.execute(query)):
+        configuration = json.loads(row["config_json_str"] or "{}")
+        if row.get("schema_str") or "vector_index" in configuration or row["segment"] in with_lists:
+            names.add(row["name"])
+        ids_path = os.path.join(directory, row["segment"], "index_metadata.pickle")
+        with suppress(FileNotFoundError), open(ids_path, "rb") as file:
+            if b"PersistentData" not in file.read(256):  # The default client pickles a plain dict instead.
+                names.add(row["name"])
+    return names
 
 
 def open_store(settings: Settings, db: SqliteDB, max_batch_records: int) -> _native.Store:
@@ -101,9 +156,6 @@ def connect_store(settings: Settings, db: SqliteDB, address: str, options: dict[
             if keeper is not None and _BY_SERVICE not in keeper:
                 raise RuntimeError(f"{directory}: {keeper}")
             stored = _newest_stored(cursor)
-            queued = cursor.execute("SELECT count(*) FROM embeddings_queue").fetchone()[0]
-            if keeper is None and (stored or queued):
-                raise RuntimeError(f"{directory}: expected a new directory for the log at {address}, found records of another log")
             was = None if keeper is None else keeper.rpartition(" ")[2]
             # A restored copy may take its place, if the segments have stored nothing beyond it.
             if was not in (None, log) and not (was == copy_of and stored <= copied_upto):

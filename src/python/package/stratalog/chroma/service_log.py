@@ -32,6 +32,8 @@ class ServiceLog(StrataLog):
     with the certificate that signed the service's, if the connection is to be encrypted.
     """
 
+    _uses_service = True
+
     def __init__(self, system: System) -> None:
         super().__init__(system)
         self._options: dict[str, object] = {}

@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 import sqlite3
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from threading import RLock
 from typing import Union
 from uuid import UUID, uuid4
 
+from chromadb.api.shared_system_client import SharedSystemClient
 from chromadb.base_types import SparseVector
-from chromadb.config import System
+from chromadb.config import System, get_class
 from chromadb.db.impl.sqlite import SqliteDB
 from chromadb.errors import BatchSizeExceededError
 from chromadb.ingest import Consumer, ConsumerCallbackFn, Producer
@@ -18,8 +20,9 @@ from chromadb.types import Operation, OperationRecord, ScalarEncoding, SeqId
 from overrides import override
 
 from .. import _native
-from ..errors import BatchSizeError, Error
-from .directory import has_queue, open_store
+from .._callbacks import synchronous
+from ..errors import BatchSizeError, Error, InvalidCallError, RetryError
+from .directory import check_directory, has_queue, open_store
 from .shared import SharedLog
 from .watermarks import Watermarks
 
@@ -30,6 +33,70 @@ MAX_BATCH_RECORDS = 100_000
 _CHROMA = _native.ChromaForm(Operation, ScalarEncoding, SparseVector)
 
 
+@dataclass
+class _Subscription:
+    """An inline subscription that can be restarted after the last record it handled."""
+
+    store: _native.Store
+    id: str
+    collection: UUID
+    consume: ConsumerCallbackFn
+    position: SeqId | None
+    end: SeqId | None
+    cancelled: bool = False
+    backfilled: bool = False
+    failed: bool = False
+    lock: RLock = field(default_factory=RLock)
+
+    def start(self) -> None:
+        options = {"start": self.position, "end": self.end, "id": self.id, "inline": True}
+        self.store.subscribe(self.collection, self._deliver, options)
+
+    def cancel(self) -> None:
+        self.cancelled = True
+        self.store.unsubscribe(self.id)
+
+    def catch_up(self, acknowledged: SeqId) -> None:
+        with self.lock:
+            # Delivery is in order, so handling a record that this process wrote implies a complete backfill.
+            if not self.failed and (self.backfilled or acknowledged) and (self.position or 0) >= acknowledged:
+                return
+            if self._failure(acknowledged):
+                # Restarting skips the retry backoff, so the first read after the cause is gone succeeds.
+                self.store.unsubscribe(self.id)
+                self.start()
+                if self.cancelled:
+                    self.cancel()
+                if failure := self._failure(acknowledged):
+                    raise RetryError(
+                        f"collection {self.collection} cannot be read because a segment has not applied all "
+                        f"acknowledged records: {failure}. Fix the cause and try again"
+                    )
+            self.backfilled, self.failed = True, False
+
+    def _failure(self, acknowledged: SeqId) -> str | None:
+        """Delivers the records committed so far, and returns the reason if some of them remain unhandled."""
+        self.store.deliver(self.collection)
+        status = _native.subscription(self.store, self.id)
+        if status is None:
+            return "its subscription has ended"
+        if (self.position or 0) < acknowledged or status["state"] in ("retrying", "stopped", "closed"):
+            return str(status["last_error"] or f"its subscription is {status['state']}")
+        return None
+
+    def _deliver(self, records: _native.Records) -> None:
+        if self.cancelled:
+            return
+        try:
+            converted = _CHROMA.log_records(records)
+            last = converted[-1]["log_offset"]
+            self.consume(converted)
+            self.position = last
+        except BaseException:
+            self.failed = True
+            raise
+
+
 class StrataLog(Producer, Consumer):
     """The log of a Chroma database in this process.
 
@@ -37,13 +104,21 @@ class StrataLog(Producer, Consumer):
     sees its records. What the segments have stored durably is purged.
     """
 
+    _uses_service = False
+
     def __init__(self, system: System) -> None:
+        from .api import install  # That module imports this one.
+
         super().__init__(system)
         self._settings = system.settings
+        self._check_system()
+        install(system)
         self._watermarks = Watermarks(system.settings)
         self._lock = RLock()
         self._log: SharedLog | None = None
-        self._subscriptions: set[UUID] = set()
+        self._subscriptions: dict[UUID, _Subscription] = {}
+        self._acknowledged: dict[UUID, SeqId] = {}
+        self._acknowledged_lock = RLock()
         if not system._running:
             self.require(SqliteDB)  # which then starts first
 
@@ -71,6 +146,7 @@ class StrataLog(Producer, Consumer):
         super().reset_state()
         self.start()
         self._empty(self._store())
+        self._acknowledged.clear()
         self._watermarks.close()
         if self._log is not None:
             self._log.guarded = False  # the database drops its tables
@@ -88,6 +164,8 @@ class StrataLog(Producer, Consumer):
             first, _, count = store.append(collection_id, _CHROMA.batch(embeddings))
         except BatchSizeError as error:
             raise BatchSizeExceededError(str(error)) from error
+        with self._acknowledged_lock:
+            self._acknowledged[collection_id] = max(self._acknowledged.get(collection_id, 0), first + count - 1)
         try:
             self.purge_log(collection_id)
         except (sqlite3.Error, Error) as error:  # the records are durable all the same
@@ -110,6 +188,7 @@ class StrataLog(Producer, Consumer):
     @override
     def delete_log(self, collection_id: Union[UUID, str]) -> None:  # Chroma's own database calls it with a text
         self._store().delete(collection_id)
+        self._acknowledged.pop(UUID(str(collection_id)), None)
 
     @override
     def subscribe(
@@ -121,27 +200,28 @@ class StrataLog(Producer, Consumer):
         id: UUID | None = None,
     ) -> UUID:
         store = self._store()
-        subscription = id or uuid4()
-
-        def consume(records: _native.Records) -> None:
-            consume_fn(_CHROMA.log_records(records))
-
-        options = {
-            "start": None if start is None else max(start, 0),
-            "end": end,
-            "id": str(subscription),
-            "inline": True,
-        }
-        store.subscribe(collection_id, consume, options)
-        self._subscriptions.add(subscription)
+        id = id or uuid4()
+        position = None if start is None else max(start, 0)
+        subscription = _Subscription(store, str(id), collection_id, synchronous(consume_fn), position, end)
+        subscription.start()
+        self._subscriptions[id] = subscription
         store.deliver(collection_id)  # what is there already: the segment is queried next
-        return subscription
+        return id
 
     @override
     def unsubscribe(self, subscription_id: UUID) -> None:
-        self._subscriptions.discard(subscription_id)
-        if self._log is not None:
-            self._log.store.unsubscribe(str(subscription_id))
+        if subscription := self._subscriptions.pop(subscription_id, None):
+            subscription.cancel()
+
+    def catch_up(self, subscription_id: UUID) -> None:
+        """Returns once a segment's subscription has handled every acknowledged record, or raises ``RetryError``."""
+        self._store()  # A stopped log has no subscriptions, and must raise.
+        if subscription := self._subscriptions.get(subscription_id):
+            subscription.catch_up(self._acknowledged.get(subscription.collection, 0))
+
+    def deliver(self, collection_id: UUID) -> None:
+        """Returns once the collection's subscribers have been called with every committed record."""
+        self._store().deliver(collection_id)
 
     @override
     def min_seqid(self) -> SeqId:
@@ -154,6 +234,22 @@ class StrataLog(Producer, Consumer):
     def counts(self) -> dict[UUID, int]:
         """How many records each collection has in the log."""
         return {UUID(stream): count for stream, count in self._store().streams() if count > 0}
+
+    def _check_system(self) -> None:
+        """Refuses unusable settings and directories before Chroma's migrations can write anything."""
+        try:
+            names = (self._settings.chroma_producer_impl, self._settings.chroma_consumer_impl)
+            if len({get_class(name, StrataLog) for name in names}) != 1:
+                raise InvalidCallError(f"chroma_producer_impl and chroma_consumer_impl must be the same, not {names}")
+            if self._settings.is_persistent:
+                check_directory(self._settings.persist_directory, self._uses_service)
+        except BaseException:
+            # Chroma has already cached this system, which would block every other client of the directory.
+            systems = SharedSystemClient._identifier_to_system
+            for key, system in list(systems.items()):
+                if system is self._system:
+                    del systems[key]
+            raise
 
     def _open(self, db: SqliteDB) -> SharedLog:
         return SharedLog.of(self._settings, None, lambda: open_store(self._settings, db, MAX_BATCH_RECORDS))
