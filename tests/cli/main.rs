@@ -11,6 +11,7 @@ mod by_time;
 mod check;
 mod clock;
 mod compact;
+mod connection_strings;
 mod crash;
 mod cursor_keeps_up_with_its_file;
 mod first_run;

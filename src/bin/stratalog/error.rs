@@ -80,6 +80,8 @@ impl CliError {
             if std::mem::take(&mut failure.is_of_log_file) {
                 failure.message = format!("{} (in {})", failure.message, dir.display());
             }
+            // No command helps on a directory that does not exist, and its name may be a connection string.
+            failure.help.retain(|help| matches!(help, Help::Text(_)) || dir.exists());
             for help in &mut failure.help {
                 if let Help::Run(command, does) = help {
                     *help = Help::Text(format!("`stratalog {command} --dir {}` {does}", dir.display()));

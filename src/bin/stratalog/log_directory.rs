@@ -58,9 +58,11 @@ pub(crate) fn check_present(dir: &Path) -> Result<(), CliError> {
             Some(_) => Ok(()),
             None => Err(no_log(format!("expected a log, found an empty directory: {}", dir.display()))),
         },
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            Err(no_log(format!("directory {} does not exist", dir.display())))
-        }
+        Err(error) if error.kind() == ErrorKind::NotFound => match Log::open_read_only(dir) {
+            // The library recognizes a connection string and refuses it without quoting its password.
+            Err(error @ stratalog::Error::Invalid(_)) => Err(error.into()),
+            _ => Err(no_log(format!("directory {} does not exist", dir.display()))),
+        },
         Err(error) if error.kind() == ErrorKind::NotADirectory => Err(is_a_file(dir)),
         Err(error) => Err(CliError::io("open directory", dir, &error)),
     }

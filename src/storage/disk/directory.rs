@@ -269,7 +269,7 @@ impl Directory {
 /// Refuses a URL or connection string, which would otherwise become the name of a directory.
 ///
 /// The error does not quote the path because it may contain a password.
-fn check_is_path(path: &Path) -> Result<()> {
+pub(super) fn check_is_path(path: &Path) -> Result<()> {
     const KEYWORDS: [&str; 7] = ["host=", "hostaddr=", "port=", "dbname=", "user=", "sslmode=", "service="];
     let text = path.to_string_lossy().to_lowercase().replace(char::is_whitespace, "");
     let is_connection_string = KEYWORDS.iter().any(|keyword| text.starts_with(keyword))

@@ -69,6 +69,7 @@ impl DirectoryPlace {
     /// `Invalid` for a path that ends in no name, and the I/O error reported by the operating system.
     pub(crate) fn of(path: &Path) -> Result<Self> {
         let shown = || path.display().to_string();
+        super::directory::check_is_path(path)?;
         // What a link leads to is replaced, and not the link.
         let path = match fs::canonicalize(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => std::path::absolute(path),
