@@ -41,6 +41,10 @@ impl LogOffset {
     /// The largest number a record can have: `i64::MAX - 1`, so that every client language can hold the next one, too.
     pub const MAX: LogOffset = LogOffset(i64::MAX as u64 - 1);
 
+    /// The highest number that a stream or a log may skip ahead to: 2^62. Numbers are never reused, so the upper half of
+    /// the range is reserved for appends.
+    pub const MAX_START: LogOffset = LogOffset(1 << 62);
+
     /// The number after this one.
     #[must_use]
     pub const fn next(self) -> LogOffset {

@@ -138,7 +138,8 @@ pub trait Producer: Send + Sync {
     /// no record. If `next` is due already, nothing happens.
     ///
     /// # Errors
-    /// [`Error::OutOfRange`](crate::Error::OutOfRange) if `next` was given out already;
+    /// [`Error::OutOfRange`](crate::Error::OutOfRange) if `next` was given out already, or skips past
+    /// [`LogOffset::MAX_START`] (2^48 + 1 through the log service);
     /// [`Error::Invalid`](crate::Error::Invalid) if the collection holds records.
     fn continue_log(&self, collection: StreamId, next: LogOffset) -> Result<()>;
 

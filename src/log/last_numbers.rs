@@ -105,14 +105,4 @@ mod tests {
         assert!(matches!(log.append(STREAM, &batch(1)), Err(Error::Exhausted)));
         log.append(StreamId::from_u128(2), &batch(1)).expect("another stream");
     }
-
-    #[test]
-    fn a_stream_goes_on_at_no_log_offset_beyond_the_last() {
-        let log = open(&MemoryStorage::new());
-        let beyond = log.continue_stream_at(STREAM, LogOffset::MAX.next());
-        assert!(matches!(beyond, Err(Error::OutOfRange { .. })), "{beyond:?}");
-        log.continue_stream_at(STREAM, LogOffset::MAX).expect("in range");
-        // No log_offset is above its SeqId, and what the log writes of this took the last of those.
-        assert!(matches!(log.append(STREAM, &batch(1)), Err(Error::Exhausted)));
-    }
 }

@@ -147,6 +147,9 @@ fn a_collection_that_moves_here_keeps_its_log_offsets() {
     let move_here = |options: &str| {
         run(&format!("ingest {input} --dir {dir} --collection moved --first-log-offset 5,001 {options}"))
     };
+    let too_high =
+        format!("ingest {input} --dir {dir} --collection moved --first-log-offset {}", i64::MAX - 1);
+    assert!(run(&too_high).refused(2).contains("4611686018427387904"));
     move_here("").fine();
     let cat =
         |offset: u64| ids(&run(&format!("cat --dir {dir} --collection moved --offset {offset}")).fine());

@@ -237,3 +237,24 @@ fn a_gap_after_what_a_recovery_cut_off_outlives_a_power_cut() {
         verified(&cut, &format!("seed {seed}"));
     }
 }
+
+#[test]
+fn skipping_ahead_cannot_exhaust_the_numbers() {
+    let (log, limit) = (open(&small(), &MemoryStorage::new()), 1 << 62);
+    for n in 1..5 {
+        for next in [limit + 1_000, LogOffset::MAX.0, SeqId::MAX.0] {
+            assert!(matches!(log.continue_at(SeqId(next)), Err(Error::OutOfRange { .. })));
+        }
+        for next in [limit + 1, LogOffset::MAX.0, SeqId::MAX.0] {
+            assert!(matches!(
+                log.continue_stream_at(stream(n), LogOffset(next)),
+                Err(Error::OutOfRange { .. })
+            ));
+        }
+        log.continue_stream_at(stream(n), LogOffset(limit)).unwrap();
+        assert_eq!(log.append(stream(n), &batch(0, 5, 9)).unwrap().first_log_offset, LogOffset(limit));
+        // Naming the next offset skips nothing, so it is allowed above the limit.
+        log.continue_stream_at(stream(n), LogOffset(limit + 5)).unwrap();
+    }
+    assert!(log.committed().0 < limit + 100);
+}

@@ -29,10 +29,11 @@ impl Log {
     /// already, nothing happens.
     ///
     /// # Errors
-    /// [`Error::OutOfRange`] if `next` was given out already; and as [`append`](Log::append).
+    /// [`Error::OutOfRange`] if `next` was given out already or skips past [`LogOffset::MAX_START`]; and as
+    /// [`append`](Log::append).
     pub fn continue_at(&self, next: SeqId) -> Result<()> {
         let state = self.state().appender.lock_running()?;
-        check_due("SeqId", state.numbers.next_seq, SeqId::MAX.0, next.0)?;
+        check_due("SeqId", state.numbers.next_seq, next.0)?;
         drop(state);
         self.skip(|state| {
             let due = state.numbers.next_seq;
@@ -50,7 +51,8 @@ impl Log {
     /// for the stream's next record meanwhile stops with [`Error::Purged`]; subscribe again.
     ///
     /// # Errors
-    /// [`Error::OutOfRange`] if `next` was given out already in this stream; [`Error::Invalid`] if the stream holds
+    /// [`Error::OutOfRange`] if `next` was given out already in this stream or skips past
+    /// [`LogOffset::MAX_START`]; [`Error::Invalid`] if the stream holds
     /// records; [`Error::Limit`] if it has over 65,536 cursors; and as [`append`](Log::append).
     pub fn continue_stream_at(&self, stream: StreamId, next: LogOffset) -> Result<()> {
         self.state().appender.check_running()?;
@@ -58,7 +60,7 @@ impl Log {
         let _excluded = (metadata.keep_cursors(), metadata.exclude_cursors_and_purges());
         self.skip(|state| {
             let due = state.numbers.streams.next_log_offset(stream.as_bytes());
-            check_due("log_offset", due, LogOffset::MAX.0, next.0)?;
+            check_due("log_offset", due, next.0)?;
             let purged = metadata.purged(stream).log_offset;
             if next.0 > due && purged + 1 < due {
                 return Err(Error::Invalid(format!(
@@ -123,8 +125,9 @@ fn is_empty(segments: &[Arc<Segment>]) -> bool {
     segments.last().is_none_or(|last| last.end_seq() == last.base())
 }
 
-/// `next` is `due`, or comes after it.
-fn check_due(what: &'static str, due: u64, most: u64, next: u64) -> Result<()> {
+/// Checks that `next` is `due` or a permitted jump ahead. The limit is absolute, so repeated jumps cannot add up.
+fn check_due(what: &'static str, due: u64, next: u64) -> Result<()> {
+    let most = due.max(LogOffset::MAX_START.0);
     match (due..=most).contains(&next) {
         true => Ok(()),
         false => {

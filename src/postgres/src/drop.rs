@@ -117,7 +117,10 @@ impl Core {
 
     /// Lets the log_offsets of a collection without records go on at `next`.
     pub(crate) async fn continue_at(&self, id: StreamId, next: LogOffset) -> Result<()> {
-        let values: Vec<Value> = vec![Box::new(uuid(id)), Box::new(stored(next.0.max(1)))];
+        if next > LogOffset::MAX_START && next.0 != self.collection(id).await?.next {
+            return Err(out_of_range("log_offset", LogOffset::MAX_START.0, next));
+        }
+        let values: Vec<Value> = vec![Box::new(uuid(id)), Box::new(stored(next.0))];
         let query = Query::write("select continue_at($1, $2)", values);
         match self.of(id).call(&query, self.deadline()).await?.outcome()? {
             Outcome::Done(..) => {

@@ -33,6 +33,10 @@ use crate::v1::*;
 /// What a record takes in a message beyond what it takes in the log, about.
 const MORE_IN_A_MESSAGE: u64 = 16;
 
+/// The highest offset that a client may skip to. It is far below the backends' own limit, so that a collection that starts
+/// here can still be moved to another log later.
+const MAX_CONTINUE: u64 = (1 << 48) + 1;
+
 /// The service. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct IngestService {
@@ -259,6 +263,12 @@ impl ingest_server::Ingest for IngestService {
         let request = request.into_inner();
         self.answer(move |service| {
             let id = collection(&request.collection)?;
+            if request.next_log_offset > MAX_CONTINUE {
+                let (expected, found) =
+                    (format!("at most {MAX_CONTINUE}"), request.next_log_offset.to_string());
+                let error = stratalog::Error::OutOfRange { what: "log_offset", expected, found };
+                return Err(service.refused(&error.into()));
+            }
             let continued = service.ingest.continue_log(id, LogOffset(request.next_log_offset));
             continued.map(|()| ContinueResponse {}).map_err(|error| service.refused(&error))
         })

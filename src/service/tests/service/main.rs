@@ -14,6 +14,7 @@ mod conditions;
 mod configuration;
 mod conformance;
 mod ending;
+mod extreme_numbers;
 mod forks;
 mod hostile;
 mod killed;
