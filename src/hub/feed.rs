@@ -100,6 +100,15 @@ pub trait Feed: Send + Sync + fmt::Debug {
         Ok(())
     }
 
+    /// Checks that the stream has not lost records since the feed was opened, for example through a restore. From memory.
+    /// A feed that detects a loss notifies its observers, so that idle consumers call this.
+    ///
+    /// # Errors
+    /// The loss. It stops the stream's subscriptions and fails its pulls.
+    fn check_history(&self, _stream: StreamId) -> Result<()> {
+        Ok(())
+    }
+
     /// Tells `observer` of every commit from now on, for as long as it lives.
     fn observe(&self, observer: Weak<dyn CommitObserver>);
 

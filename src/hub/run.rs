@@ -201,6 +201,8 @@ fn finish(
         }
         Outcome::Failed(why) => {
             let pause = subscription.config.retry.pause_after(subscription.failed(why));
+            // Retrying a cursor update cannot succeed once the stream has lost records.
+            let pause = pause.filter(|_| state.feed.check_history(subscription.stream).is_ok());
             pause.map(Rest::Pause).ok_or(Terminal::Stopped)
         }
     };

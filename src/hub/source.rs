@@ -47,6 +47,7 @@ impl Source {
         if let Some(error) = self.error.take() {
             return Err(error);
         }
+        feed.check_history(self.stream)?;
         let visible = feed.committed(self.stream);
         let mut bytes = 0;
         while records.len() < limits.records {

@@ -17,14 +17,16 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
-use crate::wire::failure;
+use crate::history::{History, MAX_INSTANCES};
 use crate::wire::once::CallId;
-use crate::wire::v1::GetStatusRequest;
 use crate::wire::v1::ingest_client::IngestClient;
+use crate::wire::{INSTANCE_HEADER, INSTANCES_HEADER, failure};
 
 /// Between two tries, at first; then twice as long each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a call would do if it were made a second time because its answer was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,8 +46,9 @@ pub(crate) struct Calls {
     client: IngestClient<Channel>,
     authorization: Option<MetadataValue<Ascii>>,
     pub(crate) address: String,
-    /// The run of the service that answered last when it was asked.
-    pub(crate) service: Mutex<String>,
+    pub(crate) history: History,
+    /// Held while a service instance is being verified.
+    verifying: Arc<tokio::sync::Mutex<()>>,
     pub(crate) deadline: Duration,
 }
 
@@ -67,7 +70,8 @@ impl Calls {
             client,
             authorization,
             address,
-            service: Mutex::default(),
+            history: History::default(),
+            verifying: Arc::default(),
             deadline,
         }
     }
@@ -103,17 +107,17 @@ impl Calls {
     }
 
     pub(crate) fn request<T>(&self, message: T, within: Duration) -> Request<T> {
-        let mut request = Request::new(message);
+        let mut request = self.endless(message);
         request.set_timeout(within);
-        if let Some(authorization) = &self.authorization {
-            request.metadata_mut().insert("authorization", authorization.clone());
-        }
         request
     }
 
     /// A request for a stream that has no end of its own.
     pub(crate) fn endless<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
+        if let Some(instances) = self.history.instances().and_then(|names| names.parse().ok()) {
+            request.metadata_mut().insert(INSTANCES_HEADER, instances);
+        }
         if let Some(authorization) = &self.authorization {
             request.metadata_mut().insert("authorization", authorization.clone());
         }
@@ -142,7 +146,7 @@ impl Calls {
 
     /// Calls until there is an answer, or the deadline is over.
     pub(crate) async fn until_answered<Q, A, F>(
-        &self,
+        self: &Arc<Self>,
         repeated: Repeated,
         message: Q,
         call: impl Fn(IngestClient<Channel>, Request<Q>) -> F,
@@ -154,14 +158,20 @@ impl Calls {
         let end = Instant::now() + self.deadline;
         let (mut pause, mut may_have_arrived) = (FIRST_PAUSE, false);
         let id = (repeated == Repeated::Harmful).then(CallId::new);
-        let service = self.service.lock().clone();
+        // The instances that may have executed the call, as of the first attempt with an unknown outcome.
+        let mut recipients = String::new();
         loop {
             let left = end.saturating_duration_since(Instant::now());
             let mut request = self.request(message.clone(), left);
             if let Some(id) = id {
-                id.say(request.metadata_mut(), may_have_arrived.then_some(&service));
+                if !may_have_arrived {
+                    let instances =
+                        request.metadata().get(INSTANCES_HEADER).and_then(|names| names.to_str().ok());
+                    instances.unwrap_or_default().clone_into(&mut recipients);
+                }
+                id.say(request.metadata_mut(), may_have_arrived.then_some(&recipients));
             }
-            let answer = call(self.client(), request);
+            let answer = self.checked(call(self.client(), request));
             let status = match time::timeout(left, answer).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(status)) => status,
@@ -171,15 +181,15 @@ impl Calls {
                 // The log stopped. The service will be started again.
                 Some(error) if error.kind() == ErrorKind::Reopen && repeated == Repeated::Harmless => {}
                 Some(error) => return Err(error),
+                None if self.is_now_verified(&status) => pause = FIRST_PAUSE,
                 None if is_of_the_way(status.code()) => {}
                 None if id.is_some() && status.code() == Code::Aborted => {
-                    self.ask_again().await;
                     return Err(self.unanswered(&status, true));
                 }
                 None if may_have_arrived => return Err(self.unanswered(&status, true)),
                 None => return Err(self.refused(&status)),
             }
-            may_have_arrived |= !never_left(&status);
+            may_have_arrived |= !never_left(&status) && rejecting_instance(&status).is_none();
             if Instant::now() + pause >= end {
                 return Err(self.unanswered(&status, may_have_arrived));
             }
@@ -205,12 +215,54 @@ impl Calls {
         LogError::Remote { kind: ErrorKind::InvalidCall, text }.into()
     }
 
-    /// The service has started again.
-    async fn ask_again(&self) {
-        let request = self.request(GetStatusRequest {}, self.deadline);
-        if let Ok(answer) = self.client().get_status(request).await {
-            *self.service.lock() = answer.into_inner().service;
+    /// Awaits a call. If a service instance rejects it as unverified, verifies that instance so that a retry can succeed.
+    pub(crate) async fn checked<T>(
+        self: &Arc<Self>,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let check = || self.history.check().map_err(|error| failure::to_status(&error.into()));
+        check()?;
+        let status = match call.await {
+            Ok(response) => return Ok(response),
+            Err(status) => status,
+        };
+        if let Some(instance) = rejecting_instance(&status).map(str::to_owned) {
+            let (guard, calls) = (Arc::clone(&self.verifying).lock_owned().await, Arc::clone(self));
+            // A separate task, so that a verification that outlasts the caller's deadline still completes.
+            let _ = self
+                .threads
+                .spawn(async move {
+                    calls.verify(&instance).await;
+                    drop(guard);
+                })
+                .await;
+            check()?;
         }
+        Err(status)
+    }
+
+    async fn verify(&self, instance: &str) {
+        // A load balancer may route the verification to a different instance.
+        for _ in 0..MAX_INSTANCES {
+            if self.history.is_verified(instance) || self.history.check().is_err() {
+                return;
+            }
+            let mut request = self.request(self.history.verification_request(), VERIFY_TIMEOUT);
+            request.metadata_mut().remove(INSTANCES_HEADER);
+            match self.client().verify_history(request).await {
+                Ok(response) => self.history.add_instance(response.into_inner()),
+                Err(status) if status.code() == Code::DataLoss => {
+                    self.history.fail(&self.address, status.message())
+                }
+                // The next rejected call tries again.
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Whether the instance that rejected a call has been verified since, so that a retry need not back off.
+    pub(crate) fn is_now_verified(&self, status: &Status) -> bool {
+        rejecting_instance(status).is_some_and(|instance| self.history.is_verified(instance))
     }
 
     fn unanswered(&self, status: &Status, may_have_arrived: bool) -> Error {
@@ -243,6 +295,11 @@ pub(crate) fn is_of_the_way(code: Code) -> bool {
         code,
         Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal
     )
+}
+
+/// The service instance that rejected a call without executing it, because the client had not verified it.
+pub(crate) fn rejecting_instance(status: &Status) -> Option<&str> {
+    status.metadata().get(INSTANCE_HEADER)?.to_str().ok()
 }
 
 /// There was no connection to send it on.

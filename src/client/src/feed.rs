@@ -31,6 +31,7 @@ pub(crate) struct RemoteFeed {
 impl RemoteFeed {
     /// Before a subscription: from here on the service tells of the collection.
     pub(crate) fn begin(self: &Arc<Self>, id: StreamId) -> IngestResult<Beginning> {
+        self.calls.history.check()?;
         let until = Instant::now() + self.calls.deadline;
         let is_new = self.known.begin(id)?;
         let beginning = Beginning { feed: Arc::clone(self), id };
@@ -42,7 +43,12 @@ impl RemoteFeed {
             return Err(Error::Unreachable { address, why }.into());
         }
         // Others may have written to it a moment ago.
-        self.look(id, false)?;
+        let offsets = self.look(id, false)?.0.log_offsets;
+        if is_new && !offsets.is_empty() {
+            // A consumer that starts at the end reads nothing, but detecting a rollback takes a record's timestamp. An
+            // unreadable record must not prevent subscribing after it.
+            let _ = self.read(id, Start::FromLogOffset(offsets.end.previous().0), 1, 1);
+        }
         Ok(beginning)
     }
 
@@ -52,6 +58,7 @@ impl RemoteFeed {
         let found =
             self.ask(message, |mut client, request| async move { client.get_collection(request).await })?;
         let status = found.status();
+        self.calls.history.record_collection(id, &status);
         self.known.looked(id, status.clone());
         Ok((status, found.cursors.into_iter().map(v1::Cursor::into_cursor).collect()))
     }
@@ -147,6 +154,10 @@ impl Feed for FeedHandle {
         purged.map(drop).map_err(Calls::of_log)
     }
 
+    fn check_history(&self, _stream: StreamId) -> Result<()> {
+        self.0.calls.history.check()
+    }
+
     fn observe(&self, observer: Weak<dyn CommitObserver>) {
         self.0.known.observe(observer);
     }
@@ -211,7 +222,11 @@ impl RemoteFeed {
         let record = |one: v1::Record| {
             Record::new(SeqId(one.seq_id), id, LogOffset(one.log_offset), one.unix_micros, one.record)
         };
-        Ok(found.records.into_iter().map(record).collect())
+        let records: Vec<_> = found.records.into_iter().map(record).collect();
+        if let Some(last) = records.last() {
+            self.calls.history.record_read(last);
+        }
+        Ok(records)
     }
 
     /// The error of a subscription's call. If the service refuses any call, the token is not taken any more. That may

@@ -25,6 +25,8 @@ struct Collections {
     watched: HashMap<StreamId, Watched>,
     /// All that are watched are known up to here.
     committed: SeqId,
+    /// No more updates will arrive.
+    is_stopped: bool,
 }
 
 #[derive(Debug)]
@@ -72,7 +74,9 @@ impl Known {
     /// Waits until the service has told of it. False if it did not in time.
     pub(crate) fn wait_for(&self, id: StreamId, until: Instant) -> bool {
         let mut all = self.collections.lock();
-        let is_unknown = |all: &mut Collections| all.watched.get(&id).is_some_and(|one| one.status.is_none());
+        let is_unknown = |all: &mut Collections| {
+            !all.is_stopped && all.watched.get(&id).is_some_and(|one| one.status.is_none())
+        };
         !self.learned.wait_while_until(&mut all, is_unknown, until).timed_out()
     }
 
@@ -152,6 +156,13 @@ impl Known {
 
     pub(crate) fn observe(&self, observer: Weak<dyn CommitObserver>) {
         self.observers.add(observer);
+    }
+
+    /// Wakes everything that waits for an update, so that it notices that the client has failed.
+    pub(crate) fn stop(&self) {
+        self.collections.lock().is_stopped = true;
+        self.learned.notify_all();
+        self.all().into_iter().for_each(|id| self.tell(id));
     }
 
     pub(crate) fn closed(&self) {

@@ -28,6 +28,7 @@
 mod calls;
 mod consume;
 mod feed;
+mod history;
 mod known;
 mod lifetime;
 mod options;

@@ -17,6 +17,7 @@ impl Ingest for RemoteIngest {
         let found = self.0.feed.ask(v1::GetStatusRequest {}, |mut client, request| async move {
             client.get_status(request).await
         })?;
+        self.0.calls.history.record_status(&found);
         let mut status = IngestStatus::new(SeqId(found.newest_seq_id));
         status.subscriptions = subscriptions;
         status.forgotten_subscriptions = self.0.subscriptions.forgotten();
@@ -28,6 +29,8 @@ impl Ingest for RemoteIngest {
     }
 
     fn snapshot(&self, target: &Path) -> Result<SnapshotReport> {
+        // The download is not retried, so verify a restarted service first.
+        self.status()?;
         snapshot::fetch(&self.0.calls, target)
     }
 

@@ -189,7 +189,9 @@ impl Pipe {
         let may_leave = Arc::clone(&leave);
         let sent = UnboundedReceiverStream::new(sent).take_while(move |_| *may_leave.get_or_init(|| true));
         let mut client = self.calls.client();
-        let mut connecting = pin!(client.submit_all(self.calls.endless(sent.map(Outgoing::into_request))));
+        let calls = Arc::clone(&self.calls);
+        let mut connecting =
+            pin!(calls.checked(client.submit_all(calls.endless(sent.map(Outgoing::into_request)))));
         let connected = loop {
             tokio::select! {
                 connected = &mut connecting => break Some(connected),
@@ -204,6 +206,10 @@ impl Pipe {
             }
             Some(Err(status)) => {
                 self.lost = calls::said(&status);
+                if calls::rejecting_instance(&status).is_some() {
+                    // The service read none of the batches.
+                    return calls.is_now_verified(&status);
+                }
                 if !calls::is_of_the_way(status.code()) {
                     // Another try would be refused as well.
                     while self.refuse_oldest(&status, &leave) {}
@@ -285,6 +291,9 @@ impl Pipe {
             return false;
         }
         let Some(batch) = self.unanswered.pop_front() else { return false };
+        if let (Ok(appended), Ok(id)) = (&answer, batch.request.collection.parse()) {
+            self.calls.history.record_append(id, appended);
+        }
         // The log knows a producer's last batch only. With later ones on their way too, this one may have been written
         // before them.
         let is_hidden = batch.is_repeated

@@ -29,6 +29,9 @@ use crate::wire::v1::GetStatusRequest;
 /// [deadline](ClientOptions::deadline) is over, where that can't do harm. Then it fails with
 /// [`Error::Unreachable`](stratalog::Error::Unreachable) if nothing was written for certain, and otherwise with
 /// [`Error::OutcomeUnknown`](stratalog::Error::OutcomeUnknown).
+///
+/// A client belongs to the log that it first connected to. If that log is replaced or rolled back, subscriptions stop, and
+/// pulls and all later requests fail with [`ErrorKind::Repair`](stratalog::ErrorKind::Repair).
 #[derive(Clone)]
 pub struct RemoteIngest(pub(crate) Arc<ClientState>);
 
@@ -79,7 +82,7 @@ impl RemoteIngest {
                 GetStatusRequest {},
                 |mut client, request| async move { client.get_status(request).await },
             )?;
-        *calls.service.lock() = status.service;
+        calls.history.record_status(&status);
         let subscriptions = Subscriptions::new(Arc::new(FeedHandle(Arc::clone(&feed))), &options.hub)?;
         let producers = Arc::new(Producers::new(random()));
         let (pipe, entrance) = Pipe::new(&calls, &producers);

@@ -121,6 +121,7 @@ impl RemoteIngest {
     ) -> Result<Option<(Spawned<Appended>, Arc<Place>)>> {
         let inner = &self.0;
         inner.calls.check_open()?;
+        inner.calls.history.check()?;
         if batch.is_empty() {
             return Ok(None);
         }

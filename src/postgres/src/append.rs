@@ -201,6 +201,9 @@ impl Core {
     async fn commit(&self, id: StreamId, group: Vec<Submitted>) -> Vec<(Submitted, Told)> {
         let until = group.iter().map(|batch| batch.until).min().unwrap_or_else(Instant::now);
         let database = self.of(id);
+        if let Err(error) = self.check_history(id) {
+            return self.queue.fail(id, group, &error.into(), database.address());
+        }
         // A producer that is alone in it knows the call by its own number.
         let has_number = matches!(&group[..], [Submitted { producer: Some(_), .. }]);
         let known = self.known.collection(id);
@@ -212,7 +215,9 @@ impl Core {
         let outcomes = match answer.and_then(|answer| answer.outcomes()) {
             Ok(outcomes) => match outcomes[..] {
                 [Outcome::Lost(next)] => {
-                    let error = lost(id, known, Collection { next, ..Collection::default() });
+                    let found = Collection { next, ..Collection::default() };
+                    self.known.note_loss(id, found);
+                    let error = lost(id, known, found);
                     return self.queue.fail(id, group, &error.into(), database.address());
                 }
                 _ => outcomes,

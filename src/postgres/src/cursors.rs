@@ -63,6 +63,7 @@ impl Core {
         upto: SeqId,
     ) -> Result<Cursor> {
         check_name(&name)?;
+        self.check_history(id)?;
         let query = |caller: Uuid, number: i64| {
             let name = name.clone().into_bytes();
             let values: Vec<Value> = vec![

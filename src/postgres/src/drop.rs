@@ -25,6 +25,7 @@ impl Core {
         id: StreamId,
         upto: Option<SeqId>,
     ) -> Result<Option<PurgePoint>> {
+        self.check_history(id)?;
         let values: Vec<Value> = vec![Box::new(uuid(id)), Box::new(upto.map(|upto| stored(upto.0)))];
         let query = Query::write("select result, held_by from purge($1, $2)", values);
         let answer = self.of(id).call(&query, self.deadline()).await?;

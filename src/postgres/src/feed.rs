@@ -11,7 +11,6 @@ use uuid::Uuid;
 
 use crate::backend::Core;
 use crate::known::Collection;
-use crate::read::lost;
 
 /// Records of one answer, about, and their bytes.
 const SLICE_RECORDS: usize = 10_000;
@@ -104,6 +103,10 @@ impl Feed for PostgresFeed {
         self.0.wait(move |core| async move { core.purge(stream, None).await }).map(drop)
     }
 
+    fn check_history(&self, stream: StreamId) -> Result<()> {
+        self.0.check_history(stream)
+    }
+
     fn observe(&self, observer: Weak<dyn CommitObserver>) {
         self.0.known.observers.add(observer);
     }
@@ -128,9 +131,6 @@ impl FeedReader for PostgresReader {
     fn next_record(&mut self) -> Result<Option<Record>> {
         if self.end.is_some_and(|end| self.next > end.0 && self.slice.is_empty()) {
             return Ok(None);
-        }
-        if let Some(found) = self.core.known.loss(self.stream) {
-            return Err(lost(self.stream, self.core.known.collection(self.stream), found));
         }
         if self.slice.is_empty() && self.next < self.core.known.collection(self.stream).next {
             let (id, from) = (self.stream, self.next);

@@ -123,7 +123,7 @@ impl Known {
         let mut all = self.collections.lock();
         if all.len() > MOST {
             let used = used();
-            all.retain(|id, entry| entry.held > 0 || used.contains(id));
+            all.retain(|id, entry| entry.held > 0 || entry.lost.is_some() || used.contains(id));
         }
     }
 }

@@ -53,14 +53,21 @@ impl Core {
         Ok(all)
     }
 
+    /// Fails if the collection was ever found to have lost records, even if other writers have refilled it since.
+    pub(crate) fn check_history(&self, id: StreamId) -> Result<()> {
+        self.known.loss(id).map_or(Ok(()), |found| Err(lost(id, self.known.collection(id), found)))
+    }
+
     /// Asks for a collection, which the first three columns must describe. What is new of it is waited for.
     async fn ask(&self, id: StreamId, query: impl Fn() -> Query) -> Result<Vec<Row>> {
         let (database, until) = (self.of(id), self.deadline());
         loop {
+            self.check_history(id)?;
             let known = self.known.collection(id);
             let answer = database.call(&query(), until).await?;
             let found = answer.rows.first().map(collection).transpose()?.unwrap_or_default();
             if found.next < known.next {
+                self.known.note_loss(id, found);
                 return Err(lost(id, known, found));
             }
             let is_known = found == self.known.collection(id) && database.is_proven(&answer);

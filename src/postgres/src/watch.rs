@@ -62,10 +62,12 @@ async fn look(core: &Core, database: &Database, ids: &[StreamId]) -> Result<()> 
         let id: Uuid = row.try_get(3).map_err(|_| unexpected("a collection"))?;
         Ok((StreamId::from_bytes(id.into_bytes()), collection(row)?))
     };
-    let found = answer.rows.iter().map(found).collect::<Result<Vec<_>>>()?;
+    let found = answer.rows.iter().map(found).collect::<Result<HashMap<_, _>>>()?;
     let mut grown = Vec::new();
-    for (id, found) in found {
-        if before.get(&id).is_some_and(|before| found.next < before.next) {
+    for (id, before) in before {
+        // A restore can remove the collection's row altogether.
+        let found = found.get(&id).copied().unwrap_or_default();
+        if found.next < before.next {
             core.known.note_loss(id, found);
         } else if found != core.known.collection(id) {
             grown.push((id, found));

@@ -10,11 +10,11 @@ import stratalog
 
 
 @contextmanager
-def service(directory: Path) -> Iterator[str]:
+def service(directory: Path, listen: str = "127.0.0.1:0") -> Iterator[str]:
     """The address of a log service, which ends with the block."""
     if "STRATALOGD" not in os.environ:
         pytest.skip("expected the path of stratalogd in STRATALOGD, found none")
-    command = [os.environ["STRATALOGD"], "--listen", "127.0.0.1:0", "--dir", str(directory)]
+    command = [os.environ["STRATALOGD"], "--listen", listen, "--dir", str(directory)]
     options = {"STRATALOG_ALLOW_RESET": "true", "STRATALOG_DRAIN_MS": "0"}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | options) as server:
         assert server.stdout is not None

@@ -27,6 +27,7 @@ use crate::advance;
 use crate::chroma::log_service_server::LogServiceServer;
 use crate::commits::Commits;
 use crate::config::{Config, ConfigError};
+use crate::ingest_service::instance::Instance;
 use crate::ingest_service::{IngestService, snapshot};
 use crate::log_service::Service;
 use crate::markers::{self, Markers};
@@ -61,6 +62,7 @@ pub struct Server {
     ingest: Arc<dyn Ingest>,
     config: Config,
     access: Access,
+    instance: Arc<Instance>,
     purger: Arc<Purger>,
     listener: TcpListener,
     address: SocketAddr,
@@ -95,6 +97,7 @@ impl Server {
         }
         let purger = Purger::new(ingest.as_ref(), keep, keep_deleted.map(Duration::from_secs))?;
         let traces = config.trace_endpoint.as_ref().map(Traces::to).transpose()?;
+        let instance = Arc::new(Instance::new(ingest.as_ref(), &config)?);
         let listener = bind("listen", config.listen).await?;
         let address = listener.local_addr()?;
         let status = match config.status_listen {
@@ -102,7 +105,7 @@ impl Server {
             None => None,
         };
         let purger = Arc::new(purger);
-        Ok(Server { ingest, config, access, purger, listener, address, status, traces, router })
+        Ok(Server { ingest, config, access, instance, purger, listener, address, status, traces, router })
     }
 
     /// Where it listens.
@@ -163,6 +166,7 @@ impl Server {
         let own = IngestService::new(
             Arc::clone(&self.ingest),
             &self.config,
+            Arc::clone(&self.instance),
             commits,
             Arc::clone(&failed),
             Arc::clone(&requests),
@@ -198,8 +202,8 @@ impl Server {
             .register_encoded_file_descriptor_set(DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .build_v1()?;
-        let access = self.access;
-        let check = move |request| access.check(request);
+        let (access, instance) = (self.access, self.instance);
+        let check = move |request| instance.admit(access.check(request)?);
         // Whether the service is well may be asked without a token.
         let router = self
             .router

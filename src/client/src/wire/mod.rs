@@ -26,6 +26,15 @@ pub use own::v1;
 /// The descriptors of both, for reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+/// Request metadata: the service instances that may execute the request, separated by commas.
+pub const INSTANCES_HEADER: &str = "stratalog-instances";
+
+/// Error metadata: the service instance that rejected a request because [`INSTANCES_HEADER`] did not list it.
+pub const INSTANCE_HEADER: &str = "stratalog-instance";
+
+/// The maximum number of observations in a `VerifyHistory` request.
+pub const MAX_OBSERVATIONS: usize = 1_024;
+
 /// Collections that one client may watch.
 pub const MOST_WATCHED: usize = 100_000;
 

@@ -35,12 +35,10 @@ impl CallId {
         })
     }
 
-    /// Whether another run of a service may have made the call. One without a name can't tell.
+    /// Whether another run of a service may have made the call.
     #[must_use]
     pub fn was_made_to_another(self, service: &str, request: &MetadataMap) -> bool {
-        request
-            .get(MADE_TO)
-            .is_some_and(|made_to| service.is_empty() || made_to.as_bytes() != service.as_bytes())
+        request.get(MADE_TO).is_some_and(|made_to| made_to.as_bytes() != service.as_bytes())
     }
 
     /// Says so in a request. `made_to`: the service that may have got it already.

@@ -2,6 +2,7 @@
 
 mod columns;
 mod cursors;
+pub(crate) mod instance;
 mod once;
 mod read;
 pub(crate) mod snapshot;
@@ -19,11 +20,13 @@ use tokio::sync::{Notify, watch as ended};
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
+use self::instance::Instance;
 use self::once::Remembered;
 use crate::blocking;
 use crate::commits::Commits;
 use crate::config::Config;
 use crate::locks::PushLocks;
+use crate::markers::MAX_POSITION;
 use crate::purger::Purger;
 use crate::status::requests::Requests;
 use crate::v1::ingest_server;
@@ -35,13 +38,14 @@ const MORE_IN_A_MESSAGE: u64 = 16;
 
 /// The highest offset that a client may skip to. It is far below the backends' own limit, so that a collection that starts
 /// here can still be moved to another log later.
-const MAX_CONTINUE: u64 = (1 << 48) + 1;
+const MAX_CONTINUE: u64 = MAX_POSITION.0 + 1;
 
 /// The service. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct IngestService {
     ingest: Arc<dyn Ingest>,
     commits: Arc<Commits>,
+    instance: Arc<Instance>,
     remembered: Arc<Remembered>,
     requests: Arc<Requests>,
     purger: Arc<Purger>,
@@ -61,9 +65,11 @@ type Answer<T> = Result<Response<T>, Status>;
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl IngestService {
+    #[allow(clippy::too_many_arguments)]
     pub(crate) fn new(
         ingest: Arc<dyn Ingest>,
         config: &Config,
+        instance: Arc<Instance>,
         commits: Arc<Commits>,
         failed: Arc<Notify>,
         requests: Arc<Requests>,
@@ -71,11 +77,12 @@ impl IngestService {
         ended: ended::Receiver<bool>,
     ) -> Self {
         let (message_bytes, allow_reset) = (config.limits.message_bytes, config.allow_reset);
-        let remembered = Arc::new(Remembered::new(config.backend.is_none()));
+        let remembered = Arc::new(Remembered::new(instance.name.clone()));
         let directory = config.directory.clone();
         IngestService {
             ingest,
             commits,
+            instance,
             remembered,
             requests,
             purger,
@@ -142,7 +149,9 @@ impl IngestService {
             max_batch_records: u32::try_from(self.ingest.max_batch_size()).unwrap_or(u32::MAX),
             max_batch_bytes: self.ingest.max_batch_bytes().min(self.message_bytes),
             max_message_bytes: self.message_bytes,
-            service: self.remembered.service.clone(),
+            // A call that is not restricted to one instance may have reached any of those that share the log.
+            service: if self.instance.is_exclusive { self.instance.name.clone() } else { String::new() },
+            instance: self.instance.name.clone(),
             log_id: status.log_id,
             copied_upto_seq_id: status.copy_of.as_ref().map_or(0, |(_, upto)| upto.0),
             copy_of: status.copy_of.map_or(String::new(), |(log, _)| log),
@@ -214,6 +223,11 @@ impl ingest_server::Ingest for IngestService {
 
     async fn get_status(&self, _request: Request<GetStatusRequest>) -> Answer<GetStatusResponse> {
         self.answer(IngestService::status).await
+    }
+
+    async fn verify_history(&self, request: Request<VerifyHistoryRequest>) -> Answer<VerifyHistoryResponse> {
+        let request = request.into_inner();
+        self.answer(move |service| service.instance.verify(service.ingest.as_ref(), &request)).await
     }
 
     async fn get_collection(&self, request: Request<GetCollectionRequest>) -> Answer<Collection> {

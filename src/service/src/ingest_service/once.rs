@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use stratalog::ingest::Cancellation;
-use stratalog_client::wire::once::{self, CallId};
+use stratalog_client::wire::once::CallId;
 use tokio::sync::OnceCell;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
@@ -22,9 +22,8 @@ type Outcome = Result<Vec<u8>, (Code, String, Vec<u8>)>;
 
 #[derive(Debug)]
 pub(super) struct Remembered {
-    /// Of this run of the service. Empty if others serve the same log: then a call whose answer was lost may have been made
-    /// by one of them.
-    pub(super) service: String,
+    /// The name of this service instance.
+    service: String,
     calls: Mutex<Calls>,
 }
 
@@ -35,8 +34,7 @@ struct Calls {
 }
 
 impl Remembered {
-    pub(super) fn new(is_alone: bool) -> Self {
-        let service = if is_alone { format!("{:016x}", once::random()) } else { String::new() };
+    pub(super) fn new(service: String) -> Self {
         Remembered { service, calls: Mutex::default() }
     }
 

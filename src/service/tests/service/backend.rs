@@ -1,6 +1,7 @@
 //! Storage for the log under test: a directory, or PostgreSQL if `TEST_BACKEND=postgres`.
 
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::Arc;
 
 use stratalog::Options;
@@ -63,6 +64,25 @@ impl TestLog {
         }
         let options = options.max_batch_records(MAX_BATCH_RECORDS);
         Arc::new(IngestOptions::new().log(options).open(self.directory()).unwrap())
+    }
+
+    /// Overwrites `target` with an exact copy, identity included, as `cp -a` or a database restore does.
+    pub(crate) fn copy_to(&self, target: &TestLog) {
+        let status = if let Some((from, to)) = self.schema.as_ref().zip(target.schema.as_ref()) {
+            // Opening the log creates its tables.
+            target.open().close().unwrap();
+            let tables = ["log", "collections", "batches", "cursors", "calls"];
+            let copy =
+                |table| format!("delete from {to}.{table}; insert into {to}.{table} table {from}.{table};");
+            let psql = PathBuf::from(std::env::var("TEST_POSTGRES_BIN").unwrap_or_default()).join("psql");
+            Command::new(psql).args(["-Xq", "-d", &postgres_url(), "-c", &tables.map(copy).concat()]).status()
+        } else {
+            if target.directory().exists() {
+                std::fs::remove_dir_all(target.directory()).unwrap();
+            }
+            Command::new("cp").arg("-a").args([self.directory(), target.directory()]).status()
+        };
+        assert!(status.unwrap().success());
     }
 
     /// Points a service's configuration at this log.

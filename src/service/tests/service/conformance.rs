@@ -2,6 +2,7 @@
 //! between them delays, and cuts connections.
 
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use stratalog::Options;
 use stratalog::ingest::conformance::Backend;
@@ -69,6 +70,10 @@ impl Backend for Remote {
 
     fn has_one_order(&self) -> bool {
         !is_postgres()
+    }
+
+    fn longest_wait(&self) -> Duration {
+        Duration::from_secs(120)
     }
 
     fn restart(&mut self) -> Result<Option<Arc<dyn Ingest>>> {

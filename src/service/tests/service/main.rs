@@ -25,6 +25,7 @@ mod own_interface;
 mod ownership;
 mod push_and_pull;
 mod refusals;
+mod restores;
 mod running;
 mod secrets;
 mod status;

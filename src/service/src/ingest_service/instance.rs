@@ -1,0 +1,127 @@
+//! Keeps clients from applying old positions to a log that was replaced or rolled back.
+//!
+//! Each request lists the service instances that its client has verified, and any other instance rejects it. So after a
+//! restart, nothing reaches the log until the client's observations have been compared with it.
+
+use stratalog::ingest::{Error, Ingest, Result};
+use stratalog::{ErrorKind, LogOffset, SeqId, StreamId};
+use stratalog_client::wire::once::random;
+use stratalog_client::wire::{INSTANCE_HEADER, INSTANCES_HEADER, MAX_OBSERVATIONS, failure};
+use tonic::{Request, Status};
+
+use super::collection;
+use crate::config::Config;
+use crate::v1::{Observation, VerifyHistoryRequest, VerifyHistoryResponse};
+
+/// One run of the service.
+#[derive(Debug)]
+pub(crate) struct Instance {
+    pub(super) name: String,
+    /// No other service can have the log open at the same time.
+    pub(super) is_exclusive: bool,
+    log_id: String,
+    newest_at_start: SeqId,
+}
+
+impl Instance {
+    pub(crate) fn new(ingest: &dyn Ingest, config: &Config) -> Result<Self> {
+        let status = ingest.status()?;
+        Ok(Instance {
+            name: format!("{:016x}", random()),
+            is_exclusive: config.backend.is_none() && ingest.answers_at_once(),
+            log_id: status.log_id,
+            newest_at_start: status.newest_seq_id,
+        })
+    }
+
+    /// Rejects a request that is restricted to other instances.
+    pub(crate) fn admit(&self, request: Request<()>) -> Result<Request<()>, Status> {
+        let Some(verified) = request.metadata().get(INSTANCES_HEADER) else { return Ok(request) };
+        if verified.to_str().is_ok_and(|names| names.split(',').any(|name| name == self.name)) {
+            return Ok(request);
+        }
+        let mut status =
+            Status::unavailable("the client has not verified this service instance; call VerifyHistory");
+        if let Ok(name) = self.name.parse() {
+            status.metadata_mut().insert(INSTANCE_HEADER, name);
+        }
+        Err(status)
+    }
+
+    pub(super) fn verify(
+        &self,
+        ingest: &dyn Ingest,
+        request: &VerifyHistoryRequest,
+    ) -> Result<VerifyHistoryResponse, Status> {
+        if request.observations.len() > MAX_OBSERVATIONS {
+            return Err(Status::invalid_argument(format!(
+                "at most {MAX_OBSERVATIONS} observations are allowed"
+            )));
+        }
+        let verified = VerifyHistoryResponse {
+            instance: self.name.clone(),
+            exclusive: self.is_exclusive,
+            log_id: self.log_id.clone(),
+        };
+        if request.instances.contains(&self.name) {
+            return Ok(verified);
+        }
+        // A directory stores its id with the first write, so restarting an empty log changes the id. A client that has
+        // only seen an empty log holds no positions.
+        let is_provisional = self.is_exclusive && request.newest_seq_id == 0;
+        if request.log_id != self.log_id && !is_provisional {
+            return Err(Status::data_loss(format!(
+                "expected log {:.64}, found log {}",
+                request.log_id, self.log_id
+            )));
+        }
+        // Everything the client saw was written before this instance started.
+        if self.is_exclusive && request.newest_seq_id > self.newest_at_start.0 {
+            return Err(Status::data_loss(format!(
+                "the client has seen SeqId {}, but the service restarted at {}",
+                request.newest_seq_id, self.newest_at_start
+            )));
+        }
+        for seen in &request.observations {
+            let id = collection(&seen.collection)?;
+            match find_difference(ingest, id, seen) {
+                Ok(None) => {}
+                Ok(Some(difference)) => {
+                    return Err(Status::data_loss(format!("collection {id}: {difference}")));
+                }
+                // Purged or damaged records cannot be compared. Reading them reports an error of its own.
+                Err(Error::NotARecord(_) | Error::Log(stratalog::Error::Purged { .. })) => {}
+                Err(error) if matches!(error.kind(), ErrorKind::Skip | ErrorKind::Repair) => {}
+                Err(error) => return Err(failure::to_status(&error)),
+            }
+        }
+        Ok(verified)
+    }
+}
+
+/// Describes how a collection contradicts an observation, if it does.
+fn find_difference(ingest: &dyn Ingest, id: StreamId, seen: &Observation) -> Result<Option<String>> {
+    let newest = ingest.log_offsets(id)?.end.previous();
+    if newest.0 < seen.log_offset {
+        return Ok(Some(format!(
+            "the client has seen log_offset {}, but the newest is {newest}",
+            seen.log_offset
+        )));
+    }
+    let end_then = ingest.log_offset_at(id, SeqId(seen.seq_id))?;
+    if end_then.0 > seen.log_offset {
+        // A later purge raises the result to the purge point, and a later fork adds records with old SeqIds.
+        let status = ingest.collection(id)?;
+        let first = status.log_offsets.start;
+        let may_be_inherited = status.is_fork && seen.log_offset < first.0;
+        if end_then >= first && !may_be_inherited {
+            return Ok(Some(format!("new records reuse SeqIds up to {}", seen.seq_id)));
+        }
+    }
+    if seen.read_log_offset == 0 {
+        return Ok(None);
+    }
+    let records = ingest.read_log(id, LogOffset(seen.read_log_offset), 1, 0)?;
+    let is_rewritten = records.iter().any(|record| record.unix_micros != seen.read_unix_micros);
+    Ok(is_rewritten.then(|| format!("the record at log_offset {} has changed", seen.read_log_offset)))
+}
