@@ -140,10 +140,13 @@ impl Feed for FeedHandle {
     fn advance_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
         let (collection, name) = (stream.to_string(), name.to_owned());
         let message = v1::MoveCursorRequest { collection, name, seq_id: seq_id.0 };
-        let moved = self.0.calls.call(Repeated::Harmless, message, |mut client, request| async move {
-            client.advance_cursor(request).await
-        });
-        moved.map(v1::Cursor::into_cursor).map_err(|error| self.0.later(stream, Calls::of_log(error)))
+        self.0.call_for_subscription(stream, || {
+            let moved =
+                self.0.calls.call(Repeated::Harmless, message.clone(), |mut client, request| async move {
+                    client.advance_cursor(request).await
+                });
+            moved.map(v1::Cursor::into_cursor).map_err(Calls::of_log)
+        })
     }
 
     fn purge_passed(&self, stream: StreamId) -> Result<()> {
@@ -196,8 +199,8 @@ impl RemoteReader {
 impl FeedReader for RemoteReader {
     fn next_record(&mut self) -> Result<Option<Record>> {
         if self.slice.is_empty() && !self.is_at_end() {
-            let read = self.feed.read(self.stream, self.start, SLICE_RECORDS, SLICE_BYTES);
-            self.slice = read.map_err(|error| self.feed.later(self.stream, error))?.into();
+            let read = || self.feed.read(self.stream, self.start, SLICE_RECORDS, SLICE_BYTES);
+            self.slice = self.feed.call_for_subscription(self.stream, read)?.into();
             if let Some(last) = self.slice.back() {
                 self.start = Start::FromLogOffset(last.log_offset.next().0);
             }
@@ -229,17 +232,18 @@ impl RemoteFeed {
         Ok(records)
     }
 
-    /// The error of a subscription's call. If the service refuses any call, the token is not taken any more. That may
-    /// change, so the subscription waits as for a lost connection.
-    fn later(&self, id: StreamId, error: Error) -> Error {
-        if error.kind() != ErrorKind::InvalidCall {
-            return error;
-        }
-        match self.look(id, false) {
-            Err(refused) => {
-                Error::Unreachable { address: self.calls.address.clone(), why: refused.to_string() }
-            }
-            Ok(_) => error,
+    /// Makes a call for a subscription. If the service refuses every call, it no longer accepts the token. That may change,
+    /// so the subscription waits as it does for a lost connection.
+    fn call_for_subscription<T>(&self, id: StreamId, call: impl Fn() -> Result<T>) -> Result<T> {
+        match call() {
+            Err(error) if error.kind() == ErrorKind::InvalidCall => match self.look(id, false) {
+                Err(refused) => {
+                    Err(Error::Unreachable { address: self.calls.address.clone(), why: refused.to_string() })
+                }
+                // The token may have become valid between the two calls.
+                Ok(_) => call(),
+            },
+            outcome => outcome,
         }
     }
 }
