@@ -172,7 +172,7 @@ impl Service {
     }
 
     /// Returns whether the compactor is told about a collection's backlog.
-    pub(super) fn is_listed(&self, id: StreamId, markers: &Markers) -> bool {
+    fn is_listed(&self, id: StreamId, markers: &Markers) -> bool {
         match markers.ownership() {
             Ownership::Chroma | Ownership::Unconfirmed => true,
             Ownership::Unmarked => self.scouted.lock().contains(&id),

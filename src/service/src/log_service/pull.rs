@@ -6,7 +6,7 @@ use tonic::Status;
 
 use super::{Service, check_database, collection};
 use crate::chroma::{self, PullLogsRequest, PullLogsResponse, ScoutLogsResponse};
-use crate::markers::{MAX_POSITION, Markers, Ownership};
+use crate::markers::{Markers, Ownership};
 use crate::refusal;
 use stratalog_client::wire::record;
 
@@ -49,14 +49,6 @@ impl Service {
         let start = u64::try_from(request.start_from_offset).unwrap_or(0);
         let range = self.ingest.log_offsets(id).map_err(|error| refusal::status(&error))?;
         let is_whole = !request.database_name.is_empty();
-        // Current clients pull from their position, within the range that they scouted. Older ones read ahead
-        // speculatively, so their windows prove nothing.
-        if is_whole && start > range.end.0 && start - 1 <= MAX_POSITION.0 {
-            let status = |error| refusal::status(&error);
-            if range.end == LogOffset(1) || self.is_listed(id, &self.markers(id)?) {
-                self.fence(id, LogOffset(start - 1)).map_err(status)?;
-            }
-        }
         let end = start.saturating_add(count as u64);
         if start < range.start.0 || (is_whole && end > range.end.0) {
             let (first, last) = (range.start, range.end.previous());

@@ -81,7 +81,7 @@ fn pushes_are_refused_until_the_unread_records_are_replayed() {
 fn every_report_of_a_position_past_the_end_stops_pushes_on_all_replicas() {
     run(async {
         let (log, ids) = (TestLog::new(), [(); 5].map(|()| new_id()));
-        let [updated, compacted, rolled_back, pulled, absent] = &ids;
+        let [updated, compacted, rolled_back, mistaken, absent] = &ids;
         let mut service = Running::on(&log, |_| ()).await;
         let mut replica = if is_postgres() { Some(Running::on(&log, |_| ()).await) } else { None };
         for id in &ids[..4] {
@@ -91,8 +91,8 @@ fn every_report_of_a_position_past_the_end_stops_pushes_on_all_replicas() {
         service.update(compacted, 10).await.unwrap();
         service.update(compacted, 100).await.unwrap_err();
         service.rollback(rolled_back, 100).await.unwrap_err();
-        service.pull(pulled, 12, 1).await.unwrap_err();
-        service.pull(absent, 101, 1).await.unwrap_err();
+        service.update(mistaken, 11).await.unwrap_err();
+        service.rollback(absent, 100).await.unwrap_err();
         for id in &ids {
             refused(
                 replica.as_mut().unwrap_or(&mut service).push(id, 1).await,
@@ -107,12 +107,12 @@ fn every_report_of_a_position_past_the_end_stops_pushes_on_all_replicas() {
         advance(&log, compacted, "--position 100").unwrap();
         // These two reports were wrong.
         advance(&log, rolled_back, "--position 0").unwrap();
-        advance(&log, pulled, "--position 3 --no-replay").unwrap();
+        advance(&log, mistaken, "--position 3 --no-replay").unwrap();
         let mut service = match replica {
             Some(replica) => replica,
             None => Running::on(&log, |_| ()).await,
         };
-        assert_records(&mut service, pulled, 4, 3..10).await;
+        assert_records(&mut service, mistaken, 4, 3..10).await;
         for (id, next) in ids.iter().zip([12, 101, 11, 11, 101]) {
             assert_eq!(service.push(id, 1).await.unwrap().first_inserted_record_offset, Some(next));
         }
@@ -126,6 +126,7 @@ fn reading_at_the_end_or_ahead_does_not_stop_pushes() {
         let (mut service, id) = (Running::with(|_| ()).await, new_id());
         service.push(&id, 10).await.unwrap();
         service.pull(&id, 11, 100).await.unwrap_err();
+        service.pull(&id, 101, 1).await.unwrap_err();
         service.pull(&id, 101, 0).await.unwrap();
         let older = PullLogsRequest {
             collection_id: id.clone(),
