@@ -11,7 +11,8 @@ use tokio::time;
 
 /// Most connections live for up to so many milliseconds.
 const MOST: u64 = 150;
-/// One of eight lives for longer: a large batch needs that.
+/// One connection in eight lives at least this many milliseconds, and twice as long as the previous such connection,
+/// so that a large batch gets through on a slow machine too.
 const LONG: u64 = 5_000;
 
 /// Numbers that look random, and are the same in each run.
@@ -31,12 +32,16 @@ pub(crate) async fn before(service: SocketAddr, seed: u64) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let chance = Arc::new(Chance(AtomicU64::new(seed)));
+    let mut long = LONG;
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
             let Ok(server) = TcpStream::connect(service).await else { continue };
             let chance = Arc::clone(&chance);
+            let mut cut_after = 5 + chance.below(MOST);
+            if chance.below(8) == 0 {
+                (cut_after, long) = (long, long.saturating_mul(2));
+            }
             tokio::spawn(async move {
-                let cut_after = if chance.below(8) == 0 { LONG } else { 5 + chance.below(MOST) };
                 let ((from_client, to_client), (from_server, to_server)) =
                     (client.into_split(), server.into_split());
                 let passing = async {

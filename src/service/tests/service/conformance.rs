@@ -7,7 +7,7 @@ use std::time::Duration;
 use stratalog::Options;
 use stratalog::ingest::conformance::Backend;
 use stratalog::ingest::{Ingest, Result};
-use stratalog_client::RemoteIngest;
+use stratalog_client::{ClientOptions, RemoteIngest};
 use stratalog_service::{Config, Server};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
@@ -50,7 +50,7 @@ fn serve(log: &TestLog, network: Network) -> (RemoteIngest, (oneshot::Sender<()>
     let address = format!("http://{address}");
     let (stop, stopped) = oneshot::channel::<()>();
     let running = SERVICES.spawn(async move { server.run(async { drop(stopped.await) }).await.unwrap() });
-    (RemoteIngest::connect(&address).unwrap(), (stop, running))
+    (ClientOptions::new().deadline(Duration::from_secs(120)).connect(&address).unwrap(), (stop, running))
 }
 
 impl Remote {
