@@ -31,7 +31,7 @@ fn each_way(options: &Options, storage: &MemoryStorage, log: Log, mut look: impl
 #[test]
 fn a_new_log_begins_at_a_given_seq_id() {
     for options in [small(), buffered()] {
-        for first in [2, 3, 1_000, 1 << 50, SeqId::MAX.0 - 10] {
+        for first in [2, 3, 1_000, 1 << 50, LogOffset::MAX_START.0] {
             let storage = MemoryStorage::new();
             let log = open(&options, &storage);
             log.continue_at(SeqId(first)).unwrap();

@@ -120,7 +120,10 @@ fn a_message_that_is_wrong_gets_a_status_and_nothing_else_happens() {
             let path = &methods[n % methods.len()];
             let message = message(&mut random);
             if let Err(status) = call(&channel, path, message.clone()).await {
-                let is_ours = !matches!(status.code(), Code::Unknown | Code::Unavailable | Code::DataLoss);
+                // A made-up log id is correctly reported as a different log.
+                let is_mismatch = path.ends_with("/VerifyHistory") && status.code() == Code::DataLoss;
+                let is_ours = is_mismatch
+                    || !matches!(status.code(), Code::Unknown | Code::Unavailable | Code::DataLoss);
                 assert!(is_ours && !status.message().contains("defect"), "{path} {message:?}: {status:?}");
             }
         }
