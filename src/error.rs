@@ -290,6 +290,12 @@ impl Error {
         Error::Io { operation, file: file.into(), source: Arc::new(source) }
     }
 
+    /// Whether the volume is full or a disk quota is exhausted.
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        matches!(self, Error::Io { source, .. }
+            if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+    }
+
     pub(crate) fn corrupt(
         file: impl Into<String>,
         position: u64,

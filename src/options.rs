@@ -129,7 +129,8 @@ impl Options {
     }
 
     /// Bytes preallocated for a full-sized segment; a larger batch gets a segment of its own size. The
-    /// first segments after an open are smaller. Default: 64 MiB; from 64 KiB to 16 GiB.
+    /// first segments after an open are smaller, and the size is limited to 1/32 of the volume so that a full
+    /// volume can still be compacted. Default: 64 MiB; from 64 KiB to 16 GiB.
     #[must_use]
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.segment_bytes = bytes;
@@ -232,6 +233,9 @@ impl Options {
     /// disk until their segment is due, and those of the newest segment for longer. Begins a second after the log was
     /// opened. Default: those of which half is dead, and at least 1 MiB. One through which the purges of a stream pass
     /// is left until they have stood still for a minute: as a rule they free it first, without a copy.
+    ///
+    /// When the volume is nearly full, segments that are at least one tenth dead are compacted at once, unless this
+    /// is `None`.
     ///
     /// It takes room for what is kept of a segment, before that segment is given back. What goes wrong is in
     /// [`LogStats::background_error`](crate::LogStats::background_error), and is tried again a minute later.

@@ -17,7 +17,9 @@ use std::time::Instant;
 
 use stratalog::StreamId;
 use stratalog::ingest::{Ingest, IngestOptions, OperationRecord, Producer};
-use stratalog::storage::{Access, DirectoryEntry, DiskStorage, Mapping, Storage, StorageFile, StorageLock};
+use stratalog::storage::{
+    Access, DirectoryEntry, DiskStorage, Mapping, Space, Storage, StorageFile, StorageLock,
+};
 
 fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     println!(
@@ -107,6 +109,10 @@ impl Storage for Counting {
 
     fn sync_directory(&self) -> io::Result<()> {
         self.inner.sync_directory()
+    }
+
+    fn space(&self) -> Option<Space> {
+        self.inner.space()
     }
 
     fn unix_micros(&self) -> i64 {

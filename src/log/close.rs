@@ -47,6 +47,7 @@ impl Shared {
             let _none_is_renamed = log.compactor.exclude(log.core.storage());
             // A checkpoint that was begun before is written to the end while the lock is held.
             let _none_is_written = log.checkpointer.exclude();
+            log.core.reserve.close();
             let lock = log.appender.lock().lock.take();
             drop(lock);
         }
@@ -98,5 +99,6 @@ fn leave_clean(log: &LogState) -> Result<()> {
     core.segments.store_indexes()?;
     // Each session leaves a segment. The same goes for these.
     let _ = log.join_small(false);
+    core.reserve.refill();
     Ok(())
 }

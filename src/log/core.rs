@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::log::maintenance::preallocate::Preallocator;
+use crate::log::maintenance::preallocate::{Preallocator, Slot};
+use crate::log::maintenance::reserve::Reserve;
+use crate::log::maintenance::spare::Spare;
 use crate::log::maintenance::trigger::CheckpointTrigger;
 use crate::log::maintenance::unsynced::UnsyncedFiles;
 use crate::log::metadata::live::Metadata;
@@ -26,6 +28,7 @@ pub(crate) struct LogCore {
     pub(crate) unsynced: UnsyncedFiles,
     pub(crate) metadata: Metadata,
     pub(crate) preallocator: Preallocator,
+    pub(crate) reserve: Reserve,
     pub(crate) checkpoint_trigger: CheckpointTrigger,
     pub(crate) counters: Counters,
     pub(crate) maintenance: MaintenanceSignal,
@@ -79,6 +82,12 @@ impl LogCore {
 
     pub(crate) fn snapshot(&self) -> Arc<Vec<Arc<Segment>>> {
         self.segments.snapshot()
+    }
+
+    /// Returns a file of `capacity` bytes for the next segment, unless it would use reserved space.
+    pub(crate) fn take_spare_for_appends(&self, slot: &mut Slot<'_>, capacity: u64) -> Result<Spare> {
+        self.preallocator.check_space(slot, self.storage(), &self.reserve, &self.snapshot(), capacity)?;
+        self.preallocator.take(slot, self.storage(), capacity)
     }
 
     /// For calls that read: a poisoned log can still be read.

@@ -128,10 +128,24 @@ impl LogState {
     }
 
     /// Removes the segments in which nothing is left. Those of which much is dead are due for the log's own
-    /// compaction.
+    /// compaction, or are compacted at once if the volume is nearly full.
     pub(crate) fn free_dead(&self) -> Result<()> {
         self.compactor.schedule.ask(&self.core);
-        self.reclaimer.free_dead(&self.core, &self.appender, &self.syncer, &self.checkpointer)
+        self.reclaimer.free_dead(&self.core, &self.appender, &self.syncer, &self.checkpointer)?;
+        if self.appender.is_volume_full() || self.core.reserve.is_low() {
+            self.compactor.reclaim_now(self)?;
+        }
+        self.core.reserve.refill();
+        Ok(())
+    }
+
+    /// Frees the segments that cursor updates leave on a full volume, before they exhaust the reserve. Background
+    /// maintenance alone may fall behind, or never run in a short session.
+    pub(crate) fn free_control_segments(&self) {
+        if self.core.reserve.take_control_segment_started() {
+            // The update itself is committed, and the next segment tries again.
+            let _ = self.reclaimer.free_dead(&self.core, &self.appender, &self.syncer, &self.checkpointer);
+        }
     }
 
     /// A compaction, which asks between pieces whether it may go on.
@@ -142,6 +156,10 @@ impl LogState {
 
     /// Makes one segment of small neighbours, if there are enough of them, and no other compaction is under way.
     pub(crate) fn join_small(&self, may_checkpoint: bool) -> Result<()> {
+        if self.appender.is_volume_full() {
+            // Control-only segments could no longer be freed once they are merged with live records.
+            return Ok(());
+        }
         let Some(mut work) = self.compactor.try_exclude() else { return Ok(()) };
         self.compaction(&|| Ok(())).join_small(&mut work, may_checkpoint)
     }

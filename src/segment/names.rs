@@ -9,6 +9,8 @@ pub(crate) const LOCK: &str = lock_file::NAME;
 pub(crate) const CHECKPOINTS: [&str; 2] = ["checkpoint-0", "checkpoint-1"];
 /// The segment prepared ahead.
 pub(crate) const SPARE: &str = "spare";
+/// Space kept for purges and recovery on a full volume.
+pub(crate) const RESERVE: &str = "stratalog.reserve";
 /// In a copy of a log: what it is a copy of, and its own id.
 pub(crate) const ORIGIN: &str = "ORIGIN";
 /// What a file system has in its root, also if it is empty.
@@ -50,6 +52,7 @@ pub(crate) enum Name {
     Checkpoint,
     Lock,
     Spare,
+    Reserve,
     Free,
     Aside,
     Origin,
@@ -75,6 +78,8 @@ pub(crate) fn parse(name: &str) -> Name {
         Name::Lock
     } else if name == SPARE {
         Name::Spare
+    } else if name == RESERVE {
+        Name::Reserve
     } else if name == ORIGIN {
         Name::Origin
     } else if name.ends_with(ASIDE) && name.starts_with(|c: char| c.is_ascii_digit()) {

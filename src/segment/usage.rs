@@ -114,7 +114,14 @@ impl Segment {
     /// Writes the index of a sealed segment to its file.
     pub(crate) fn store_index(&self) -> Result<()> {
         let replaced = self.files.lock();
-        if self.is_freed() || *replaced { Ok(()) } else { self.look()?.store_index() }
+        if self.is_freed() || *replaced {
+            return Ok(());
+        }
+        match self.look()?.store_index() {
+            // Readers rebuild a missing index, so a full volume must not fail a close or a compaction.
+            Err(error) if error.is_out_of_space() => Ok(()),
+            stored => stored,
+        }
     }
 
     /// True if no stream has anything left in here; `wanted` says what there is of a stream. A

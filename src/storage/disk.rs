@@ -18,7 +18,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::{Access, DirectoryEntry, Storage, StorageFile, StorageLock, lock_file};
+use super::{Access, DirectoryEntry, Space, Storage, StorageFile, StorageLock, lock_file};
 use crate::error::Result;
 use blocks::Room;
 use directory::Directory;
@@ -206,6 +206,15 @@ impl Storage for DiskStorage {
 
     fn os_directory(&self) -> Option<&File> {
         Some(self.directory.handle())
+    }
+
+    fn space(&self) -> Option<Space> {
+        // File systems without a size limit report zero blocks.
+        let stat = rustix::fs::fstatvfs(self.directory.as_ref()).ok().filter(|stat| stat.f_blocks > 0)?;
+        Some(Space {
+            total_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
+            available_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
+        })
     }
 
     fn unix_micros(&self) -> i64 {

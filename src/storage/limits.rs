@@ -48,3 +48,8 @@ pub(crate) fn descriptors() -> usize {
 pub(crate) fn is_out_of_descriptors(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
+
+/// The operating system's error for a full volume.
+pub(crate) fn no_space() -> io::Error {
+    Errno::NOSPC.into()
+}

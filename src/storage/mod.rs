@@ -24,7 +24,7 @@ use std::sync::Arc;
 pub use disk::DiskStorage;
 pub(crate) use disk::{DirectoryPlace, LockedDirectory, Permissions};
 pub(crate) use fork_guard::ForkGuard;
-pub(crate) use limits::{descriptors, is_out_of_descriptors};
+pub(crate) use limits::{descriptors, is_out_of_descriptors, no_space};
 pub use mapping::Mapping;
 pub(crate) use mapping::{MappedFile, prefetch};
 pub use memory::MemoryStorage;
@@ -112,11 +112,27 @@ pub trait Storage: Send + Sync + fmt::Debug {
         None
     }
 
+    /// Returns the size and free space of the volume, or `None` (the default) if they are unknown or unlimited.
+    ///
+    /// A log reserves space for purges and recovery only if its storage reports them when it is opened.
+    fn space(&self) -> Option<Space> {
+        None
+    }
+
     /// Microseconds since 1970. May step back; the log does not.
     fn unix_micros(&self) -> i64;
 
     /// A number that cannot be predicted.
     fn random(&self) -> u64;
+}
+
+/// The size and free space of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Space {
+    /// Size of the volume in bytes.
+    pub total_bytes: u64,
+    /// Bytes that an unprivileged process can still allocate.
+    pub available_bytes: u64,
 }
 
 /// What a file is opened for.

@@ -17,7 +17,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use super::{Access, DirectoryEntry, Mapping, Storage, StorageFile, StorageLock};
+use super::{Access, DirectoryEntry, Mapping, Space, Storage, StorageFile, StorageLock};
 use crate::error::{Error, Result};
 use crate::sync::Mutex;
 use content::Content;
@@ -59,7 +59,8 @@ impl SimulatedStorage {
         self.disk.lock().calls
     }
 
-    /// Calls that were made to fail so far, for want of room or on purpose.
+    /// Calls that were made to fail so far, for want of room or on purpose. Reports of limited
+    /// [space](Storage::space) count too, because a log may reject an append on that basis alone.
     #[must_use]
     pub fn injected(&self) -> u64 {
         self.disk.lock().injected
@@ -220,6 +221,13 @@ impl Storage for SimulatedStorage {
             disk.sync_names();
             Ok(())
         })
+    }
+
+    fn space(&self) -> Option<Space> {
+        let mut disk = self.disk.lock();
+        let total_bytes = disk.capacity?;
+        disk.injected += 1;
+        Some(Space { total_bytes, available_bytes: total_bytes.saturating_sub(disk.used()) })
     }
 
     fn unix_micros(&self) -> i64 {

@@ -33,7 +33,11 @@ fn files_with(dir: &str, collection: u32) -> Vec<String> {
 }
 
 fn bytes_of(dir: &str) -> u64 {
-    std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().metadata().unwrap().len()).sum()
+    let files = std::fs::read_dir(dir).unwrap().map(Result::unwrap);
+    files
+        .filter(|entry| entry.file_name() != "stratalog.reserve")
+        .map(|entry| entry.metadata().unwrap().len())
+        .sum()
 }
 
 fn cat(dir: &str, collection: u32) -> Vec<u8> {

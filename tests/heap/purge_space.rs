@@ -10,7 +10,10 @@ const SEGMENT: u64 = 1 << 20;
 
 fn disk(directory: &Path) -> u64 {
     // A file that the log's own thread renames or removes meanwhile takes no room of its own.
-    let files = std::fs::read_dir(directory).unwrap().filter_map(|entry| entry.unwrap().metadata().ok());
+    let files = std::fs::read_dir(directory).unwrap().map(Result::unwrap);
+    let files = files
+        .filter(|entry| entry.file_name() != "stratalog.reserve")
+        .filter_map(|entry| entry.metadata().ok());
     files.map(|file| file.len()).sum()
 }
 

@@ -76,7 +76,9 @@ fn of_a_hundred_collections_the_deleted_ones_leave_the_disk() {
         assert!(report.rewritten > 4 && report.joined > 0, "{report:?}");
         assert_eq!(found_in(&storage), [7], "recycle: {recycle}");
         let live: u64 = kept.iter().map(|record| record.payload.len() as u64).sum();
-        let files: u64 = files(&storage).values().map(|bytes| bytes.len() as u64).sum();
+        let mut files = files(&storage);
+        files.remove("stratalog.reserve");
+        let files: u64 = files.values().map(|bytes| bytes.len() as u64).sum();
         assert!(files <= live + 2 * segment_bytes + (32 << 10), "{files} bytes for {live}: {report:?}");
         assert!(report.bytes_after <= files && report.bytes_before > 8 * live, "{report:?}");
 

@@ -23,6 +23,8 @@ mod failures;
 mod failures_of_controls;
 mod figures_count_what_is_committed;
 mod fork;
+#[cfg(feature = "test-util")]
+mod full_volume;
 mod group_commit;
 mod in_memory;
 mod last_handle;

@@ -120,7 +120,7 @@ impl CliError {
             io::ErrorKind::NotFound => "check the path",
             io::ErrorKind::PermissionDenied => "check the permissions of the file and its directory",
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                "free some space and run the command again; acknowledged records are safe"
+                "free some space (`stratalog purge` and `delete` work on a full volume) and run the command again; acknowledged records are safe"
             }
             _ => "fix the cause and run the command again; acknowledged records are safe",
         })

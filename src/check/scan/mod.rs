@@ -94,7 +94,7 @@ impl<'a> LogScan<'a> {
         let mut files = directory(storage)?;
         // Names come and go while a writer is at work; a file that cannot be opened is reported later.
         files.retain(|file| {
-            if !file.is_file || file.kind == Name::Foreign {
+            if !file.is_file || matches!(file.kind, Name::Foreign | Name::Reserve) {
                 return true;
             }
             let opened = named::find(storage, &file.name);

@@ -21,6 +21,10 @@ impl LogScan<'_> {
                 self.found.refused = Some(error);
                 continue;
             }
+            if file.kind == Name::Reserve {
+                // It holds no data.
+                continue;
+            }
             if file.kind != Name::Foreign {
                 self.found.report.files += 1;
                 self.found.report.bytes += bytes;

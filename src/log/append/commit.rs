@@ -5,6 +5,7 @@
 use crate::batch::Batch;
 use crate::error::{Error, Result};
 use crate::format::control::Control;
+use crate::format::{DATA_START, MIN_SEGMENT_BYTES};
 use crate::ids::StreamId;
 use crate::log::append::active::Failure;
 use crate::log::append::admission::{Admission, check_limits, queued_bytes};
@@ -18,6 +19,10 @@ use crate::log::append::writer::GroupWriter;
 use crate::log::calls;
 use crate::log::cancellation::Cancellation;
 use crate::log::core::LogCore;
+use crate::log::maintenance::spare::{self, CapacityPlan};
+
+/// Attempts to commit control records on a full volume. Two suffice unless appends resume and fill it in between.
+const MAX_CONTROL_ATTEMPTS: u32 = 16;
 
 /// What became of a batch that was handed over.
 pub(crate) enum HandedOver<'a> {
@@ -76,27 +81,55 @@ impl Appender {
 
     /// As [`control`](Self::control); it begins a segment, if that is asked for.
     pub(crate) fn control_in(&self, core: &LogCore, control: Control, next_segment: bool) -> Result<u64> {
-        let mut state = self.lock_running()?;
-        if next_segment {
-            state.place.spot = None;
-        }
-        self.will_need_witness(&mut state);
-        let (seq, ticket) =
-            state.stage_control(control, Stamp::now(core), || core.storage().random() as u32)?;
-        self.commit(core, &ticket, state)?;
-        Ok(seq)
+        self.commit_controls(core, &[control], next_segment)
     }
 
     /// As [`control`](Self::control), for several that are committed together.
     pub(crate) fn controls(&self, core: &LogCore, controls: Vec<Control>) -> Result<()> {
-        let mut state = self.lock_running()?;
-        self.will_need_witness(&mut state);
-        let mut last = None;
-        for control in controls {
-            let random = || core.storage().random() as u32;
-            last = Some(state.stage_control(control, Stamp::now(core), random)?.1);
+        self.commit_controls(core, &controls, false).map(drop)
+    }
+
+    /// Returns the SeqId of the last record. A group that finds the volume full fails as a whole, so the records
+    /// are then staged again, without batches and with access to the reserve. Repeating one is harmless.
+    fn commit_controls(&self, core: &LogCore, controls: &[Control], next_segment: bool) -> Result<u64> {
+        let mut attempts = 1;
+        loop {
+            let mut state = self.lock_running()?;
+            if next_segment {
+                state.place.spot = None;
+            }
+            self.will_need_witness(&mut state);
+            let mut last = None;
+            for control in controls {
+                let random = || core.storage().random() as u32;
+                last = Some(state.stage_control(control.clone(), Stamp::now(core), random)?);
+            }
+            let Some((seq, ticket)) = last else { return Ok(0) };
+            match self.commit(core, &ticket, state) {
+                Err(error) if core.reserve.covers(&error) && attempts < MAX_CONTROL_ATTEMPTS => attempts += 1,
+                outcome => return outcome.map(|()| seq),
+            }
         }
-        last.map_or(Ok(()), |ticket| self.commit(core, &ticket, state))
+    }
+
+    /// Whether appends are rejected because the volume was found full.
+    pub(crate) fn is_volume_full(&self) -> bool {
+        self.lock().place.volume_full
+    }
+
+    /// Accepts appends again after the volume was full, if a segment for a frame of `bytes` can be allocated.
+    #[cold]
+    pub(super) fn resume_appends(&self, core: &LogCore, bytes: u64) -> Result<WriteGuard<'_>> {
+        let first = spare::first_capacity(None, core.options.segment_bytes);
+        let capacity = core.reserve.fit_segment(first, &core.snapshot()).unwrap_or(MIN_SEGMENT_BYTES);
+        let mut slot = core.preallocator.slot();
+        *slot = Some(core.take_spare_for_appends(&mut slot, capacity.max(DATA_START + bytes))?);
+        drop(slot);
+        let mut state = self.lock_running()?;
+        state.place.volume_full = false;
+        state.place.capacity = CapacityPlan::new(first, core.options.segment_bytes);
+        state.place.capacity.made(capacity, first);
+        Ok(state)
     }
 
     /// Blocks until everything staged so far is committed, or taken back.
@@ -149,6 +182,11 @@ impl Appender {
         loop {
             if let Some(admission) = state.known(stream, batch, options)? {
                 return Ok((admission, state));
+            }
+            if state.place.volume_full {
+                drop(state);
+                state = self.resume_appends(core, bytes)?;
+                continue;
             }
             if state.queued_bytes == 0 || state.queued_bytes + bytes <= limit {
                 break;
@@ -270,6 +308,11 @@ impl Appender {
         state.numbers.commit(committed, &mut group.streams);
         if let Some(failure) = &mut written.failure {
             failure.error = failure.error.clone().in_directory(|| core.storage().name());
+            if core.reserve.covers(&failure.error) && !state.place.volume_full {
+                state.place.volume_full = true;
+                core.reserve.request_reclaim();
+                core.maintenance.notify();
+            }
         }
         let failure = written.failure.as_ref();
         let staged = failure.map(|failure| state.take_back(committed, failure));

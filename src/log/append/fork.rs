@@ -129,6 +129,11 @@ impl Appender {
         controls: Vec<Control>,
     ) -> Result<LogOffset> {
         let mut state = self.lock_running()?;
+        if state.place.volume_full {
+            // A fork adds data, so it may not use the reserve.
+            drop(state);
+            state = self.resume_appends(core, 0)?;
+        }
         let stamp = Stamp::now(core);
         let staged = state.stage_fork(source, target, controls, stamp, || core.storage().random() as u32)?;
         let Some((last, ticket)) = staged else { return Ok(LogOffset(0)) };

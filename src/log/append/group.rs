@@ -66,4 +66,6 @@ pub(crate) struct Roll {
     pub(crate) salt: u32,
     pub(crate) capacity: u64,
     pub(crate) unix_micros: i64,
+    /// The segment is for control records on a full volume and may use the reserve.
+    pub(crate) control_only: bool,
 }

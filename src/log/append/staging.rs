@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use crate::batch::Batch;
 use crate::error::{Error, Result};
-use crate::format::DATA_START;
 use crate::format::checkpoint::StreamState;
 use crate::format::control::{Control, NOTE_BYTES, Point, Produced};
 use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
+use crate::format::{DATA_START, MIN_SEGMENT_BYTES};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::append::active::{Active, Failure};
 use crate::log::append::election::Election;
@@ -38,6 +38,8 @@ pub(crate) struct WritePlace {
     pub(crate) capacity: CapacityPlan,
     /// `None` while a thread leads: it has the segment.
     pub(crate) active: Option<Active>,
+    /// The volume is full: only control records are staged, in segments of the minimum size.
+    pub(crate) volume_full: bool,
 }
 
 /// `committed < numbers.next_seq` at all times; what lies between is in a group.
@@ -67,7 +69,7 @@ impl WriteState {
     pub(crate) fn new(numbers: Numbers, capacity: CapacityPlan, lock: Option<Box<dyn StorageLock>>) -> Self {
         WriteState {
             numbers,
-            place: WritePlace { spot: None, capacity, active: None },
+            place: WritePlace { spot: None, capacity, active: None, volume_full: false },
             lock,
             group: CommitGroup::default(),
             idle_group: None,
@@ -226,9 +228,14 @@ impl WriteState {
     /// The next frame, of `len` bytes, begins a segment.
     fn roll(&mut self, len: u64, salt: u32) -> Spot {
         let base = self.numbers.next_seq;
-        let capacity = self.place.capacity.take(len);
+        let control_only = self.place.volume_full;
+        let capacity = if control_only {
+            MIN_SEGMENT_BYTES.max(DATA_START + len)
+        } else {
+            self.place.capacity.take(len)
+        };
         let (at, unix_micros) = (self.group.bytes.len(), self.numbers.last_micros);
-        self.group.rolls.push(Roll { at, before: base, base, salt, capacity, unix_micros });
+        self.group.rolls.push(Roll { at, before: base, base, salt, capacity, unix_micros, control_only });
         Spot { base, salt, position: DATA_START, capacity }
     }
 

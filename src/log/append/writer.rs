@@ -145,7 +145,14 @@ impl GroupWriter<'_> {
         let replaced = core.unsynced.replace(roll.base);
         // The slot is held until the file has its own name: no other may be put under this one.
         let mut slot = core.preallocator.slot();
-        let take = || core.preallocator.take(&mut slot, storage, roll.capacity);
+        let take = || {
+            if roll.control_only {
+                core.reserve.set_control_segment_started();
+                core.reserve.with_fallback(|| core.preallocator.take(&mut slot, storage, roll.capacity))
+            } else {
+                core.take_spare_for_appends(&mut slot, roll.capacity)
+            }
+        };
         let spare = core.context.with_descriptor(take).map_err(harmless)?;
         let file = spare.file;
         let header = SegmentHeader {
@@ -202,7 +209,7 @@ mod tests {
     }
 
     fn roll(at: usize, base: u64) -> Roll {
-        Roll { at, before: base, base, salt: 1, capacity: 1 << 16, unix_micros: 0 }
+        Roll { at, before: base, base, salt: 1, capacity: 1 << 16, unix_micros: 0, control_only: false }
     }
 
     #[test]

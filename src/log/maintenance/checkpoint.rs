@@ -146,7 +146,7 @@ impl Checkpointer {
         let _one_at_a_time = calls::lock(&self.writing);
         for _ in 0..ATTEMPTS {
             let Some(taken) = take(core, appender, clean)? else { return Ok(()) };
-            let (next_seq, covered) = (taken.head.next_seq, taken.covered);
+            let (next_seq, covered, setbacks) = (taken.head.next_seq, taken.covered, taken.setbacks);
             let written = self.write_taken(core, appender, syncer, taken);
             let mut state = appender.lock();
             if let Ok(Some(written)) = written {
@@ -159,7 +159,11 @@ impl Checkpointer {
             state.numbers.streams.thaw();
             state.numbers.producers.thaw();
             core.checkpoint_trigger.not_written(covered);
-            written?;
+            match written {
+                // The error belongs to an append that this checkpoint waited for.
+                Err(error) if core.reserve.covers(&error) && state.numbers.setbacks != setbacks => {}
+                written => drop(written?),
+            }
         }
         let found = format!(
             "expected a moment without failed appends, forks and purges, found none in {ATTEMPTS}; try again"
@@ -201,7 +205,8 @@ impl Checkpointer {
         if appender.lock().numbers.setbacks != setbacks || Checkpoint::decode(&bytes).is_err() {
             return Ok(None);
         }
-        atomic_file::write(core.storage(), name, &bytes)?;
+        core.reserve.set_checkpoint_bytes(bytes.len() as u64);
+        core.reserve.with_fallback(|| atomic_file::write(core.storage(), name, &bytes))?;
         // The next sync of the directory would succeed and prove nothing, for a new segment too.
         named::sync_directory(core.storage()).map_err(|e| appender.poison(core, e))?;
         files.generation = head.generation;

@@ -6,6 +6,7 @@ pub(crate) mod compact;
 pub(crate) mod preallocate;
 pub(crate) mod reclaim;
 pub(crate) mod recycle;
+pub(crate) mod reserve;
 pub(crate) mod retention;
 pub(crate) mod spare;
 pub(crate) mod threads;

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::log::lock_order;
 use crate::log::maintenance::recycle::RecycledFiles;
+use crate::log::maintenance::reserve::Reserve;
 use crate::log::maintenance::spare::{NAME, Spare, fit, is_full, smaller};
 use crate::options::Options;
 use crate::segment::Segment;
@@ -48,6 +49,32 @@ impl Preallocator {
         // A smaller one has lost its name to this one.
         **slot = None;
         Ok(spare)
+    }
+
+    /// Checks that appends may have a segment of `capacity` bytes. Preallocated files are deleted if that is in
+    /// doubt, because their space is then better used as headroom.
+    pub(crate) fn check_space(
+        &self,
+        slot: &mut Slot<'_>,
+        storage: &dyn Storage,
+        reserve: &Reserve,
+        segments: &[Arc<Segment>],
+        capacity: u64,
+    ) -> Result<()> {
+        if self.ended.load(Ordering::Relaxed) {
+            return Err(Error::Closed);
+        }
+        let is_allocated = slot.as_ref().is_some_and(|spare| spare.capacity >= capacity);
+        match reserve.check_segment(capacity, is_allocated, segments) {
+            Err(_) if self.discard(slot, storage) => reserve.check_segment(capacity, false, segments),
+            checked => checked,
+        }
+    }
+
+    /// Deletes the spare and the recycled files. Returns false if there were none.
+    pub(crate) fn discard(&self, slot: &mut Slot<'_>, storage: &dyn Storage) -> bool {
+        let had_spare = slot.take().is_some() && storage.remove(NAME).is_ok();
+        self.recycled.keep_only(storage, 0) || had_spare
     }
 
     /// Gives back a spare that was a segment before: what was purged may be left in it.

@@ -62,7 +62,9 @@ impl Reclaimer {
         syncer: &Syncer,
         checkpointer: &Checkpointer,
     ) -> Result<()> {
-        if !core.metadata.read().any_purged() {
+        // Cursor updates leave dead segments even if nothing was ever purged.
+        let is_urgent = appender.is_volume_full() || core.reserve.is_low();
+        if !is_urgent && !core.metadata.read().any_purged() {
             return Ok(());
         }
         let mut unremoved = calls::lock(&self.unremoved);
@@ -70,7 +72,7 @@ impl Reclaimer {
         // A large one waits until it is due, unless much is freed.
         let bytes =
             |segment: &Arc<Segment>| segment.end().map_or(core.options.segment_bytes, |end| end.position);
-        let is_worth = core.checkpoint_trigger.is_worth(dead.iter().map(bytes).sum());
+        let is_worth = is_urgent || core.checkpoint_trigger.is_worth(dead.iter().map(bytes).sum());
         for _ in 0..2 {
             if is_worth && dead.last().is_some_and(|last| checkpointer.passed() <= last.base()) {
                 checkpointer.write(core, appender, syncer, false)?;

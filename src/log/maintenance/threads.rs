@@ -167,7 +167,7 @@ fn maintain(log: &LogState, timed_sync: bool) -> Result<()> {
     let sealed = core.segments.any_unindexed() || log.reclaimer.has_unremoved();
     core.segments.store_indexes()?;
     // What was purged while the segment was the last one could not be given back then.
-    if sealed {
+    if core.reserve.take_reclaim_request() || sealed {
         log.free_dead()?;
         log.join_small(true)?;
     }
@@ -179,10 +179,15 @@ fn prepare_spare(log: &LogState) -> Result<()> {
     let core = &log.core;
     let wanted = {
         let place = &log.appender.lock().place;
-        place.spot.map(|spot| place.capacity.of_spare(spot.capacity))
+        place.spot.filter(|_| !place.volume_full).map(|spot| place.capacity.of_spare(spot.capacity))
     };
     let Some(wanted) = wanted else { return Ok(()) };
-    if let Some(capacity) = core.preallocator.prepare(core.storage(), wanted)? {
+    if core.preallocator.slot().is_some() {
+        return Ok(());
+    }
+    // If nothing fits, the append that needs the segment reports it.
+    let Some(allowed) = core.reserve.fit_segment(wanted, &core.snapshot()) else { return Ok(()) };
+    if let Some(capacity) = core.preallocator.prepare(core.storage(), allowed)? {
         log.appender.lock().place.capacity.made(capacity, wanted);
     }
     Ok(())

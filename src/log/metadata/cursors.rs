@@ -70,6 +70,7 @@ impl Log {
             }
         }
         drop(kept);
+        log.free_control_segments();
         self.cursor(stream, name).ok_or_else(|| Error::NoCursor { stream, name: name.to_owned() })
     }
 
@@ -82,7 +83,7 @@ impl Log {
         let log = self.state();
         let metadata = &log.core.metadata;
         check_cursor(log, name, seq_id)?;
-        let _excluded = (metadata.keep_cursors(), metadata.exclude_cursors_and_purges());
+        let excluded = (metadata.keep_cursors(), metadata.exclude_cursors_and_purges());
         let no_cursor = || Error::NoCursor { stream, name: name.to_owned() };
         let known = metadata.cursor(stream, name).ok_or_else(no_cursor)?;
         if seq_id.0 > known.seq {
@@ -95,7 +96,10 @@ impl Log {
             log.appender.control(&log.core, rollback)?;
             log.appender.lock().numbers.streams.note_grown(stream.as_bytes());
         }
-        self.cursor(stream, name).ok_or_else(no_cursor)
+        let cursor = self.cursor(stream, name).ok_or_else(no_cursor);
+        drop(excluded);
+        log.free_control_segments();
+        cursor
     }
 
     /// Drops a cursor, which then holds up no purge any more; false if there was none.
@@ -105,13 +109,15 @@ impl Log {
     pub fn drop_cursor(&self, stream: StreamId, name: &str) -> Result<bool> {
         let log = self.state();
         log.appender.check_running()?;
-        let _excluded = log.core.metadata.exclude_cursor_moves();
+        let excluded = log.core.metadata.exclude_cursor_moves();
         let known = log.core.metadata.cursor(stream, name).is_some();
         if known {
             let drop = Control::Drop { stream: *stream.as_bytes(), name: name.to_owned() };
             log.appender.control(&log.core, drop)?;
             log.appender.lock().numbers.streams.note_grown(stream.as_bytes());
         }
+        drop(excluded);
+        log.free_control_segments();
         Ok(known)
     }
 

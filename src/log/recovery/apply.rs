@@ -20,6 +20,7 @@ use std::sync::Arc;
 use crate::error::{Error, Result};
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::SeqId;
+use crate::log::maintenance::reserve::Reserve;
 use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::log_end::Truncation;
@@ -71,6 +72,7 @@ pub struct TornTail {
 /// Carries out what a replay found. Returns the segments in order.
 pub(crate) fn apply(
     context: &Arc<LogContext>,
+    reserve: &Reserve,
     listing: &DirectoryListing,
     control_state: &ControlState,
     start: &Start,
@@ -84,15 +86,22 @@ pub(crate) fn apply(
         // durable. What the file says is durable holds only from here on.
         named::sync_directory(storage)?;
     }
+    if !clean && reserve.is_low() {
+        // These files hold nothing of value, and the copies below may need their space.
+        let unused = listing.temporary.iter().chain(&listing.free).map(String::as_str);
+        for name in unused.chain([names::SPARE]) {
+            let _ = storage.remove(name);
+        }
+    }
     if let Some(torn) = &replay.end.torn {
-        let copied_to = keep_torn(storage, torn)?;
+        let copied_to = reserve.with_fallback(|| keep_torn(storage, torn))?;
         let (file, position, bytes) = (names::segment(torn.base), torn.position, torn.bytes);
         report.torn = Some(TornTail { file, position, bytes, copied_to });
     }
     let last = replay.scanned.last().filter(|_| !clean).map(|last| last.base);
     clear_end(storage, last, replay.end.torn, &replay.end.unreachable)?;
     report.rewritten_records = replay.end.unsynced.iter().map(|frame| frame.next_seq - frame.first_seq).sum();
-    let rewritten = rewrite(context, replay)?;
+    let rewritten = rewrite(context, reserve, replay)?;
     quarantine(storage, &listing.unexplained)?;
     trim(context, replay, &rewritten);
     report.debris = remove_debris(context, listing, &rewritten, replay);
@@ -146,7 +155,7 @@ pub(crate) fn keep_torn(storage: &dyn Storage, torn: &Truncation) -> Result<Stri
 }
 
 /// Writes the unsynced frames to new segments, one for each old one.
-fn rewrite(context: &LogContext, replay: &mut Replay) -> Result<Vec<Scanned>> {
+fn rewrite(context: &LogContext, reserve: &Reserve, replay: &mut Replay) -> Result<Vec<Scanned>> {
     let storage = context.storage.as_ref();
     let mut written = Vec::new();
     for run in replay.end.unsynced.make_contiguous().chunk_by(|a, b| a.base == b.base) {
@@ -167,7 +176,8 @@ fn rewrite(context: &LogContext, replay: &mut Replay) -> Result<Vec<Scanned>> {
         };
         let file = named::open(storage, &name)?;
         let mut scanner = Scanner::new(file.as_ref(), &name, old.salt)?;
-        let (_, end_position) = rewrite_unsynced(storage, &mut scanner, &name, run, &header)?;
+        let (_, end_position) =
+            reserve.with_fallback(|| rewrite_unsynced(storage, &mut scanner, &name, run, &header))?;
         let (base, salt, end_seq) = (header.base, header.salt, last.next_seq);
         written.push(Scanned { base, salt, end_seq, end_position });
         replay.end.durable = replay.end.durable.max(header.durable_upto);

@@ -156,7 +156,7 @@ impl DirectoryListing {
                 Name::Aside => listing.aside.push(name),
                 Name::Origin => listing.origin = true,
                 Name::Foreign => listing.foreign.push(name),
-                Name::Lock => {}
+                Name::Lock | Name::Reserve => {}
             }
         }
         Ok(listing)

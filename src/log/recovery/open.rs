@@ -13,6 +13,7 @@ use crate::log::core::{Counters, LogCore};
 use crate::log::follower::LOOKS;
 use crate::log::maintenance::checkpoint::{self, CheckpointFiles, Checkpointer, Checkpoints};
 use crate::log::maintenance::preallocate::Preallocator;
+use crate::log::maintenance::reserve::Reserve;
 use crate::log::maintenance::spare::{self, CapacityPlan, Spare};
 use crate::log::maintenance::threads;
 use crate::log::maintenance::trigger::CheckpointTrigger;
@@ -148,7 +149,7 @@ impl Options {
 }
 
 impl Log {
-    fn open_with(options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
+    fn open_with(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
         // Looked at before the lock file is made or written to: what isn't ours is not touched. Where a
         // checkpoint is, and a lock file that is no link, it is a log, and its list may be long.
         let is_file = |name: &str| storage.open(name, Access::Read).is_ok();
@@ -169,19 +170,25 @@ impl Log {
             ..RecoveryReport::default()
         };
         let origin = origin::find(storage.as_ref(), &listing)?;
-        let segments = apply::apply(&context, &listing, &control, &start, &mut replay, &mut report)?;
+        let checkpoint_bytes = checkpoints.newest.as_ref().map_or(0, |newest| newest.file_bytes);
+        let reserve = Reserve::open(Arc::clone(&storage), options.segment_bytes, checkpoint_bytes);
+        options.segment_bytes = reserve.segment_bytes();
+        let segments =
+            apply::apply(&context, &reserve, &listing, &control, &start, &mut replay, &mut report)?;
         let origin = origin::own(storage.as_ref(), origin)?;
         let closed = checkpoints.newest.as_ref().map_or(listing.is_new(), |newest| newest.head.clean);
         report.clean = closed && replay.end.next_seq == start.next_seq && report.torn.is_none();
 
         let spare = listing.spare.then(|| spare::adopt(storage.as_ref(), &options, &segments)).flatten();
+        reserve.refill();
         let first = spare::first_capacity(spare.as_ref(), options.segment_bytes);
-        let capacity = CapacityPlan::new(first, options.segment_bytes);
+        let mut capacity = CapacityPlan::new(first, options.segment_bytes);
+        capacity.made(reserve.fit_segment(first, &segments).unwrap_or(first), first);
         let hints = StreamHints { table: streams.table().clone(), next_seq: start.next_seq };
         let numbers = numbers(&replay, streams, producers);
         let appender = Appender::new(WriteState::new(numbers, capacity, Some(lock)));
-        let core = core(options, context, &replay, control, hints, segments, spare);
-        core.checkpoint_trigger.written(checkpoints.newest.as_ref().map_or(0, |newest| newest.file_bytes));
+        let core = LogCore { reserve, ..core(options, context, &replay, control, hints, segments, spare) };
+        core.checkpoint_trigger.written(checkpoint_bytes);
         let state = LogState::new(core, appender, checkpointer(&checkpoints), report, None);
         let state = Arc::new(LogState { origin, ..state });
         let threads = threads::start(&state)?;
@@ -257,6 +264,7 @@ fn core(
         unsynced: UnsyncedFiles::default(),
         metadata: Metadata::new(control, hints),
         preallocator: Preallocator::new(spare),
+        reserve: Reserve::disabled(Arc::clone(&context.storage), options.segment_bytes),
         checkpoint_trigger: CheckpointTrigger::new(options.checkpoint_bytes, replay.bytes),
         counters: Counters::default(),
         maintenance: MaintenanceSignal::default(),

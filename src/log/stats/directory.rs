@@ -30,6 +30,8 @@ pub struct DirectoryStats {
     pub damaged_checkpoints: Vec<String>,
     /// The segment that was made ready for the next roll.
     pub spare: Option<FileStats>,
+    /// The file that holds space for purges and recovery on a full volume.
+    pub reserve: Option<FileStats>,
     /// The recycled files pool: freed segments that become the next ones.
     pub free: Vec<FileStats>,
     /// Index files, oldest first.
@@ -129,6 +131,7 @@ impl Log {
             segments: segment_stats(self.state())?,
             bytes_since_checkpoint,
             damaged_checkpoints: loaded.damaged.iter().map(ToString::to_string).collect(),
+            reserve: file_stats(storage, names::RESERVE)?,
             foreign: listing.foreign,
             ..DirectoryStats::default()
         };

@@ -18,6 +18,7 @@ mod payload;
 mod place;
 mod power_cuts;
 mod recording;
+mod reserve;
 mod syscalls;
 mod system;
 mod unsynced;
@@ -59,6 +60,8 @@ enum Command {
     Kill9(kill9::Kill9),
     /// Fill small file systems under a load
     FullDisk(full_disk::FullDisk),
+    /// Purge, delete and move cursors on full file systems, as an unprivileged user
+    Reserve(reserve::Reserve),
     /// Let each system call fail in turn
     Syscalls(syscalls::Syscalls),
     /// Run a load; the other commands start this
@@ -95,7 +98,7 @@ impl Command {
             Command::PowerCuts(options) => recorded_disk(options.fs),
             Command::Eio(options) => recorded_disk(options.fs),
             Command::LateSync(options) => recorded_disk(options.fs),
-            Command::FullDisk(_) => {
+            Command::FullDisk(_) | Command::Reserve(_) => {
                 needs.extend([Need::Root, Need::Command("losetup"), Need::LoopDevice]);
                 needs.push(Need::Command("mkfs.ext4"));
             }
@@ -113,6 +116,7 @@ impl Command {
             Command::LateSync(options) => late_sync::run(options, work),
             Command::Kill9(options) => kill9::run_rounds(options, work),
             Command::FullDisk(options) => full_disk::run(options, work),
+            Command::Reserve(options) => reserve::run(options, work),
             Command::Syscalls(options) => syscalls::run(options, work),
             Command::Load(options) => load::run(options.clone()).map(|()| true),
             Command::Look { dir, said } => {

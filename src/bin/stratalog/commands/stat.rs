@@ -85,6 +85,10 @@ impl Report<'_> {
         watermarks.appended.0.saturating_sub(watermarks.committed.0)
     }
 
+    fn reserve_bytes(&self) -> u64 {
+        self.statistics.directory.reserve.as_ref().map_or(0, |file| file.bytes)
+    }
+
     fn spare_bytes(&self) -> u64 {
         let directory = &self.statistics.directory;
         directory.spare.iter().chain(&directory.free).map(|file| file.bytes).sum()
@@ -163,6 +167,7 @@ impl Serialize for Report<'_> {
             "damaged_checkpoints": directory.damaged_checkpoints,
             "newest_unix_micros": self.log.stats().newest_unix_micros, "clock_ahead_seconds": self.ahead_seconds(),
             "producers": self.log.stats().producers, "bytes_since_checkpoint": directory.bytes_since_checkpoint, "spare_bytes": self.spare_bytes(),
+            "reserve_bytes": self.reserve_bytes(),
             "index_files": directory.indexes.len(), "index_bytes": self.index_bytes(),
             "aside": aside.collect::<Vec<_>>(), "other_files": directory.foreign,
             "copy_of": self.log.origin().map(|origin| {
@@ -263,6 +268,7 @@ impl fmt::Display for Report<'_> {
         )?;
         row("indexes", format!("{}, {}", directory.indexes.len(), bytes(self.index_bytes())))?;
         row("spare", if self.spare_bytes() > 0 { bytes(self.spare_bytes()) } else { "none".into() })?;
+        row("reserve", if self.reserve_bytes() > 0 { bytes(self.reserve_bytes()) } else { "none".into() })?;
         let aside = directory.aside.iter().map(|file| format!("{} ({})", file.name, bytes(file.bytes)));
         let aside = aside.collect::<Vec<_>>().join(", ");
         row("kept aside", if aside.is_empty() { "nothing".into() } else { aside })?;

@@ -228,6 +228,10 @@ impl Turn<'_> {
     /// `None` if it is not worth the checkpoints that it needs, or not there any more.
     fn begin_copy(&self, group: Vec<Examined>) -> Result<Option<Copying>> {
         let Compaction { core, checkpointer, .. } = self.compaction;
+        if core.reserve.is_low() {
+            // A slow copy would tie up the headroom. `Compactor::reclaim_now` does the work instead.
+            return Ok(None);
+        }
         let Some(segments) = self.compaction.segments_of(&group) else { return Ok(None) };
         let Some(last) = segments.last().map(|last| last.base()) else { return Ok(None) };
         let wasted = group.iter().map(Examined::wasted_bytes).sum();

@@ -49,11 +49,12 @@ impl Log {
     }
 }
 
-/// Bytes in the files of the log.
+/// Bytes in the files of the log, excluding the reserve.
 fn file_bytes(core: &LogCore) -> Result<u64> {
     let mut bytes = 0;
-    for file in
-        listing::files(core.storage())?.iter().filter(|file| file.kind != Name::Foreign && file.is_file)
+    for file in listing::files(core.storage())?
+        .iter()
+        .filter(|file| !matches!(file.kind, Name::Foreign | Name::Reserve) && file.is_file)
     {
         // Names come and go meanwhile.
         if let Some(opened) = named::find(core.storage(), &file.name)? {

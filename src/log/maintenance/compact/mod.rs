@@ -17,6 +17,7 @@ pub(crate) mod background;
 mod call;
 pub(crate) mod choose;
 pub(crate) mod copy;
+mod low_space;
 pub(crate) mod report;
 pub(crate) mod schedule;
 pub(crate) mod small;
@@ -160,7 +161,7 @@ impl Compaction<'_> {
         report: &mut CompactReport,
     ) -> Result<bool> {
         let Some(segments) = self.segments_of(group) else { return Ok(false) };
-        match self.join(&segments, kept, unremoved) {
+        match self.core.reserve.with_fallback(|| self.join(&segments, kept, unremoved)) {
             Ok(true) => {
                 report.rewritten += group.len() as u64;
                 report.joined += group.len() as u64 - 1;

@@ -182,7 +182,8 @@ impl Log {
         };
         oldest.apply(retention, Some(&mut StreamSizes::new(&[*retention])))?;
         let dropped = oldest.dropped.records;
-        if dropped > 0 {
+        // An earlier purge may have been interrupted before it freed its space.
+        if dropped > 0 || log.core.reserve.is_low() {
             log.free_dead()?;
         }
         Ok(dropped)

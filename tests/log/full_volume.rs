@@ -1,0 +1,223 @@
+//! A full volume rejects appends, but recovery, cursor updates, purges and deletes work and free space.
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use stratalog::storage::{Access, SimulatedStorage, Storage, Survives};
+use stratalog::{Batch, Durability, Error, Log, LogOffset, Maintenance, Options, Retention, SeqId, StreamId};
+
+const VOLUME: u64 = 4 << 20;
+const RECORD: [u8; 8_000] = [7; 8_000];
+const RESERVE: &str = "stratalog.reserve";
+const A: StreamId = StreamId::from_u128(1);
+const B: StreamId = StreamId::from_u128(2);
+
+fn volume() -> SimulatedStorage {
+    let disk = SimulatedStorage::new(1);
+    disk.set_capacity(Some(VOLUME));
+    disk
+}
+
+fn options() -> Options {
+    Options::new().maintenance(Maintenance::Caller)
+}
+
+fn open(disk: &SimulatedStorage, options: &Options) -> Log {
+    options.open_storage(Arc::new(disk.clone())).unwrap()
+}
+
+fn size(disk: &SimulatedStorage, name: &str) -> u64 {
+    disk.open(name, Access::Read).map_or(0, |file| file.size().unwrap())
+}
+
+fn is_no_space(error: &Error) -> bool {
+    matches!(error, Error::Io { source, .. } if source.kind() == ErrorKind::StorageFull)
+}
+
+/// Appends to the streams in turn until ten appends have failed. Returns the number that succeeded.
+fn fill(log: &Log, streams: &[StreamId]) -> usize {
+    let (mut appended, mut failed) = (0, 0);
+    while failed < 10 {
+        match log.append(streams[appended % streams.len()], &Batch::one(&RECORD)) {
+            Ok(_) => appended += 1,
+            Err(error) => {
+                assert!(is_no_space(&error), "{error}");
+                failed += 1;
+            }
+        }
+    }
+    appended
+}
+
+/// Takes every free byte, as another program on the same volume would.
+fn take_free_space(disk: &SimulatedStorage) {
+    disk.set_capacity(Some(disk.list().unwrap().iter().map(|entry| size(disk, &entry.name)).sum()));
+}
+
+fn count(log: &Log, stream: StreamId) -> usize {
+    log.stream_reader(stream, ..).unwrap().map(Result::unwrap).count()
+}
+
+#[test]
+fn purge_delete_and_retention_free_a_full_volume_repeatedly() {
+    let disk = volume();
+    let log = open(&disk, &options().retention_up_to_cursors(Retention::new().max_log_bytes(50_000)));
+    for cycle in 0..4 {
+        let appended = fill(&log, &[A]);
+        assert!(appended > 370, "cycle {cycle}: {appended}");
+        take_free_space(&disk);
+        match cycle {
+            0 => drop(log.purge(A, log.committed()).unwrap()),
+            1 => log.run_maintenance().unwrap(),
+            _ => log.delete_stream(A).unwrap(),
+        }
+        log.append(A, &Batch::one(&RECORD)).unwrap();
+        assert_eq!(size(&disk, RESERVE), VOLUME / 8);
+        disk.set_capacity(Some(VOLUME));
+    }
+}
+
+#[test]
+fn deleting_one_of_two_interleaved_streams_frees_its_space_after_a_restart() {
+    for (durability, killed) in
+        [(Durability::Sync, false), (Durability::Sync, true), (Durability::Buffered, true)]
+    {
+        let disk = volume();
+        let log = open(&disk, &options().durability(durability));
+        let appended = fill(&log, &[A, B]);
+        take_free_space(&disk);
+        if !killed {
+            log.close().unwrap();
+        }
+        let disk = disk.after_kill();
+        take_free_space(&disk);
+        let log = open(&disk, &options());
+        log.delete_stream(A).unwrap();
+        assert_eq!(count(&log, B), appended / 2);
+        let more = fill(&log, &[A]);
+        assert!(more > appended / 3, "{more} after {appended}");
+    }
+}
+
+#[test]
+fn the_active_segment_is_freed_too() {
+    let disk = volume();
+    let log = open(&disk, &options());
+    for _ in 0..10 {
+        log.append(A, &Batch::one(&RECORD)).unwrap();
+    }
+    take_free_space(&disk);
+    log.delete_stream(A).unwrap();
+    assert_eq!(size(&disk, "00000000000000000001.segment"), 0);
+}
+
+#[test]
+fn appends_resume_in_less_space_than_a_regular_segment() {
+    for restart in [false, true] {
+        let disk = SimulatedStorage::new(1);
+        disk.set_capacity(Some(40 << 20));
+        open(&disk, &options()).append(A, &Batch::one(&vec![1; 800_000])).unwrap();
+        let reserve = size(&disk, RESERVE);
+        let other = disk.space().unwrap().available_bytes;
+        disk.create("other", other).unwrap();
+        let mut log = open(&disk, &options());
+        log.delete_stream(A).unwrap();
+        if restart {
+            log.close().unwrap();
+            log = open(&disk, &options());
+        }
+        log.append(A, &Batch::one(&RECORD)).unwrap();
+        assert_eq!(size(&disk, RESERVE), reserve);
+    }
+}
+
+#[test]
+fn cursor_updates_and_restarts_do_not_exhaust_the_reserve() {
+    let disk = volume();
+    let mut log = open(&disk, &options());
+    let appended = fill(&log, &[A]);
+    take_free_space(&disk);
+    // Together these updates are twice as large as the reserve.
+    let name = "c".repeat(255);
+    for update in 0..3_000 {
+        let position = log.advance_cursor(A, &name, log.committed()).unwrap();
+        if update < 150 {
+            log.close().unwrap();
+            log = open(&disk, &options());
+            assert_eq!(log.cursor(A, &name), Some(position));
+        }
+    }
+    assert!(is_no_space(&log.fork(A, B, LogOffset(1)).unwrap_err()));
+    assert_eq!((fill(&log, &[A]), count(&log, A)), (0, appended));
+    log.purge_passed(A).unwrap();
+    assert!(fill(&log, &[A]) > appended * 3 / 4);
+}
+
+#[test]
+fn a_control_record_survives_the_failure_of_a_batch_in_its_group() {
+    let disk = volume();
+    let log = open(&disk, &options());
+    log.append(A, &Batch::one(&RECORD)).unwrap();
+    take_free_space(&disk);
+    let pending = log.submit(A, &Batch::one(&vec![1; 1 << 20])).unwrap();
+    assert_eq!(log.advance_cursor(A, "c", SeqId(1)).unwrap().log_offset, LogOffset(1));
+    assert!(is_no_space(&pending.wait().unwrap_err()));
+}
+
+#[test]
+fn busy_producers_do_not_fail_cursor_updates_or_purges() {
+    let log = open(&volume(), &Options::new());
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for _ in 0..2 {
+            scope.spawn(|| {
+                while !stop.load(Ordering::Relaxed) {
+                    fill(&log, &[A]);
+                    std::thread::yield_now();
+                }
+            });
+        }
+        let outcome = (0..3).try_for_each(|_| {
+            while log.append(A, &Batch::one(&RECORD)).is_ok() {}
+            (0..50).try_for_each(|_| log.advance_cursor(A, "c", log.committed()).map(drop))?;
+            log.purge_passed(A).map(drop)
+        });
+        stop.store(true, Ordering::Relaxed);
+        outcome.unwrap();
+    });
+}
+
+#[test]
+fn an_existing_log_gets_a_reserve_when_it_is_opened() {
+    let disk = SimulatedStorage::new(1);
+    open(&disk, &options()).append(A, &Batch::one(&RECORD)).unwrap();
+    assert_eq!(size(&disk, RESERVE), 0);
+    disk.set_capacity(Some(VOLUME));
+    let log = open(&disk, &options());
+    assert_eq!(size(&disk, RESERVE), VOLUME / 8);
+    assert!(log.directory_stats().unwrap().foreign.is_empty());
+}
+
+#[test]
+fn a_crash_while_space_is_being_freed_loses_nothing() {
+    let full = volume();
+    let log = open(&full, &options());
+    for stream in [A, B].repeat(12) {
+        log.append(stream, &Batch::one(&RECORD)).unwrap();
+    }
+    log.close().unwrap();
+    take_free_space(&full);
+    for call in (1..).step_by(3) {
+        let disk = full.after_kill();
+        let log = open(&disk, &options());
+        disk.crash_at_call(disk.calls() + call);
+        let deleted = log.delete_stream(A);
+        let Some(crashed) = disk.crashed() else { return deleted.unwrap() };
+        for disk in [crashed.after_power_cut(Survives::Chance(128), call), crashed] {
+            let log = open(&disk, &options());
+            log.delete_stream(A).unwrap();
+            assert_eq!((count(&log, A), count(&log, B)), (0, 12), "call {call}");
+        }
+    }
+}
