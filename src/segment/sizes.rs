@@ -58,8 +58,9 @@ impl OpenSegment {
 
     /// The last record of each stream before SeqId `end`, as far as it can be read.
     pub(crate) fn last_before(&self, end: u64, mut each: impl FnMut([u8; 16], Point)) -> Result<()> {
+        // This position only shortens the search. There may be no frame for `end` after a compaction or a repair.
         let upto = match end < self.end_seq() {
-            true => self.frame_of(&mut View::scattered(), end)?.position,
+            true => self.frame_from(&mut View::scattered(), end).map_or(u64::MAX, |frame| frame.position),
             false => u64::MAX,
         };
         for run in self.all_runs()? {

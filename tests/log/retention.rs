@@ -10,8 +10,8 @@ use crate::support::wrapped::{HookedStorage, nothing};
 use crate::support::{all, all_of, batch, open, payload, small, stream, until};
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    Batch, Error, Hub, HubOptions, Log, LogOffset, Maintenance, Options, PullOptions, Retention, SeqId,
-    Start, StreamId, check,
+    Batch, CompactOptions, Error, Hub, HubOptions, Log, LogOffset, Maintenance, Options, PullOptions,
+    Retention, SeqId, Start, StreamId, check,
 };
 
 const SECOND: i64 = 1_000_000;
@@ -375,6 +375,26 @@ fn the_purged_part_of_a_batch_does_not_count_towards_a_size_limit() {
         });
         for log in logs {
             assert_eq!(offsets(&log, stream(1)), (2..=11).collect::<Vec<_>>(), "{limit:?}");
+        }
+    }
+}
+
+#[test]
+fn a_size_limit_can_end_next_to_records_that_compaction_removed() {
+    let [kept, deleted] = [1, 2].map(stream);
+    for batches in 1..10 {
+        for limit in size_limits(batches * 10_000 + 5_000) {
+            let logs = after_retention(limit, |log| {
+                for n in 0..10 {
+                    log.append(kept, &batch(n, 1, 10_000)).unwrap();
+                    log.append(deleted, &batch(n, 1, 10_000)).unwrap();
+                }
+                log.delete_stream(deleted).unwrap();
+                log.compact(&CompactOptions::new()).unwrap();
+            });
+            for log in logs {
+                assert_eq!(offsets(&log, kept), (11 - batches..=10).collect::<Vec<_>>(), "{limit:?}");
+            }
         }
     }
 }
