@@ -102,6 +102,32 @@ fn the_service_user_can_use_what_an_administrator_backed_up_and_restored() {
     assert_eq!(owner("work/other/00000000000000000001.segment"), owner(""));
 }
 
+#[test]
+fn maintenance_by_an_administrator_does_not_lock_out_the_service_user() {
+    let sandbox = sandbox(0o555);
+    run_in(&sandbox, "ingest work/input --dir log").fine();
+    run_in(&sandbox, "restore log --dir restored").fine();
+    let owner = |name: &str| sandbox.path(name).metadata().map(|file| (file.uid(), file.gid())).unwrap();
+    // A log in use, one that was never opened for writing, and an empty directory.
+    for directory in ["log", "restored", "backup"] {
+        for arguments in
+            ["ingest work/input", "purge --collection default --to 10", "compact", "repair --yes"]
+        {
+            if arguments.starts_with("repair") {
+                fs::write(sandbox.path(directory).join("checkpoint-0"), "damaged").unwrap();
+            }
+            let script = format!(r#"umask 077; "$0" {arguments} --dir {directory}"#);
+            let output =
+                Command::new("sh").args(["-c", &script, PROGRAM]).current_dir(sandbox.path("")).output();
+            Ran::from(output.unwrap()).fine();
+            for name in files(&sandbox.path(directory)).keys() {
+                assert_eq!(owner(&format!("{directory}/{name}")), owner("work"), "{script}: {name}");
+            }
+        }
+        run_in(&sandbox, &format!("delete --dir {directory} --collection default --yes")).fine();
+    }
+}
+
 /// systemd's `ProtectSystem=strict` with `StateDirectory=` makes a writable bind mount in a read-only tree.
 #[test]
 fn a_log_can_be_a_mount_point_under_a_read_only_parent() {

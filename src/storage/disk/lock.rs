@@ -10,6 +10,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 
 use super::directory::Directory;
+use super::permissions::Permissions;
 use crate::error::{Error, Result};
 use crate::storage::ForkGuard;
 use crate::storage::StorageLock;
@@ -59,7 +60,7 @@ impl DirectoryLock {
         for _ in 0..LOOKS {
             let file = match directory.try_new_file(NAME) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => directory.open_file(NAME, true),
-                made => made,
+                made => made.and_then(|file| inherit_owner(&file, directory).map(|()| file)),
             };
             let file = match file {
                 Err(error) if error.kind() == io::ErrorKind::NotFound && is_linked(directory) => continue,
@@ -80,6 +81,10 @@ impl DirectoryLock {
             if whole.is_some() && links > 1 {
                 directory.remove(NAME).map_err(io("remove"))?;
                 continue;
+            }
+            // Files that root creates in another user's log must stay accessible to that user.
+            if let Some(owner) = Permissions::to_inherit(&file.file).map_err(io("stat"))? {
+                directory.file_permissions.get_or_init(|| owner.with_mode(owner.mode & 0o666));
             }
             directory.begin_again();
             file.say_so(directory).map_err(io("write"))?;
@@ -116,6 +121,12 @@ impl DirectoryLock {
         }
         self.file.say_so(directory)
     }
+}
+
+/// Gives a lock file that root has just created to the owner of the directory.
+fn inherit_owner(file: &File, directory: &Directory) -> io::Result<()> {
+    let Some(owner) = Permissions::to_inherit(directory.handle())? else { return Ok(()) };
+    owner.with_mode(Permissions::of(file)?.mode).apply(file)
 }
 
 fn not_ours() -> io::Error {

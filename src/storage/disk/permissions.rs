@@ -1,4 +1,4 @@
-//! File ownership and modes, which snapshots preserve.
+//! File ownership and modes, which are preserved in snapshots and when root writes to another user's log.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -16,6 +16,14 @@ impl Permissions {
     pub(crate) fn of(file: &File) -> io::Result<Self> {
         let metadata = file.metadata()?;
         Ok(Permissions { uid: metadata.uid(), gid: metadata.gid(), mode: metadata.mode() & 0o7777 })
+    }
+
+    /// Returns the permissions of `file` if this process runs as root and the file belongs to another user.
+    pub(super) fn to_inherit(file: &File) -> io::Result<Option<Self>> {
+        if !rustix::process::geteuid().is_root() {
+            return Ok(None);
+        }
+        Ok(Some(Self::of(file)?).filter(|found| found.uid != 0))
     }
 
     pub(crate) fn with_mode(self, mode: u32) -> Self {
