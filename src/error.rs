@@ -29,6 +29,9 @@ pub enum ErrorKind {
     Skip,
 }
 
+/// The operation that fails when only reserved space is left on the volume.
+pub(crate) const ALLOCATE_SEGMENT: &str = "allocate a segment without the space reserved by";
+
 /// An error of the log. Cheap to clone: every waiter gets the failed sync that it waited for.
 ///
 /// The text names what was expected, what was found, and what to do. It includes the text of the cause, so
@@ -376,6 +379,15 @@ impl Error {
             Error::Corrupt(_) => ErrorKind::Repair,
             Error::Purged { .. } | Error::Gone { .. } => ErrorKind::Skip,
         }
+    }
+
+    /// Returns `true` if a file could not be allocated because the volume is full or a quota is exhausted.
+    ///
+    /// An append that fails this way has written nothing, and can be repeated once space is freed. A write or sync
+    /// that runs out of space does not count, because its outcome is unknown.
+    #[must_use]
+    pub fn is_volume_full(&self) -> bool {
+        self.is_out_of_space() && matches!(self, Error::Io { operation: "create" | ALLOCATE_SEGMENT, .. })
     }
 
     /// True for damage to committed bytes.

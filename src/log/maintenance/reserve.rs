@@ -13,7 +13,7 @@
 
 use std::sync::Arc;
 
-use crate::error::{Error, Result};
+use crate::error::{ALLOCATE_SEGMENT, Error, Result};
 use crate::format::MIN_SEGMENT_BYTES;
 use crate::log::maintenance::spare;
 use crate::segment::Segment;
@@ -187,8 +187,7 @@ impl Reserve {
         if self.refill() && self.available().checked_sub(needed).is_some_and(has_headroom) {
             return Ok(());
         }
-        let error =
-            Error::io("append without using the space kept for purges in", RESERVE, storage::no_space());
+        let error = Error::io(ALLOCATE_SEGMENT, RESERVE, storage::no_space());
         Err(error.in_directory(|| self.storage.name()))
     }
 

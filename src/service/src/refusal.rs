@@ -5,6 +5,7 @@
 
 use stratalog::ErrorKind;
 use stratalog::ingest::Error;
+use stratalog_client::wire::failure;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
@@ -43,6 +44,9 @@ pub(crate) fn status(error: &Error) -> Status {
     let text = error.to_string();
     match error {
         Error::Log(stratalog::Error::QueueFull { .. }) => return busy(text),
+        Error::Log(cause) if cause.is_volume_full() => {
+            return Status::resource_exhausted(failure::to_status(error).message());
+        }
         Error::Log(stratalog::Error::Purged { .. } | stratalog::Error::Gone { .. }) => return purged(text),
         Error::Log(stratalog::Error::StreamExists { .. }) => return Status::already_exists(text),
         Error::Log(stratalog::Error::NoCursor { .. }) => return Status::not_found(text),
@@ -80,6 +84,7 @@ pub(crate) fn of_push(error: &Error) -> Status {
             | stratalog::Error::Closed
             | stratalog::Error::Unreachable { .. },
         ) => status(error),
+        Error::Log(cause) if cause.is_volume_full() => status(error),
         Error::Log(stratalog::Error::OutcomeUnknown { .. }) => Status::internal(error.to_string()),
         _ if matches!(error.kind(), ErrorKind::Retry | ErrorKind::Reopen) => {
             Status::internal(format!("the outcome is not known: {error}"))

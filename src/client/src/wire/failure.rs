@@ -8,6 +8,9 @@ use tonic::{Code, Status};
 use super::v1::Failure;
 use super::v1::failure::{Remedy, What};
 
+/// The start of the message of a status that reports a full volume.
+pub const VOLUME_FULL: &str = "the log's volume is full";
+
 /// Names that an error can have: it holds them without a copy.
 const NAMES: [&str; 14] = [
     "batch bytes",
@@ -34,6 +37,10 @@ fn named(name: &str) -> &'static str {
 #[must_use]
 pub fn to_status(error: &Error) -> Status {
     let failure = to_failure(error);
+    if matches!(error, Error::Log(error) if error.is_volume_full()) {
+        let message = format!("{VOLUME_FULL}; purge or delete records, or enlarge the volume: {error}");
+        return Status::with_details(Code::ResourceExhausted, message, failure.encode_to_vec().into());
+    }
     let code = match (failure.what(), error.kind()) {
         (What::QueueFull, _) => Code::ResourceExhausted,
         (What::NoCursor, _) | (_, ErrorKind::Skip) => Code::NotFound,

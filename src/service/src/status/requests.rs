@@ -16,6 +16,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
+use stratalog_client::wire::failure::VOLUME_FULL;
 use tonic::{Code, Status};
 use tower_layer::Layer;
 use tower_service::Service;
@@ -234,7 +235,9 @@ where
             let status = Status::from_header_map(answer.headers());
             let code = status.as_ref().map_or(Code::Ok, Status::code);
             // A message that can't be read has the same code, and is no matter of the service.
-            if let (Code::Internal | Code::DataLoss, Some(status)) = (code, &status)
+            if let Some(status) = &status
+                && (matches!(code, Code::Internal | Code::DataLoss)
+                    || status.message().starts_with(VOLUME_FULL))
                 && !status.message().starts_with("failed to decode")
             {
                 requests.output.error(&format!("{path}: {}", status.message()));

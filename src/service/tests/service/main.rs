@@ -16,6 +16,7 @@ mod conformance;
 mod ending;
 mod extreme_numbers;
 mod forks;
+mod full_volume;
 mod hostile;
 mod killed;
 mod lost_answers;
