@@ -204,14 +204,11 @@ impl Core {
         if let Err(error) = self.check_history(id) {
             return self.queue.fail(id, group, &error.into(), database.address());
         }
-        // A producer that is alone in it knows the call by its own number.
-        let has_number = matches!(&group[..], [Submitted { producer: Some(_), .. }]);
         let known = self.known.collection(id);
-        let append = |call| append(id, &group, call, known.next);
-        let answer = match has_number {
-            true => database.call(&append(None), until).await,
-            false => database.once(|caller, number| append(Some((caller, number))), until).await,
-        };
+        // A producer's sequence cannot replace the call number. It is not stored when a retry skips a cancelled batch, so
+        // a delayed first attempt could still write that batch.
+        let answer =
+            database.once(|caller, number| append(id, &group, caller, number, known.next), until).await;
         let outcomes = match answer.and_then(|answer| answer.outcomes()) {
             Ok(outcomes) => match outcomes[..] {
                 [Outcome::Lost(next)] => {
@@ -276,8 +273,7 @@ impl ToSql for RequiredOffset {
     to_sql_checked!();
 }
 
-fn append(id: StreamId, group: &[Submitted], call: Option<(Uuid, i64)>, known_next: u64) -> Query {
-    let (caller, number) = call.unzip();
+fn append(id: StreamId, group: &[Submitted], caller: Uuid, number: i64, known_next: u64) -> Query {
     let records = group.iter().map(|batch| &batch.records[..]).collect::<Vec<_>>().concat();
     let sizes: Vec<_> = group.iter().map(|batch| batch.records.len() as i32).collect();
     let counts: Vec<_> = group.iter().map(|batch| batch.count as i32).collect();

@@ -8,6 +8,7 @@ mod conformance;
 mod cursors;
 mod damage;
 mod databases;
+mod delayed;
 mod encrypted;
 mod failed_batch;
 mod files;
