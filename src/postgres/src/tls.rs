@@ -27,6 +27,8 @@ mod implementation {
     use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
     use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
     use stratalog::{Error, Result};
+    use x509_cert::Certificate;
+    use x509_cert::der::{Decode as _, Encode as _};
 
     pub(crate) type Tls = tokio_postgres_rustls::MakeRustlsConnect;
 
@@ -101,7 +103,15 @@ mod implementation {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, rustls::Error> {
-            crypto::verify_tls13_signature(message, certificate, signature, &self.0)
+            // rustls parses only X.509 v3, but `openssl x509 -req` creates v1 certificates before OpenSSL 3.2.
+            let key = Certificate::from_der(certificate)
+                .and_then(|parsed| parsed.tbs_certificate.subject_public_key_info.to_der());
+            match key {
+                Ok(key) => {
+                    crypto::verify_tls13_signature_with_raw_key(message, &key.into(), signature, &self.0)
+                }
+                Err(_) => crypto::verify_tls13_signature(message, certificate, signature, &self.0),
+            }
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -32,6 +32,14 @@ fn check(server: &PrivateServer, cases: &[(&str, &str, &str)]) {
     }
 }
 
+/// Copies a file to the server and points a setting at it. The server writes the file because it must own its key.
+fn install(server: &PrivateServer, setting: &str, name: &str) {
+    let text = std::fs::read_to_string(Path::new(DATA).join(name)).unwrap();
+    let lines = format!("select unnest(string_to_array('{}', E'\\n'))", text.trim());
+    sql(&server.address, &format!("copy ({lines}) to program 'umask 077; cat > {name}'"));
+    server.set(setting, name);
+}
+
 #[test]
 #[ignore = "runs as a child process of another test"]
 fn report_encryption() {
@@ -66,13 +74,8 @@ fn connections_are_encrypted_as_requested_or_refused() {
         ],
     );
 
-    // The server writes the files itself because it must own its key.
-    for (setting, name) in [("ssl_cert_file", "server.pem"), ("ssl_key_file", "server.key")] {
-        let text = std::fs::read_to_string(Path::new(DATA).join(name)).unwrap();
-        let lines = format!("select unnest(string_to_array('{}', E'\\n'))", text.trim());
-        sql(&server.address, &format!("copy ({lines}) to program 'umask 077; cat > {name}'"));
-        server.set(setting, name);
-    }
+    install(&server, "ssl_cert_file", "server.pem");
+    install(&server, "ssl_key_file", "server.key");
     server.set("ssl", "on");
     let untrusted = "invalid peer certificate";
     check(
@@ -105,5 +108,11 @@ fn connections_are_encrypted_as_requested_or_refused() {
             ("", "PGSSLMINPROTOCOLVERSION=TLSv1.3", "PGSSLMINPROTOCOLVERSION"),
             ("", "PGSERVICE=production", "PGSERVICE"),
         ],
+    );
+
+    install(&server, "ssl_cert_file", "server-v1.pem");
+    check(
+        &server,
+        &[("", "", ENCRYPTED), ("sslmode=require", "", ENCRYPTED), ("sslrootcert=root.pem", "", untrusted)],
     );
 }
