@@ -236,6 +236,19 @@ def test_duplicate_vectors_are_all_found(tmp_path: Path) -> None:
     assert collection.query([[0, 0]], n_results=200)["distances"] == [[0] * 100 + [1] * 100]
 
 
+def test_a_small_collection_is_searched_exactly_after_many_deletes(tmp_path: Path) -> None:
+    collection = in_memory(tmp_path).create_collection("notes", metadata={"hnsw:M": 2})
+    rng = random.Random(7)
+    live: dict[str, Any] = {}
+    for id in map(str, range(100)):
+        live[id] = [rng.random(), rng.random()]
+        collection.add(id, live[id])
+        assert collection.query(list(live.values()), n_results=1)["ids"] == [[id] for id in live]
+        while live and rng.random() < 0.55:
+            collection.delete(deleted := rng.choice(list(live)))
+            del live[deleted]
+
+
 def test_random_writes_give_the_same_results_across_restarts(tmp_path: Path) -> None:
     rng = random.Random(7)
     options = {"hnsw:batch_size": 10, "hnsw:sync_threshold": 30}

@@ -184,6 +184,26 @@ def test_chroma_on_its_own_queue_is_refused_while_the_log_is_in_use(tmp_path: Pa
     has_all(stratalog.chroma.client(tmp_path), "notes", range(10))
 
 
+def test_a_log_that_is_older_than_the_segments_is_refused(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    add(stratalog.chroma.client(data).create_collection("notes"), range(10))
+    close_all()
+    shutil.copytree(data / "stratalog", tmp_path / "backup")
+    add(stratalog.chroma.client(data).get_collection("notes"), range(10, 20))
+    close_all()
+    shutil.rmtree(data / "stratalog")
+    os.rename(tmp_path / "backup", data / "stratalog")
+    with pytest.raises(RuntimeError, match="applied SeqId 20, but the log ends at 10"):
+        stratalog.chroma.client(data)
+
+    # The documented way to accept the loss.
+    stratalog.chroma.leave(data)
+    collection = stratalog.chroma.client(data).get_collection("notes")
+    collection.upsert([str(k) for k in range(10, 20)], VECTORS[10:20])
+    add(collection, range(20, 30))
+    has_all(stratalog.chroma.client(data), "notes", range(30))
+
+
 def test_a_log_that_is_missing_is_an_error(tmp_path: Path) -> None:
     add(stratalog.chroma.client(tmp_path).create_collection("notes", embedding_function=None), range(10))
     close_all()

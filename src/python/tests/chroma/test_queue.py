@@ -3,15 +3,17 @@
 import sqlite3
 import threading
 import time
+from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 import numpy as np
 import pytest
+import stratalog.chroma
 from chromadb.errors import BatchSizeExceededError
 from chromadb.types import LogRecord, Operation, OperationRecord, ScalarEncoding
 from stratalog.chroma import StrataLog
-from stratalog.errors import InvalidCallError, RetryError
+from stratalog.errors import InvalidCallError, RecordError, RetryError
 
 from ..test_callbacks import DECLARED, RETURNED
 
@@ -85,6 +87,20 @@ def test_what_is_replayed_equals_what_was_live(log: StrataLog) -> None:
     assert replayed.records[1]["record"]["encoding"] == ScalarEncoding.FLOAT32
     assert replayed.records[2]["record"]["embedding"].tolist() == [1, 2]
     assert replayed.records[2]["record"]["metadata"] == {}
+
+
+def test_the_producer_rejects_metadata_that_a_segment_would_drop(tmp_path: Path) -> None:
+    client: Any = stratalog.chroma.client(tmp_path)
+    log, notes = client._server._producer, client.create_collection("notes")
+    records = [record("a"), record("b", metadata={"tags": ["x", "y"]})]
+    with pytest.raises(RecordError, match="record 'b': metadata 'tags' is a list"):
+        log.submit_embeddings(notes.id, records)
+    assert log.counts() == {}
+
+    without_segments, seen = uuid4(), Seen()
+    log.subscribe(without_segments, seen, start=0)
+    log.submit_embeddings(without_segments, records)
+    assert seen.records[1]["record"]["metadata"] == {"tags": ["x", "y"]}
 
 
 def test_an_end_that_is_reached_ends_the_subscription_and_loses_no_batch(log: StrataLog) -> None:

@@ -1,5 +1,6 @@
 """Chroma's local database with its log at a service."""
 
+import shutil
 from pathlib import Path
 from uuid import UUID
 
@@ -72,6 +73,26 @@ def test_a_directory_stays_with_its_log(tmp_path: Path) -> None:
         with pytest.raises(RuntimeError, match="is kept by stratalog"):
             stratalog.chroma.client(tmp_path / "local", service=address(url))
         assert not SharedSystemClient._identifier_to_system
+
+
+def test_a_service_that_was_rolled_back_is_refused(tmp_path: Path) -> None:
+    with service(tmp_path / "log") as url, stratalog.connect(url) as others:
+        others.submit("others", [{"id": "a"}])
+    shutil.copytree(tmp_path / "log", tmp_path / "backup")  # Unlike a snapshot, a file copy keeps the log's id.
+    with service(tmp_path / "log") as url:
+        add_some(stratalog.chroma.client(tmp_path / "data", service=address(url)))
+        close_all()
+    with service(tmp_path / "backup") as url, pytest.raises(RuntimeError, match="but the log ends at"):
+        stratalog.chroma.client(tmp_path / "data", service=address(url))
+
+
+def test_the_service_may_restart_before_the_first_write(tmp_path: Path) -> None:
+    with service(tmp_path / "log") as url:
+        client = stratalog.chroma.client(tmp_path / "data", service=address(url))
+    with service(tmp_path / "log", address(url)):
+        add_some(client)
+        close_all()
+        has_all(stratalog.chroma.client(tmp_path / "data", service=address(url)), "notes", range(10))
 
 
 def test_an_address_that_is_none_is_refused() -> None:

@@ -129,8 +129,10 @@ def open_store(settings: Settings, db: SqliteDB, max_batch_records: int) -> _nat
             _take_over(cursor, directory)
             _guard(cursor, _HERE)
         collections = {row[0] for row in cursor.execute("SELECT id FROM collections").fetchall()}
+        stored = _newest_stored(cursor)
     store = _native.Store.open(log, False, options)
     try:
+        _check_not_behind(directory, store, stored)
         for stream, count in store.streams():
             if count and stream not in collections:
                 store.delete(stream)  # the process ended between the deletion of the collection and that of its log
@@ -150,6 +152,9 @@ def connect_store(settings: Settings, db: SqliteDB, address: str, options: dict[
         return store
     directory = settings.persist_directory
     try:
+        if store.committed() == 0:  # An empty log gets a new id at each restart, until its first write.
+            store.advance_cursor(_FILLER, "identity", 0)
+            store.drop_cursor(_FILLER, "identity")
         log, copy_of, copied_upto = store.identity()
         with db.tx() as cursor:
             keeper = _keeper(cursor)
@@ -161,11 +166,21 @@ def connect_store(settings: Settings, db: SqliteDB, address: str, options: dict[
             if was not in (None, log) and not (was == copy_of and stored <= copied_upto):
                 expected = f"expected the log that this directory was on, {was}"
                 raise RuntimeError(f"{directory}: {expected}, found {log} at {address}")
+            _check_not_behind(directory, store, stored)
             _guard(cursor, _at_service(address, log))
     except BaseException:
         store.close()
         raise
     return store
+
+
+def _check_not_behind(directory: str, store: _native.Store, stored: int) -> None:
+    """Refuses a log that would reuse SeqIds up to ``stored``, after which the segments would silently disagree."""
+    if (committed := store.committed()) < stored:
+        raise RuntimeError(
+            f"Chroma's segments in {directory} have applied SeqId {stored}, but the log ends at {committed}, so it "
+            "has lost records. Restore the directory and its log from the same backup"
+        )
 
 
 def guard(db: SqliteDB, service: str | None, store: _native.Store) -> None:

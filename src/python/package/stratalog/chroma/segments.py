@@ -37,6 +37,9 @@ from pypika.terms import Function
 from .directory import _sync
 from .validation import HNSW_METADATA_KEYS, check_condition, unsupported
 
+_MAX_EXACT_SEARCH = 100
+"""Up to this many records, an index with deletions is scanned, because deletions can disconnect a small HNSW graph."""
+
 
 class SegmentManager(LocalSegmentManager):
     """Creates this module's segments, with the index parameters of the collection's configuration."""
@@ -151,10 +154,12 @@ class VectorSegment(LocalHnswSegment):
     @override
     def query_vectors(self, query: VectorQuery) -> Sequence[Sequence[VectorQueryResult]]:
         with ReadRWLock(self._lock):
-            try:
-                return LocalHnswSegment.query_vectors(self, query)
-            except RuntimeError:  # hnswlib raises if its graph reaches fewer than k records, as with many duplicates.
-                return [self._search_exhaustively(query, vector) for vector in query["vectors"]]
+            live = len(self._id_to_label)
+            if live > _MAX_EXACT_SEARCH or live == self._total_elements_added:
+                # hnswlib raises if its graph reaches fewer than k records, as with many duplicates.
+                with suppress(RuntimeError):
+                    return LocalHnswSegment.query_vectors(self, query)
+            return [self._search_exhaustively(query, vector) for vector in query["vectors"]]
 
     def _search_exhaustively(self, query: VectorQuery, vector: Any) -> list[VectorQueryResult]:
         distance = getattr(distance_functions, self._params.space)

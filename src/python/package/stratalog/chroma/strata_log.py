@@ -24,6 +24,7 @@ from .._callbacks import synchronous
 from ..errors import BatchSizeError, Error, InvalidCallError, RetryError
 from .directory import check_directory, has_queue, open_store
 from .shared import SharedLog
+from .validation import list_metadata_error
 from .watermarks import Watermarks
 
 logger = logging.getLogger("stratalog")
@@ -161,7 +162,11 @@ class StrataLog(Producer, Consumer):
         if len(embeddings) == 0:
             return []
         try:
-            first, _, count = store.append(collection_id, _CHROMA.batch(embeddings))
+            batch = _CHROMA.batch(embeddings)
+            # Chroma's metadata segment drops lists. A stream without segments may carry them to other consumers.
+            if (refusal := list_metadata_error(embeddings)) and self._has_segments(collection_id):
+                raise refusal
+            first, _, count = store.append(collection_id, batch)
         except BatchSizeError as error:
             raise BatchSizeExceededError(str(error)) from error
         with self._acknowledged_lock:
@@ -234,6 +239,9 @@ class StrataLog(Producer, Consumer):
     def counts(self) -> dict[UUID, int]:
         """How many records each collection has in the log."""
         return {UUID(stream): count for stream, count in self._store().streams() if count > 0}
+
+    def _has_segments(self, collection_id: UUID) -> bool:
+        return bool(self.require(SqliteDB).get_segments(collection=collection_id))
 
     def _check_system(self) -> None:
         """Refuses unusable settings and directories before Chroma's migrations can write anything."""

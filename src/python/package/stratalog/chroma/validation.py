@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -112,10 +113,7 @@ def check_collection_metadata(metadata: Mapping[str, Any] | None) -> None:
 
 def prepare_record(index: int, record: OperationRecord) -> None:
     """Raises ``RecordError`` if the segments cannot store ``record``, and removes a document or URI of ``None``."""
-
-    def error(problem: str) -> RecordError:
-        return RecordError(f"record {record['id']!r}: {problem}", {"index": index, "id": record["id"]})
-
+    error = partial(_record_error, index, record)
     if not record["id"] and record["operation"] != Operation.DELETE:
         raise error("the id must not be empty")
     if record["embedding"] is not None and not np.isfinite(record["embedding"]).all():
@@ -129,6 +127,19 @@ def prepare_record(index: int, record: OperationRecord) -> None:
             if problem := _metadata_problem(key, value, allow_none=record["operation"] != Operation.ADD):
                 raise error(problem)
         record["metadata"] = metadata
+
+
+def list_metadata_error(records: Sequence[OperationRecord]) -> RecordError | None:
+    """Returns the error for the first record with a list in its metadata, if there is one."""
+    for index, record in enumerate(records):
+        for key, value in (record.get("metadata") or {}).items():
+            if isinstance(value, list) and (problem := _metadata_problem(key, value, allow_none=True)):
+                return _record_error(index, record, problem)
+    return None
+
+
+def _record_error(index: int, record: OperationRecord, problem: str) -> RecordError:
+    return RecordError(f"record {record['id']!r}: {problem}", {"index": index, "id": record["id"]})
 
 
 def _metadata_problem(key: str, value: object, *, allow_none: bool) -> str | None:
