@@ -28,6 +28,17 @@ def test_exceptions_hide_the_password(address: str, tmp_path: Path, monkeypatch:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.parametrize("address", ["host=db password=hunter2", "postgres://log:hunter2@db/log"])
+def test_chroma_creates_no_directory_from_a_connection_string(
+    address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chroma = pytest.importorskip("stratalog.chroma")
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ValueError, match="connection string"):
+        chroma.client(address)
+    assert list(tmp_path.iterdir()) == []
+
+
 @pytest.mark.skipif("TEST_POSTGRES" not in os.environ, reason="needs a server from src/postgres/cluster")
 def test_repr_hides_the_password() -> None:
     server, schema = os.environ["TEST_POSTGRES"], f"test_{uuid4().hex}"

@@ -15,6 +15,7 @@ Or by Chroma's own settings::
 from __future__ import annotations
 
 import os
+import re
 
 import chromadb
 from chromadb.api import ClientAPI
@@ -61,6 +62,9 @@ def client(
     if path is None:
         return chromadb.EphemeralClient(settings(service, **others))
     directory = os.fspath(path)
+    # Chroma would create the directory, password included, before the log could refuse it.
+    if re.search(r"^(postgres(ql)?|https?):/|(^|\s)password\s*=", directory):
+        raise ValueError("path must be a directory, not a connection string; use service= for a remote log")
     chosen = settings(service, is_persistent=True, persist_directory=directory, **others)
     systems, key = SharedSystemClient._identifier_to_system, SharedSystemClient._get_identifier_from_settings(chosen)
     of_others = systems.get(key)
