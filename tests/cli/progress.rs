@@ -18,6 +18,8 @@ fn frames(line: &str, columns: u16) -> Vec<String> {
     tcsetwinsize(terminal.as_fd(), size).unwrap();
     let mut command = stratalog();
     command.args(line.split_ascii_whitespace()).stdout(std::process::Stdio::null()).stderr(terminal);
+    // Progress bars are hidden if TERM is unset or "dumb".
+    command.env("TERM", "xterm").env_remove("NO_COLOR");
     let mut child = command.spawn().unwrap();
     // The command's end of the terminal is its own by now.
     drop(command);

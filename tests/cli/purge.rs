@@ -267,20 +267,3 @@ fn a_deleted_collection_is_gone_with_its_cursors_and_its_numbers_go_on() {
     let done = run(&format!("delete --dir {dir} --collection x --yes --json")).json();
     assert_eq!((&done["records"], &done["freed_segments"]), (&0.into(), &0.into()));
 }
-
-#[test]
-fn verify_says_that_it_may_not_read_and_not_that_all_is_damaged() {
-    use std::os::unix::fs::PermissionsExt;
-    let place = Place::new();
-    let dir = three_to_one(&place, 9);
-    let segment = place.path("log").join("00000000000000000001.segment");
-    std::fs::set_permissions(&segment, std::fs::Permissions::from_mode(0o000)).unwrap();
-    let ran = run(&format!("verify --dir {dir}"));
-    // Root may read everything.
-    if std::fs::File::open(&segment).is_ok() {
-        ran.fine();
-    } else {
-        let said = ran.refused(1);
-        assert!(said.contains("00000000000000000001.segment") && said.contains("who may read"), "{said}");
-    }
-}

@@ -45,6 +45,15 @@ fn commands_need_neither_write_nor_read_access_to_the_parent() {
 }
 
 #[test]
+fn verify_reports_an_unreadable_segment_as_a_permission_error() {
+    let (sandbox, segment) = (sandbox(0o555), "log/00000000000000000001.segment");
+    run_in(&sandbox, "ingest work/input --dir log").fine();
+    set_mode(sandbox.path(segment), 0o000);
+    let error = run_in(&sandbox, "verify --dir log").refused(1);
+    assert!(error.contains(segment) && error.contains("check the permissions"), "{error}");
+}
+
+#[test]
 fn a_snapshot_that_cannot_be_replaced_atomically_is_kept() {
     let sandbox = sandbox(0o555);
     run_in(&sandbox, "ingest work/input --dir work/log").fine();
