@@ -4,14 +4,12 @@ pub mod directory;
 pub mod failing;
 pub mod forged;
 pub mod history;
-#[path = "../../tests/support/mod.rs"]
-mod support;
 
 use std::sync::Arc;
 
 use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{Durability, Error, Log, Maintenance, Options, ReadMode, Record, SeqId};
-use support::{faults, forge};
+use testkit::{faults, forge};
 
 /// Small options, so that a few KiB of input make several segments. Mostly without threads, so that an
 /// input does the same each time; with them without an idle witness, as whether one is written would

@@ -18,9 +18,9 @@ use tonic::transport::Channel;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
 use crate::history::{History, MAX_INSTANCES};
-use crate::wire::once::CallId;
-use crate::wire::v1::ingest_client::IngestClient;
-use crate::wire::{INSTANCE_HEADER, INSTANCES_HEADER, failure};
+use stratalog_proto::once::CallId;
+use stratalog_proto::v1::ingest_client::IngestClient;
+use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, failure};
 
 /// Between two tries, at first; then twice as long each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);

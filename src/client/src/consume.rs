@@ -10,7 +10,7 @@ use stratalog::{
 
 use crate::calls::Repeated;
 use crate::remote::RemoteIngest;
-use crate::wire::v1::{self, locate_request::At, read_request::Start};
+use stratalog_proto::v1::{self, locate_request::At, read_request::Start};
 
 impl Consumer for RemoteIngest {
     fn subscribe(

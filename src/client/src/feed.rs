@@ -13,8 +13,8 @@ use tokio::sync::mpsc;
 
 use crate::calls::{Calls, Repeated};
 use crate::known::Known;
-use crate::wire::once::random;
-use crate::wire::v1::{self, read_request::Start};
+use stratalog_proto::once::random;
+use stratalog_proto::v1::{self, read_request::Start};
 
 /// Records of one answer, at most, and their bytes.
 const SLICE_RECORDS: u32 = 10_000;

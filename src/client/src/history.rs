@@ -11,8 +11,8 @@ use stratalog::ingest::CollectionStatus;
 use stratalog::{Appended, Error, ErrorKind, Record, Result, StreamId};
 use tokio::sync::watch;
 
-use crate::wire::MAX_OBSERVATIONS;
-use crate::wire::v1::{GetStatusResponse, Observation, VerifyHistoryRequest, VerifyHistoryResponse};
+use stratalog_proto::MAX_OBSERVATIONS;
+use stratalog_proto::v1::{GetStatusResponse, Observation, VerifyHistoryRequest, VerifyHistoryResponse};
 
 /// The number of verified instances to remember. A load balancer can spread requests over several.
 pub(crate) const MAX_INSTANCES: usize = 32;

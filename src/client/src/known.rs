@@ -11,7 +11,7 @@ use parking_lot::{Condvar, Mutex};
 use stratalog::ingest::CollectionStatus;
 use stratalog::{Appended, CommitObserver, Error, Observers, Result, SeqId, StreamId};
 
-use crate::wire::MOST_WATCHED;
+use stratalog_proto::MOST_WATCHED;
 
 #[derive(Debug, Default)]
 pub(crate) struct Known {

@@ -39,7 +39,6 @@ mod room;
 mod snapshot;
 mod submit;
 mod watch;
-pub mod wire;
 
 pub use options::ClientOptions;
 pub use remote::RemoteIngest;

@@ -8,7 +8,7 @@ use stratalog::{SeqId, SnapshotReport};
 use crate::calls::Repeated;
 use crate::remote::RemoteIngest;
 use crate::snapshot;
-use crate::wire::v1;
+use stratalog_proto::v1;
 
 impl Ingest for RemoteIngest {
     fn status(&self) -> Result<IngestStatus> {

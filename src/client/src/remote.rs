@@ -16,8 +16,8 @@ use crate::pipe::{Entrance, Pipe};
 use crate::producers::Producers;
 use crate::room::{MOST_BATCHES, Room};
 use crate::watch;
-use crate::wire::once::random;
-use crate::wire::v1::GetStatusRequest;
+use stratalog_proto::once::random;
+use stratalog_proto::v1::GetStatusRequest;
 
 /// [`Ingest`](stratalog::ingest::Ingest) over a connection to a log service.
 ///

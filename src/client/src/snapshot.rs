@@ -10,9 +10,9 @@ use stratalog::ingest::{Error, Result};
 use stratalog::{Error as LogError, Log, SnapshotReport};
 
 use crate::calls::{Calls, is_of_the_way, said};
-use crate::wire::failure;
-use crate::wire::once::random;
-use crate::wire::v1::SnapshotRequest;
+use stratalog_proto::failure;
+use stratalog_proto::once::random;
+use stratalog_proto::v1::SnapshotRequest;
 
 /// Downloads the files and takes a local snapshot of them, which verifies them before `target` is replaced.
 pub(crate) fn fetch(calls: &Arc<Calls>, target: &Path) -> Result<SnapshotReport> {

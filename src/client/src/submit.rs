@@ -13,7 +13,7 @@ use crate::calls::{Repeated, Spawned};
 use crate::pipe::{Batch, Numbered};
 use crate::remote::RemoteIngest;
 use crate::room::Place;
-use crate::wire::v1::{self, submit_request};
+use stratalog_proto::v1::{self, submit_request};
 
 impl Producer for RemoteIngest {
     fn submit_batch(

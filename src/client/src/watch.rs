@@ -10,7 +10,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Code;
 
 use crate::remote::ClientState;
-use crate::wire::v1::{WatchRequest, WatchResponse};
+use stratalog_proto::v1::{WatchRequest, WatchResponse};
 
 /// How often collections without subscriptions are looked for.
 const TIDY: Duration = Duration::from_secs(5);

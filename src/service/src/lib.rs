@@ -41,4 +41,4 @@ pub use output::Output;
 pub use server::Server;
 
 /// Chroma's interface, and this log's own, as they are on the wire.
-pub use stratalog_client::wire::{chroma, v1};
+pub use stratalog_proto::{chroma, v1};

@@ -5,7 +5,7 @@
 
 use stratalog::ErrorKind;
 use stratalog::ingest::Error;
-use stratalog_client::wire::failure;
+use stratalog_proto::failure;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 

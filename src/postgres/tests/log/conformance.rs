@@ -3,11 +3,11 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use stratalog::ingest::conformance::Backend;
 use stratalog::ingest::{Ingest, Result};
 use stratalog_client::RemoteIngest;
 use stratalog_postgres::PostgresIngest;
 use stratalog_service::{Config, Server};
+use testkit::conformance::Backend;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -134,13 +134,13 @@ fn served() -> Served {
 }
 
 mod direct {
-    stratalog::conformance_tests!(super::at(super::address()));
+    testkit::conformance_tests!(super::at(super::address()));
 }
 
 mod two_databases {
-    stratalog::conformance_tests!(super::at(super::spread()));
+    testkit::conformance_tests!(super::at(super::spread()));
 }
 
 mod through_the_service_over_two {
-    stratalog::conformance_tests!(super::served());
+    testkit::conformance_tests!(super::served());
 }

@@ -2,7 +2,7 @@
 
 use stratalog::Batch;
 use stratalog::ingest::{EmbeddingRef, Metadata, Operation, OperationRef};
-use stratalog_client::wire::record;
+use stratalog_proto::record;
 use tonic::Status;
 
 use crate::chroma::UpdateMetadata;

@@ -5,8 +5,8 @@
 
 use stratalog::ingest::{Error, Ingest, Result};
 use stratalog::{ErrorKind, LogOffset, SeqId, StreamId};
-use stratalog_client::wire::once::random;
-use stratalog_client::wire::{INSTANCE_HEADER, INSTANCES_HEADER, MAX_OBSERVATIONS, failure};
+use stratalog_proto::once::random;
+use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, MAX_OBSERVATIONS, failure};
 use tonic::{Request, Status};
 
 use super::collection;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use stratalog::ingest::{Error, Ingest};
 use stratalog::{ErrorKind, LogOffset, SeqId, StreamId};
-use stratalog_client::wire::failure;
+use stratalog_proto::failure;
 use tokio::sync::{Notify, watch as ended};
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming, async_trait};

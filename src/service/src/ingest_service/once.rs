@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use stratalog::ingest::Cancellation;
-use stratalog_client::wire::once::CallId;
+use stratalog_proto::once::CallId;
 use tokio::sync::OnceCell;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};

@@ -2,7 +2,7 @@
 
 use stratalog::ingest::{LogRecord, Result as IngestResult};
 use stratalog::{LogOffset, SeqId, StreamId};
-use stratalog_client::wire::record;
+use stratalog_proto::record;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use stratalog::ingest::{Cancellation, Condition, Error, PendingSubmit, RecordView, SubmitOptions};
 use stratalog::{Appended, Batch, LogOffset, ProducerId};
-use stratalog_client::wire::record;
+use stratalog_proto::record;
 use tokio::sync::mpsc;
 use tokio::time::{self, Instant};
 use tokio_stream::StreamExt as _;

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use stratalog::StreamId;
-use stratalog_client::wire::MOST_WATCHED;
+use stratalog_proto::MOST_WATCHED;
 use tokio::sync::mpsc;
 use tokio::time::{self, MissedTickBehavior};
 use tokio_stream::wrappers::ReceiverStream;

@@ -8,7 +8,7 @@ use super::{Service, check_database, collection};
 use crate::chroma::{self, PullLogsRequest, PullLogsResponse, ScoutLogsResponse};
 use crate::markers::{Markers, Ownership};
 use crate::refusal;
-use stratalog_client::wire::record;
+use stratalog_proto::record;
 
 /// What a record takes on the wire beyond what it takes in the log, at most.
 const MORE_ON_THE_WIRE: u64 = 64;

@@ -10,7 +10,7 @@ use crate::blocking::{self, CancelOnDrop};
 use crate::chroma::{PushLogsCondition, PushLogsRequest, PushLogsResponse};
 use crate::markers::Ownership;
 use crate::refusal;
-use stratalog_client::wire::record;
+use stratalog_proto::record;
 
 /// As many records are converted in no time.
 const FEW: usize = 256;

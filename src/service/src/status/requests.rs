@@ -16,7 +16,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
-use stratalog_client::wire::failure::VOLUME_FULL;
+use stratalog_proto::failure::VOLUME_FULL;
 use tonic::{Code, Status};
 use tower_layer::Layer;
 use tower_service::Service;

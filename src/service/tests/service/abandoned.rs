@@ -17,8 +17,7 @@ use tonic::Request;
 
 use crate::running::{Running, new_id, push, record, run};
 
-#[path = "../../../../tests/support/wrapped.rs"]
-mod wrapped;
+use testkit::wrapped;
 
 /// How long callers wait during an outage. It exceeds the backends' longest pause between retries.
 const PATIENCE: Duration = Duration::from_millis(500);

@@ -5,10 +5,10 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use stratalog::Options;
-use stratalog::ingest::conformance::Backend;
 use stratalog::ingest::{Ingest, Result};
 use stratalog_client::{ClientOptions, RemoteIngest};
 use stratalog_service::{Config, Server};
+use testkit::conformance::Backend;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -97,9 +97,9 @@ fn remote(network: Network) -> Remote {
 }
 
 mod good_network {
-    stratalog::conformance_tests!(super::remote(super::Network::Good));
+    testkit::conformance_tests!(super::remote(super::Network::Good));
 }
 
 mod bad_network_between {
-    stratalog::conformance_tests!(super::remote(super::Network::Bad));
+    testkit::conformance_tests!(super::remote(super::Network::Bad));
 }

@@ -6,7 +6,7 @@ use stratalog::ingest::{Consumer as _, Error, Ingest as _, IngestOptions, Operat
 use stratalog::storage::{SimulatedStorage, Storage as _};
 use stratalog::{ErrorKind, SeqId, StreamId};
 use stratalog_client::ClientOptions;
-use stratalog_client::wire::failure;
+use stratalog_proto::failure;
 use stratalog_service::chroma::garbage_collect_phase2_request::LogToCollect;
 use stratalog_service::chroma::{GarbageCollectPhase2Request, PushLogsRequest};
 use tonic::Code;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
-use stratalog_client::wire::DESCRIPTORS;
+use stratalog_proto::DESCRIPTORS;
 use stratalog_service::v1;
 use tokio_stream::StreamExt as _;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};

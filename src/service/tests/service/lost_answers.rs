@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use stratalog::ingest::{Error, Ingest as _, OperationRecord, Producer as _, SubmitOptions};
 use stratalog::{Error as LogError, ErrorKind, LogOffset, ProducerId, StreamId};
-use stratalog_client::wire::once::CallId;
 use stratalog_client::{ClientOptions, RemoteIngest};
+use stratalog_proto::once::CallId;
 use stratalog_service::v1::ingest_client::IngestClient;
 use stratalog_service::v1::{DeleteRequest, SubmitRequest};
 use tonic::{Code, Request};

@@ -1,7 +1,6 @@
 //! The daemon works for a service user that owns the log directory but cannot write to its parent.
 
-#[path = "../../../../tests/support/unprivileged.rs"]
-mod sandbox;
+use testkit::unprivileged as sandbox;
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};

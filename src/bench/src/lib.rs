@@ -1,0 +1,1 @@
+//! The benchmark harness behind `stratalog bench` and `benches/compare`.

@@ -1,0 +1,288 @@
+//! Snapshots and restores are verified, hold every acknowledged record, and preserve permissions.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use stratalog::storage::DiskStorage;
+use stratalog::{Durability, Error, Log, Maintenance, Options, SeqId, SnapshotOptions, check};
+use testkit::unprivileged::{mode, set_mode};
+use testkit::{all, batch, files, small, stream};
+
+const RECORDS: u64 = 40;
+
+/// Options under which the log writes nothing in the background, not even a witness.
+fn quiet() -> Options {
+    small().idle_witness(Duration::from_secs(3_600)).maintenance(Maintenance::Caller)
+}
+
+/// A log with three segments, and a path for its backup.
+struct Fixture {
+    log: Log,
+    source: PathBuf,
+    backup: PathBuf,
+    _directories: [tempfile::TempDir; 2],
+}
+
+impl Fixture {
+    /// Returns a fixture whose backup is on the log's file system and, if possible, one whose backup is not.
+    fn each() -> impl Iterator<Item = Fixture> {
+        [tempfile::tempdir().unwrap()].into_iter().chain(tempfile::tempdir_in("/dev/shm")).map(|backups| {
+            let logs = tempfile::tempdir().unwrap();
+            let (source, backup) = (logs.path().join("log"), backups.path().join("backup"));
+            let log = quiet().durability(Durability::Buffered).open(&source).unwrap();
+            for n in 0..RECORDS {
+                log.append(stream(1), &batch(n, 1, 4_000)).unwrap();
+            }
+            log.checkpoint().unwrap();
+            Fixture { log, source, backup, _directories: [logs, backups] }
+        })
+    }
+}
+
+/// Returns the sorted paths in `directory` whose names contain `part`.
+fn paths(directory: &Path, part: &str) -> Vec<PathBuf> {
+    files(directory).into_keys().filter(|name| name.contains(part)).map(|name| directory.join(name)).collect()
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Damage {
+    FlipBit(usize),
+    Truncate,
+    TruncateAtFrame,
+    Remove,
+}
+
+impl Damage {
+    const HEADER: Damage = Damage::FlipBit(20);
+    const PAYLOAD: Damage = Damage::FlipBit(6_000);
+    const ALL: [Damage; 5] =
+        [Damage::HEADER, Damage::PAYLOAD, Damage::Truncate, Damage::TruncateAtFrame, Damage::Remove];
+
+    /// Replaces the file, so that other hard links to it stay intact.
+    fn apply(self, path: &Path) {
+        let mut bytes = fs::read(path).unwrap();
+        fs::remove_file(path).unwrap();
+        match self {
+            Damage::FlipBit(position) => bytes[position] ^= 1,
+            Damage::Truncate => bytes.truncate(10_000),
+            Damage::TruncateAtFrame => {
+                // The first frame ends with its only payload.
+                let payload = bytes.windows(7).position(|window| window == b"record ").unwrap();
+                bytes.truncate(payload + 4_000);
+            }
+            Damage::Remove => return,
+        }
+        fs::write(path, bytes).unwrap();
+    }
+}
+
+#[track_caller]
+fn assert_intact(directory: &Path, records: u64) {
+    let report = check::verify(&DiskStorage::existing(directory).unwrap(), &mut |_| {}).unwrap();
+    assert!(report.is_clean(), "{:#?}", report.findings);
+    assert_eq!(all(&Log::open_read_only(directory).unwrap()).len() as u64, records);
+}
+
+/// Applies each kind of damage to a sealed segment and to the last segment, calls `test`, and undoes the damage.
+fn with_each_damage(directory: &Path, mut test: impl FnMut(Damage)) {
+    let segments = paths(directory, ".segment");
+    assert_eq!(segments.len(), 3);
+    for segment in &segments[1..] {
+        let original = fs::read(segment).unwrap();
+        for damage in Damage::ALL {
+            println!("{damage:?} in {}", segment.display());
+            damage.apply(segment);
+            test(damage);
+            let _ = fs::remove_file(segment);
+            fs::write(segment, &original).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_damaged_log_does_not_replace_a_good_backup() {
+    for fixture in Fixture::each() {
+        let Fixture { log, source, backup, .. } = &fixture;
+        log.snapshot(backup).unwrap();
+        with_each_damage(source, |damage| {
+            let before = files(backup);
+            match Log::open_read_only(source).and_then(|reader| reader.snapshot(backup)) {
+                // The old backup's intact copy of the segment was reused.
+                Ok(_) => assert!(matches!(damage, Damage::FlipBit(6_000))),
+                Err(error) => assert!(error.is_corruption() && files(backup) == before, "{error}"),
+            }
+            assert_intact(backup, RECORDS);
+            let error = log.snapshot(backup.with_file_name("new")).unwrap_err();
+            assert!(error.is_corruption(), "{error}");
+            assert_eq!(files(backup.parent().unwrap()).into_keys().collect::<Vec<_>>(), ["backup"]);
+        });
+    }
+}
+
+#[test]
+fn an_open_log_whose_files_were_removed_does_not_replace_a_good_backup() {
+    let fixture = Fixture::each().next().unwrap();
+    let Fixture { log, source, backup, .. } = &fixture;
+    log.snapshot(backup).unwrap();
+    for path in [paths(source, ".segment"), paths(source, "checkpoint")].concat() {
+        Damage::Remove.apply(&path);
+    }
+    log.snapshot(backup).unwrap_err();
+    assert_intact(backup, RECORDS);
+}
+
+#[test]
+fn damage_in_an_old_or_interrupted_backup_is_not_carried_over() {
+    for fixture in Fixture::each() {
+        let Fixture { log, backup, .. } = &fixture;
+        for old in [backup.with_extension("partial"), backup.clone()] {
+            log.snapshot(&old).unwrap();
+            paths(&old, ".segment").iter().for_each(|segment| Damage::PAYLOAD.apply(segment));
+            log.snapshot(backup).unwrap();
+            assert_intact(backup, RECORDS);
+        }
+    }
+}
+
+#[test]
+fn a_damaged_index_is_left_out() {
+    for fixture in Fixture::each() {
+        let Fixture { log, source, backup, .. } = &fixture;
+        log.close().unwrap();
+        Damage::HEADER.apply(&paths(source, ".index")[0]);
+        let report = Log::open_read_only(source).unwrap().snapshot(backup).unwrap();
+        assert_intact(backup, RECORDS);
+        assert_eq!(report.bytes, files(backup).values().map(|bytes| bytes.len() as u64).sum::<u64>());
+    }
+}
+
+#[test]
+fn a_damaged_backup_is_not_restored() {
+    for fixture in Fixture::each() {
+        let Fixture { log, source, backup, .. } = &fixture;
+        log.snapshot(backup).unwrap();
+        let restored = source.with_file_name("restored");
+        fs::create_dir(&restored).unwrap();
+        with_each_damage(backup, |_| {
+            let error = Log::restore(backup, &restored).unwrap_err();
+            assert!(error.is_corruption(), "{error}");
+            assert!(files(&restored).is_empty());
+        });
+        Log::restore(backup, &restored).unwrap();
+        assert_intact(&restored, RECORDS);
+    }
+}
+
+#[test]
+fn an_incomplete_backup_is_not_restored() {
+    let fixture = Fixture::each().next().unwrap();
+    let Fixture { log, backup, .. } = &fixture;
+    log.snapshot(backup).unwrap();
+    let restored = backup.with_file_name("restored");
+    // The remaining files form a valid but shorter log.
+    for path in paths(backup, "checkpoint").iter().chain(paths(backup, ".segment").last()) {
+        Damage::Remove.apply(path);
+    }
+    assert!(Log::restore(backup, &restored).unwrap_err().is_corruption());
+    let storage = DiskStorage::existing(backup).unwrap();
+    assert!(!check::verify(&storage, &mut |_| {}).unwrap().is_clean());
+    check::repair(std::sync::Arc::new(storage)).unwrap();
+    assert_eq!(Log::restore(backup, backup.with_file_name("repaired")).unwrap().seq_id, SeqId(RECORDS));
+    paths(backup, "").iter().for_each(|path| Damage::Remove.apply(path));
+    assert!(matches!(Log::restore(backup, &restored), Err(Error::NotALog { .. })));
+    assert!(!restored.exists());
+}
+
+#[test]
+fn the_last_acknowledged_batch_of_a_live_or_killed_writer_is_included() {
+    for durability in [Durability::Sync, Durability::SyncEvery(Duration::from_secs(60)), Durability::Buffered]
+    {
+        // With the larger records, the second batch starts a new segment.
+        for record_bytes in [10, 100] {
+            let dir = tempfile::tempdir().unwrap();
+            let [live, killed] = ["live", "killed"].map(|name| dir.path().join(name));
+            let log = quiet().durability(durability).open(&live).unwrap();
+            for first in [0, 500] {
+                log.append(stream(1), &batch(first, 500, record_bytes)).unwrap();
+            }
+            // The files of an open log are exactly what `kill -9` leaves.
+            let image = files(&live);
+            fs::create_dir(&killed).unwrap();
+            image.iter().for_each(|(name, bytes)| fs::write(killed.join(name), bytes).unwrap());
+            for source in [&live, &killed, &killed] {
+                let reader = Log::open_read_only(source).unwrap();
+                let (visible, backup) = (reader.committed(), source.with_extension("backup"));
+                assert_eq!(reader.snapshot(&backup).unwrap().seq_id, SeqId(1_000));
+                assert_intact(&backup, 1_000);
+                assert!(reader.committed() == visible && files(source) == image);
+            }
+            let recovered = quiet().open(&killed).unwrap();
+            assert!(all(&recovered) == all(&quiet().open(killed.with_extension("backup")).unwrap()));
+        }
+    }
+}
+
+fn set_modes(directory: &Path, directory_mode: u32, file_mode: u32) {
+    set_mode(directory, directory_mode);
+    paths(directory, "").iter().for_each(|path| set_mode(path, file_mode));
+}
+
+#[track_caller]
+fn assert_modes(directory: &Path, directory_mode: u32, file_mode: u32) {
+    assert_eq!(mode(directory), directory_mode);
+    for path in paths(directory, "") {
+        assert_eq!(mode(&path), file_mode, "{}", path.display());
+    }
+}
+
+#[test]
+fn a_new_copy_has_the_permissions_of_its_source() {
+    for (directory_mode, file_mode) in [(0o700, 0o600), (0o2770, 0o660)] {
+        for fixture in Fixture::each() {
+            let Fixture { log, source, backup, .. } = &fixture;
+            log.close().unwrap();
+            set_modes(source, directory_mode, file_mode);
+            Log::open_read_only(source).unwrap().snapshot(backup).unwrap();
+            assert_modes(backup, directory_mode, file_mode);
+            let restored = source.with_file_name("restored");
+            Log::restore(backup, &restored).unwrap();
+            assert_modes(&restored, directory_mode, file_mode);
+        }
+    }
+}
+
+#[test]
+fn an_existing_backup_keeps_its_permissions() {
+    for fixture in Fixture::each() {
+        let Fixture { log, backup, .. } = &fixture;
+        fs::create_dir(backup).unwrap();
+        set_mode(backup, 0o750);
+        log.snapshot(backup).unwrap();
+        assert_eq!(mode(backup), 0o750);
+        set_modes(backup, 0o700, 0o600);
+        log.snapshot(backup).unwrap();
+        assert_modes(backup, 0o700, 0o600);
+    }
+}
+
+#[test]
+fn the_staging_directory_is_private() {
+    let fixture = Fixture::each().next().unwrap();
+    let Fixture { log, source, backup, .. } = &fixture;
+    // Copying a directory fails after the segments have been staged.
+    fs::create_dir(source.join("state")).unwrap();
+    log.snapshot_with(backup, &SnapshotOptions::new().file("state")).unwrap_err();
+    assert_eq!(mode(backup.with_extension("partial")), 0o700);
+}
+
+#[test]
+fn a_symbolic_link_at_the_staging_path_is_not_followed() {
+    let fixture = Fixture::each().next().unwrap();
+    let Fixture { log, backup, .. } = &fixture;
+    let unrelated = backup.with_file_name("unrelated");
+    fs::create_dir(&unrelated).unwrap();
+    std::os::unix::fs::symlink(&unrelated, backup.with_extension("partial")).unwrap();
+    assert!(matches!(log.snapshot(backup), Err(Error::Occupied { .. })));
+    assert!(files(&unrelated).is_empty());
+}
