@@ -20,7 +20,7 @@ impl Consumer for RemoteIngest {
         consume: Consume,
     ) -> Result<SubscriptionId> {
         self.0.calls.check_open()?;
-        if options.chosen_delivery().is_none() {
+        if options.get_delivery().is_none() {
             options = options.delivery(self.0.options.delivery);
         }
         let _beginning = self.0.feed.begin(collection)?;

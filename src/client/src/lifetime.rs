@@ -20,7 +20,7 @@ impl Ingest for RemoteIngest {
         self.0.calls.history.record_status(&found);
         let mut status = IngestStatus::new(SeqId(found.newest_seq_id));
         status.subscriptions = subscriptions;
-        status.forgotten_subscriptions = self.0.subscriptions.forgotten();
+        status.forgotten_subscriptions = self.0.subscriptions.evicted_statuses();
         status.cursors = found.cursors.into_iter().map(v1::Cursor::into_cursor).collect();
         status.log_id = found.log_id;
         status.copy_of =

@@ -18,10 +18,10 @@ impl Consumer for PostgresIngest {
         mut options: SubscribeOptions,
         consume: Consume,
     ) -> Result<SubscriptionId> {
-        if options.chosen_delivery().is_none() {
+        if options.get_delivery().is_none() {
             options = options.delivery(self.0.options.delivery);
         }
-        if options.advances_cursor() && self.0.options.purge_on_advance {
+        if options.get_advance_cursor() && self.0.options.purge_on_advance {
             options = options.purge(true);
         }
         let _held = Held::new(&self.0.core, collection)?;

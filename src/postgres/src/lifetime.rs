@@ -41,7 +41,7 @@ impl Ingest for PostgresIngest {
         })?;
         let mut status = IngestStatus::new(SeqId(newest));
         status.subscriptions = subscriptions;
-        status.forgotten_subscriptions = self.0.subscriptions.forgotten();
+        status.forgotten_subscriptions = self.0.subscriptions.evicted_statuses();
         status.cursors = cursors;
         status.log_id = self.0.core.log_id.clone();
         status.figures = figures.into_iter().collect();

@@ -6,11 +6,11 @@ use pyo3::exceptions::PyKeyboardInterrupt;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use stratalog::ingest::Consume;
-use stratalog::{ConsumeError, GiveUp};
+use stratalog::{ConsumeError, PermanentError};
 
 use crate::records::Records;
 
-/// Calls `function` with `Records`. What it raises is logged, and offered to it again; `stratalog.GiveUp` stops
+/// Calls `function` with `Records`. What it raises is logged, and offered to it again; `stratalog.PermanentError` stops
 /// the subscription.
 pub(crate) fn calling(function: Py<PyAny>) -> Consume {
     Box::new(move |records| {
@@ -20,7 +20,7 @@ pub(crate) fn calling(function: Py<PyAny>) -> Consume {
                 Ok(_) => return Ok(()),
                 Err(raised) => raised,
             };
-            let give_up = raised.is_instance(py, &py.import("stratalog.errors")?.getattr("GiveUp")?);
+            let give_up = raised.is_instance(py, &py.import("stratalog.errors")?.getattr("PermanentError")?);
             log(py, &raised)?;
             if raised.is_instance_of::<PyKeyboardInterrupt>(py) {
                 INTERRUPTED.set(true);
@@ -30,7 +30,7 @@ pub(crate) fn calling(function: Py<PyAny>) -> Consume {
         match called {
             Some(outcome) => outcome.map_err(ConsumeError::from),
             // The interpreter is on its way out: nobody takes records any more.
-            None => Err(GiveUp::new("the Python interpreter has ended").into()),
+            None => Err(PermanentError::new("the Python interpreter has ended").into()),
         }
     })
 }
@@ -62,7 +62,7 @@ impl From<Failure> for ConsumeError {
     fn from(failure: Failure) -> Self {
         match failure {
             Failure::Raised(raised) => raised.into(),
-            Failure::Final(raised) => GiveUp::new(raised).into(),
+            Failure::Final(raised) => PermanentError::new(raised).into(),
         }
     }
 }

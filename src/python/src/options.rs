@@ -138,13 +138,13 @@ pub(crate) fn of_subscription(given: &Bound<'_, PyDict>) -> PyResult<SubscribeOp
             "inline" => options.delivery(Delivery::Threaded),
             "max_batch_records" => options.max_batch_records(value.extract()?),
             "max_batch_bytes" => options.max_batch_bytes(value.extract()?),
-            "max_tries" => options.max_tries(value.extract::<Option<u32>>()?),
-            "first_pause" => options.first_pause(duration("first_pause", value.extract()?)?),
-            "longest_pause" => options.longest_pause(duration("longest_pause", value.extract()?)?),
+            "max_attempts" => options.max_attempts(value.extract::<Option<u32>>()?),
+            "initial_backoff" => options.initial_backoff(duration("initial_backoff", value.extract()?)?),
+            "max_backoff" => options.max_backoff(duration("max_backoff", value.extract()?)?),
             "advance_cursor" => options.advance_cursor(value.extract()?),
             _ => {
-                let expected = "start, end, id, inline, max_batch_records, max_batch_bytes, max_tries, first_pause, \
-                    longest_pause or advance_cursor";
+                let expected = "start, end, id, inline, max_batch_records, max_batch_bytes, max_attempts, initial_backoff, \
+                    max_backoff or advance_cursor";
                 return Err(wrong("option", expected, name));
             }
         };

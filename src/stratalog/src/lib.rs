@@ -28,7 +28,7 @@ pub use batch::Batch;
 pub use error::{Corruption, Error, ErrorKind, Result};
 pub use format::{FORMAT_VERSION, MAX_BATCH_RECORDS, MAX_BODY_BYTES, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
 pub use hub::{
-    ConsumeError, Delivery, Feed, FeedReader, GiveUp, Hub, HubOptions, PendingDelivery, Pull, PullOptions,
+    ConsumeError, Delivery, Feed, FeedReader, PermanentError, Hub, HubOptions, PendingDelivery, Pull, PullOptions,
     Start, SubscribeOptions, SubscriptionId, SubscriptionState, SubscriptionStatus, Subscriptions,
 };
 pub use ids::{LogId, LogOffset, ParseStreamIdError, ProducerId, SeqId, StreamId};

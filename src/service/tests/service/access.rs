@@ -86,8 +86,8 @@ fn a_subscription_whose_token_is_refused_waits_until_it_is_taken_again() {
         };
         let (client, subscription) = spawn_blocking(move || {
             let client = ClientOptions::new().token("old").connect(&format!("http://{address}")).unwrap();
-            let options = SubscribeOptions::new().start(SeqId(0)).longest_pause(Duration::from_millis(10));
-            let subscription = client.subscribe(id, options.max_tries(None), Box::new(consume)).unwrap();
+            let options = SubscribeOptions::new().start(SeqId(0)).max_backoff(Duration::from_millis(10));
+            let subscription = client.subscribe(id, options.max_attempts(None), Box::new(consume)).unwrap();
             (client, subscription)
         })
         .await

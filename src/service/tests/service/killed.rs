@@ -80,7 +80,7 @@ fn what_was_acknowledged_is_there_once_and_subscribers_see_it_once() {
             };
             told.subscribe(
                 collection(n),
-                SubscribeOptions::new().start(SeqId(0)).max_tries(None),
+                SubscribeOptions::new().start(SeqId(0)).max_attempts(None),
                 Box::new(take),
             )
             .unwrap();

@@ -128,7 +128,7 @@ impl Subscriber {
         let options = SubscribeOptions::new()
             .start(stratalog::Start::Cursor("consumer".into()))
             .advance_cursor(true)
-            .max_tries(None);
+            .max_attempts(None);
         Subscriber {
             client: client.clone(),
             id: client.subscribe(A, options, Box::new(consume)).unwrap(),

@@ -17,24 +17,24 @@ pub(crate) type Consume = Box<dyn FnMut(&[Record]) -> Result<usize, ConsumeError
 /// A callback's failure that another try would not cure. The subscription stops at once, whatever
 /// tries are left, and keeps the error.
 #[derive(Debug)]
-pub struct GiveUp {
+pub struct PermanentError {
     why: ConsumeError,
 }
 
-impl GiveUp {
+impl PermanentError {
     /// Gives up because of `why`.
     pub fn new(why: impl Into<ConsumeError>) -> Self {
-        GiveUp { why: why.into() }
+        PermanentError { why: why.into() }
     }
 }
 
-impl fmt::Display for GiveUp {
+impl fmt::Display for PermanentError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.why.fmt(f)
     }
 }
 
-impl std::error::Error for GiveUp {
+impl std::error::Error for PermanentError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         self.why.source()
     }

@@ -36,7 +36,7 @@ use std::fmt;
 use std::sync::Arc;
 
 pub(crate) use callback::Consume;
-pub use callback::{ConsumeError, GiveUp};
+pub use callback::{ConsumeError, PermanentError};
 pub use feed::{Feed, FeedReader};
 pub use id::SubscriptionId;
 pub use options::{Delivery, HubOptions, PullOptions, Start, SubscribeOptions};
@@ -109,7 +109,7 @@ impl Hub {
     /// records are delivered follows them without a gap. It sees only committed records.
     ///
     /// An error or a panic of `consume` counts as a failure: the same records are offered again after
-    /// a pause, and others are not held up. A subscription that fails too often, gives up ([`GiveUp`]),
+    /// a pause, and others are not held up. A subscription that fails too often, gives up ([`PermanentError`]),
     /// or meets damaged or missing records, stops with its error kept in its [`status`](Hub::status);
     /// it never skips any. Callbacks that block delay no other one,
     /// unless they are [inline](Delivery::Inline): see [`max_threads`](HubOptions::max_threads).
@@ -141,17 +141,17 @@ impl Hub {
     {
         let mut consume = consume;
         let all_or_none = move |records: &[Record]| consume(records).map(|()| records.len());
-        self.subscribe_partly(stream, &options, Box::new(all_or_none))
+        self.subscribe_partial(stream, &options, Box::new(all_or_none))
     }
 
     /// As [`subscribe`](Hub::subscribe), for a callback that may take the first of its records only.
-    pub(crate) fn subscribe_partly(
+    pub(crate) fn subscribe_partial(
         &self,
         stream: StreamId,
         options: &SubscribeOptions,
         consume: Consume,
     ) -> Result<SubscriptionId> {
-        self.subscriptions.subscribe_partly(stream, options, consume)
+        self.subscriptions.subscribe_partial(stream, options, consume)
     }
 
     /// Ends a subscription. When this returns its callback does not run, will not run again and was
@@ -223,7 +223,7 @@ impl Hub {
 
     /// How a subscription stands; `None` if no subscription has that name. Those that ended, stopped
     /// or were closed can be asked for until their name is used again, the last
-    /// [`max_remembered`](HubOptions::max_remembered) of them. Costs a few look-ups in the log, however
+    /// [`max_terminated`](HubOptions::max_terminated) of them. Costs a few look-ups in the log, however
     /// large the lag is; in a log opened for reading only, as [`Log::stream`].
     #[must_use]
     pub fn status(&self, id: &SubscriptionId) -> Option<SubscriptionStatus> {
@@ -237,10 +237,10 @@ impl Hub {
     }
 
     /// How many subscriptions that were over are forgotten, because they were more than
-    /// [`max_remembered`](HubOptions::max_remembered).
+    /// [`max_terminated`](HubOptions::max_terminated).
     #[must_use]
-    pub fn forgotten(&self) -> u64 {
-        self.subscriptions.forgotten()
+    pub fn evicted_statuses(&self) -> u64 {
+        self.subscriptions.evicted_statuses()
     }
 
     /// Bytes of payload that a subscription has not taken yet; `None` if no subscription has that name.

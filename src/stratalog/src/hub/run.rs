@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::callback::{ConsumeError, GiveUp, discard, panic_message};
+use super::callback::{ConsumeError, PermanentError, discard, panic_message};
 use super::cursor::{self, NotAdvanced};
 use super::reentrancy::Entered;
 use super::scheduler::{Rest, Rested};
@@ -152,7 +152,7 @@ fn call<'a>(
     let consume = &mut work.consume;
     let failed = |error: ConsumeError| {
         let why = error.to_string();
-        if error.is::<GiveUp>() {
+        if error.is::<PermanentError>() {
             subscription.failed(why);
             return Outcome::Over(Terminal::Stopped);
         }

@@ -50,7 +50,7 @@ pub struct SubscriptionStatus {
     pub last_error: Option<String>,
     /// It is due and waits until another subscription's callback returns: all threads are in callbacks, and
     /// no other one can be started. See [`HubOptions::max_threads`](crate::HubOptions::max_threads).
-    pub waits_for_thread: bool,
+    pub waiting_for_worker: bool,
 }
 
 impl HubState {
@@ -78,7 +78,7 @@ impl HubState {
             delivered: progress.delivered,
             failures: progress.failures,
             last_error: progress.last_error,
-            waits_for_thread: phase == Phase::Queued && self.scheduler().is_exhausted(),
+            waiting_for_worker: phase == Phase::Queued && self.scheduler().is_exhausted(),
         }
     }
 

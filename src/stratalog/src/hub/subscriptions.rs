@@ -45,7 +45,7 @@ impl Subscriptions {
     }
 
     /// As [`Hub::subscribe`](crate::Hub::subscribe), for a callback that may take the first of its records only.
-    pub(crate) fn subscribe_partly(
+    pub(crate) fn subscribe_partial(
         &self,
         stream: StreamId,
         options: &SubscribeOptions,
@@ -97,10 +97,10 @@ impl Subscriptions {
         self.state().statuses()
     }
 
-    /// As [`Hub::forgotten`](crate::Hub::forgotten).
+    /// As [`Hub::evicted_statuses`](crate::Hub::evicted_statuses).
     #[must_use]
-    pub fn forgotten(&self) -> u64 {
-        self.state().scheduler().forgotten()
+    pub fn evicted_statuses(&self) -> u64 {
+        self.state().scheduler().evicted_statuses()
     }
 
     /// The streams of the subscriptions that are not over, and of pulls.

@@ -6,7 +6,7 @@ use super::codec::DecodeError;
 use super::contract::Consume;
 use super::error::Result;
 use super::log_record::LogRecord;
-use crate::hub::{Consume as HubConsume, GiveUp, SubscribeOptions, SubscriptionId, Subscriptions};
+use crate::hub::{Consume as HubConsume, PermanentError, SubscribeOptions, SubscriptionId, Subscriptions};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Record;
 
@@ -21,7 +21,7 @@ impl Subscriptions {
         options: &SubscribeOptions,
         consume: Consume,
     ) -> Result<SubscriptionId> {
-        Ok(self.subscribe_partly(collection, options, decoding(consume))?)
+        Ok(self.subscribe_partial(collection, options, decoding(consume))?)
     }
 }
 
@@ -44,7 +44,7 @@ pub(super) fn decoding(mut consume: Consume) -> HubConsume {
         }
         let count = decoded.len();
         match foreign {
-            Some(foreign) if count == 0 => return Err(GiveUp::new(foreign).into()),
+            Some(foreign) if count == 0 => return Err(PermanentError::new(foreign).into()),
             _ => {}
         }
         let outcome = consume(&decoded);

@@ -43,7 +43,7 @@ fn others_are_called_while_four_hundred_block() {
     assert_eq!(take(&told, 1), [1]);
     log.append(stream(1), &batch(1, 1, 20)).unwrap();
     assert_eq!(take(&told, 1), [2]);
-    assert!(!hub.status(&id).unwrap().waits_for_thread);
+    assert!(!hub.status(&id).unwrap().waiting_for_worker);
     drop(release);
     in_time("close", move || hub.close());
 }
@@ -55,10 +55,10 @@ fn at_the_bound_the_status_names_the_subscriptions_that_wait_for_a_thread() {
     let (inside, release, blocked) = block(&log, &hub, 2);
     (0..2).for_each(|_| inside.recv_timeout(DEADLINE).unwrap());
     let (id, told) = receive(&hub, stream(1), from_start());
-    until("it waits for a thread", || hub.status(&id).unwrap().waits_for_thread);
+    until("it waits for a thread", || hub.status(&id).unwrap().waiting_for_worker);
     assert!(told.try_recv().is_err());
-    assert!(blocked.iter().all(|id| !hub.status(id).unwrap().waits_for_thread), "these have one");
+    assert!(blocked.iter().all(|id| !hub.status(id).unwrap().waiting_for_worker), "these have one");
     drop(release);
     assert_eq!(take(&told, 1), [1]);
-    until("it is idle", || !hub.status(&id).unwrap().waits_for_thread);
+    until("it is idle", || !hub.status(&id).unwrap().waiting_for_worker);
 }

@@ -18,7 +18,7 @@ fn log() -> Log {
 }
 
 fn at_cursor() -> SubscribeOptions {
-    SubscribeOptions::new().start(Start::Cursor("indexer".into())).first_pause(Duration::from_millis(1))
+    SubscribeOptions::new().start(Start::Cursor("indexer".into())).initial_backoff(Duration::from_millis(1))
 }
 
 fn cursor(log: &Log) -> u64 {
@@ -82,7 +82,7 @@ fn it_is_not_moved_over_what_was_refused() {
     let log = log();
     log.append(stream(1), &batch(0, 4, 20)).unwrap();
     let hub = hub(&log);
-    let options = at_cursor().advance_cursor(true).max_batch_records(2).max_tries(Some(3));
+    let options = at_cursor().advance_cursor(true).max_batch_records(2).max_attempts(Some(3));
     let refuse = |records: &[stratalog::Record]| match records[0].seq_id.0 {
         1 => Ok(()),
         _ => Err("refused".into()),

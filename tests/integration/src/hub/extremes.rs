@@ -26,8 +26,8 @@ fn a_pause_of_any_length_neither_panics_nor_holds_up_the_append_or_a_close() {
         for (first, longest) in TIMES.into_iter().flat_map(|a| TIMES.map(|b| (a, b))) {
             let log = log();
             let hub = hub(&log);
-            let options = SubscribeOptions::new().delivery(delivery).max_tries(None);
-            let options = options.first_pause(first).longest_pause(longest);
+            let options = SubscribeOptions::new().delivery(delivery).max_attempts(None);
+            let options = options.initial_backoff(first).max_backoff(longest);
             let subscribed = hub.subscribe(stream(1), options, |_| Err("fails".into()));
             if first > longest {
                 assert!(matches!(subscribed, Err(Error::OutOfRange { .. })), "{subscribed:?}");
@@ -70,7 +70,7 @@ fn any_number_of_tries_and_any_batch_limit_is_refused_or_works() {
             }
         }
         for tries in [1, u32::MAX] {
-            let options = from_start().delivery(delivery).max_tries(tries).id("one");
+            let options = from_start().delivery(delivery).max_attempts(tries).id("one");
             let id = hub.subscribe(stream(1), options, |_| Err("fails".into())).unwrap();
             let state = if tries == 1 { SubscriptionState::Stopped } else { SubscriptionState::Retrying };
             until_state(&hub, &id, state);
@@ -128,7 +128,7 @@ fn the_numbers_of_a_hub_are_refused_or_work() {
         (usize::MAX, 1, false),
         (1, usize::MAX, false),
     ] {
-        let options = HubOptions::new().max_threads(threads).max_remembered(remembered);
+        let options = HubOptions::new().max_threads(threads).max_terminated(remembered);
         let Ok(hub) = Hub::new(log.clone(), options) else {
             assert!(!good, "{threads} threads, {remembered} remembered");
             continue;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::hub::verbs::{LONG, from_start, hub, receive, seq_ids, take, until, until_state};
 use stratalog::storage::MemoryStorage;
-use stratalog::{Delivery, GiveUp, Log, SubscribeOptions, SubscriptionState};
+use stratalog::{Delivery, PermanentError, Log, SubscribeOptions, SubscriptionState};
 use testkit::{batch, buffered, open, stream};
 
 fn log() -> Log {
@@ -14,7 +14,7 @@ fn log() -> Log {
 }
 
 fn impatient() -> SubscribeOptions {
-    from_start().first_pause(Duration::from_millis(1)).longest_pause(Duration::from_millis(4))
+    from_start().initial_backoff(Duration::from_millis(1)).max_backoff(Duration::from_millis(4))
 }
 
 /// A panic that no hook prints.
@@ -59,7 +59,7 @@ fn after_so_many_tries_it_stops_with_its_error_and_its_position() {
     let calls = Arc::new(AtomicU32::new(0));
     let counted = Arc::clone(&calls);
     let id = hub
-        .subscribe(stream(1), impatient().max_tries(Some(3)).max_batch_records(2), move |records| {
+        .subscribe(stream(1), impatient().max_attempts(Some(3)).max_batch_records(2), move |records| {
             counted.fetch_add(1, Ordering::SeqCst);
             if records[0].seq_id.0 > 2 { Err("poison".into()) } else { Ok(()) }
         })
@@ -84,9 +84,9 @@ fn a_callback_that_gives_up_is_not_called_again() {
         let calls = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&calls);
         let id = hub
-            .subscribe(stream(1), impatient().max_tries(None).delivery(delivery), move |_| {
+            .subscribe(stream(1), impatient().max_attempts(None).delivery(delivery), move |_| {
                 counted.fetch_add(1, Ordering::SeqCst);
-                Err(GiveUp::new("no use").into())
+                Err(PermanentError::new("no use").into())
             })
             .unwrap();
         hub.append(stream(1), &batch(0, 2, 20)).unwrap();
@@ -105,7 +105,7 @@ fn a_success_forgives_earlier_failures() {
     log.append(stream(1), &batch(0, 20, 20)).unwrap();
     let hub = hub(&log);
     let mut calls = 0;
-    let options = impatient().max_tries(Some(2)).max_batch_records(1);
+    let options = impatient().max_attempts(Some(2)).max_batch_records(1);
     let id = hub
         .subscribe(stream(1), options, move |_| {
             calls += 1;
@@ -153,7 +153,7 @@ fn a_callback_whose_destructor_panics_takes_nobody_along() {
     let hub = hub(&log);
     for k in 0..4 {
         let bomb = Bomb;
-        let options = impatient().max_tries(Some(1)).id(format!("{k}"));
+        let options = impatient().max_attempts(Some(1)).id(format!("{k}"));
         let id = hub
             .subscribe(stream(1), options, move |_| {
                 let _held = &bomb;
@@ -174,8 +174,8 @@ fn a_callback_whose_destructor_panics_takes_nobody_along() {
 fn one_that_fails_holds_up_no_other() {
     let log = log();
     let hub = hub(&log);
-    let options = || SubscribeOptions::new().max_tries(None).first_pause(Duration::from_secs(3600));
-    let options = || options().longest_pause(Duration::from_secs(3600));
+    let options = || SubscribeOptions::new().max_attempts(None).initial_backoff(Duration::from_secs(3600));
+    let options = || options().max_backoff(Duration::from_secs(3600));
     for _ in 0..20 {
         hub.subscribe(stream(1), options(), |_| Err("always".into())).unwrap();
         hub.subscribe(stream(1), options().delivery(Delivery::Inline), |_| Err("always".into())).unwrap();
@@ -197,7 +197,7 @@ fn an_inline_callback_that_fails_costs_the_append_nothing_and_is_tried_again() {
     let good = Arc::new(AtomicBool::new(false));
     let is_good = Arc::clone(&good);
     let (tell, told) = mpsc::channel();
-    let options = impatient().max_tries(None).delivery(Delivery::Inline);
+    let options = impatient().max_attempts(None).delivery(Delivery::Inline);
     let id = hub
         .subscribe(stream(1), options, move |records| {
             if !is_good.load(Ordering::SeqCst) {

@@ -39,7 +39,7 @@ fn a_consumer_that_has_yet_to_take_the_records_of_a_fork_stands_before_them() {
     log.append(stream(1), &batch(0, 3, 20)).unwrap();
     let hub = hub(&log);
     let pause = Duration::from_secs(3_600);
-    let options = from_start().max_batch_records(1).first_pause(pause).longest_pause(pause);
+    let options = from_start().max_batch_records(1).initial_backoff(pause).max_backoff(pause);
     let refuse_the_second = |records: &[Record]| match records[0].seq_id {
         SeqId(1) => Ok(()),
         _ => Err("no".into()),

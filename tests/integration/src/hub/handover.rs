@@ -88,8 +88,8 @@ fn visit(hub: &Hub, random: &mut Random) -> Visit {
     let stream = stream(u128::from(random.below(STREAMS)));
     let mut options = SubscribeOptions::new()
         .max_batch_records(1 + random.below(40) as usize)
-        .first_pause(Duration::from_millis(1))
-        .max_tries(None);
+        .initial_backoff(Duration::from_millis(1))
+        .max_attempts(None);
     if random.below(4) == 0 {
         options = options.delivery(Delivery::Inline);
     }

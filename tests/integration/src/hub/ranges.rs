@@ -131,8 +131,8 @@ fn options_out_of_range_are_refused() {
     for options in [
         SubscribeOptions::new().max_batch_records(0),
         SubscribeOptions::new().max_batch_bytes(0),
-        SubscribeOptions::new().max_tries(Some(0)),
-        SubscribeOptions::new().first_pause(Duration::from_secs(2)).longest_pause(Duration::from_secs(1)),
+        SubscribeOptions::new().max_attempts(Some(0)),
+        SubscribeOptions::new().initial_backoff(Duration::from_secs(2)).max_backoff(Duration::from_secs(1)),
     ] {
         assert!(matches!(hub.subscribe(stream(1), options, ignore), Err(Error::OutOfRange { .. })));
     }
@@ -153,10 +153,10 @@ fn options_at_their_extremes_neither_panic_nor_lose_a_record() {
     let log = log();
     log.append(stream(1), &batch(0, 3, 100)).unwrap();
     let hub = hub(&log);
-    let smallest = from_start().max_batch_records(1).max_batch_bytes(1).max_tries(1);
-    let smallest = smallest.first_pause(Duration::ZERO).longest_pause(Duration::ZERO);
-    let largest = from_start().max_batch_records(usize::MAX).max_batch_bytes(u64::MAX).max_tries(u32::MAX);
-    let largest = largest.first_pause(Duration::MAX).longest_pause(Duration::MAX);
+    let smallest = from_start().max_batch_records(1).max_batch_bytes(1).max_attempts(1);
+    let smallest = smallest.initial_backoff(Duration::ZERO).max_backoff(Duration::ZERO);
+    let largest = from_start().max_batch_records(usize::MAX).max_batch_bytes(u64::MAX).max_attempts(u32::MAX);
+    let largest = largest.initial_backoff(Duration::MAX).max_backoff(Duration::MAX);
     for options in [smallest, largest.clone()] {
         let (_, told) = receive(&hub, stream(1), options);
         assert_eq!(take(&told, 3), [1, 2, 3]);
@@ -349,8 +349,8 @@ fn the_lag_ends_at_the_end_of_the_range() {
     let fails = |_: &[stratalog::Record]| Err("fails".into());
     // Stream 1 has the SeqIds 3, 4, 7, 8, 11, 12, 15, 16, 19, 20.
     for (start, end, lag) in [(0, 12, 6), (3, 11, 4), (4, 14, 4), (0, 2, 0), (8, 20, 6), (12, 100, 4)] {
-        let options = SubscribeOptions::new().start(SeqId(start)).end(SeqId(end)).first_pause(Duration::MAX);
-        let id = hub.subscribe(stream(1), options.longest_pause(Duration::MAX), fails).unwrap();
+        let options = SubscribeOptions::new().start(SeqId(start)).end(SeqId(end)).initial_backoff(Duration::MAX);
+        let id = hub.subscribe(stream(1), options.max_backoff(Duration::MAX), fails).unwrap();
         assert_eq!(hub.status(&id).unwrap().lag_records, lag, "SeqIds {} to {end}", start + 1);
         assert_eq!(hub.lag_bytes(&id).unwrap(), Some(lag * 100), "SeqIds {} to {end}", start + 1);
     }

@@ -72,7 +72,7 @@ fn two_thousand_that_ended_by_themselves_are_all_remembered() {
         hub.subscribe(stream(1), options, |_| Ok(())).unwrap();
     }
     until("all ended", || hub.statuses().iter().all(|status| status.state == SubscriptionState::Ended));
-    assert_eq!((hub.statuses().len(), hub.forgotten()), (2_000, 0));
+    assert_eq!((hub.statuses().len(), hub.evicted_statuses()), (2_000, 0));
 }
 
 #[test]
@@ -80,16 +80,16 @@ fn those_beyond_the_bound_are_forgotten_oldest_first_and_counted() {
     let log = log();
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
     for most in [0, 3] {
-        let hub = Hub::new(log.clone(), HubOptions::new().max_remembered(most)).unwrap();
+        let hub = Hub::new(log.clone(), HubOptions::new().max_terminated(most)).unwrap();
         for n in 0..5 {
             let options = from_start().end(SeqId(1)).id(format!("{n}")).delivery(Delivery::Inline);
             hub.subscribe(stream(1), options, |_| Ok(())).unwrap();
         }
         let names: Vec<_> = hub.statuses().iter().map(|status| status.id.as_str().to_owned()).collect();
         assert_eq!(names, ["2", "3", "4"][..most]);
-        assert_eq!(hub.forgotten(), 5 - most as u64);
+        assert_eq!(hub.evicted_statuses(), 5 - most as u64);
     }
-    let refused = Hub::new(log, HubOptions::new().max_remembered(usize::MAX));
+    let refused = Hub::new(log, HubOptions::new().max_terminated(usize::MAX));
     assert!(matches!(refused, Err(Error::OutOfRange { .. })), "{refused:?}");
 }
 
@@ -97,7 +97,7 @@ fn those_beyond_the_bound_are_forgotten_oldest_first_and_counted() {
 fn one_that_is_unsubscribed_after_its_end_takes_no_place_of_others() {
     let log = log();
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
-    let hub = Hub::new(log, HubOptions::new().max_remembered(2)).unwrap();
+    let hub = Hub::new(log, HubOptions::new().max_terminated(2)).unwrap();
     for name in ["gone", "kept", "kept too"] {
         let options = from_start().end(SeqId(1)).id(name).delivery(Delivery::Inline);
         let id = hub.subscribe(stream(1), options, |_| Ok(())).unwrap();
@@ -105,7 +105,7 @@ fn one_that_is_unsubscribed_after_its_end_takes_no_place_of_others() {
             hub.unsubscribe(&id);
         }
     }
-    assert_eq!((hub.statuses().len(), hub.forgotten()), (2, 0));
+    assert_eq!((hub.statuses().len(), hub.evicted_statuses()), (2, 0));
 }
 
 #[test]

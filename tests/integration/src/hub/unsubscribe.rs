@@ -180,7 +180,7 @@ fn a_subscription_that_pauses_after_a_failure_is_gone_at_once() {
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
     let hub = hub(&log);
     let pause = Duration::from_secs(3600);
-    let options = from_start().first_pause(pause).longest_pause(pause);
+    let options = from_start().initial_backoff(pause).max_backoff(pause);
     let id = hub.subscribe(stream(1), options, |_| Err("no".into())).unwrap();
     until("it failed", || hub.status(&id).unwrap().failures == 1);
     let leaving = hub.clone();

@@ -279,18 +279,18 @@ impl Consumer for Faulty {
     ) -> Result<SubscriptionId> {
         let mut options = options;
         let newest = self.inner.log().committed();
-        let start = match options.chosen_start() {
+        let start = match options.get_start() {
             Start::After(SeqId(0)) if self.is(Fault::ZeroIsNoStart) => Start::Now,
             Start::After(seq_id) if self.is(Fault::StartInclusive) => Start::After(seq_id.previous()),
             Start::After(seq_id) if self.is(Fault::StartBeyondIsSilent) => Start::After(*seq_id.min(&newest)),
             start => start.clone(),
         };
         options = options.start(start);
-        let end = options.chosen_end();
+        let end = options.get_end();
         if self.is(Fault::EndExclusive) && end > Some(SeqId(1)) {
             options = options.end(end.map(SeqId::previous));
         }
-        if let (true, Some(id)) = (self.is(Fault::IdsAreShared), options.chosen_id()) {
+        if let (true, Some(id)) = (self.is(Fault::IdsAreShared), options.get_id()) {
             self.inner.unsubscribe(id)?;
         }
         if self.is(Fault::InlineFromAThread) {

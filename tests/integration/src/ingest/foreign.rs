@@ -30,7 +30,7 @@ fn what_came_before_foreign_bytes_is_in_the_position_the_cursor_and_the_figures(
         };
         let options =
             SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true).delivery(delivery);
-        let options = options.max_batch_records(per_call).max_tries(None);
+        let options = options.max_batch_records(per_call).max_attempts(None);
         let id = ingest.subscribe(COLLECTION, options, Box::new(consume)).unwrap();
         let over = Instant::now() + Duration::from_secs(120);
         let status = loop {

@@ -69,7 +69,7 @@ fn bytes_that_are_no_operation_record_stop_a_subscription_at_once_and_are_never_
     for delivery in [Delivery::Threaded, Delivery::Inline] {
         let ingest = LocalIngest::ephemeral().unwrap();
         // Were it tried again, it would be for ever.
-        let options = SubscribeOptions::new().start(SeqId(0)).delivery(delivery).max_tries(None);
+        let options = SubscribeOptions::new().start(SeqId(0)).delivery(delivery).max_attempts(None);
         ingest.submit_embeddings(COLLECTION, &records(3)).unwrap();
         ingest.log().append(COLLECTION, &Batch::one(b"not a record")).unwrap();
         ingest.submit_embeddings(COLLECTION, &records(2)).unwrap();

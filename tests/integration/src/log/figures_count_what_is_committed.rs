@@ -40,8 +40,8 @@ fn a_batch_whose_sync_is_under_way_and_those_after_it_are_not_counted() {
     // Its callback never takes anything, so its lag is all there is.
     let options = SubscribeOptions::new()
         .start(SeqId(0))
-        .first_pause(Duration::from_secs(60))
-        .longest_pause(Duration::from_secs(60));
+        .initial_backoff(Duration::from_secs(60))
+        .max_backoff(Duration::from_secs(60));
     let id = hub.subscribe(stream(1), options, |_| Err("not now".into())).unwrap();
 
     let _opened = Opened(gate.clone());

@@ -161,9 +161,9 @@ pub(super) fn a_cursor_is_not_advanced_over_records_that_failed(ingest: &Client)
         .start(Start::cursor("c"))
         .advance_cursor(true)
         .max_batch_records(2)
-        .max_tries(3)
-        .first_pause(Duration::from_millis(1))
-        .longest_pause(Duration::from_millis(1));
+        .max_attempts(3)
+        .initial_backoff(Duration::from_millis(1))
+        .max_backoff(Duration::from_millis(1));
     let seen = ingest.calling(1, options, |records| match records.iter().find(|r| r.seq_id >= SeqId(3)) {
         Some(_) => Err("stuck".into()),
         None => Ok(()),

@@ -46,7 +46,7 @@ fn panic() -> Consumed {
 
 /// Short pauses, so that the suite need not wait.
 pub(super) fn patient() -> SubscribeOptions {
-    SubscribeOptions::new().first_pause(Duration::from_millis(1)).longest_pause(Duration::from_millis(5))
+    SubscribeOptions::new().initial_backoff(Duration::from_millis(1)).max_backoff(Duration::from_millis(5))
 }
 
 pub(super) fn a_callback_that_fails_gets_the_same_records_again(ingest: &Client) -> Checked {
@@ -63,7 +63,7 @@ pub(super) fn a_callback_that_fails_gets_the_same_records_again(ingest: &Client)
 }
 
 pub(super) fn a_failing_callback_holds_up_nobody_else(ingest: &Client) -> Checked {
-    let mut failing = failing(ingest, patient().max_tries(None), usize::MAX, refuse)?;
+    let mut failing = failing(ingest, patient().max_attempts(None), usize::MAX, refuse)?;
     let mut others = ingest.seen(1, SubscribeOptions::new())?;
     for n in 0..50 {
         ingest.submit_embedding(collection(1), &record(n))?;
@@ -78,7 +78,7 @@ pub(super) fn a_failing_callback_holds_up_nobody_else(ingest: &Client) -> Checke
 }
 
 pub(super) fn failures_are_counted_and_shown(ingest: &Client) -> Checked {
-    let seen = failing(ingest, patient().max_tries(None), usize::MAX, refuse)?;
+    let seen = failing(ingest, patient().max_attempts(None), usize::MAX, refuse)?;
     ingest.submit(1, 0..3)?;
     until(ingest, &seen.id, "three failures in the status", |status| {
         status.is_some_and(|s| {
@@ -91,7 +91,7 @@ pub(super) fn failures_are_counted_and_shown(ingest: &Client) -> Checked {
 }
 
 pub(super) fn a_subscription_that_gives_up_keeps_its_error_and_skips_nothing(ingest: &Client) -> Checked {
-    let mut seen = failing(ingest, patient().max_tries(4), usize::MAX, refuse)?;
+    let mut seen = failing(ingest, patient().max_attempts(4), usize::MAX, refuse)?;
     ingest.submit_embedding(collection(1), &record(0))?;
     stopped(ingest, &seen.id)?;
     let status = ingest.subscription(&seen.id)?.ok_or("expected its status to be kept, found none")?;

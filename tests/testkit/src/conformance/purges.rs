@@ -87,7 +87,7 @@ pub(super) fn a_start_below_the_purge_point_is_told_so(ingest: &Client) -> Check
 
 pub(super) fn a_subscription_that_a_purge_passes_is_told_so(ingest: &Client) -> Checked {
     ingest.submit(1, 0..10)?;
-    let options = patient().max_tries(None).start(SeqId(5));
+    let options = patient().max_attempts(None).start(SeqId(5));
     let mut seen = failing(ingest, options, usize::MAX, refuse)?;
     seen.call()?;
     ingest.purge_upto(collection(1), SeqId(10))?;

@@ -37,9 +37,9 @@ impl Default for SubscribeOptions {
             delivery: None,
             limits: BatchLimits::default(),
             retry: RetryPolicy {
-                max_tries: Some(10),
-                first_pause: Duration::from_millis(10),
-                longest_pause: Duration::from_secs(5),
+                max_attempts: Some(10),
+                initial_backoff: Duration::from_millis(10),
+                max_backoff: Duration::from_secs(5),
             },
             advance_cursor: false,
             purge: false,
@@ -103,23 +103,23 @@ impl SubscribeOptions {
     /// How often the same records are offered before the subscription stops; `None`: without a limit.
     /// Default: 10; at least 1.
     #[must_use]
-    pub fn max_tries(mut self, tries: impl Into<Option<u32>>) -> Self {
-        self.retry.max_tries = tries.into();
+    pub fn max_attempts(mut self, tries: impl Into<Option<u32>>) -> Self {
+        self.retry.max_attempts = tries.into();
         self
     }
 
     /// The pause after a first failure. Each further one in a row doubles it. Default: 10 ms; at least
     /// 1 ms is waited.
     #[must_use]
-    pub fn first_pause(mut self, pause: Duration) -> Self {
-        self.retry.first_pause = pause;
+    pub fn initial_backoff(mut self, pause: Duration) -> Self {
+        self.retry.initial_backoff = pause;
         self
     }
 
     /// The longest pause after a failure; not shorter than the first. Default: 5 s.
     #[must_use]
-    pub fn longest_pause(mut self, pause: Duration) -> Self {
-        self.retry.longest_pause = pause;
+    pub fn max_backoff(mut self, pause: Duration) -> Self {
+        self.retry.max_backoff = pause;
         self
     }
 
@@ -163,25 +163,25 @@ impl SubscribeOptions {
 impl SubscribeOptions {
     /// Where it starts.
     #[must_use]
-    pub fn chosen_start(&self) -> &Start {
+    pub fn get_start(&self) -> &Start {
         &self.start
     }
 
     /// The last SeqId it delivers.
     #[must_use]
-    pub fn chosen_end(&self) -> Option<SeqId> {
+    pub fn get_end(&self) -> Option<SeqId> {
         self.end
     }
 
     /// Its name.
     #[must_use]
-    pub fn chosen_id(&self) -> Option<&SubscriptionId> {
+    pub fn get_id(&self) -> Option<&SubscriptionId> {
         self.id.as_ref()
     }
 
     /// Which thread calls back; `None`: the backend's default.
     #[must_use]
-    pub fn chosen_delivery(&self) -> Option<Delivery> {
+    pub fn get_delivery(&self) -> Option<Delivery> {
         self.delivery
     }
 
@@ -199,7 +199,7 @@ impl SubscribeOptions {
 
     /// Whether its cursor is advanced after each success.
     #[must_use]
-    pub fn advances_cursor(&self) -> bool {
+    pub fn get_advance_cursor(&self) -> bool {
         self.advance_cursor
     }
 

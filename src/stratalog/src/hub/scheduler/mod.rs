@@ -118,7 +118,7 @@ impl Scheduler {
     }
 
     /// How many that were over are forgotten.
-    pub(super) fn forgotten(&self) -> u64 {
+    pub(super) fn evicted_statuses(&self) -> u64 {
         self.lock().schedule.slots.forgotten
     }
 

@@ -36,7 +36,7 @@ pub(in crate::hub) struct Dismissed {
 impl Schedule {
     pub(super) fn new(options: &HubOptions) -> Self {
         Schedule {
-            slots: SlotTable::new(options.max_remembered),
+            slots: SlotTable::new(options.max_terminated),
             queue: RunQueue::default(),
             workers: WorkerPool::new(options.max_threads),
             timer: TimerState::default(),

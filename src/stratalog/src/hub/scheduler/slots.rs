@@ -16,15 +16,15 @@ pub(super) struct SlotTable {
     /// Those that are over, oldest first.
     over: VecDeque<u64>,
     /// Of those, as many are kept.
-    max_remembered: usize,
+    max_terminated: usize,
     /// And so many were not.
     pub(super) forgotten: u64,
 }
 
 impl SlotTable {
-    pub(super) fn new(max_remembered: usize) -> Self {
+    pub(super) fn new(max_terminated: usize) -> Self {
         let (slots, names, cursors) = (HashMap::new(), HashMap::new(), HashMap::new());
-        SlotTable { slots, names, cursors, over: VecDeque::new(), max_remembered, forgotten: 0 }
+        SlotTable { slots, names, cursors, over: VecDeque::new(), max_terminated, forgotten: 0 }
     }
 
     pub(super) fn add(&mut self, slot: Slot) {
@@ -84,7 +84,7 @@ impl SlotTable {
     pub(super) fn remember(&mut self, key: u64) {
         self.free_cursor(key);
         self.over.push_back(key);
-        if self.over.len() > self.max_remembered
+        if self.over.len() > self.max_terminated
             && let Some(oldest) = self.over.pop_front()
         {
             self.forget(oldest);

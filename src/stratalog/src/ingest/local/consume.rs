@@ -19,13 +19,13 @@ impl Consumer for LocalIngest {
         consume: Consume,
     ) -> Result<SubscriptionId> {
         self.check_open()?;
-        if options.chosen_delivery().is_none() {
+        if options.get_delivery().is_none() {
             options = options.delivery(self.options.delivery);
         }
-        if options.advances_cursor() && self.options.purge_on_advance {
+        if options.get_advance_cursor() && self.options.purge_on_advance {
             options = options.purge(true);
         }
-        Ok(self.hub.subscribe_partly(collection, &options, decoding(consume))?)
+        Ok(self.hub.subscribe_partial(collection, &options, decoding(consume))?)
     }
 
     fn unsubscribe(&self, id: &SubscriptionId) -> Result<()> {

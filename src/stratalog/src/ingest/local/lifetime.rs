@@ -22,7 +22,7 @@ impl Ingest for LocalIngest {
         // Last: none of the others is ahead of it.
         let mut status = IngestStatus::new(self.log().committed());
         (status.subscriptions, status.cursors) = (subscriptions, cursors);
-        status.forgotten_subscriptions = self.hub.forgotten();
+        status.forgotten_subscriptions = self.hub.evicted_statuses();
         status.log_id = self.log().id().map_or(String::new(), |id| id.to_string());
         status.copy_of = self.log().origin().map(|origin| (origin.log_id.to_string(), origin.seq_id));
         Ok(status)
