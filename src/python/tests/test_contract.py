@@ -7,7 +7,7 @@ from uuid import UUID, uuid4
 
 import pytest
 import stratalog
-from stratalog import GiveUp, Ingest, Records, errors
+from stratalog import PermanentError, Ingest, Records, errors
 
 
 def wait_until(holds: Callable[[], bool]) -> None:
@@ -108,7 +108,7 @@ def test_a_callback_that_raises_gets_the_same_records_again(
             raise OSError("the index is away")
 
     ingest.submit("notes", ids("a", "b"))
-    subscription = ingest.subscribe("notes", fails_twice, first_pause=0.001)
+    subscription = ingest.subscribe("notes", fails_twice, initial_backoff=0.001)
     wait_until(lambda: subscription.status["delivered"] == 2)
     assert calls == [["a", "b"]] * 3
     assert subscription.status["failures"] == 2
@@ -118,7 +118,7 @@ def test_a_callback_that_raises_gets_the_same_records_again(
 
 def test_give_up_stops_a_subscription_at_once_and_keeps_the_reason(ingest: Ingest) -> None:
     def gives_up(records: Records) -> None:
-        raise GiveUp("a record that nobody can apply")
+        raise PermanentError("a record that nobody can apply")
 
     ingest.submit("notes", ids("a"))
     subscription = ingest.subscribe("notes", gives_up)

@@ -11,7 +11,7 @@
 
 from ._native import VERSION as __version__
 from ._native import LogRecord, Record, Records, restore, verify
-from .errors import Error, GiveUp
+from .errors import Error, PermanentError
 from .ingest import Ingest, Subscription
 from .log import Log
 from .opened import Cursor
@@ -22,7 +22,7 @@ connect = Ingest.connect
 __all__ = [
     "Cursor",
     "Error",
-    "GiveUp",
+    "PermanentError",
     "Ingest",
     "Log",
     "LogRecord",

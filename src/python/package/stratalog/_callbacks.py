@@ -8,7 +8,7 @@ from functools import partial
 from inspect import isasyncgenfunction, isawaitable, iscoroutinefunction, isgeneratorfunction
 from typing import TypeVar
 
-from .errors import GiveUp, InvalidCallError
+from .errors import PermanentError, InvalidCallError
 
 T = TypeVar("T")
 
@@ -32,6 +32,6 @@ def synchronous(callback: Callable[[T], object]) -> Callable[[T], None]:
     def checked(records: T) -> None:
         result = callback(records)
         if isawaitable(result) or isinstance(result, (Generator, AsyncGenerator, Future, map, filter)):
-            raise GiveUp(f"the callback returned {result!r}: {_ADVICE}")
+            raise PermanentError(f"the callback returned {result!r}: {_ADVICE}")
 
     return checked

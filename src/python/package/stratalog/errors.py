@@ -40,7 +40,7 @@ class SkipError(Error):
     """Read on after what the error names: those records were dropped on purpose."""
 
 
-class GiveUp(Exception):
+class PermanentError(Exception):
     """Raised by a subscription's callback: another try would not help, so the subscription stops."""
 
 

@@ -210,14 +210,14 @@ class Ingest(Opened):
 
         ``start`` is a SeqId, the name of a cursor, or ``None``: only what commits after the call. Where records after
         ``start`` were purged, that is an error. What ``consume``
-        raises is logged, and the same records are offered again after a pause; ``GiveUp`` ends it.
+        raises is logged, and the same records are offered again after a pause; ``PermanentError`` ends it.
 
         ``consume`` must handle the records before it returns. A coroutine or generator function raises
         ``InvalidCallError``. If a call returns an awaitable, a future or a generator, the subscription stops without
         moving its cursor, and ``status["last_error"]`` gives the reason.
 
         Options: ``id``; ``inline=True`` (``submit`` calls, and returns after that); ``max_batch_records``,
-        ``max_batch_bytes``; ``max_tries``, ``first_pause``, ``longest_pause`` (seconds); ``advance_cursor=True``
+        ``max_batch_bytes``; ``max_attempts``, ``initial_backoff``, ``max_backoff`` (seconds); ``advance_cursor=True``
         (moves the cursor ``start`` after each call that succeeds).
         """
         subscription = self._store.subscribe(collection, synchronous(consume), {"start": start, "end": end} | options)
