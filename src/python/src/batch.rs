@@ -1,4 +1,5 @@
 //! Records on their way in, encoded once, whatever form they come in.
+#![allow(unsafe_code, reason = "the buffer protocol exchanges raw pointers")]
 
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyException;

@@ -1,4 +1,5 @@
 //! Bytes of the log as memory that Python reads in place.
+#![allow(unsafe_code, reason = "the buffer protocol exchanges raw pointers")]
 
 use std::ffi::c_int;
 

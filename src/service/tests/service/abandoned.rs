@@ -22,14 +22,6 @@ use testkit::wrapped;
 /// How long callers wait during an outage. It exceeds the backends' longest pause between retries.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-fn until(what: &str, holds: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(1));
-    }
-}
-
 /// The service shares the test's thread, so it handles a cancellation before the test resumes from a sleep.
 fn run_on_one_thread(test: impl Future<Output = ()>) {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test);

@@ -11,7 +11,7 @@ const EACH: u64 = 50;
 
 #[test]
 fn sixty_four_threads_share_their_syncs() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     let log = Options::new().open(dir.path()).unwrap();
     let threads: Vec<_> = (0..THREADS)
         .map(|t| {

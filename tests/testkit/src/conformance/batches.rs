@@ -75,7 +75,7 @@ pub(super) fn a_batch_over_the_limit_is_refused_by_name_and_nothing_is_written(i
     ];
     for submitted in submitted {
         let error = refused(submitted, "a batch of one too many")?;
-        let said = error.to_string();
+        let said = error.to_string().replace(',', "");
         ensure!(said.contains(&text), "expected the text {text:?}, found {said:?}");
         ensure_refused!(
             Err::<(), _>(error),

@@ -29,7 +29,7 @@ pub(super) fn a_cursor_is_registered_listed_and_dropped(ingest: &Client) -> Chec
     ensure_eq!(ingest.cursors(collection(1))?, [], "cursors at first");
     let cursor = ingest.advance_cursor(collection(1), "indexer", SeqId(5))?;
     let log_offset = LogOffset(if ingest.has_one_order { 3 } else { 5 });
-    let due = Cursor { stream: collection(1), name: "indexer".into(), seq_id: SeqId(5), log_offset };
+    let due = Cursor::new(collection(1), "indexer", SeqId(5), log_offset);
     ensure_eq!(cursor, due, "the cursor returned");
     ensure_eq!(ingest.cursors(collection(1))?, [due], "the cursors of the collection");
     ensure!(ingest.drop_cursor(collection(1), "indexer")?, "expected that there was a cursor to drop");

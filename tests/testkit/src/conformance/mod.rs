@@ -55,9 +55,8 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use super::contract::Ingest;
-use super::error;
 use client::Client;
+use stratalog::ingest::Ingest;
 
 /// A check that takes so many times the backend's longest wait has hung.
 const HUNG: u32 = 3;
@@ -71,7 +70,7 @@ pub trait Backend: Send {
     ///
     /// # Errors
     /// What kept it from closing or opening.
-    fn restart(&mut self) -> error::Result<Option<Arc<dyn Ingest>>> {
+    fn restart(&mut self) -> stratalog::ingest::Result<Option<Arc<dyn Ingest>>> {
         Ok(None)
     }
 

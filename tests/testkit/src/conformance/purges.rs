@@ -13,7 +13,7 @@ use stratalog::ingest::Error;
 use stratalog::{LogOffset, SeqId};
 
 fn point(seq_id: u64, log_offset: u64) -> PurgePoint {
-    PurgePoint { seq_id: SeqId(seq_id), log_offset: LogOffset(log_offset) }
+    PurgePoint::new(SeqId(seq_id), LogOffset(log_offset))
 }
 
 pub(super) fn without_a_cursor_purge_log_drops_nothing(ingest: &Client) -> Checked {
