@@ -1,4 +1,4 @@
-//! Many seeds, on many threads.
+//! Runs a range of seeds in parallel.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,82 +7,83 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use crate::program::Program;
-use crate::run::{Counts, Wrap, run};
+use crate::run::{Stats, StorageWrapper, run};
 use crate::violation::Violation;
 
-/// What a check came to.
+/// The result of [`check`].
 #[derive(Debug, Clone)]
 pub struct Report {
-    /// What was tried.
-    pub counts: Counts,
-    /// How long it took.
-    pub time: Duration,
-    /// The first seed that broke a promise.
+    /// Totals over all programs.
+    pub stats: Stats,
+    /// The duration of the check.
+    pub elapsed: Duration,
+    /// The lowest failing seed and its violation.
     pub failure: Option<(u64, Violation)>,
 }
 
-/// What observes a check.
+/// Callbacks that monitor a running check.
 #[derive(Clone, Copy)]
 pub struct Observer<'a> {
     /// Called about every ten seconds.
-    pub progress: &'a (dyn Fn(&Counts, Duration) + Sync),
-    /// A program that takes longer than this hangs.
-    pub hangs_after: Duration,
-    /// Called with the seed of one that hangs, again and again: the check itself can't end then.
-    pub hangs: &'a dyn Fn(u64),
+    pub on_progress: &'a (dyn Fn(&Stats, Duration) + Sync),
+    /// A program that runs for longer than this is considered hung.
+    pub timeout: Duration,
+    /// Called repeatedly with the seed of a hung program. [`check`] cannot return until that program ends.
+    pub on_timeout: &'a dyn Fn(u64),
 }
 
-/// Runs the programs of these seeds, until the time is over or one breaks a promise.
+/// Runs the program for each seed, stopping early at the time limit or the first violation.
 pub fn check(
     seeds: Range<u64>,
-    time: Option<Duration>,
+    time_limit: Option<Duration>,
     threads: usize,
-    wrap: &Wrap,
+    wrap: &StorageWrapper,
     observer: Observer<'_>,
 ) -> Report {
     let start = Instant::now();
-    let end = time.and_then(|time| start.checked_add(time));
-    let (next, stop) = (Mutex::new(seeds), AtomicBool::new(false));
-    let found = Mutex::new((Counts::default(), None::<(u64, Violation)>, start));
-    let progress = observer.progress;
-    // What each thread is at, and how many have not ended.
-    let at_work: Vec<Mutex<Option<(u64, Instant)>>> = (0..threads.max(1)).map(|_| Mutex::default()).collect();
-    let (left, one_ended) = (Mutex::new(at_work.len()), Condvar::new());
-    let work = |at_work: &Mutex<Option<(u64, Instant)>>| {
-        while !stop.load(Ordering::Relaxed) && end.is_none_or(|end| Instant::now() < end) {
-            let Some(seed) = next.lock().next() else { break };
-            *at_work.lock() = Some((seed, Instant::now()));
-            let (counts, outcome) = run(&Program::of_seed(seed), wrap);
-            *at_work.lock() = None;
-            let mut found = found.lock();
-            found.0.add(counts);
-            if let Err(violation) = outcome {
+    let deadline = time_limit.and_then(|time_limit| start.checked_add(time_limit));
+    let seeds = Mutex::new(seeds);
+    let stop = AtomicBool::new(false);
+    let report = Mutex::new(Report { stats: Stats::default(), elapsed: Duration::ZERO, failure: None });
+    let on_progress = observer.on_progress;
+    // The seed and start time of each worker's current program.
+    let slots: Vec<_> = (0..threads.max(1)).map(|_| Mutex::default()).collect();
+    let (running, worker_exited) = (Mutex::new(slots.len()), Condvar::new());
+    let work = |slot: &Mutex<Option<(u64, Instant)>>| {
+        while !stop.load(Ordering::Relaxed) && deadline.is_none_or(|deadline| Instant::now() < deadline) {
+            let Some(seed) = seeds.lock().next() else { break };
+            *slot.lock() = Some((seed, Instant::now()));
+            let (stats, result) = run(&Program::from_seed(seed), wrap);
+            *slot.lock() = None;
+            let mut report = report.lock();
+            report.stats.add(stats);
+            if let Err(violation) = result {
                 stop.store(true, Ordering::Relaxed);
-                if found.1.as_ref().is_none_or(|(first, _)| seed < *first) {
-                    found.1 = Some((seed, violation));
+                if report.failure.as_ref().is_none_or(|(lowest, _)| seed < *lowest) {
+                    report.failure = Some((seed, violation));
                 }
             }
-            if found.2.elapsed() >= Duration::from_secs(10) {
-                found.2 = Instant::now();
-                progress(&found.0, start.elapsed());
+            if start.elapsed() >= report.elapsed + Duration::from_secs(10) {
+                report.elapsed = start.elapsed();
+                on_progress(&report.stats, report.elapsed);
             }
         }
-        *left.lock() -= 1;
-        one_ended.notify_one();
+        *running.lock() -= 1;
+        worker_exited.notify_one();
     };
     std::thread::scope(|scope| {
-        for at_work in &at_work {
-            scope.spawn(|| work(at_work));
+        for slot in &slots {
+            scope.spawn(|| work(slot));
         }
-        let mut left = left.lock();
-        while *left > 0 {
-            one_ended.wait_for(&mut left, observer.hangs_after.min(Duration::from_secs(1)));
-            let hanging = at_work.iter().filter_map(|at_work| *at_work.lock());
-            hanging
-                .filter(|(_, since)| since.elapsed() > observer.hangs_after)
-                .for_each(|(seed, _)| (observer.hangs)(seed));
+        let mut running = running.lock();
+        while *running > 0 {
+            worker_exited.wait_for(&mut running, observer.timeout.min(Duration::from_secs(1)));
+            for (seed, started_at) in slots.iter().filter_map(|slot| *slot.lock()) {
+                if started_at.elapsed() > observer.timeout {
+                    (observer.on_timeout)(seed);
+                }
+            }
         }
     });
-    let (counts, failure, _) = found.into_inner();
-    Report { counts, time: start.elapsed(), failure }
+    Report { elapsed: start.elapsed(), ..report.into_inner() }
 }

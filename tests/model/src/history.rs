@@ -1,27 +1,27 @@
-//! What was done since the log was last known, and what it may hold after a crash.
+//! The steps taken since the last recovery, and the states they permit after a crash.
 //!
-//! `durable <= steps.len()`. After a crash the log is what it was after some number of steps, not fewer
-//! than were promised to survive: all of them if only the process died, those up to `durable` if the
-//! power went. Steps that failed may still show, whole and in order, as long as nothing that came
-//! instead of them is there.
+//! A recovered log must match a prefix of the steps. The prefix includes every step if only the process
+//! died, and at least the durable steps after a power cut. Failed steps may also take effect, atomically
+//! and in order, provided that no step that superseded them survives.
 
 use crate::state::{State, Step};
-use crate::violation::Broken;
+use crate::violation::Violation;
 
 #[derive(Debug, Default)]
 pub(crate) struct History {
     base: State,
     steps: Vec<Step>,
-    /// `base` with all steps: what a reader sees.
+    /// `base` with all steps applied, which is the state that readers see.
     pub(crate) live: State,
+    /// The number of steps known to be durable. Never exceeds `steps.len()`.
     durable: usize,
-    /// Failed: at which number of steps, and what.
+    /// Sequences of failed steps, each with the number of steps committed before it.
     branches: Vec<(usize, Vec<Step>)>,
     power_lost: bool,
 }
 
 impl History {
-    /// The log is known to be this, and all of it durable.
+    /// Starts a new history from a fully durable state.
     pub(crate) fn restart(&mut self, state: State) {
         *self = History { base: state.clone(), live: state, ..History::default() };
     }
@@ -37,102 +37,100 @@ impl History {
         }
     }
 
-    pub(crate) fn all_durable(&mut self) {
+    pub(crate) fn mark_all_durable(&mut self) {
         self.durable = self.steps.len();
     }
 
-    /// The log says that it is durable up to this SeqId.
-    pub(crate) fn durable_upto(&mut self, seq: u64) {
-        for (at, step) in self.steps.iter().enumerate().skip(self.durable) {
-            // Nobody was told the numbers of the other steps; those before a durable batch are durable.
+    /// Marks the steps up to SeqId `seq` as durable.
+    pub(crate) fn mark_durable(&mut self, seq: u64) {
+        for (index, step) in self.steps.iter().enumerate().skip(self.durable) {
+            // Only batches have known SeqIds. Other steps are durable once a later batch is.
             let Step::Batch { records, .. } = step else { continue };
             match records.last().and_then(|last| last.seq) {
-                Some(last) if last <= seq => self.durable = at + 1,
+                Some(last) if last <= seq => self.durable = index + 1,
                 _ => break,
             }
         }
     }
 
-    pub(crate) fn power_lost(&mut self) {
+    pub(crate) fn mark_power_lost(&mut self) {
         self.power_lost = true;
     }
 
-    /// Whether a reader may see this now, though `unsure` steps failed: the log was poisoned beside
-    /// them, so they were not acknowledged, and may have been committed by then.
-    pub(crate) fn may_show(&self, seen: &State, unsure: bool) -> bool {
-        if self.live.difference(seen).is_none() {
+    /// Returns whether a reader may currently observe `observed`.
+    ///
+    /// If `in_doubt` is set, the log was poisoned while the latest failed steps were in flight, so they may
+    /// have been committed without being acknowledged.
+    pub(crate) fn permits(&self, observed: &State, in_doubt: bool) -> bool {
+        if self.live.difference(observed).is_none() {
             return true;
         }
-        let last = self.branches.iter().filter(|(place, _)| unsure && *place == self.steps.len());
+        let last = self.branches.iter().filter(|(position, _)| in_doubt && *position == self.steps.len());
         let failed: Vec<&Step> = last.flat_map(|(_, steps)| steps).collect();
         (0..failed.len()).any(|from| {
             let mut state = self.live.clone();
             failed[from..].iter().any(|step| {
                 state.apply(step);
-                state.difference(seen).is_none()
+                state.difference(observed).is_none()
             })
         })
     }
 
-    /// How many steps must be there.
-    fn least(&self) -> usize {
-        if self.power_lost { self.durable } else { self.steps.len() }
-    }
-
-    /// The state that this is, of those that may be there.
-    pub(crate) fn find(&self, seen: &State) -> Result<State, Broken> {
-        let least = self.least();
+    /// Returns the permitted state that matches the recovered state `observed`.
+    pub(crate) fn find(&self, observed: &State) -> Result<State, Violation> {
+        let min_steps = if self.power_lost { self.durable } else { self.steps.len() };
         let mut state = self.base.clone();
-        self.steps.iter().take(least).for_each(|step| state.apply(step));
+        self.steps.iter().take(min_steps).for_each(|step| state.apply(step));
         let first = state.clone();
-        for at in least..=self.steps.len() {
-            let failed = self.branches.iter().filter(|(place, _)| *place == at);
-            if let Some(found) = Self::fits(&state, seen).or_else(|| {
+        for index in min_steps..=self.steps.len() {
+            let failed = self.branches.iter().filter(|(position, _)| *position == index);
+            if let Some(matching) = Self::try_match(&state, observed).or_else(|| {
                 failed.into_iter().find_map(|(_, steps)| {
                     let mut state = state.clone();
                     steps.iter().find_map(|step| {
                         state.apply(step);
-                        Self::fits(&state, seen)
+                        Self::try_match(&state, observed)
                     })
                 })
             }) {
-                return Ok(found);
+                return Ok(matching);
             }
-            if let Some(step) = self.steps.get(at) {
+            if let Some(step) = self.steps.get(index) {
                 state.apply(step);
             }
         }
-        let promise = Self::which(&first, &state, seen);
+        let guarantee = Self::classify(&first, &state, observed);
         let expected = format!(
-            "the log after {least} to {} steps ({} of them failed)\n  with the fewest: {}\n  with all: {}",
+            "the state after {min_steps} to {} steps ({} more failed)\n  shortest prefix: {}\n  all steps: {}",
             self.steps.len(),
             self.branches.iter().map(|(_, steps)| steps.len()).sum::<usize>(),
-            first.explain(seen),
-            state.explain(seen),
+            first.explain(observed),
+            state.explain(observed),
         );
-        Err(Broken::new(promise, expected, "none of these"))
+        Err(Violation::new(guarantee, expected, "no matching state"))
     }
 
-    fn fits(state: &State, seen: &State) -> Option<State> {
-        if state.difference(seen).is_some() || seen.last_seq < state.last_seq {
+    fn try_match(state: &State, observed: &State) -> Option<State> {
+        if state.difference(observed).is_some() || observed.last_seq < state.last_seq {
             return None;
         }
-        let mut found = state.clone();
-        found.learn(seen);
-        Some(found)
+        let mut matching = state.clone();
+        matching.fill_seq_ids(observed);
+        Some(matching)
     }
 
-    /// Which promise is broken, as far as one can tell.
-    fn which(first: &State, last: &State, seen: &State) -> &'static str {
-        let counts = |state: &State| state.streams.iter().map(|s| s.newest()).collect::<Vec<_>>();
-        let (first_counts, last_counts, seen_counts) = (counts(first), counts(last), counts(seen));
-        if seen_counts.iter().zip(&first_counts).any(|(seen, first)| seen < first) {
+    /// Returns the guarantee that `observed` most likely violates.
+    fn classify(first: &State, last: &State, observed: &State) -> &'static str {
+        let lengths =
+            |state: &State| state.streams.iter().map(|stream| stream.last_offset()).collect::<Vec<_>>();
+        let (min_lengths, max_lengths, observed_lengths) = (lengths(first), lengths(last), lengths(observed));
+        if observed_lengths.iter().zip(&min_lengths).any(|(observed, first)| observed < first) {
             "P1"
-        } else if seen_counts.iter().zip(&last_counts).any(|(seen, last)| seen > last) {
+        } else if observed_lengths.iter().zip(&max_lengths).any(|(observed, last)| observed > last) {
             "P2"
-        } else if seen.last_seq < first.last_seq {
+        } else if observed.last_seq < first.last_seq {
             "P4"
-        } else if seen.cursors != first.cursors && seen.cursors != last.cursors {
+        } else if observed.cursors != first.cursors && observed.cursors != last.cursors {
             "P6"
         } else {
             "P3"
@@ -143,12 +141,12 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::payload::Id;
-    use crate::state::Rec;
+    use crate::payload::RecordId;
+    use crate::state::Entry;
 
     fn batch(stream: u64, first: u64, count: u64) -> Step {
-        let rec = |n| Rec { id: Id { number: n, len: 8 }, seq: Some(n) };
-        Step::Batch { stream, records: (first..first + count).map(rec).collect(), note: None }
+        let entry = |n| Entry { id: RecordId { number: n, len: 8 }, seq: Some(n) };
+        Step::Batch { stream, records: (first..first + count).map(entry).collect(), producer_sequence: None }
     }
 
     fn state(steps: &[Step]) -> State {
@@ -158,42 +156,42 @@ mod tests {
     }
 
     #[test]
-    fn a_power_cut_may_take_what_is_not_durable_from_the_end_and_nothing_else() {
+    fn power_cut_loses_only_unsynced_suffix() {
         let steps = [batch(0, 1, 2), batch(1, 3, 1), Step::Purge { stream: 0, to: 1 }, batch(0, 4, 2)];
         let mut history = History::default();
         history.commit(steps[0].clone());
-        history.all_durable();
+        history.mark_all_durable();
         steps[1..].iter().for_each(|step| history.commit(step.clone()));
-        assert_eq!(history.find(&state(&steps[..2])).unwrap_err().promise, "P1");
-        history.power_lost();
+        assert_eq!(history.find(&state(&steps[..2])).unwrap_err().guarantee, "P1");
+        history.mark_power_lost();
         (1..=4).for_each(|n| assert!(history.find(&state(&steps[..n])).is_ok(), "{n}"));
-        assert_eq!(history.find(&State::default()).unwrap_err().promise, "P1");
+        assert_eq!(history.find(&State::default()).unwrap_err().guarantee, "P1");
         let hole = [steps[0].clone(), steps[2].clone(), steps[3].clone()];
         assert!(history.find(&state(&hole)).is_err());
     }
 
     #[test]
-    fn what_failed_as_the_log_was_poisoned_may_be_shown_whole() {
-        let (one, failed) = (batch(0, 1, 1), batch(0, 2, 3));
+    fn in_doubt_batch_may_be_visible_but_not_partially() {
+        let (committed, failed) = (batch(0, 1, 1), batch(0, 2, 3));
         let mut history = History::default();
-        history.commit(one.clone());
+        history.commit(committed.clone());
         history.fail(vec![failed.clone()]);
-        let shown = state(&[one.clone(), failed]);
-        assert!(history.may_show(&shown, true) && !history.may_show(&shown, false));
-        assert!(history.may_show(&state(std::slice::from_ref(&one)), true));
-        assert!(!history.may_show(&state(&[one, batch(0, 2, 2)]), true));
+        let visible = state(&[committed.clone(), failed]);
+        assert!(history.permits(&visible, true) && !history.permits(&visible, false));
+        assert!(history.permits(&state(std::slice::from_ref(&committed)), true));
+        assert!(!history.permits(&state(&[committed, batch(0, 2, 2)]), true));
     }
 
     #[test]
-    fn what_failed_shows_whole_or_not_at_all_and_only_at_its_place() {
-        let (one, failed) = (batch(0, 1, 1), batch(0, 2, 3));
+    fn failed_batch_is_recovered_atomically_and_in_order() {
+        let (committed, failed) = (batch(0, 1, 1), batch(0, 2, 3));
         let mut history = History::default();
-        history.commit(one.clone());
+        history.commit(committed.clone());
         history.fail(vec![failed.clone()]);
-        assert!(history.find(&state(&[one.clone(), failed])).is_ok());
-        assert_eq!(history.find(&state(&[one.clone(), batch(0, 2, 2)])).unwrap_err().promise, "P2");
+        assert!(history.find(&state(&[committed.clone(), failed])).is_ok());
+        assert_eq!(history.find(&state(&[committed.clone(), batch(0, 2, 2)])).unwrap_err().guarantee, "P2");
         history.commit(batch(1, 2, 1));
-        assert!(history.find(&state(&[one.clone(), batch(0, 2, 3)])).is_err());
-        assert!(history.find(&state(&[one, batch(1, 2, 1)])).is_ok());
+        assert!(history.find(&state(&[committed.clone(), batch(0, 2, 3)])).is_err());
+        assert!(history.find(&state(&[committed, batch(1, 2, 1)])).is_ok());
     }
 }

@@ -1,40 +1,38 @@
-//! A model checker for the log: random programs on a simulated disk, with crashes at any storage call,
-//! crashes in the recovery from them, and calls that fail; after each the log is compared with a plain
-//! list of what was done.
+//! A model checker for the log.
 //!
-//! [`check`](crate::check::check) runs many seeds, [`run_bytes`] one program made of arbitrary bytes.
+//! Random programs run on a simulated disk that can crash or fail at any storage call, including during
+//! recovery. After each operation and each recovery, the log is compared with an in-memory model.
+//!
+//! [`check()`] runs a range of seeds, and [`run_bytes`] runs one program decoded from fuzzer input.
 
-pub mod check;
+mod check;
 mod concurrent;
-mod consumers;
-mod draw;
-mod front;
+mod handle;
 mod history;
-mod maintenance;
 mod observe;
 mod payload;
 mod program;
 mod run;
 mod session;
-pub mod shrink;
+mod shrink;
+mod source;
 mod state;
-mod threads;
 mod violation;
-mod writes;
 
-pub use draw::{Random, Source};
-pub use program::{Faults, Front, Left, On, Op, Program, Recovery, Retains, Session};
-pub use run::{Counts, Wrap, plain, run};
+pub use check::{Observer, Report, check};
+pub use program::{AppendMode, Crash, Faults, Layer, Op, Program, Recovery, Retain, Session, SyncMode};
+pub use run::{Stats, StorageWrapper, passthrough, run};
+pub use shrink::shrink;
 pub use violation::Violation;
 
-/// Runs the program that these bytes are: every string of bytes is one, and the same one gives the
-/// same run.
+/// Decodes `data` as a program and runs it. Every byte string is a valid program.
 ///
 /// # Panics
-/// If the log breaks a promise.
+///
+/// Panics if the log violates a guarantee.
 pub fn run_bytes(data: &[u8]) {
-    let program = Program::of_bytes(data);
-    if let (_, Err(violation)) = run(&program, &plain) {
+    let program = Program::from_bytes(data);
+    if let (_, Err(violation)) = run(&program, &passthrough) {
         panic!("{violation}\n{program:#?}");
     }
 }

@@ -1,36 +1,52 @@
-//! What a log shows, by every way of reading it.
+//! Reads the state of a log and checks that all read paths agree.
 
 use std::collections::BTreeSet;
 
 use stratalog::{Error, Log, LogOffset, Record};
 
-use crate::payload::Coding;
+use crate::payload::Codec;
 use crate::program::STREAMS;
-use crate::state::{Rec, State, Stream, cursor_name, stream_id};
-use crate::violation::Broken;
+use crate::state::{Entry, State, Stream, cursor_name, stream_id};
+use crate::violation::Violation;
 
-/// Why there is nothing to compare.
+/// An error returned by [`observe`].
 #[derive(Debug)]
-pub(crate) enum Unseen {
-    /// The log or the disk said no.
-    Error(Error),
-    /// What was seen contradicts itself.
-    Broken(Broken),
+pub(crate) enum ObserveError {
+    /// A read failed.
+    Log(Error),
+    /// The log returned inconsistent data.
+    Violation(Violation),
 }
 
-impl From<Error> for Unseen {
-    fn from(error: Error) -> Self {
-        Unseen::Error(error)
+impl ObserveError {
+    /// Converts a failed read into a violation of `guarantee`. An existing violation is returned unchanged.
+    pub(crate) fn into_violation(self, guarantee: &'static str, expected: &str) -> Violation {
+        match self {
+            Self::Log(error) => Violation::new(guarantee, expected, error.to_string()),
+            Self::Violation(violation) => violation,
+        }
     }
 }
 
-/// The stream of a record, and which record it is; one of no stream of ours is one that nobody submitted.
-pub(crate) fn identify(coding: Coding, record: &Record) -> Result<(u64, Rec), Broken> {
-    let id = coding.read(&record.payload);
+impl From<Violation> for ObserveError {
+    fn from(violation: Violation) -> Self {
+        Self::Violation(violation)
+    }
+}
+
+impl From<Error> for ObserveError {
+    fn from(error: Error) -> Self {
+        ObserveError::Log(error)
+    }
+}
+
+/// Returns the stream index and model entry of `record`, or a violation if no program could have written it.
+pub(crate) fn identify(codec: Codec, record: &Record) -> Result<(u64, Entry), Violation> {
+    let id = codec.decode(&record.payload);
     let stream = (0..STREAMS).find(|n| stream_id(*n) == record.stream);
     match (id, stream) {
-        (Some(id), Some(stream)) => Ok((stream, Rec { id, seq: Some(record.seq_id.0) })),
-        _ => Err(Broken::new(
+        (Some(id), Some(stream)) => Ok((stream, Entry { id, seq: Some(record.seq_id.0) })),
+        _ => Err(Violation::new(
             "P2",
             "records that were submitted",
             format!(
@@ -44,131 +60,130 @@ pub(crate) fn identify(coding: Coding, record: &Record) -> Result<(u64, Rec), Br
     }
 }
 
-/// All of it. `twice`: read by SeqId as well, which must give the same.
-pub(crate) fn observe(log: &Log, coding: Coding, twice: bool) -> Result<State, Unseen> {
-    let mut seen = State { last_seq: log.committed().0, ..State::default() };
-    let mut whole = Vec::new();
+/// Returns the complete visible state of `log`.
+pub(crate) fn observe(log: &Log, codec: Codec) -> Result<State, ObserveError> {
+    let mut observed = State { last_seq: log.committed().0, ..State::default() };
+    let mut merged = Vec::new();
     let mut by_stream = Vec::new();
     for n in 0..STREAMS {
         let id = stream_id(n);
-        let newest = log.stream(id)?.map_or(0, |stats| stats.last_log_offset.0);
+        let last_offset = log.stream(id)?.map_or(0, |stats| stats.last_log_offset.0);
         let purged = log.purge_point(id).map_or(0, |point| point.log_offset.0);
-        let mut stream = Stream { records: vec![None; newest as usize], purged, inherited: 0 };
-        let mut times_of = Vec::new();
-        let mut due = purged + 1;
+        let mut stream = Stream { records: vec![None; last_offset as usize], purged, inherited: 0 };
+        let mut timestamps = Vec::new();
+        let mut next_offset = purged + 1;
         for record in log.stream_reader(id, ..)? {
             let record = record?;
-            let (of, rec) = identify(coding, &record).map_err(Unseen::Broken)?;
-            let place = stream.records.get_mut(record.log_offset.0.wrapping_sub(1) as usize);
-            match place.filter(|_| of == n && record.log_offset == LogOffset(due)) {
-                Some(place) => *place = Some(rec),
+            let (owner, entry) = identify(codec, &record)?;
+            let slot = stream.records.get_mut(record.log_offset.0.wrapping_sub(1) as usize);
+            match slot.filter(|_| owner == n && record.log_offset == LogOffset(next_offset)) {
+                Some(slot) => *slot = Some(entry),
                 None => {
-                    return Err(Unseen::Broken(Broken::new(
+                    return Err(ObserveError::Violation(Violation::new(
                         "P3",
-                        format!("log_offset {due} of stream {n}, up to {newest}"),
-                        format!("log_offset {} of stream {of}", record.log_offset),
+                        format!("log offset {next_offset} of stream {n}, up to {last_offset}"),
+                        format!("log offset {} of stream {owner}", record.log_offset),
                     )));
                 }
             }
-            due += 1;
-            whole.push((rec.seq, n, record.log_offset.0));
-            times_of.push((record.unix_micros, record.log_offset.0));
+            next_offset += 1;
+            merged.push((entry.seq, n, record.log_offset.0));
+            timestamps.push((record.unix_micros, record.log_offset.0));
         }
-        by_stream.push(times_of);
-        if due != newest.max(purged) + 1 {
-            return Err(Unseen::Broken(Broken::new(
+        by_stream.push(timestamps);
+        if next_offset != last_offset.max(purged) + 1 {
+            return Err(ObserveError::Violation(Violation::new(
                 "P3",
-                format!("records of stream {n} up to log_offset {newest}"),
-                format!("records up to {}", due - 1),
+                format!("records of stream {n} up to log offset {last_offset}"),
+                format!("records up to {}", next_offset - 1),
             )));
         }
-        if twice {
-            let by_seq = log.stream_reader_by_seq_id(id, ..)?.collect::<Result<Vec<_>, _>>()?;
-            let expected: Vec<_> = stream.visible().filter_map(|(_, rec)| rec.seq).collect();
-            let found: Vec<_> = by_seq.iter().map(|record| record.seq_id.0).collect();
-            same("P3", "what a stream has by SeqId and by log_offset", &expected, &found)?;
-        }
-        seen.streams[n as usize] = stream;
+        let by_seq = log.stream_reader_by_seq_id(id, ..)?.collect::<Result<Vec<_>, _>>()?;
+        let expected: Vec<_> = stream.visible().filter_map(|(_, entry)| entry.seq).collect();
+        let actual: Vec<_> = by_seq.iter().map(|record| record.seq_id.0).collect();
+        check_equal("P3", "reads by SeqId to match reads by log offset", &expected, &actual)?;
+        observed.streams[n as usize] = stream;
     }
-    whole.sort_unstable();
+    merged.sort_unstable();
     let mut times = Vec::new();
-    if twice {
-        let mut with_forks = Vec::new();
-        for record in log.reader(..)?.with_forks() {
-            let record = record?;
-            let (of, rec) = identify(coding, &record).map_err(Unseen::Broken)?;
-            with_forks.push((rec.seq, of, record.log_offset.0));
-            times.push((record.unix_micros, rec.seq));
-        }
-        with_forks.sort_unstable();
-        same("P3", "reading with forks returns every record of every stream", &whole, &with_forks)?;
+    let mut with_forks = Vec::new();
+    for record in log.reader(..)?.with_forks() {
+        let record = record?;
+        let (owner, entry) = identify(codec, &record)?;
+        with_forks.push((entry.seq, owner, record.log_offset.0));
+        times.push((record.unix_micros, entry.seq));
     }
-    let mut found = Vec::new();
-    let mut clock = i64::MIN;
+    with_forks.sort_unstable();
+    check_equal("P3", "a scan with forks to return every record of every stream", &merged, &with_forks)?;
+    let mut actual = Vec::new();
+    let mut last_timestamp = i64::MIN;
     for record in log.reader(..)? {
         let record = record?;
-        let (of, rec) = identify(coding, &record).map_err(Unseen::Broken)?;
-        found.push((rec.seq, of, record.log_offset.0));
-        if record.unix_micros < clock {
-            let found = format!("{} after {clock} at SeqId {}", record.unix_micros, record.seq_id);
-            return Err(Unseen::Broken(Broken::new("P3", "timestamps that never decrease", found)));
+        let (owner, entry) = identify(codec, &record)?;
+        actual.push((entry.seq, owner, record.log_offset.0));
+        if record.unix_micros < last_timestamp {
+            let actual = format!("{} after {last_timestamp} at SeqId {}", record.unix_micros, record.seq_id);
+            return Err(ObserveError::Violation(Violation::new(
+                "P3",
+                "timestamps that never decrease",
+                actual,
+            )));
         }
-        clock = record.unix_micros;
+        last_timestamp = record.unix_micros;
     }
-    // The log as a whole shows a record in the stream to which it was appended. A fork has some from before.
-    let shown: BTreeSet<_> = found.iter().copied().collect();
-    for (_, of, offset) in whole.iter().filter(|record| !shown.contains(record)) {
-        let inherited = &mut seen.streams[*of as usize].inherited;
+    // A log scan returns each record only under its original stream, so the missing ones are inherited.
+    let scanned: BTreeSet<_> = actual.iter().copied().collect();
+    for (_, owner, offset) in merged.iter().filter(|record| !scanned.contains(record)) {
+        let inherited = &mut observed.streams[*owner as usize].inherited;
         *inherited = offset.max(inherited).to_owned();
     }
-    whole.retain(|(_, of, offset)| *offset > seen.streams[*of as usize].inherited);
-    same("P3", "the whole log is what its streams are, in order", &whole, &found)?;
-    if twice {
-        find_by_time(log, &seen, &times, &by_stream)?;
-    }
+    merged.retain(|(_, owner, offset)| *offset > observed.streams[*owner as usize].inherited);
+    check_equal("P3", "a log scan to match the merged streams", &merged, &actual)?;
+    check_time_lookups(log, &observed, &times, &by_stream)?;
     for cursor in log.cursors() {
         let stream = (0..STREAMS).find(|n| stream_id(*n) == cursor.stream).unwrap_or(STREAMS);
         let name = (0..3).find(|name| cursor_name(*name) == cursor.name).unwrap_or(3);
-        seen.cursors.insert((stream, name), cursor.log_offset.0);
+        observed.cursors.insert((stream, name), cursor.log_offset.0);
     }
-    Ok(seen)
+    Ok(observed)
 }
 
-/// Records are found by the time of their append: here the first, the middle and the last one, and none.
-fn find_by_time(
+/// Checks timestamp lookups for the first, middle and last record, and for a time past the end.
+fn check_time_lookups(
     log: &Log,
-    seen: &State,
+    observed: &State,
     records: &[(i64, Option<u64>)],
     by_stream: &[Vec<(i64, u64)>],
-) -> Result<(), Unseen> {
+) -> Result<(), ObserveError> {
     let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
     for time in [first.0, records[records.len() / 2].0, last.0, last.0 + 1] {
-        let since = &records[records.partition_point(|(at, ..)| *at < time)..];
-        let found = log.first_seq_id_since(time)?.0;
-        // Control records may have been written since.
-        let due = since.first().and_then(|(_, seq)| *seq).unwrap_or(found.max(seen.last_seq + 1));
-        same("P5", "the first SeqId since an instant", &[due], &[found])?;
-        for (n, held) in (0..STREAMS).zip(by_stream) {
-            let first = held.iter().find(|(at, _)| *at >= time).map(|(_, offset)| *offset);
-            let due = first.unwrap_or(seen.stream(n).newest() + 1);
-            let found = log.first_log_offset_since(stream_id(n), time)?.0;
-            same("P5", "a stream's first log_offset since an instant", &[due], &[found])?;
+        let suffix = &records[records.partition_point(|(timestamp, ..)| *timestamp < time)..];
+        let actual = log.first_seq_id_since(time)?.0;
+        // Control records may have been written after the last record.
+        let expected = suffix.first().and_then(|(_, seq)| *seq).unwrap_or(actual.max(observed.last_seq + 1));
+        check_equal("P5", "the first SeqId since a timestamp", &[expected], &[actual])?;
+        for (n, timestamps) in (0..STREAMS).zip(by_stream) {
+            let first =
+                timestamps.iter().find(|(timestamp, _)| *timestamp >= time).map(|(_, offset)| *offset);
+            let expected = first.unwrap_or(observed.stream(n).last_offset() + 1);
+            let actual = log.first_log_offset_since(stream_id(n), time)?.0;
+            check_equal("P5", "the first log offset since a timestamp", &[expected], &[actual])?;
         }
     }
     Ok(())
 }
 
-fn same<T: PartialEq + std::fmt::Debug>(
-    promise: &'static str,
-    what: &str,
+fn check_equal<T: PartialEq + std::fmt::Debug>(
+    guarantee: &'static str,
+    description: &str,
     expected: &[T],
-    found: &[T],
-) -> Result<(), Unseen> {
-    if expected == found {
+    actual: &[T],
+) -> Result<(), ObserveError> {
+    if expected == actual {
         return Ok(());
     }
-    let at = expected.iter().zip(found).take_while(|(a, b)| a == b).count();
-    let expected = format!("{what}; at {at} of {}: {:?}", expected.len(), expected.get(at));
-    let found = format!("at {at} of {}: {:?}", found.len(), found.get(at));
-    Err(Unseen::Broken(Broken::new(promise, expected, found)))
+    let index = expected.iter().zip(actual).take_while(|(a, b)| a == b).count();
+    let expected = format!("{description}; at {index} of {}: {:?}", expected.len(), expected.get(index));
+    let actual = format!("at {index} of {}: {:?}", actual.len(), actual.get(index));
+    Err(ObserveError::Violation(Violation::new(guarantee, expected, actual)))
 }

@@ -1,68 +1,82 @@
-//! A program as data: what is done in each session of a log, what goes wrong in it, and how it ends.
+//! Test programs and their generation.
+//!
+//! The order and ranges of the choices define how fuzzer input is decoded, so changing them invalidates the
+//! corpus of the `model_sequence` target.
 
-use crate::draw::Source;
+use crate::source::Source;
 
-/// Streams that programs write to.
-pub const STREAMS: u64 = 4;
+/// The number of streams that programs write to.
+pub(crate) const STREAMS: u64 = 4;
 
-/// Several sessions of one log.
+/// A sequence of sessions on one log.
 #[derive(Debug, Clone)]
 pub struct Program {
-    /// Of the disk: what it keeps, tears and writes back.
+    /// Determines which unsynced writes the simulated disk keeps or tears.
     pub disk_seed: u64,
-    /// Whether records are those of the ingest layer.
+    /// Whether payloads are operation records.
     pub ingest: bool,
-    /// One after the other.
+    /// The sessions, in execution order.
     pub sessions: Vec<Session>,
 }
 
-/// From one successful open to the next crash or close.
-#[derive(Debug, Clone)]
+/// The lifetime of one process, from opening the log until a crash.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Session {
-    /// 0 sync, 1 buffered, 2 synced in intervals.
-    pub durability: u8,
-    /// Through what it is written to.
-    pub front: Front,
-    /// Reads by position instead of through maps.
-    pub positioned: bool,
-    /// Segments and checkpoints of twice the size.
-    pub large: bool,
-    /// The log's own threads run: repeats only roughly.
+    /// The durability of appends.
+    pub durability: SyncMode,
+    /// The API layer used for writes.
+    pub layer: Layer,
+    /// Whether to use positioned reads instead of memory maps.
+    pub positioned_reads: bool,
+    /// Whether to double the segment size and checkpoint interval.
+    pub large_segments: bool,
+    /// Whether to run background threads, which makes the session nondeterministic.
     pub threads: bool,
-    /// Several producers at once, and consumers beside them.
+    /// Whether to run several producers and consumers concurrently.
     pub concurrent: bool,
-    /// Chance in 256, at each storage call, that something unsynced is written.
+    /// The probability, out of 256, that a storage call writes back unsynced data.
     pub write_back: u8,
-    /// The clock stands further back than in the session before.
-    pub clock_back: bool,
-    /// What maintenance drops.
-    pub retains: Retains,
-    /// What is done.
+    /// Whether the clock moves backwards before the session starts.
+    pub rewind_clock: bool,
+    /// The retention policy.
+    pub retain: Retain,
+    /// The operations to run.
     pub ops: Vec<Op>,
-    /// What goes wrong.
+    /// The faults to inject.
     pub faults: Faults,
-    /// How it ends, if nothing in `faults` ends it before.
+    /// Whether to close the log before the crash.
     pub close: bool,
-    /// What is left of what was not synced.
-    pub survives: Left,
-    /// What goes wrong while the next session opens the log, one attempt after the other.
+    /// The crash that ends the session.
+    pub crash: Crash,
+    /// The recovery attempts that are interrupted before the next session starts.
     pub recoveries: Vec<Recovery>,
 }
 
-/// What maintenance drops: nothing, or everything there is.
+/// The durability setting of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Retains {
-    /// All is kept.
+pub enum SyncMode {
+    /// Sync every commit.
+    Always,
+    /// Sync only on request.
+    Buffered,
+    /// Sync at a fixed interval.
+    Periodic,
+}
+
+/// The records that retention keeps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Retain {
+    /// All records.
     Everything,
-    /// What a cursor has not passed is kept.
-    Unapplied,
-    /// Nothing is kept, whatever cursors say.
+    /// Records that a cursor has yet to consume.
+    Unconsumed,
+    /// No records, regardless of cursors.
     Nothing,
 }
 
-/// What the log is written through.
+/// The API layer through which a session writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Front {
+pub enum Layer {
     /// The log itself.
     Log,
     /// A hub, with an inline subscription to the first stream.
@@ -71,191 +85,162 @@ pub enum Front {
     Ingest,
 }
 
-/// What goes wrong in a session, by its storage calls, counted from 1.
-#[derive(Debug, Clone, Default)]
+/// The faults injected into a session. Storage calls are numbered from 1.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Faults {
-    /// The machine stops before this call.
+    /// The call before which the machine crashes.
     pub crash_at: Option<u64>,
-    /// These calls fail, once each.
+    /// The calls that return an error.
     pub fail: Vec<u64>,
-    /// This sync of a file fails.
+    /// The number of the file sync that fails.
     pub fail_sync: Option<u64>,
-    /// The disk is full from this call on, until there is [`Op::Room`].
+    /// The call from which the disk is full, until [`Op::FreeSpace`].
     pub full_from: Option<u64>,
 }
 
-/// An open of the log that does not come to its end, or is not made use of.
-#[derive(Debug, Clone, Copy)]
+/// A recovery attempt that is interrupted by a fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Recovery {
-    /// The call in question.
-    pub at: u64,
-    /// It fails; else the machine stops there.
+    /// The storage call at which the fault occurs.
+    pub call: u64,
+    /// Whether the call returns an error instead of crashing the machine.
     pub fails: bool,
-    /// What is left afterwards.
-    pub survives: Left,
+    /// The crash that ends the attempt.
+    pub crash: Crash,
 }
 
-/// What is left of what was not synced.
+/// The kind of crash, which determines what happens to unsynced data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Left {
-    /// Everything, in the cache of the system: only the process died.
-    Killed,
-    /// Nothing: the power was cut.
-    Nothing,
-    /// Everything: the power was cut.
-    Everything,
-    /// Each piece with this chance in 256: the power was cut.
-    Chance(u8),
+pub enum Crash {
+    /// A process kill. Unsynced data stays in the page cache.
+    Kill,
+    /// A power cut that loses all unsynced data.
+    LoseAll,
+    /// A power cut that keeps all unsynced data.
+    KeepAll,
+    /// A power cut that keeps each unsynced change with this probability, out of 256.
+    KeepSome(u8),
 }
 
-/// One step of a program. A `to` is a place in what there is, from 0, the least, to 255.
+/// An operation on the log.
+///
+/// `to` and `from` are relative positions: 0 selects the lowest valid log offset and 255 the highest.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "fields are described with their variants")]
 pub enum Op {
-    /// A batch, waited for.
-    Append {
-        stream: u64,
-        count: u64,
-        len: u32,
-        append_options: On,
-    },
-    /// A batch, not waited for.
-    Submit {
-        stream: u64,
-        count: u64,
-        len: u32,
-    },
-    /// Waits for what was submitted.
+    /// Appends `count` records of `len` bytes and waits for the commit.
+    Append { stream: u64, count: u64, len: u32, mode: AppendMode },
+    /// Submits a batch without waiting.
+    Submit { stream: u64, count: u64, len: u32 },
+    /// Waits for all submitted batches.
     Wait,
-    Advance {
-        stream: u64,
-        name: u64,
-        to: u8,
-    },
-    Rollback {
-        stream: u64,
-        name: u64,
-        to: u8,
-    },
-    DropCursor {
-        stream: u64,
-        name: u64,
-    },
-    Purge {
-        stream: u64,
-        to: u8,
-    },
-    PurgePassed {
-        stream: u64,
-    },
-    Delete {
-        stream: u64,
-    },
+    /// Advances a cursor.
+    Advance { stream: u64, name: u64, to: u8 },
+    /// Rolls back a cursor.
+    Rollback { stream: u64, name: u64, to: u8 },
+    /// Drops a cursor.
+    DropCursor { stream: u64, name: u64 },
+    /// Purges a prefix of a stream.
+    Purge { stream: u64, to: u8 },
+    /// Purges the records that all cursors have consumed.
+    PurgeConsumed { stream: u64 },
+    /// Deletes a stream.
+    Delete { stream: u64 },
+    /// Writes a checkpoint.
     Checkpoint,
+    /// Syncs the log.
     Sync,
-    /// What the log's threads would do.
+    /// Runs maintenance on the calling thread.
     Maintain,
-    /// Rewrites segments without their dead records.
+    /// Rewrites segments without their purged records.
     Compact,
-    /// A copy of the log, which is opened.
+    /// Takes a snapshot and opens it.
     Snapshot,
-    /// Closes the log, or drops it, and opens it again.
-    Reopen {
-        close: bool,
-    },
-    /// Reads everything in every way.
+    /// Closes or drops the log, then reopens it.
+    Reopen { close: bool },
+    /// Reads the whole log through every read path.
     Read,
-    /// A follower opens the log, or looks again.
+    /// Opens or refreshes a follower.
     Follow,
-    /// A consumer asks the hub for what is new.
-    Pull {
-        stream: u64,
-    },
-    /// A full disk gets room again.
-    Room,
-    /// SeqIds go on so much further up.
-    Continue {
-        ahead: u64,
-    },
-    /// Begins a stream with the records of another one, from a place on.
-    Fork {
-        source: u64,
-        stream: u64,
-        from: u8,
-    },
-    /// The log_offsets of a stream do.
-    ContinueStream {
-        stream: u64,
-        ahead: u64,
-    },
+    /// Pulls new records from the hub.
+    Pull { stream: u64 },
+    /// Ends a disk-full fault.
+    FreeSpace,
+    /// Skips `gap` SeqIds.
+    SkipSeqIds { gap: u64 },
+    /// Skips `gap` log offsets of a stream.
+    SkipOffsets { stream: u64, gap: u64 },
+    /// Creates `stream` as a fork of `source`.
+    Fork { source: u64, stream: u64, from: u8 },
 }
 
-/// With which append options a batch is appended.
+/// The precondition of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum On {
-    /// None.
-    Nothing,
-    /// At the offset that is due.
+pub enum AppendMode {
+    /// No precondition.
+    Unconditional,
+    /// The correct next log offset.
     Offset,
-    /// At an offset that is not.
+    /// An incorrect log offset, which must be rejected.
     WrongOffset,
-    /// As a producer's next batch.
+    /// The producer's next sequence number.
     Producer(u64),
-    /// As a producer's last batch, once more.
+    /// The producer's latest sequence number, which must be deduplicated.
     Retry(u64),
-    /// As a batch that a producer has long appended.
-    Old(u64),
+    /// An older sequence number, which must be rejected.
+    Stale(u64),
 }
 
 impl Program {
-    /// The program of a seed.
+    /// Generates the program for `seed`. One in sixteen programs uses background threads.
     #[must_use]
-    pub fn of_seed(seed: u64) -> Program {
-        // One in sixteen runs threads.
-        let mut source = Source::Seed(crate::draw::Random(seed ^ 0x5EED_0000_0000));
+    pub fn from_seed(seed: u64) -> Program {
+        let mut source = Source::Seed(fastrand::Rng::with_seed(seed ^ 0x5EED_0000_0000));
         match seed % 8 {
-            // One in eight uses files again and again, which others hardly ever come to.
-            3 => Program::draw_wear(&mut source, seed),
-            _ => Program::draw(&mut source, seed, seed % 16 == 15),
+            // General programs rarely recycle segment files, so one in eight targets recycling.
+            3 => Program::generate_recycling(&mut source, seed),
+            _ => Program::generate(&mut source, seed, seed % 16 == 15),
         }
     }
 
-    /// A program of one's own bytes, single-threaded: every string of bytes is one.
+    /// Decodes a single-threaded program from arbitrary bytes.
     #[must_use]
-    pub fn of_bytes(bytes: &[u8]) -> Program {
-        Program::draw(&mut Source::Bytes(bytes), 1, false)
+    pub fn from_bytes(bytes: &[u8]) -> Program {
+        Program::generate(&mut Source::Bytes(bytes), 1, false)
     }
 
-    fn draw(source: &mut Source<'_>, disk_seed: u64, threads: bool) -> Program {
+    fn generate(source: &mut Source<'_>, disk_seed: u64, threads: bool) -> Program {
         let ingest = source.one_in(6);
         let durability = source.below(8);
         let sessions = 2 + source.below(5);
-        let sessions = (0..sessions).map(|_| Session::draw(source, ingest, durability, threads)).collect();
+        let sessions =
+            (0..sessions).map(|_| Session::generate(source, ingest, durability, threads)).collect();
         Program { disk_seed: disk_seed ^ (source.below(65_536) << 40), ingest, sessions }
     }
 
-    /// One stream that is filled and purged: segments are freed, and their files make the next ones.
-    fn draw_wear(source: &mut Source<'_>, disk_seed: u64) -> Program {
+    /// Generates a program that repeatedly fills and purges one stream, so that segment files are recycled.
+    fn generate_recycling(source: &mut Source<'_>, disk_seed: u64) -> Program {
         let sessions = 2 + source.below(4);
         let sessions = (0..sessions).map(|_| {
-            let mut session = Session { large: false, ..Session::draw(source, false, 0, false) };
-            if let Some(at) = &mut session.faults.crash_at {
-                *at = 1 + source.below(1_000);
+            let mut session = Session { large_segments: false, ..Session::generate(source, false, 0, false) };
+            if let Some(call) = &mut session.faults.crash_at {
+                *call = 1 + source.below(1_000);
             }
             let count = 20 + source.below(60);
-            session.ops = (0..count).map(|_| Op::draw_wear(source)).collect();
+            session.ops = (0..count).map(|_| Op::generate_recycling(source)).collect();
             session
         });
         let sessions = sessions.collect();
         Program { disk_seed: disk_seed ^ (source.below(65_536) << 40), ingest: false, sessions }
     }
 
-    /// Whether retention may pass a cursor in it.
+    /// Returns whether retention may purge past a cursor in any session.
     #[must_use]
-    pub fn passes_cursors(&self) -> bool {
-        self.sessions.iter().any(|session| session.retains == Retains::Nothing)
+    pub fn purges_past_cursors(&self) -> bool {
+        self.sessions.iter().any(|session| session.retain == Retain::Nothing)
     }
 
-    /// How many operations it has.
+    /// Returns the total number of operations.
     #[must_use]
     pub fn operations(&self) -> usize {
         self.sessions.iter().map(|session| session.ops.len()).sum()
@@ -263,108 +248,112 @@ impl Program {
 }
 
 impl Session {
-    fn draw(source: &mut Source<'_>, ingest: bool, durability: u64, threads: bool) -> Session {
-        // Half of the programs keep to Sync, a quarter changes from session to session.
+    fn generate(source: &mut Source<'_>, ingest: bool, durability: u64, threads: bool) -> Session {
+        // Half of all programs always sync, and a quarter choose a new mode for each session.
         let durability = match durability {
-            0..=3 => 0,
-            4 => 1,
-            5 => 2,
-            _ => source.below(3) as u8,
+            0..=3 => SyncMode::Always,
+            4 => SyncMode::Buffered,
+            5 => SyncMode::Periodic,
+            _ => [SyncMode::Always, SyncMode::Buffered, SyncMode::Periodic][source.below(3) as usize],
         };
-        let front = match source.below(8) {
-            0..=1 => Front::Hub,
-            2..=5 if ingest => Front::Ingest,
-            _ => Front::Log,
+        let layer = match source.below(8) {
+            0..=1 => Layer::Hub,
+            2..=5 if ingest => Layer::Ingest,
+            _ => Layer::Log,
         };
         let count = [3, 8, 16, 30, 50][source.below(5) as usize];
         let mut session = Session {
             durability,
-            front,
-            positioned: source.one_in(3),
-            large: source.one_in(4),
+            layer,
+            positioned_reads: source.one_in(3),
+            large_segments: source.one_in(4),
             threads,
             concurrent: threads && source.below(2) == 0,
             write_back: [0, 0, 10, 60][source.below(4) as usize],
-            clock_back: source.one_in(8),
-            retains: match source.below(12) {
-                0 if !threads => Retains::Unapplied,
-                1 if !threads => Retains::Nothing,
-                _ => Retains::Everything,
+            rewind_clock: source.one_in(8),
+            retain: match source.below(12) {
+                0 if !threads => Retain::Unconsumed,
+                1 if !threads => Retain::Nothing,
+                _ => Retain::Everything,
             },
             ops: Vec::new(),
-            faults: Faults::draw(source),
+            faults: Faults::generate(source),
             close: source.one_in(3),
-            survives: Left::draw(source),
+            crash: Crash::generate(source),
             recoveries: Vec::new(),
         };
         for _ in 0..source.below(3) {
-            let reach = [6, 20, 60][source.below(3) as usize];
-            let at = 1 + source.below(reach);
-            session.recoveries.push(Recovery { at, fails: source.one_in(4), survives: Left::draw(source) });
+            let max_call = [6, 20, 60][source.below(3) as usize];
+            let call = 1 + source.below(max_call);
+            session.recoveries.push(Recovery {
+                call,
+                fails: source.one_in(4),
+                crash: Crash::generate(source),
+            });
         }
         for _ in 0..count {
             if source.is_empty() {
                 break;
             }
-            session.ops.push(Op::draw(source));
+            session.ops.push(Op::generate(source));
         }
         session
     }
 }
 
 impl Faults {
-    fn draw(source: &mut Source<'_>) -> Faults {
+    fn generate(source: &mut Source<'_>) -> Faults {
         let mut faults = Faults::default();
-        let reach = [20, 60, 200, 600][source.below(4) as usize];
+        let max_call = [20, 60, 200, 600][source.below(4) as usize];
         if !source.one_in(6) {
-            faults.crash_at = Some(1 + source.below(reach));
+            faults.crash_at = Some(1 + source.below(max_call));
         }
         match source.below(10) {
-            0 => faults.fail_sync = Some(1 + source.below(reach / 4)),
-            1 => faults.fail.push(1 + source.below(reach)),
-            2 => faults.fail.extend((0..3).map(|_| 1 + source.below(reach))),
-            3 => faults.full_from = Some(1 + source.below(reach)),
+            0 => faults.fail_sync = Some(1 + source.below(max_call / 4)),
+            1 => faults.fail.push(1 + source.below(max_call)),
+            2 => faults.fail.extend((0..3).map(|_| 1 + source.below(max_call))),
+            3 => faults.full_from = Some(1 + source.below(max_call)),
             _ => {}
         }
         faults
     }
 }
 
-impl Left {
-    fn draw(source: &mut Source<'_>) -> Left {
+impl Crash {
+    fn generate(source: &mut Source<'_>) -> Crash {
         match source.below(8) {
-            0..=1 => Left::Killed,
-            2 => Left::Nothing,
-            3 => Left::Everything,
-            _ => Left::Chance(source.below(256) as u8),
+            0..=1 => Crash::Kill,
+            2 => Crash::LoseAll,
+            3 => Crash::KeepAll,
+            _ => Crash::KeepSome(source.below(256) as u8),
         }
     }
 }
 
 impl Op {
-    fn draw(source: &mut Source<'_>) -> Op {
+    fn generate(source: &mut Source<'_>) -> Op {
         let stream = source.below(STREAMS);
         let name = source.below(2);
         let count = 1 + source.below(4);
         match source.below(44) {
             0..=9 => {
-                let append_options = match source.below(10) {
-                    0..=3 => On::Nothing,
-                    4 => On::Offset,
-                    5 => On::WrongOffset,
-                    6..=7 => On::Producer(name),
-                    8 => On::Retry(name),
-                    _ => On::Old(name),
+                let mode = match source.below(10) {
+                    0..=3 => AppendMode::Unconditional,
+                    4 => AppendMode::Offset,
+                    5 => AppendMode::WrongOffset,
+                    6..=7 => AppendMode::Producer(name),
+                    8 => AppendMode::Retry(name),
+                    _ => AppendMode::Stale(name),
                 };
-                Op::Append { stream, count, len: draw_len(source), append_options }
+                Op::Append { stream, count, len: generate_len(source), mode }
             }
-            10..=14 => Op::Submit { stream, count, len: draw_len(source) },
+            10..=14 => Op::Submit { stream, count, len: generate_len(source) },
             15 => Op::Wait,
             16..=19 => Op::Advance { stream, name, to: source.below(256) as u8 },
             20 => Op::Rollback { stream, name, to: source.below(256) as u8 },
             21 => Op::DropCursor { stream, name },
             22..=23 => Op::Purge { stream, to: source.below(256) as u8 },
-            24..=25 => Op::PurgePassed { stream },
+            24..=25 => Op::PurgeConsumed { stream },
             26 => Op::Delete { stream },
             27 => Op::Checkpoint,
             28 => Op::Snapshot,
@@ -375,45 +364,43 @@ impl Op {
             33..=34 => Op::Read,
             35..=36 => Op::Follow,
             37 => Op::Pull { stream },
-            38 => Op::Room,
-            39 => Op::Continue { ahead: draw_ahead(source) },
-            40 => Op::ContinueStream { stream, ahead: draw_ahead(source) },
+            38 => Op::FreeSpace,
+            39 => Op::SkipSeqIds { gap: generate_gap(source) },
+            40 => Op::SkipOffsets { stream, gap: generate_gap(source) },
             41..=42 => {
-                // Most often there is a stream without records only at first.
+                // The fork only succeeds if the target is empty, which is most likely early in a program.
                 let target = source.below(STREAMS);
                 Op::Fork { source: stream, stream: target, from: source.below(256) as u8 }
             }
             _ => Op::Append {
                 stream,
                 count: 1 + source.below(40),
-                len: draw_len(source),
-                append_options: On::Nothing,
+                len: generate_len(source),
+                mode: AppendMode::Unconditional,
             },
         }
     }
-}
 
-impl Op {
-    fn draw_wear(source: &mut Source<'_>) -> Op {
+    fn generate_recycling(source: &mut Source<'_>) -> Op {
         let len = [300, 3_000, 9_000, 9_000, 15_000][source.below(5) as usize];
         let (stream, count) = (0, 1 + source.below(4));
         match source.below(24) {
-            0..=11 => Op::Append { stream, count, len, append_options: On::Nothing },
+            0..=11 => Op::Append { stream, count, len, mode: AppendMode::Unconditional },
             12 => Op::Submit { stream, count, len },
             13..=16 => Op::Purge { stream, to: 100 + source.below(156) as u8 },
             17..=18 => Op::Maintain,
             19 => Op::Compact,
             20 => Op::Read,
             21..=22 => Op::Follow,
-            _ => Op::draw(source),
+            _ => Op::generate(source),
         }
     }
 }
 
-fn draw_len(source: &mut Source<'_>) -> u32 {
+fn generate_len(source: &mut Source<'_>) -> u32 {
     [8, 20, 20, 300, 600, 3_000, 3_000, 9_000, 9_000, 30_000, 70_000][source.below(11) as usize]
 }
 
-fn draw_ahead(source: &mut Source<'_>) -> u64 {
+fn generate_gap(source: &mut Source<'_>) -> u64 {
     [0, 1, 2, 40, 3_000][source.below(5) as usize]
 }

@@ -1,192 +1,185 @@
-//! One program, from an empty disk to the last recovery.
+//! Runs one program, from an empty disk to the final recovery.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::storage::{SimulatedStorage, Storage, Survives};
-use stratalog::{CompactOptions, Durability, Error, Log, Maintenance, Options, ReadMode, Retention, check};
+use stratalog::{CompactOptions, Durability, Error, Maintenance, Options, ReadMode, Retention, check};
 
-use crate::concurrent::Concurrent;
-use crate::draw::Random;
-use crate::front::Open;
+use crate::concurrent::{self, ConcurrentHistory};
+use crate::handle::Handle;
 use crate::history::History;
-use crate::observe::{Unseen, observe};
-use crate::payload::Coding;
-use crate::program::{Faults, Left, Program, Retains, Session};
-use crate::session::Living;
-use crate::state::stream_id;
-use crate::threads;
-use crate::violation::{Broken, Violation};
+use crate::observe::{ObserveError, observe};
+use crate::payload::Codec;
+use crate::program::{Crash, Faults, Layer, Program, Retain, Session, SyncMode};
+use crate::session::SessionRunner;
+use crate::violation::Violation;
 
-/// What was tried.
+/// Counters for one or more program runs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct Stats {
     /// Programs run.
     pub programs: u64,
-    /// Operations done.
+    /// Operations executed.
     pub operations: u64,
-    /// Crashes that were recovered from.
-    pub cases: u64,
-    /// Storage calls that were made to fail.
+    /// Crashes simulated.
+    pub crashes: u64,
+    /// Faults injected.
     pub faults: u64,
     /// Storage calls.
     pub calls: u64,
 }
 
-impl Counts {
-    /// Adds what somebody else has tried.
-    pub fn add(&mut self, other: Counts) {
+impl Stats {
+    pub(crate) fn add(&mut self, other: Stats) {
         self.programs += other.programs;
         self.operations += other.operations;
-        self.cases += other.cases;
+        self.crashes += other.crashes;
         self.faults += other.faults;
         self.calls += other.calls;
     }
 }
 
-/// The storage that a log gets, over the simulated disk: itself, or one with a defect, to see whether
-/// the checker finds it.
-pub type Wrap = dyn Fn(&SimulatedStorage) -> Arc<dyn Storage> + Sync;
+/// Wraps the simulated disk before the log uses it. Tests of the checker use this to inject defects.
+pub type StorageWrapper = dyn Fn(&SimulatedStorage) -> Arc<dyn Storage> + Sync;
 
-/// The simulated disk as it is.
-pub fn plain(storage: &SimulatedStorage) -> Arc<dyn Storage> {
+/// A [`StorageWrapper`] that uses the simulated disk unchanged.
+pub fn passthrough(storage: &SimulatedStorage) -> Arc<dyn Storage> {
     Arc::new(storage.clone())
 }
 
-/// Runs a program and says what was tried; a panic is a violation, too.
-///
-/// # Errors
-/// The first promise that was not kept.
-pub fn run(program: &Program, wrap: &Wrap) -> (Counts, Result<(), Violation>) {
+/// Runs `program` and returns its stats and the first violation, if any. A panic counts as a violation.
+pub fn run(program: &Program, wrap: &StorageWrapper) -> (Stats, Result<(), Violation>) {
     let mut run = Run {
         program,
         wrap,
-        coding: Coding { ingest: program.ingest },
+        codec: Codec { ingest: program.ingest },
         storage: SimulatedStorage::new(program.disk_seed),
         history: History::default(),
-        random: Random(program.disk_seed ^ 0xC0FF_EE00),
+        rng: fastrand::Rng::with_seed(program.disk_seed ^ 0xC0FF_EE00),
         next_number: 1,
         concurrent: None,
         session: 0,
         op: None,
-        counts: Counts { programs: 1, ..Counts::default() },
+        stats: Stats { programs: 1, ..Stats::default() },
     };
-    let outcome = catch_unwind(AssertUnwindSafe(|| run.all()));
-    let outcome = outcome.unwrap_or_else(|panic| {
+    let result = catch_unwind(AssertUnwindSafe(|| run.run_sessions()));
+    let result = result.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
-        Err(Broken::new("P10", "no panic", text.unwrap_or_default()))
+        Err(Violation::new("P10", "no panic", text.unwrap_or_default()))
     });
-    (run.counts, outcome.map_err(|broken| broken.at(run.session, run.op)))
+    (run.stats, result.map_err(|violation| Violation { session: run.session, op: run.op, ..violation }))
 }
 
+/// The state of a program run that persists across sessions.
 pub(crate) struct Run<'a> {
     pub(crate) program: &'a Program,
-    wrap: &'a Wrap,
-    pub(crate) coding: Coding,
+    wrap: &'a StorageWrapper,
+    pub(crate) codec: Codec,
     pub(crate) storage: SimulatedStorage,
     pub(crate) history: History,
-    pub(crate) random: Random,
-    /// No two records of a program are the same.
+    pub(crate) rng: fastrand::Rng,
+    /// The next unused record number.
     pub(crate) next_number: u64,
-    /// What several threads did in the last session, and whether the power went since.
-    concurrent: Option<(Concurrent, bool)>,
+    /// The history of the previous session if it was concurrent, and whether power was lost since.
+    concurrent: Option<(ConcurrentHistory, bool)>,
     session: usize,
     pub(crate) op: Option<usize>,
-    pub(crate) counts: Counts,
+    pub(crate) stats: Stats,
 }
 
 pub(crate) fn options(session: &Session) -> Options {
-    let scale = if session.large { 2 } else { 1 };
-    let everything = Retention::new().max_age(Duration::from_micros(1));
-    let (up_to_cursors, past_cursors) = match session.retains {
-        Retains::Everything => (Retention::new(), Retention::new()),
-        Retains::Unapplied => (everything, Retention::new()),
-        Retains::Nothing => (Retention::new(), everything),
+    let scale = if session.large_segments { 2 } else { 1 };
+    let expire_all = Retention::new().max_age(Duration::from_micros(1));
+    let (up_to_cursors, past_cursors) = match session.retain {
+        Retain::Everything => (Retention::new(), Retention::new()),
+        Retain::Unconsumed => (expire_all, Retention::new()),
+        Retain::Nothing => (Retention::new(), expire_all),
     };
     Options::new()
         .retention_up_to_cursors(up_to_cursors)
         .retention_past_cursors(past_cursors)
         .durability(match session.durability {
-            0 => Durability::Sync,
-            1 => Durability::Buffered,
-            _ => Durability::SyncEvery(Duration::from_millis(2)),
+            SyncMode::Always => Durability::Sync,
+            SyncMode::Buffered => Durability::Buffered,
+            SyncMode::Periodic => Durability::SyncEvery(Duration::from_millis(2)),
         })
-        .read_mode(if session.positioned { ReadMode::Positioned } else { ReadMode::Mapped })
+        .read_mode(if session.positioned_reads { ReadMode::Positioned } else { ReadMode::Mapped })
         .segment_bytes(scale * (64 << 10))
         .checkpoint_bytes(scale * (64 << 10))
         .idle_witness(Duration::from_millis(1))
-        // Threads begin with it later than any session here ends.
-        .compact_in_background((!session.positioned).then(|| CompactOptions::new().dead_share(0.2)))
-        // In most sessions, and now and then not.
-        .recycle(!(session.large && session.positioned))
+        // Only `Op::Maintain` triggers this: sessions end before a background thread would start compacting.
+        .compact_in_background((!session.positioned_reads).then(|| CompactOptions::new().dead_share(0.2)))
+        // Recycling is enabled in most sessions.
+        .recycle(!(session.large_segments && session.positioned_reads))
         .maintenance(if session.threads { Maintenance::Threads } else { Maintenance::Caller })
 }
 
 impl Run<'_> {
-    fn all(&mut self) -> Result<(), Broken> {
+    fn run_sessions(&mut self) -> Result<(), Violation> {
         let sessions = &self.program.sessions;
-        for (at, session) in sessions.iter().enumerate() {
-            (self.session, self.op) = (at, None);
-            self.live(session)?;
-            let next = sessions.get(at + 1).unwrap_or(session);
+        for (index, session) in sessions.iter().enumerate() {
+            (self.session, self.op) = (index, None);
+            self.run_session(session)?;
+            let next = sessions.get(index + 1).unwrap_or(session);
             for recovery in &session.recoveries {
                 let mut faults = Faults::default();
                 if recovery.fails {
-                    faults.fail.push(recovery.at);
+                    faults.fail.push(recovery.call);
                 } else {
-                    faults.crash_at = Some(recovery.at);
+                    faults.crash_at = Some(recovery.call);
                 }
-                self.arm(&faults);
-                let open = self.open(next)?;
-                self.leave(recovery.survives)?;
-                drop(open);
+                self.inject_faults(&faults);
+                let handle = self.open(next)?;
+                self.crash(recovery.crash)?;
+                drop(handle);
             }
         }
         let Some(last) = sessions.last() else { return Ok(()) };
         self.op = None;
-        let open = self.open(last)?;
-        let closed = open.map_or(Ok(()), |open| open.close());
-        closed.map_err(|error| Broken::new("P9", "a log that can be closed", error.to_string()))?;
+        let handle = self.open(last)?;
+        let result = handle.map_or(Ok(()), |handle| handle.close());
+        result.map_err(|error| Violation::new("P9", "a successful close", error.to_string()))?;
         self.verify()
     }
 
-    fn live(&mut self, session: &Session) -> Result<(), Broken> {
+    fn run_session(&mut self, session: &Session) -> Result<(), Violation> {
         self.storage.write_back(session.write_back);
-        if session.clock_back {
+        if session.rewind_clock {
             self.storage.set_clock(500_000);
         }
-        self.arm(&session.faults);
-        let open = self.open(session)?;
-        if let Some(open) = open.as_ref().filter(|_| session.concurrent) {
-            let mut concurrent = threads::live(self, session, open.log())?;
-            if session.close && open.close().is_ok() {
-                concurrent.all_durable();
+        self.inject_faults(&session.faults);
+        let handle = self.open(session)?;
+        if let Some(handle) = handle.as_ref().filter(|_| session.concurrent) {
+            let mut concurrent = concurrent::run_session(self, session, handle.log())?;
+            if session.close && handle.close().is_ok() {
+                concurrent.mark_all_durable();
             }
             self.concurrent = Some((concurrent, false));
-            return self.leave(session.survives);
+            return self.crash(session.crash);
         }
-        let mut living = Living::new(session, open);
-        for (at, op) in session.ops.iter().enumerate() {
-            if self.storage.crashed().is_some() || living.open.is_none() {
+        let mut runner = SessionRunner::new(session, handle);
+        for (index, op) in session.ops.iter().enumerate() {
+            if self.storage.crashed().is_some() || runner.handle.is_none() {
                 break;
             }
-            self.op = Some(at);
-            self.counts.operations += 1;
-            living.step(self, op)?;
+            self.op = Some(index);
+            self.stats.operations += 1;
+            runner.step(self, op)?;
         }
         self.op = Some(session.ops.len());
         if session.close {
-            living.close(self)?;
+            runner.close(self)?;
         }
-        living.end(self);
-        let left = self.leave(session.survives);
-        drop(living);
-        left
+        runner.end(self);
+        let result = self.crash(session.crash);
+        drop(runner);
+        result
     }
 
-    fn arm(&self, faults: &Faults) {
+    fn inject_faults(&self, faults: &Faults) {
         let before = self.storage.calls();
         if let Some(call) = faults.crash_at {
             self.storage.crash_at_call(before + call);
@@ -204,95 +197,84 @@ impl Run<'_> {
         (self.wrap)(&self.storage)
     }
 
-    /// Everything there is was appended before now.
-    pub(crate) fn let_time_pass(&self) {
-        // Further than any clock that was set, and further each time.
-        self.storage.set_clock(1_000_000_000_000 + 1_000_000 * self.counts.operations as i64);
+    /// Advances the clock past the timestamp of every record.
+    pub(crate) fn advance_clock(&self) {
+        // This exceeds any earlier clock setting and grows with each operation.
+        self.storage.set_clock(1_000_000_000_000 + 1_000_000 * self.stats.operations as i64);
     }
 
-    /// The SeqId up to which a stream is purged.
-    pub(crate) fn purge_point(&self, log: &Log, stream: u64) -> u64 {
-        log.purge_point(stream_id(stream)).map_or(0, |point| point.seq_id.0)
-    }
-
-    /// What goes wrong has a reason.
-    pub(crate) fn excused(&self, injected_before: u64) -> bool {
+    /// Returns whether the disk has crashed or more than `injected_before` faults have been injected.
+    pub(crate) fn may_fail(&self, injected_before: u64) -> bool {
         self.storage.injected() > injected_before || self.storage.crashed().is_some()
     }
 
-    /// Opens the log, which must go well unless something was made to fail, and must then be as it may.
-    pub(crate) fn open(&mut self, session: &Session) -> Result<Option<Open>, Broken> {
+    /// Opens the log and checks the recovered state. Returns `None` if an injected fault prevents this.
+    pub(crate) fn open(&mut self, session: &Session) -> Result<Option<Handle>, Violation> {
         let injected = self.storage.injected();
-        let front = if self.program.ingest || session.front == crate::program::Front::Hub {
-            session.front
-        } else {
-            crate::program::Front::Log
-        };
-        let open = match Open::new(front, &options(session), (self.wrap)(&self.storage)) {
-            Ok(open) => open,
-            Err(_) if self.excused(injected) => return Ok(None),
+        let layer =
+            if self.program.ingest || session.layer == Layer::Hub { session.layer } else { Layer::Log };
+        let handle = match Handle::new(layer, &options(session), (self.wrap)(&self.storage)) {
+            Ok(handle) => handle,
+            Err(_) if self.may_fail(injected) => return Ok(None),
             Err(error) => {
-                return Err(Broken::new("P8", "a log that opens after a crash", error.to_string()));
+                return Err(Violation::new("P8", "successful recovery", error.to_string()));
             }
         };
-        match observe(open.log(), self.coding, true) {
-            Ok(seen) => {
-                if !self.program.passes_cursors() {
-                    seen.check_purges()?;
+        match observe(handle.log(), self.codec) {
+            Ok(observed) => {
+                if !self.program.purges_past_cursors() {
+                    observed.check_purges()?;
                 }
                 let state = match self.concurrent.take() {
-                    None => self.history.find(&seen)?,
+                    None => self.history.find(&observed)?,
                     Some((concurrent, power_lost)) => {
-                        concurrent.check(&seen, power_lost)?;
-                        concurrent.becomes(seen)
+                        concurrent.check(&observed, power_lost)?;
+                        concurrent.next_state(observed)
                     }
                 };
                 self.history.restart(state);
-                Ok(Some(open))
+                Ok(Some(handle))
             }
-            Err(Unseen::Broken(broken)) => Err(broken),
-            Err(Unseen::Error(_)) if self.excused(injected) => Ok(None),
-            Err(Unseen::Error(error)) => {
-                Err(Broken::new("P1", "a recovered log that can be read", error.to_string()))
-            }
+            Err(ObserveError::Log(_)) if self.may_fail(injected) => Ok(None),
+            Err(error) => Err(error.into_violation("P1", "a readable log after recovery")),
         }
     }
 
-    /// The process dies, or the power goes; the disk is then what that leaves.
-    fn leave(&mut self, left: Left) -> Result<(), Broken> {
-        self.counts.cases += 1;
-        self.counts.faults += self.storage.injected();
-        self.counts.calls += self.storage.calls();
+    /// Simulates a crash and replaces the disk with the resulting image.
+    fn crash(&mut self, kind: Crash) -> Result<(), Violation> {
+        self.stats.crashes += 1;
+        self.stats.faults += self.storage.injected();
+        self.stats.calls += self.storage.calls();
         let image = self.storage.crashed().unwrap_or_else(|| self.storage.after_kill());
-        let survives = match left {
-            Left::Killed => None,
-            Left::Nothing => Some(Survives::Nothing),
-            Left::Everything => Some(Survives::Everything),
-            Left::Chance(chance) => Some(Survives::Chance(chance)),
+        let survives = match kind {
+            Crash::Kill => None,
+            Crash::LoseAll => Some(Survives::Nothing),
+            Crash::KeepAll => Some(Survives::Everything),
+            Crash::KeepSome(chance) => Some(Survives::Chance(chance)),
         };
         self.storage = match survives {
             None => image,
             Some(survives) => {
                 self.history.power_lost();
                 self.concurrent.iter_mut().for_each(|(_, power_lost)| *power_lost = true);
-                image.after_power_cut(survives, self.random.number())
+                image.after_power_cut(survives, self.rng.u64(..))
             }
         };
         self.storage.set_capacity(None);
         self.verify()
     }
 
-    /// What a crash leaves is no damage.
-    fn verify(&self) -> Result<(), Broken> {
+    /// Checks that the disk contains no corruption.
+    fn verify(&self) -> Result<(), Violation> {
         match check::verify(&self.storage, &mut |_| ()) {
             Ok(report) if report.is_clean() => Ok(()),
             Ok(report) => {
                 let findings: Vec<_> = report.findings.iter().map(ToString::to_string).collect();
-                Err(Broken::new("P7", "no damage after a crash", findings.join("\n  ")))
+                Err(Violation::new("P7", "no corruption after a crash", findings.join("\n  ")))
             }
-            // Nothing was written yet; whether it should have been, the next open tells.
+            // The log was never created. The next open detects whether that lost any data.
             Err(Error::NotALog { .. }) => Ok(()),
-            Err(error) => Err(Broken::new("P7", "a log that can be verified", error.to_string())),
+            Err(error) => Err(Violation::new("P7", "successful verification", error.to_string())),
         }
     }
 }

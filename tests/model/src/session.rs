@@ -1,202 +1,210 @@
-//! One session of a log: operations, one after the other, each compared with the model at once.
+//! Runs the operations of a session sequentially and checks each result against the model.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use stratalog::storage::{SimulatedStorage, Survives};
-use stratalog::{CompactOptions, Error, Log, PendingAppend, Pull, check};
+use stratalog::{
+    CompactOptions, Error, Log, LogOffset, PendingAppend, Pull, PullOptions, SeqId, Start, check,
+};
 
-use crate::front::Open;
-use crate::observe::{Unseen, observe};
-use crate::program::{Op, Session};
-use crate::run::Run;
-use crate::state::{State, Step, cursor_name, stream_id};
-use crate::violation::Broken;
+use crate::handle::{AssignedIds, Conditions, Handle};
+use crate::observe::{ObserveError, identify, observe};
+use crate::payload::RecordId;
+use crate::program::{AppendMode, Op, Retain, STREAMS, Session, SyncMode};
+use crate::run::{Run, options};
+use crate::state::{Entry, State, Step, cursor_name, producer_id, stream_id};
+use crate::violation::{CheckResult, Violation};
 
-pub(crate) type Outcome = Result<(), Broken>;
-
-pub(crate) struct Living<'a> {
-    pub(crate) session: &'a Session,
-    pub(crate) open: Option<Open>,
-    /// Submitted and not known to be committed, oldest first.
-    pub(crate) pending: Vec<(PendingAppend, Step)>,
-    pub(crate) follower: Option<Log>,
-    /// The newest SeqId when a follower looked last.
-    pub(crate) looked_at: Option<u64>,
-    pub(crate) pulls: Vec<(u64, u64, Pull)>,
-    /// What the inline subscription must have been called with.
-    pub(crate) due: usize,
-    /// A log that has said so acknowledges nothing more.
-    pub(crate) poisoned: bool,
-    /// Storage calls that had failed before the operation at hand.
+pub(crate) struct SessionRunner<'a> {
+    session: &'a Session,
+    /// `None` if an injected fault prevented the log from opening.
+    pub(crate) handle: Option<Handle>,
+    /// Batches in flight, oldest first.
+    pending: Vec<(PendingAppend, Step)>,
+    follower: Option<Log>,
+    /// The last committed SeqId when the follower was last refreshed.
+    last_refresh_seq: Option<u64>,
+    /// The open pulls, each with its stream and next expected log offset.
+    pulls: Vec<(u64, u64, Pull)>,
+    /// The number of records that the inline subscription must have received.
+    expected_deliveries: usize,
+    /// Whether the log has reported that it is poisoned. It must not acknowledge any later write.
+    poisoned: bool,
+    /// The number of faults injected before the current operation.
     injected: u64,
 }
 
-impl<'a> Living<'a> {
-    pub(crate) fn new(session: &'a Session, open: Option<Open>) -> Self {
-        Living {
+impl<'a> SessionRunner<'a> {
+    pub(crate) fn new(session: &'a Session, handle: Option<Handle>) -> Self {
+        SessionRunner {
             session,
-            open,
+            handle,
             pending: Vec::new(),
             follower: None,
-            looked_at: None,
+            last_refresh_seq: None,
             pulls: Vec::new(),
-            due: 0,
+            expected_deliveries: 0,
             poisoned: false,
             injected: 0,
         }
     }
 
-    pub(crate) fn step(&mut self, run: &mut Run<'_>, op: &Op) -> Outcome {
+    pub(crate) fn step(&mut self, run: &mut Run<'_>, op: &Op) -> CheckResult {
         self.injected = run.storage.injected();
         match *op {
-            Op::Append { stream, count, len, append_options } => {
-                self.append(run, stream, count, len, append_options)?
-            }
+            Op::Append { stream, count, len, mode } => self.append(run, stream, count, len, mode)?,
             Op::Submit { stream, count, len } => self.submit(run, stream, count, len)?,
-            Op::Wait => self.resolve(run, true)?,
+            Op::Wait => self.settle_pending(run, true)?,
             Op::Advance { stream, name, to } => self.advance(run, stream, name, to)?,
             Op::Rollback { stream, name, to } => self.rollback(run, stream, name, to)?,
             Op::DropCursor { stream, name } => {
-                let known = run.history.live.cursors.contains_key(&(stream, name));
-                let dropped = self.log_call(|open| open.drop_cursor(stream, cursor_name(name)));
-                let step = known.then_some(Step::DropCursor { stream, name });
-                if let Some(dropped) = self.control(run, dropped, step)?
-                    && dropped != known
+                let exists = run.history.live.cursors.contains_key(&(stream, name));
+                let dropped = self.with_handle(|handle| handle.drop_cursor(stream, cursor_name(name)));
+                let step = exists.then_some(Step::DropCursor { stream, name });
+                if let Some(dropped) = self.record_control(run, dropped, step)?
+                    && dropped != exists
                 {
-                    return Err(Broken::new("P6", format!("a cursor: {known}"), format!("{dropped}")));
+                    return Err(Violation::new(
+                        "P6",
+                        format!("drop_cursor to return {exists}"),
+                        format!("{dropped}"),
+                    ));
                 }
             }
             Op::Purge { stream, to } => self.purge(run, stream, to)?,
-            Op::PurgePassed { stream } => {
-                let least = run.history.live.least_cursor(stream);
-                let step = least.filter(|to| *to > run.history.live.stream(stream).purged);
+            Op::PurgeConsumed { stream } => {
+                let min_cursor = run.history.live.min_cursor(stream);
+                let step = min_cursor.filter(|to| *to > run.history.live.stream(stream).purged);
                 let step = step.map(|to| Step::Purge { stream, to });
-                let purged = self.log_call(|open| open.purge_passed(stream));
-                if let Some(purged) = self.control(run, purged, step)?
-                    && purged.is_some() != least.is_some()
+                let purged = self.with_handle(|handle| handle.purge_passed(stream));
+                if let Some(purged) = self.record_control(run, purged, step)?
+                    && purged.is_some() != min_cursor.is_some()
                 {
-                    return Err(Broken::new("P6", format!("a purge up to {least:?}"), format!("{purged:?}")));
+                    return Err(Violation::new(
+                        "P6",
+                        format!("a purge up to {min_cursor:?}"),
+                        format!("{purged:?}"),
+                    ));
                 }
             }
             Op::Delete { stream } => {
-                self.resolve(run, true)?;
+                self.settle_pending(run, true)?;
                 let live = &run.history.live;
-                let held = live.stream(stream);
-                let step = (held.newest() > held.purged || live.least_cursor(stream).is_some())
+                let contents = live.stream(stream);
+                let step = (contents.last_offset() > contents.purged || live.min_cursor(stream).is_some())
                     .then_some(Step::Delete { stream });
-                let deleted = self.log_call(|open| open.delete(stream));
-                self.control(run, deleted, step)?;
+                let result = self.with_handle(|handle| handle.delete(stream));
+                self.record_control(run, result, step)?;
             }
             Op::Checkpoint => {
-                let written = self.log_call(|open| open.log().checkpoint());
-                self.control(run, written, None)?;
+                let result = self.with_handle(|handle| handle.log().checkpoint());
+                self.record_control(run, result, None)?;
             }
             Op::Sync => {
-                // It covers what is committed by then.
-                self.resolve(run, self.session.threads)?;
-                let synced = self.log_call(|open| open.log().sync());
-                if self.control(run, synced, None)?.is_some() {
-                    run.history.all_durable();
+                // A sync only covers batches that are already committed.
+                self.settle_pending(run, self.session.threads)?;
+                let result = self.with_handle(|handle| handle.log().sync());
+                if self.record_control(run, result, None)?.is_some() {
+                    run.history.mark_all_durable();
                 }
             }
             Op::Maintain => self.maintain(run)?,
             Op::Snapshot => self.snapshot(run)?,
             Op::Compact => {
-                let compacted = self.log_call(|open| open.log().compact(&CompactOptions::new()));
-                if let Some(report) = self.control(run, compacted, None)?
+                let result = self.with_handle(|handle| handle.log().compact(&CompactOptions::new()));
+                if let Some(report) = self.record_control(run, result, None)?
                     && !report.damaged.is_empty()
                 {
-                    return Err(Broken::new("P7", "no damage", report.damaged.join("\n  ")));
+                    return Err(Violation::new("P7", "no corruption", report.damaged.join("\n  ")));
                 }
             }
             Op::Reopen { close } => self.reopen(run, close)?,
             Op::Read => self.read(run)?,
             Op::Follow => self.follow(run)?,
             Op::Pull { stream } => self.pull(run, stream)?,
-            Op::Room => run.storage.set_capacity(None),
-            Op::Continue { ahead } => self.go_on(run, ahead)?,
-            Op::ContinueStream { stream, ahead } => self.stream_goes_on(run, stream, ahead)?,
+            Op::FreeSpace => run.storage.set_capacity(None),
+            Op::SkipSeqIds { gap } => self.skip_seq_ids(run, gap)?,
+            Op::SkipOffsets { stream, gap } => self.skip_offsets(run, stream, gap)?,
             Op::Fork { source, stream, from } => self.fork(run, source, stream, from)?,
         }
-        self.resolve(run, false)?;
-        self.what_is_durable(run);
+        self.settle_pending(run, false)?;
+        self.update_durable(run);
         self.check_delivered(run)
     }
 
-    fn what_is_durable(&self, run: &mut Run<'_>) {
-        let Some(open) = &self.open else { return };
-        if self.session.durability == 0 {
-            // Committed is durable.
-            run.history.all_durable();
+    fn update_durable(&self, run: &mut Run<'_>) {
+        let Some(handle) = &self.handle else { return };
+        if self.session.durability == SyncMode::Always {
+            run.history.mark_all_durable();
         } else {
-            run.history.durable_upto(open.log().durable().0);
+            run.history.mark_durable(handle.log().durable().0);
         }
     }
 
-    pub(crate) fn excused(&self, run: &Run<'_>) -> bool {
-        // The log's own threads fail at other times than the calls that tell of it.
+    /// Returns whether an injected fault can explain a failure of the current operation.
+    fn may_fail(&self, run: &Run<'_>) -> bool {
+        // A fault in a background thread may be reported by any later operation.
         let since = if self.session.threads { 0 } else { self.injected };
-        run.excused(since) || self.poisoned
+        run.may_fail(since) || self.poisoned
     }
 
-    /// A sync of the log's own threads failed beside a group that was just committed: any caller that waited
-    /// for that was not told so.
-    pub(crate) fn unsure(&self) -> bool {
+    /// Returns whether a failed write may have been committed anyway. This happens when a background sync
+    /// poisons the log between a group commit and its acknowledgement.
+    fn in_doubt(&self) -> bool {
         self.session.threads && self.poisoned
     }
 
-    /// Whether anything was made to fail in this session so far.
-    pub(crate) fn failed_before(&self, run: &Run<'_>) -> bool {
-        run.excused(0)
+    /// Returns whether any fault has been injected in this session.
+    fn fault_injected(&self, run: &Run<'_>) -> bool {
+        run.may_fail(0)
     }
 
-    pub(crate) fn has_reason(&self, run: &Run<'_>, error: &Error) -> bool {
-        self.excused(run) || (matches!(error, Error::Poisoned(_)) && self.failed_before(run))
+    fn is_expected_error(&self, run: &Run<'_>, error: &Error) -> bool {
+        self.may_fail(run) || (matches!(error, Error::Poisoned(_)) && self.fault_injected(run))
     }
 
-    pub(crate) fn log_call<T>(
-        &self,
-        call: impl FnOnce(&Open) -> stratalog::Result<T>,
-    ) -> stratalog::Result<T> {
-        self.open.as_ref().map_or(Err(Error::Closed), call)
+    fn with_handle<T>(&self, call: impl FnOnce(&Handle) -> stratalog::Result<T>) -> stratalog::Result<T> {
+        self.handle.as_ref().map_or(Err(Error::Closed), call)
     }
 
-    /// What every outcome of a write must be: a success, or a failure that has a reason.
-    pub(crate) fn judge<T>(
+    /// Checks that a write either succeeded or failed because of an injected fault (returning `None`).
+    fn check_write<T>(
         &mut self,
         run: &Run<'_>,
-        outcome: stratalog::Result<T>,
-    ) -> Result<Option<T>, Broken> {
-        match outcome {
+        result: stratalog::Result<T>,
+    ) -> Result<Option<T>, Violation> {
+        match result {
             Ok(_) if self.poisoned => {
-                Err(Broken::new("P9", "nothing acknowledged once poisoned", "a success"))
+                Err(Violation::new("P9", "a poisoned log to reject writes", "a success"))
             }
             Ok(value) => Ok(Some(value)),
-            Err(Error::Poisoned(_)) if self.failed_before(run) => {
+            Err(Error::Poisoned(_)) if self.fault_injected(run) => {
                 self.poisoned = true;
                 Ok(None)
             }
-            Err(_) if self.excused(run) => Ok(None),
-            Err(error) => Err(Broken::new("P9", "success, as nothing failed below", error.to_string())),
+            Err(_) if self.may_fail(run) => Ok(None),
+            Err(error) => Err(Violation::new("P9", "success when no fault was injected", error.to_string())),
         }
     }
 
-    /// What became of control records that are committed as one. After a failure the log itself says which count.
-    pub(crate) fn control<T>(
+    /// Checks the result of a control operation and adds its steps to the history. After a failure, the log
+    /// is queried to determine which steps took effect.
+    fn record_control<T>(
         &mut self,
         run: &mut Run<'_>,
-        outcome: stratalog::Result<T>,
+        result: stratalog::Result<T>,
         steps: impl IntoIterator<Item = Step>,
-    ) -> Result<Option<T>, Broken> {
-        let mut failed = self.resolved(run, self.session.threads)?;
-        let done = self.judge(run, outcome)?;
+    ) -> Result<Option<T>, Violation> {
+        let mut failed = self.drain_pending(run, self.session.threads)?;
+        let value = self.check_write(run, result)?;
         for step in steps {
-            let applied = done.is_some() || self.applied(&run.history.live, &step);
-            if applied && !self.unsure() {
+            let applied = value.is_some() || self.is_applied(&run.history.live, &step);
+            if applied && !self.in_doubt() {
                 run.history.fail(std::mem::take(&mut failed));
                 run.history.commit(step);
             } else {
-                // What was committed with it and not acknowledged may be there, or not.
+                // Unacknowledged batches from the same group may or may not have been committed.
                 if applied {
                     run.history.fail(vec![step.clone()]);
                 }
@@ -204,12 +212,12 @@ impl<'a> Living<'a> {
             }
         }
         run.history.fail(failed);
-        Ok(done)
+        Ok(value)
     }
 
-    fn applied(&self, live: &State, step: &Step) -> bool {
-        let Some(open) = &self.open else { return false };
-        let log = open.log();
+    fn is_applied(&self, live: &State, step: &Step) -> bool {
+        let Some(handle) = &self.handle else { return false };
+        let log = handle.log();
         let purged = |stream: u64| log.purge_point(stream_id(stream)).map_or(0, |point| point.log_offset.0);
         let cursor = |stream: u64, name: u64| log.cursor(stream_id(stream), cursor_name(name));
         match step {
@@ -220,159 +228,605 @@ impl<'a> Living<'a> {
             Step::DropCursor { stream, name } => cursor(*stream, *name).is_none(),
             Step::Purge { stream, to } => purged(*stream) >= *to,
             Step::Delete { stream } => {
-                purged(*stream) == live.stream(*stream).newest()
+                purged(*stream) == live.stream(*stream).last_offset()
                     && log.cursors_of(stream_id(*stream)).is_empty()
             }
             Step::Fork { stream, .. } => {
                 let stream = stream_id(*stream);
-                !log.cursors_of(stream).is_empty() || log.stream(stream).is_ok_and(|known| known.is_some())
+                !log.cursors_of(stream).is_empty() || log.stream(stream).is_ok_and(|info| info.is_some())
             }
-            Step::Continue { seq } => log.committed().0 >= *seq,
-            Step::ContinueStream { stream, offset } => purged(*stream) >= *offset,
+            Step::SkipSeqIds { seq } => log.committed().0 >= *seq,
+            Step::SkipOffsets { stream, offset } => purged(*stream) >= *offset,
         }
     }
 
-    fn advance(&mut self, run: &mut Run<'_>, stream: u64, name: u64, to: u8) -> Outcome {
+    fn advance(&mut self, run: &mut Run<'_>, stream: u64, name: u64, to: u8) -> CheckResult {
         let live = &run.history.live;
-        let held = live.stream(stream);
-        let at = live.cursors.get(&(stream, name)).copied().unwrap_or(0);
-        let Some((to, seq)) = place(live, stream, at.max(held.purged) + 1, held.newest(), to) else {
+        let contents = live.stream(stream);
+        let current = live.cursors.get(&(stream, name)).copied().unwrap_or(0);
+        let Some((to, seq)) =
+            pick_offset(live, stream, current.max(contents.purged) + 1, contents.last_offset(), to)
+        else {
             return Ok(());
         };
-        let moved = self.log_call(|open| open.advance(stream, cursor_name(name), seq));
-        let moved = self.control(run, moved, Some(Step::Cursor { stream, name, to }))?;
-        stands(moved.map(|cursor| cursor.log_offset.0), to)
+        let cursor = self.with_handle(|handle| handle.advance(stream, cursor_name(name), seq));
+        let cursor = self.record_control(run, cursor, Some(Step::Cursor { stream, name, to }))?;
+        check_offset(cursor.map(|cursor| cursor.log_offset.0), to)
     }
 
-    fn rollback(&mut self, run: &mut Run<'_>, stream: u64, name: u64, to: u8) -> Outcome {
+    fn rollback(&mut self, run: &mut Run<'_>, stream: u64, name: u64, to: u8) -> CheckResult {
         let live = &run.history.live;
-        let Some(at) = live.cursors.get(&(stream, name)).copied() else { return Ok(()) };
-        let Some((to, seq)) = place(live, stream, live.stream(stream).purged + 1, at, to) else {
+        let Some(current) = live.cursors.get(&(stream, name)).copied() else { return Ok(()) };
+        let Some((to, seq)) = pick_offset(live, stream, live.stream(stream).purged + 1, current, to) else {
             return Ok(());
         };
-        let step = (to < at).then_some(Step::Cursor { stream, name, to });
-        let moved = self.log_call(|open| open.rollback(stream, cursor_name(name), seq));
-        let moved = self.control(run, moved, step)?;
-        stands(moved.map(|cursor| cursor.log_offset.0), to)
+        let step = (to < current).then_some(Step::Cursor { stream, name, to });
+        let cursor = self.with_handle(|handle| handle.rollback(stream, cursor_name(name), seq));
+        let cursor = self.record_control(run, cursor, step)?;
+        check_offset(cursor.map(|cursor| cursor.log_offset.0), to)
     }
 
-    fn purge(&mut self, run: &mut Run<'_>, stream: u64, to: u8) -> Outcome {
+    fn purge(&mut self, run: &mut Run<'_>, stream: u64, to: u8) -> CheckResult {
         let live = &run.history.live;
-        let held = live.stream(stream);
-        let Some((to, seq)) = place(live, stream, held.purged + 1, held.newest(), to) else { return Ok(()) };
-        let refused = live.least_cursor(stream).is_some_and(|least| least < to);
-        let purged = self.log_call(|open| open.purge(stream, seq));
-        if refused {
-            self.resolve(run, false)?;
+        let contents = live.stream(stream);
+        let Some((to, seq)) = pick_offset(live, stream, contents.purged + 1, contents.last_offset(), to)
+        else {
+            return Ok(());
+        };
+        let blocked = live.min_cursor(stream).is_some_and(|min_cursor| min_cursor < to);
+        let purged = self.with_handle(|handle| handle.purge(stream, seq));
+        if blocked {
+            self.settle_pending(run, false)?;
             return match purged {
                 Err(Error::Held { .. }) => Ok(()),
-                Err(error) if self.has_reason(run, &error) => Ok(()),
-                other => Err(Broken::new("P6", "a purge held up by a cursor", format!("{other:?}"))),
+                Err(error) if self.is_expected_error(run, &error) => Ok(()),
+                other => Err(Violation::new("P6", "a cursor to block the purge", format!("{other:?}"))),
             };
         }
-        let purged = self.control(run, purged, Some(Step::Purge { stream, to }))?;
-        stands(purged.map(|point| point.log_offset.0), to)
+        let purged = self.record_control(run, purged, Some(Step::Purge { stream, to }))?;
+        check_offset(purged.map(|point| point.log_offset.0), to)
     }
 
-    fn read(&mut self, run: &mut Run<'_>) -> Outcome {
-        self.resolve(run, true)?;
-        let Some(open) = &self.open else { return Ok(()) };
-        match observe(open.log(), run.coding, true) {
-            Ok(seen) if run.history.may_show(&seen, self.unsure()) => Ok(()),
-            Ok(seen) => {
-                let difference = run.history.live.difference(&seen).unwrap_or_default();
-                Err(Broken::new("P5", "what is committed, and all of it", difference))
+    fn read(&mut self, run: &mut Run<'_>) -> CheckResult {
+        self.settle_pending(run, true)?;
+        let Some(handle) = &self.handle else { return Ok(()) };
+        match observe(handle.log(), run.codec) {
+            Ok(observed) if run.history.permits(&observed, self.in_doubt()) => Ok(()),
+            Ok(observed) => {
+                let difference = run.history.live.difference(&observed).unwrap_or_default();
+                Err(Violation::new("P5", "exactly the committed records", difference))
             }
-            Err(Unseen::Broken(broken)) => Err(broken),
-            Err(Unseen::Error(_)) if self.excused(run) => Ok(()),
-            Err(Unseen::Error(error)) => Err(Broken::new("P5", "a log that can be read", error.to_string())),
+            Err(ObserveError::Log(_)) if self.may_fail(run) => Ok(()),
+            Err(error) => Err(error.into_violation("P5", "a readable log")),
         }
     }
 
-    /// A copy opens as a log that was closed, and shows what the log shows, also after a power cut.
-    fn snapshot(&mut self, run: &mut Run<'_>) -> Outcome {
-        self.resolve(run, true)?;
-        let target = SimulatedStorage::new(run.random.number());
-        let taken = self.log_call(|open| open.log().snapshot_to(&target));
-        if self.control(run, taken, None)?.is_none() {
+    /// Checks that a snapshot survives a power cut, opens without recovery and matches the log.
+    fn snapshot(&mut self, run: &mut Run<'_>) -> CheckResult {
+        self.settle_pending(run, true)?;
+        let target = SimulatedStorage::new(run.rng.u64(..));
+        let result = self.with_handle(|handle| handle.log().snapshot_to(&target));
+        if self.record_control(run, result, None)?.is_none() {
             return Ok(());
         }
-        run.history.all_durable();
-        let left = target.after_power_cut(Survives::Nothing, 0);
-        let broken = |error: Error| Broken::new("P1", "a copy that opens", error.to_string());
-        let verified = check::verify(&left, &mut |_| ()).map_err(broken)?;
-        if !verified.is_clean() {
-            return Err(Broken::new("P7", "a copy without damage", format!("{:?}", verified.findings)));
+        run.history.mark_all_durable();
+        let image = target.after_power_cut(Survives::Nothing, 0);
+        let unreadable = |error: Error| Violation::new("P1", "a readable snapshot", error.to_string());
+        let report = check::verify(&image, &mut |_| ()).map_err(unreadable)?;
+        if !report.is_clean() {
+            return Err(Violation::new(
+                "P7",
+                "a snapshot without corruption",
+                format!("{:?}", report.findings),
+            ));
         }
-        let copy = crate::run::options(self.session).open_storage(Arc::new(left)).map_err(broken)?;
-        if !copy.recovery().clean {
-            return Err(Broken::new("P8", "a copy that was closed", format!("{:?}", copy.recovery())));
+        let snapshot = options(self.session).open_storage(Arc::new(image)).map_err(unreadable)?;
+        if !snapshot.recovery().clean {
+            return Err(Violation::new(
+                "P8",
+                "a cleanly closed snapshot",
+                format!("{:?}", snapshot.recovery()),
+            ));
         }
-        match observe(&copy, run.coding, true) {
-            Ok(seen) if run.history.may_show(&seen, self.unsure()) => Ok(()),
-            Ok(seen) => {
-                let difference = run.history.live.difference(&seen).unwrap_or_default();
-                Err(Broken::new("P1", "a copy with all that the log has", difference))
+        match observe(&snapshot, run.codec) {
+            Ok(observed) if run.history.permits(&observed, self.in_doubt()) => Ok(()),
+            Ok(observed) => {
+                let difference = run.history.live.difference(&observed).unwrap_or_default();
+                Err(Violation::new("P1", "a snapshot that matches the log", difference))
             }
-            Err(Unseen::Broken(broken)) => Err(broken),
-            Err(Unseen::Error(error)) => Err(broken(error)),
+            Err(error) => Err(error.into_violation("P1", "a readable snapshot")),
         }
     }
 
-    fn reopen(&mut self, run: &mut Run<'_>, close: bool) -> Outcome {
+    fn reopen(&mut self, run: &mut Run<'_>, close: bool) -> CheckResult {
         if close {
             self.close(run)?;
         }
-        let Some(open) = self.open.take() else { return Ok(()) };
+        let Some(handle) = self.handle.take() else { return Ok(()) };
         self.pulls.clear();
-        drop(open);
-        self.resolve(run, true)?;
+        drop(handle);
+        self.settle_pending(run, true)?;
         self.poisoned = false;
-        (self.due, self.looked_at) = (0, None);
-        self.open = run.open(self.session)?;
+        (self.expected_deliveries, self.last_refresh_seq) = (0, None);
+        self.handle = run.open(self.session)?;
         Ok(())
     }
 
-    pub(crate) fn close(&mut self, run: &mut Run<'_>) -> Outcome {
-        if self.open.is_none() {
+    pub(crate) fn close(&mut self, run: &mut Run<'_>) -> CheckResult {
+        if self.handle.is_none() {
             return Ok(());
         }
         self.injected = run.storage.injected();
-        let closed = self.log_call(Open::close);
-        let clean = closed.is_ok();
-        match closed {
-            Err(error) if !self.has_reason(run, &error) => {
-                return Err(Broken::new("P9", "a log that can be closed", error.to_string()));
+        let result = self.with_handle(Handle::close);
+        let clean = result.is_ok();
+        match result {
+            Err(error) if !self.is_expected_error(run, &error) => {
+                return Err(Violation::new("P9", "a successful close", error.to_string()));
             }
-            _ => self.resolve(run, true)?,
+            _ => self.settle_pending(run, true)?,
         }
         if clean {
-            run.history.all_durable();
+            run.history.mark_all_durable();
         }
         Ok(())
     }
 
-    /// What is on its way may be there after the crash.
+    /// Marks the batches in flight as failed, since they may or may not survive the crash.
     pub(crate) fn end(&mut self, run: &mut Run<'_>) {
-        let left = std::mem::take(&mut self.pending);
-        run.history.fail(left.into_iter().map(|(_, step)| step).collect());
+        run.history.fail(self.pending.drain(..).map(|(_, step)| step).collect());
+    }
+
+    /// Adds completed batches to the history. If `wait` is set, waits for all batches in flight.
+    fn settle_pending(&mut self, run: &mut Run<'_>, wait: bool) -> CheckResult {
+        let failed = self.drain_pending(run, wait)?;
+        run.history.fail(failed);
+        Ok(())
+    }
+
+    /// Like [`Self::settle_pending`], but returns the failed batches instead of recording them.
+    fn drain_pending(&mut self, run: &mut Run<'_>, wait: bool) -> Result<Vec<Step>, Violation> {
+        let mut failed = Vec::new();
+        let mut in_flight = Vec::new();
+        for (pending, step) in std::mem::take(&mut self.pending) {
+            // Batches complete in order, possibly during this loop, so stop polling at the first pending one.
+            let ready = if in_flight.is_empty() { pending.try_outcome() } else { None };
+            let Some(result) = ready.or_else(|| wait.then_some(Ok(pending.tentative()))) else {
+                in_flight.push((pending, step));
+                continue;
+            };
+            let result = if wait { pending.wait() } else { result };
+            // An acknowledgement remains valid even if the log was poisoned afterwards.
+            match result {
+                Ok(_) => self.commit_batch(run, step, None)?,
+                Err(error) => {
+                    self.poisoned |= matches!(error, Error::Poisoned(_)) && self.fault_injected(run);
+                    if !self.is_expected_error(run, &error) && !matches!(error, Error::Closed) {
+                        return Err(Violation::new(
+                            "P9",
+                            "success when no fault was injected",
+                            error.to_string(),
+                        ));
+                    }
+                    failed.push(step);
+                }
+            }
+        }
+        self.pending = in_flight;
+        Ok(failed)
+    }
+
+    fn commit_batch(&mut self, run: &mut Run<'_>, step: Step, first_offset: Option<u64>) -> CheckResult {
+        let Step::Batch { stream, records, .. } = &step else { return Ok(()) };
+        let live = &run.history.live;
+        let last_offset = live.stream(*stream).last_offset();
+        if first_offset.is_some_and(|offset| offset != last_offset + 1) {
+            let expected = format!("log offset {} of stream {stream}", last_offset + 1);
+            return Err(Violation::new("P4", expected, format!("{first_offset:?}")));
+        }
+        let mut last = live.last_seq;
+        for record in records {
+            let seq = record.seq.unwrap_or(0);
+            if seq <= last {
+                return Err(Violation::new("P4", format!("a SeqId above {last}"), seq.to_string()));
+            }
+            last = seq;
+        }
+        run.history.commit(step);
+        Ok(())
+    }
+
+    fn new_ids(&self, run: &mut Run<'_>, count: u64, len: u32) -> Vec<RecordId> {
+        let first = run.next_number;
+        let count = count.min(1 + 200_000 / u64::from(len.max(1)));
+        run.next_number += count;
+        (first..run.next_number).map(|number| RecordId { number, len }).collect()
+    }
+
+    fn append(
+        &mut self,
+        run: &mut Run<'_>,
+        stream: u64,
+        count: u64,
+        len: u32,
+        mode: AppendMode,
+    ) -> CheckResult {
+        let last_offset = run.history.live.stream(stream).last_offset() + self.in_flight_records(stream);
+        let last = |producer: u64| run.history.live.producers[producer as usize];
+        let mut conditions = Conditions::default();
+        let (mut stream, mut count, mut producer_sequence, mut original, mut must_fail) =
+            (stream, count, None, None, false);
+        match mode {
+            AppendMode::Unconditional => {}
+            AppendMode::Offset => conditions.next_offset = Some(last_offset + 1),
+            AppendMode::WrongOffset => {
+                conditions.next_offset = Some(last_offset + 2);
+                must_fail = true;
+            }
+            AppendMode::Producer(producer) => {
+                producer_sequence = Some((producer, last(producer).map_or(1, |last| last.sequence + 1)));
+            }
+            AppendMode::Retry(producer) => {
+                let Some(last) = last(producer) else { return Ok(()) };
+                (stream, original, producer_sequence) =
+                    (last.stream, Some(last), Some((producer, last.sequence)));
+                count = last.count;
+            }
+            AppendMode::Stale(producer) => {
+                let Some(last) = last(producer).filter(|last| last.sequence > 1) else { return Ok(()) };
+                (stream, must_fail, producer_sequence) =
+                    (last.stream, true, Some((producer, last.sequence - 1)));
+            }
+        }
+        conditions.producer = producer_sequence.map(|(producer, sequence)| (producer_id(producer), sequence));
+        let ids = self.new_ids(run, count, if original.is_some() { 8 } else { len });
+        let codec = run.codec;
+        let result = self.with_handle(|handle| handle.append(stream, &ids, conditions, codec));
+        // With background threads, an earlier batch may be acknowledged after this one.
+        let mut failed = self.drain_pending(run, self.session.threads)?;
+        if must_fail {
+            run.history.fail(failed);
+            return match result {
+                Err(Error::Conflict { .. } | Error::OldSequence { .. }) => Ok(()),
+                Err(error) if self.is_expected_error(run, &error) => Ok(()),
+                other => Err(Violation::new("P9", format!("{mode:?} to be rejected"), format!("{other:?}"))),
+            };
+        }
+        let appended = self.check_write(run, result)?;
+        let Some(AssignedIds { seq_ids, first_offset }) = appended else {
+            if original.is_none() {
+                let records = ids.iter().map(|id| Entry { id: *id, seq: None }).collect();
+                failed.push(Step::Batch { stream, records, producer_sequence });
+            }
+            run.history.fail(failed);
+            return Ok(());
+        };
+        run.history.fail(failed);
+        if let Some(last) = original {
+            let actual = (first_offset, seq_ids.len() as u64);
+            let expected = (last.first_offset, last.count);
+            if actual != expected {
+                return Err(Violation::new(
+                    "P4",
+                    format!("the original result {expected:?}"),
+                    format!("{actual:?}"),
+                ));
+            }
+            return Ok(());
+        }
+        if seq_ids.len() != ids.len() {
+            return Err(Violation::new("P4", format!("{} SeqIds", ids.len()), format!("{seq_ids:?}")));
+        }
+        let records = ids.iter().zip(seq_ids).map(|(id, seq)| Entry { id: *id, seq: Some(seq) }).collect();
+        self.commit_batch(run, Step::Batch { stream, records, producer_sequence }, Some(first_offset))?;
+        if stream == 0 {
+            self.expected_deliveries += ids.len();
+        }
+        Ok(())
+    }
+
+    /// Returns the number of records in flight for `stream`.
+    fn in_flight_records(&self, stream: u64) -> u64 {
+        let count = |step: &Step| match step {
+            Step::Batch { stream: owner, records, .. } if *owner == stream => records.len() as u64,
+            _ => 0,
+        };
+        self.pending.iter().map(|(_, step)| count(step)).sum()
+    }
+
+    fn submit(&mut self, run: &mut Run<'_>, stream: u64, count: u64, len: u32) -> CheckResult {
+        // A batch that bypasses the hub would reach the inline subscription asynchronously.
+        let stream = if matches!(self.handle, Some(Handle::Hub(..))) { stream.max(1) } else { stream };
+        let ids = self.new_ids(run, count, len);
+        let batch = run.codec.batch(&ids);
+        let next_offset = run.history.live.stream(stream).last_offset() + self.in_flight_records(stream) + 1;
+        let result = self.with_handle(|handle| handle.log().submit(stream_id(stream), &batch));
+        self.settle_pending(run, false)?;
+        let Some(pending) = self.check_write(run, result)? else { return Ok(()) };
+        let tentative = pending.tentative();
+        if !self.session.threads && tentative.first_log_offset.0 != next_offset {
+            let expected = format!("log offset {next_offset} of stream {stream}");
+            return Err(Violation::new("P4", expected, tentative.first_log_offset.to_string()));
+        }
+        let seqs = tentative.seq_ids();
+        let records = ids.iter().zip(seqs).map(|(id, seq)| Entry { id: *id, seq: Some(seq.0) }).collect();
+        self.pending.push((pending, Step::Batch { stream, records, producer_sequence: None }));
+        Ok(())
+    }
+
+    /// Runs maintenance. If retention is enabled, the clock is advanced first so that every record expires.
+    fn maintain(&mut self, run: &mut Run<'_>) -> CheckResult {
+        let mut purges = Vec::new();
+        if self.session.retain != Retain::Everything {
+            self.settle_pending(run, true)?;
+            run.advance_clock();
+            purges = retention_purges(&run.history.live, self.session.retain);
+        }
+        let result = self.with_handle(|handle| handle.log().run_maintenance());
+        self.record_control(run, result, purges).map(drop)
+    }
+
+    fn skip_seq_ids(&mut self, run: &mut Run<'_>, gap: u64) -> CheckResult {
+        self.settle_pending(run, true)?;
+        let try_next = || {
+            let next = self.handle.as_ref().map_or(1, |handle| handle.log().committed().0 + 1) + gap;
+            (next, self.with_handle(|handle| handle.log().continue_at(SeqId(next))))
+        };
+        let (mut next, mut result) = try_next();
+        // A background thread may have a control record in flight.
+        for _ in 0..if self.session.threads { 1_000 } else { 0 } {
+            if !matches!(result, Err(Error::OutOfRange { .. })) {
+                break;
+            }
+            std::thread::sleep(Duration::from_millis(1));
+            (next, result) = try_next();
+        }
+        let step = (gap > 0).then_some(Step::SkipSeqIds { seq: next - 1 });
+        self.record_control(run, result, step).map(drop)
+    }
+
+    fn skip_offsets(&mut self, run: &mut Run<'_>, stream: u64, gap: u64) -> CheckResult {
+        self.settle_pending(run, true)?;
+        // A gap in log offsets would stop the inline subscription.
+        let stream = if matches!(self.handle, Some(Handle::Hub(..))) { stream.max(1) } else { stream };
+        let contents = run.history.live.stream(stream);
+        let (last_offset, has_records) = (contents.last_offset(), contents.last_offset() > contents.purged);
+        let skip_to = |this: &Self, next: u64| {
+            this.with_handle(|handle| handle.log().continue_stream_at(stream_id(stream), LogOffset(next)))
+        };
+        if last_offset > 0 {
+            self.expect_rejected(run, skip_to(self, last_offset), "reusing a log offset")?;
+        }
+        let result = skip_to(self, last_offset + 1 + gap);
+        if has_records && gap > 0 {
+            return self.expect_rejected(run, result, "skipping log offsets in a non-empty stream");
+        }
+        let step = (gap > 0).then_some(Step::SkipOffsets { stream, offset: last_offset + gap });
+        self.record_control(run, result, step).map(drop)
+    }
+
+    fn fork(&mut self, run: &mut Run<'_>, source: u64, stream: u64, from: u8) -> CheckResult {
+        self.settle_pending(run, true)?;
+        // The inline subscription would receive inherited records, which the model does not count.
+        let stream = if matches!(self.handle, Some(Handle::Hub(..))) { stream.max(1) } else { stream };
+        let live = &run.history.live;
+        let (last_offset, cursor) = (live.stream(source).last_offset(), live.min_cursor(source));
+        let exists =
+            source == stream || live.stream(stream).last_offset() > 0 || live.min_cursor(stream).is_some();
+        let from = 1 + u64::from(from) * last_offset / 255;
+        let fork = |this: &Self, from| {
+            let (source, stream) = (stream_id(source), stream_id(stream));
+            this.with_handle(|handle| handle.log().fork(source, stream, LogOffset(from)).map(drop))
+        };
+        if exists {
+            return match fork(self, from) {
+                Err(Error::StreamExists { .. }) => Ok(()),
+                Err(error) if self.is_expected_error(run, &error) => Ok(()),
+                other => Err(Violation::new("P4", "a StreamExists error", format!("{other:?}"))),
+            };
+        }
+        self.expect_rejected(run, fork(self, last_offset + 2), "forking past the end of a stream")?;
+        let result = fork(self, from);
+        let step = (last_offset > 0 || cursor.is_some()).then_some(Step::Fork { source, stream, from });
+        self.record_control(run, result, step).map(drop)
+    }
+
+    fn expect_rejected(&mut self, run: &Run<'_>, result: stratalog::Result<()>, action: &str) -> CheckResult {
+        match result {
+            Err(Error::OutOfRange { .. } | Error::Invalid(_)) => Ok(()),
+            Err(error) if self.is_expected_error(run, &error) => Ok(()),
+            other => Err(Violation::new("P4", format!("an error for {action}"), format!("{other:?}"))),
+        }
+    }
+
+    /// Checks that a follower sees only committed records, in order and without gaps.
+    ///
+    /// With `Durability::Sync`, it must also see everything that was committed at its previous refresh,
+    /// provided that a later commit (a witness) proves those records durable.
+    fn follow(&mut self, run: &mut Run<'_>) -> CheckResult {
+        self.settle_pending(run, true)?;
+        if self.in_doubt() {
+            return Ok(());
+        }
+        match self.check_follower(run) {
+            Ok(()) | Err(ObserveError::Log(Error::Purged { .. } | Error::Gone { .. })) => {}
+            Err(ObserveError::Log(_)) if self.may_fail(run) => {}
+            Err(error) => return Err(error.into_violation("P5", "a readable follower")),
+        }
+        self.last_refresh_seq = Some(run.history.live.last_seq);
+        Ok(())
+    }
+
+    /// Refreshes or opens the follower and reads every stream. Drops the follower on error.
+    fn check_follower(&mut self, run: &Run<'_>) -> Result<(), ObserveError> {
+        let follower = match self.follower.take() {
+            Some(follower) => follower.refresh().map(|_| follower)?,
+            None => options(self.session).open_storage_read_only(run.storage())?,
+        };
+        let live = &run.history.live;
+        let witnessed = self.last_refresh_seq.filter(|seq| {
+            self.session.durability == SyncMode::Always && *seq < live.last_seq && !self.fault_injected(run)
+        });
+        for n in 0..STREAMS {
+            let mut next_offset = None;
+            for record in follower.stream_reader(stream_id(n), ..)? {
+                let record = record?;
+                let (owner, entry) = identify(run.codec, &record)?;
+                check_committed(live, owner, record.log_offset, entry)?;
+                if next_offset.is_some_and(|next_offset| next_offset != record.log_offset.0) {
+                    let actual = format!("log offset {} of stream {n}", record.log_offset);
+                    return Err(Violation::new("P5", format!("log offset {next_offset:?}"), actual).into());
+                }
+                next_offset = Some(record.log_offset.0 + 1);
+            }
+            let witnessed = |entry: &Entry| {
+                entry.seq.is_some_and(|seq| witnessed.is_some_and(|last_offset| seq <= last_offset))
+            };
+            // Inherited records predate the fork, and the fork itself may not have a witness yet.
+            let contents = live.stream(n);
+            let appended = contents.visible().filter(|(offset, _)| *offset > contents.inherited);
+            let last = appended.filter(|(_, entry)| witnessed(entry)).last();
+            if let Some((last, _)) = last
+                && next_offset.is_none_or(|next_offset| next_offset <= last)
+            {
+                let expected = format!("the follower to see stream {n} up to log offset {last}");
+                return Err(Violation::new(
+                    "P5",
+                    expected,
+                    format!("no records from {next_offset:?} onwards"),
+                )
+                .into());
+            }
+        }
+        self.follower = Some(follower);
+        Ok(())
+    }
+
+    /// Checks that a pull returns every committed record of its stream exactly once and in order.
+    fn pull(&mut self, run: &mut Run<'_>, stream: u64) -> CheckResult {
+        self.settle_pending(run, true)?;
+        if self.in_doubt() {
+            return Ok(());
+        }
+        let Some(hub) = self.handle.as_ref().and_then(Handle::hub) else { return Ok(()) };
+        let contents = run.history.live.stream(stream);
+        let index = self.pulls.iter().position(|(owner, ..)| *owner == stream);
+        let (mut next, mut pull) = match index {
+            Some(index) => {
+                let (_, next, pull) = self.pulls.swap_remove(index);
+                (next, pull)
+            }
+            None => {
+                let purged = hub.log().purge_point(stream_id(stream)).map_or(SeqId(0), |point| point.seq_id);
+                match hub.pull(stream_id(stream), PullOptions::new().start(Start::After(purged))) {
+                    Ok(pull) => (contents.purged + 1, pull),
+                    Err(_) if self.may_fail(run) => return Ok(()),
+                    Err(error) => {
+                        return Err(Violation::new("P5", "a pull from the purge point", error.to_string()));
+                    }
+                }
+            }
+        };
+        loop {
+            let records = match pull.next_batch(Some(Duration::ZERO)) {
+                Ok(records) if records.is_empty() => break,
+                Ok(records) => records,
+                Err(Error::Purged { .. } | Error::Gone { .. }) if next <= contents.purged => return Ok(()),
+                Err(_) if self.may_fail(run) => return Ok(()),
+                Err(error) => return Err(Violation::new("P5", "a successful pull", error.to_string())),
+            };
+            for record in records {
+                let (owner, entry) = identify(run.codec, &record)?;
+                check_committed(&run.history.live, owner, record.log_offset, entry)?;
+                if record.log_offset.0 != next {
+                    let actual = record.log_offset.to_string();
+                    return Err(Violation::new(
+                        "P5",
+                        format!("log offset {next} of stream {stream}"),
+                        actual,
+                    ));
+                }
+                next += 1;
+            }
+        }
+        if next <= contents.last_offset() && next > contents.purged {
+            let expected = format!("records of stream {stream} up to log offset {}", contents.last_offset());
+            return Err(Violation::new("P5", expected, format!("no records from {next} onwards")));
+        }
+        self.pulls.push((stream, next, pull));
+        Ok(())
+    }
+
+    /// Checks that the inline subscription received each record before its append returned.
+    fn check_delivered(&mut self, run: &Run<'_>) -> CheckResult {
+        let Some(Handle::Hub(_, delivered)) = &self.handle else { return Ok(()) };
+        if self.may_fail(run) || self.fault_injected(run) {
+            return Ok(());
+        }
+        let mut last = 0;
+        let records = delivered.lock();
+        for record in records.iter() {
+            let (owner, entry) = identify(run.codec, record)?;
+            check_committed(&run.history.live, owner, record.log_offset, entry)?;
+            if owner != 0 || record.log_offset.0 <= last {
+                let actual = format!("log offset {} of stream {owner} after {last}", record.log_offset);
+                return Err(Violation::new("P5", "each record of stream 0 once, in order", actual));
+            }
+            last = record.log_offset.0;
+        }
+        if records.len() != self.expected_deliveries {
+            let expected = format!("{} records delivered inline", self.expected_deliveries);
+            return Err(Violation::new("P5", expected, records.len().to_string()));
+        }
+        Ok(())
     }
 }
 
-/// A log_offset between two, and the SeqId there; `None` if there is none or nobody was told.
-fn place(live: &State, stream: u64, from: u64, upto: u64, to: u8) -> Option<(u64, u64)> {
-    if from > upto {
+/// Maps a relative position to a log offset in `from..=last` and returns it with its SeqId. Returns `None`
+/// if the range is empty or the SeqId is unknown.
+fn pick_offset(live: &State, stream: u64, from: u64, last: u64, position: u8) -> Option<(u64, u64)> {
+    if from > last {
         return None;
     }
-    let to = from + u64::from(to) * (upto - from) / 255;
-    Some((to, live.stream(stream).at(to)?.seq?))
+    let offset = from + u64::from(position) * (last - from) / 255;
+    Some((offset, live.stream(stream).get(offset)?.seq?))
 }
 
-fn stands(found: Option<u64>, expected: u64) -> Outcome {
-    match found {
-        Some(found) if found != expected => {
-            Err(Broken::new("P6", format!("log_offset {expected}"), found.to_string()))
+fn check_offset(actual: Option<u64>, expected: u64) -> CheckResult {
+    match actual {
+        Some(actual) if actual != expected => {
+            Err(Violation::new("P6", format!("log offset {expected}"), actual.to_string()))
         }
         _ => Ok(()),
     }
+}
+
+/// Returns the purges that retention performs, ordered by the last SeqId of each stream.
+fn retention_purges(live: &State, retain: Retain) -> Vec<Step> {
+    let mut purges = Vec::new();
+    for (n, contents) in live.streams.iter().enumerate() {
+        let Some((last_offset, last)) = contents.visible().last() else { continue };
+        let min_cursor = live.min_cursor(n as u64).filter(|_| retain == Retain::Unconsumed);
+        let to = min_cursor.map_or(last_offset, |min_cursor| min_cursor.min(last_offset));
+        if to > contents.purged {
+            purges.push((last.seq, Step::Purge { stream: n as u64, to }));
+        }
+    }
+    purges.sort_by_key(|(seq, _)| *seq);
+    purges.into_iter().map(|(_, step)| step).collect()
+}
+
+/// Checks that a record returned to a reader is committed at `offset`.
+fn check_committed(live: &State, stream: u64, offset: LogOffset, observed: Entry) -> CheckResult {
+    let contents = live.stream(stream);
+    let in_range = offset.0 > 0 && offset.0 <= contents.last_offset();
+    let matches = match contents.get(offset.0) {
+        Some(entry) => entry.id == observed.id && entry.seq.is_none_or(|seq| Some(seq) == observed.seq),
+        // The record was purged in an earlier session.
+        None => in_range,
+    };
+    if matches && in_range {
+        return Ok(());
+    }
+    let expected = format!("{:?} at log offset {offset} of stream {stream}", contents.get(offset.0));
+    Err(Violation::new("P5", expected, format!("{observed:?}")))
 }

@@ -1,106 +1,111 @@
-//! A smaller program that breaks the same promise.
+//! Reduces a failing program to a smaller one that violates the same guarantee.
 
-use std::time::{Duration, Instant};
+use std::time_limit::{Duration, Instant};
 
-use crate::program::{Faults, Program, Session};
-use crate::run::{Wrap, run};
+use crate::program::{Faults, Layer, Program, Retain, Session};
+use crate::run::{StorageWrapper, run};
 use crate::violation::Violation;
 
-/// Takes away from the program whatever the violation does not need, until nothing more can go or the
-/// time is over.
+/// Removes sessions, operations and faults that are not needed to reproduce `violation`, until the program
+/// is minimal or the time limit expires.
 #[must_use]
-pub fn shrink(program: Program, violation: Violation, wrap: &Wrap, time: Duration) -> (Program, Violation) {
-    let mut shrinking = Shrinking { program, violation, wrap, end: Instant::now().checked_add(time) };
-    while shrinking.pass() {}
-    (shrinking.program, shrinking.violation)
-}
-
-struct Shrinking<'a> {
+pub fn shrink(
     program: Program,
     violation: Violation,
-    wrap: &'a Wrap,
-    end: Option<Instant>,
+    wrap: &StorageWrapper,
+    time_limit: Duration,
+) -> (Program, Violation) {
+    let mut shrinker =
+        Shrinker { program, violation, wrap, deadline: Instant::now().checked_add(time_limit) };
+    while shrinker.pass() {}
+    (shrinker.program, shrinker.violation)
 }
 
-impl Shrinking<'_> {
-    /// True if anything went.
+struct Shrinker<'a> {
+    program: Program,
+    violation: Violation,
+    wrap: &'a StorageWrapper,
+    deadline: Option<Instant>,
+}
+
+impl Shrinker<'_> {
+    /// Tries each reduction once and returns whether any succeeded.
     fn pass(&mut self) -> bool {
-        let mut smaller = false;
+        let mut changed = false;
         let last = self.violation.session + 1;
-        smaller |=
+        changed |=
             last < self.program.sessions.len() && self.attempt(|program| program.sessions.truncate(last));
-        for at in (0..self.program.sessions.len()).rev() {
-            smaller |=
-                self.program.sessions.len() > 1 && self.attempt(|program| drop(program.sessions.remove(at)));
+        for index in (0..self.program.sessions.len()).rev() {
+            changed |= self.program.sessions.len() > 1
+                && self.attempt(|program| drop(program.sessions.remove(index)));
         }
-        for at in 0..self.program.sessions.len() {
-            smaller |= self.session(at);
+        for index in 0..self.program.sessions.len() {
+            changed |= self.shrink_session(index);
         }
-        smaller
+        changed
     }
 
-    fn session(&mut self, at: usize) -> bool {
-        let mut smaller = false;
-        let mut chunk = self.program.sessions[at].ops.len().next_power_of_two();
+    fn shrink_session(&mut self, index: usize) -> bool {
+        let mut changed = false;
+        let mut chunk = self.program.sessions[index].ops.len().next_power_of_two();
         while chunk > 0 {
-            let mut from = 0;
-            while from < self.program.sessions[at].ops.len() {
-                let upto = (from + chunk).min(self.program.sessions[at].ops.len());
-                let gone = self.attempt(|program| drop(program.sessions[at].ops.drain(from..upto)));
-                smaller |= gone;
-                from = if gone { from } else { upto };
+            let mut start = 0;
+            while start < self.program.sessions[index].ops.len() {
+                let end = (start + chunk).min(self.program.sessions[index].ops.len());
+                let removed = self.attempt(|program| drop(program.sessions[index].ops.drain(start..end)));
+                changed |= removed;
+                start = if removed { start } else { end };
             }
             chunk /= 2;
         }
-        for recovery in (0..self.program.sessions[at].recoveries.len()).rev() {
-            smaller |= self.attempt(|program| {
-                program.sessions[at].recoveries.remove(recovery);
+        for recovery in (0..self.program.sessions[index].recoveries.len()).rev() {
+            changed |= self.attempt(|program| {
+                program.sessions[index].recoveries.remove(recovery);
             });
         }
-        let simpler: [fn(&mut Session); 12] = [
+        let simplifications: [fn(&mut Session); 12] = [
             |session| session.faults = Faults { crash_at: session.faults.crash_at, ..Faults::default() },
             |session| session.faults.crash_at = None,
             |session| session.faults.fail_sync = None,
             |session| session.faults.full_from = None,
             |session| session.faults.fail.truncate(1),
             |session| session.write_back = 0,
-            |session| session.clock_back = false,
-            |session| session.retains = crate::program::Retains::Everything,
+            |session| session.rewind_clock = false,
+            |session| session.retain = Retain::Everything,
             |session| session.concurrent = false,
-            |session| session.positioned = false,
-            |session| session.large = false,
-            |session| session.front = crate::program::Front::Log,
+            |session| session.positioned_reads = false,
+            |session| session.large_segments = false,
+            |session| session.layer = Layer::Log,
         ];
-        for change in simpler {
-            let mut changed = self.program.clone();
-            change(&mut changed.sessions[at]);
-            if format!("{changed:?}") != format!("{:?}", self.program) {
-                smaller |= self.attempt(|program| change(&mut program.sessions[at]));
+        for change in simplifications {
+            let mut candidate = self.program.sessions[index].clone();
+            change(&mut candidate);
+            if candidate != self.program.sessions[index] {
+                changed |= self.attempt(|program| change(&mut program.sessions[index]));
             }
         }
-        while let Some(call) = self.program.sessions[at].faults.crash_at.filter(|call| *call > 1) {
-            let less = [call / 2, call - call / 4, call - 5.min(call - 1), call - 1];
-            let fewer = less.into_iter().filter(|less| (1..call).contains(less));
-            let mut shorter = fewer.into_iter();
+        while let Some(call) = self.program.sessions[index].faults.crash_at.filter(|call| *call > 1) {
+            let candidates = [call / 2, call - call / 4, call - 5.min(call - 1), call - 1];
+            let mut earlier_calls = candidates.into_iter().filter(|candidate| (1..call).contains(candidate));
             let crash_at =
-                |call| move |program: &mut Program| program.sessions[at].faults.crash_at = Some(call);
-            if !shorter.any(|call| self.attempt(crash_at(call))) {
+                |call| move |program: &mut Program| program.sessions[index].faults.crash_at = Some(call);
+            if !earlier_calls.any(|call| self.attempt(crash_at(call))) {
                 break;
             }
-            smaller = true;
+            changed = true;
         }
-        smaller
+        changed
     }
 
-    /// Keeps the change if the same promise is still broken.
+    /// Applies `change` and keeps it if the program still violates the same guarantee.
     fn attempt(&mut self, change: impl FnOnce(&mut Program)) -> bool {
-        if self.end.is_some_and(|end| Instant::now() >= end) {
+        if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             return false;
         }
         let mut program = self.program.clone();
         change(&mut program);
         match run(&program, self.wrap).1 {
-            Err(violation) if violation.promise == self.violation.promise => {
+            Err(violation) if violation.guarantee == self.violation.guarantee => {
                 (self.program, self.violation) = (program, violation);
                 true
             }

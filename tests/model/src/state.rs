@@ -1,12 +1,12 @@
-//! The model: what a log holds, as plain lists, and the steps that change it.
+//! The reference model: the contents of a log and the steps that change them.
 
 use std::collections::BTreeMap;
 
 use stratalog::{ProducerId, StreamId};
 
-use crate::payload::Id;
+use crate::payload::RecordId;
 use crate::program::STREAMS;
-use crate::violation::Broken;
+use crate::violation::Violation;
 
 pub(crate) fn stream_id(stream: u64) -> StreamId {
     StreamId::from_u128(u128::from(stream) + 1)
@@ -20,103 +20,84 @@ pub(crate) fn cursor_name(name: u64) -> &'static str {
     ["a", "b"].get(name as usize).copied().unwrap_or("c")
 }
 
-/// One record. `None`: a number that nobody was told.
+/// A record in the model. `seq` is `None` if the append failed before returning a SeqId.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Rec {
-    pub(crate) id: Id,
+pub(crate) struct Entry {
+    pub(crate) id: RecordId,
     pub(crate) seq: Option<u64>,
 }
 
-/// One stream: the record of log_offset n stands at n - 1.
+/// The contents of one stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Stream {
-    /// `None`: purged, and nobody looks any more.
-    pub(crate) records: Vec<Option<Rec>>,
-    /// The last log_offset that is gone.
+    /// The record with log offset `n` is at index `n - 1`. Purged or skipped records may be `None`.
+    pub(crate) records: Vec<Option<Entry>>,
+    /// The last purged log offset.
     pub(crate) purged: u64,
-    /// Up to here its records were appended to another stream. Of what was seen: the last visible one of those.
+    /// The last log offset inherited through a fork. An observed state only counts unpurged records.
     pub(crate) inherited: u64,
 }
 
 impl Stream {
-    pub(crate) fn newest(&self) -> u64 {
+    pub(crate) fn last_offset(&self) -> u64 {
         self.records.len() as u64
     }
 
-    pub(crate) fn at(&self, offset: u64) -> Option<&Rec> {
+    pub(crate) fn get(&self, offset: u64) -> Option<&Entry> {
         self.records.get(offset.checked_sub(1)? as usize)?.as_ref()
     }
 
-    /// The last log_offset that is there and was appended to another stream; 0 if there is none.
+    /// Returns the last inherited log offset, or 0 if no inherited record is visible.
     fn last_inherited(&self) -> u64 {
         if self.inherited > self.purged { self.inherited } else { 0 }
     }
 
-    pub(crate) fn visible(&self) -> impl Iterator<Item = (u64, &Rec)> {
+    pub(crate) fn visible(&self) -> impl Iterator<Item = (u64, &Entry)> {
         let from = self.purged;
         let rest = self.records.iter().enumerate().skip(from as usize);
-        rest.filter_map(|(at, rec)| Some((at as u64 + 1, rec.as_ref()?)))
+        rest.filter_map(|(index, entry)| Some((index as u64 + 1, entry.as_ref()?)))
     }
 }
 
-/// What a producer appended last.
+/// A producer's most recent batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Produced {
+pub(crate) struct ProducerState {
     pub(crate) sequence: u64,
     pub(crate) stream: u64,
     pub(crate) first_offset: u64,
     pub(crate) count: u64,
 }
 
-/// A whole log.
+/// The contents of a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct State {
     pub(crate) streams: Vec<Stream>,
+    /// The log offset of each cursor, keyed by stream and name.
     pub(crate) cursors: BTreeMap<(u64, u64), u64>,
-    pub(crate) producers: [Option<Produced>; 2],
-    /// No number up to here is ever given out again.
+    pub(crate) producers: [Option<ProducerState>; 2],
+    /// The highest SeqId that must never be assigned again.
     pub(crate) last_seq: u64,
 }
 
-/// What is committed as one.
+/// An atomic change to the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
-    Batch {
-        stream: u64,
-        records: Vec<Rec>,
-        note: Option<(u64, u64)>,
-    },
-    Cursor {
-        stream: u64,
-        name: u64,
-        to: u64,
-    },
-    DropCursor {
-        stream: u64,
-        name: u64,
-    },
-    Purge {
-        stream: u64,
-        to: u64,
-    },
-    Delete {
-        stream: u64,
-    },
-    /// No SeqId up to this one is given out any more.
-    Continue {
-        seq: u64,
-    },
-    /// A stream begins with the records of another one.
-    Fork {
-        source: u64,
-        stream: u64,
-        from: u64,
-    },
-    /// The same of a stream without records, and its log_offsets.
-    ContinueStream {
-        stream: u64,
-        offset: u64,
-    },
+    /// Appends records, optionally with a producer and its sequence number.
+    Batch { stream: u64, records: Vec<Entry>, producer_sequence: Option<(u64, u64)> },
+    /// Creates or moves a cursor.
+    Cursor { stream: u64, name: u64, to: u64 },
+    /// Drops a cursor.
+    DropCursor { stream: u64, name: u64 },
+    /// Purges a stream up to and including `to`.
+    Purge { stream: u64, to: u64 },
+    /// Purges a whole stream and drops its cursors.
+    Delete { stream: u64 },
+    /// Creates `stream` from the records of `source`, starting at `from`.
+    Fork { source: u64, stream: u64, from: u64 },
+    /// Skips all SeqIds up to and including `seq`.
+    SkipSeqIds { seq: u64 },
+    /// Skips the log offsets of an empty stream up to and including `offset`.
+    SkipOffsets { stream: u64, offset: u64 },
 }
 
 impl Default for State {
@@ -131,31 +112,32 @@ impl State {
         &self.streams[stream as usize]
     }
 
-    pub(crate) fn least_cursor(&self, stream: u64) -> Option<u64> {
-        self.cursors.iter().filter(|((of, _), _)| *of == stream).map(|(_, at)| *at).min()
+    pub(crate) fn min_cursor(&self, stream: u64) -> Option<u64> {
+        self.cursors.iter().filter(|((owner, _), _)| *owner == stream).map(|(_, position)| *position).min()
     }
 
-    /// Only retention passes a cursor.
-    pub(crate) fn check_purges(&self) -> Result<(), Broken> {
-        let passed = self.cursors.iter().find(|((stream, _), at)| self.stream(*stream).purged > **at);
-        let Some(((stream, name), at)) = passed else { return Ok(()) };
-        let found = format!("cursor {name} at {at}, purged up to {}", self.stream(*stream).purged);
-        Err(Broken::new("P6", format!("no purge of stream {stream} beyond a cursor"), found))
+    /// Checks that no stream is purged past a cursor, which only retention may do.
+    pub(crate) fn check_purges(&self) -> Result<(), Violation> {
+        let overtaken =
+            self.cursors.iter().find(|((stream, _), position)| self.stream(*stream).purged > **position);
+        let Some(((stream, name), position)) = overtaken else { return Ok(()) };
+        let actual = format!("cursor {name} at {position}, purged up to {}", self.stream(*stream).purged);
+        Err(Violation::new("P6", format!("no purge of stream {stream} beyond a cursor"), actual))
     }
 
     pub(crate) fn apply(&mut self, step: &Step) {
         match step {
-            Step::Batch { stream, records, note } => {
-                let held = &mut self.streams[*stream as usize].records;
-                let first_offset = held.len() as u64 + 1;
-                held.extend(records.iter().copied().map(Some));
+            Step::Batch { stream, records, producer_sequence } => {
+                let entries = &mut self.streams[*stream as usize].records;
+                let first_offset = entries.len() as u64 + 1;
+                entries.extend(records.iter().copied().map(Some));
                 if let Some(last) = records.last().and_then(|record| record.seq) {
                     self.last_seq = self.last_seq.max(last);
                 }
-                if let Some((producer, sequence)) = *note {
+                if let Some((producer, sequence)) = *producer_sequence {
                     let count = records.len() as u64;
                     self.producers[producer as usize] =
-                        Some(Produced { sequence, stream: *stream, first_offset, count });
+                        Some(ProducerState { sequence, stream: *stream, first_offset, count });
                 }
             }
             Step::Cursor { stream, name, to } => {
@@ -169,86 +151,86 @@ impl State {
                 *purged = (*purged).max(*to);
             }
             Step::Delete { stream } => {
-                let newest = self.stream(*stream).newest();
-                self.streams[*stream as usize].purged = newest;
-                self.cursors.retain(|(of, _), _| of != stream);
+                let last_offset = self.stream(*stream).last_offset();
+                self.streams[*stream as usize].purged = last_offset;
+                self.cursors.retain(|(owner, _), _| owner != stream);
             }
             Step::Fork { source, stream, from } => {
-                let held = self.stream(*source).clone();
+                let parent = self.stream(*source).clone();
                 let cursors: Vec<_> = self
                     .cursors
                     .iter()
-                    .filter(|((of, _), _)| of == source)
-                    .map(|((_, name), at)| (*name, *at))
+                    .filter(|((owner, _), _)| owner == source)
+                    .map(|((_, name), position)| (*name, *position))
                     .collect();
-                let purged = held.purged.max(from - 1);
-                for (name, at) in cursors {
-                    let at = if at < held.purged { at } else { at.max(purged) };
-                    self.cursors.insert((*stream, name), at);
+                let purged = parent.purged.max(from - 1);
+                for (name, position) in cursors {
+                    let position = if position < parent.purged { position } else { position.max(purged) };
+                    self.cursors.insert((*stream, name), position);
                 }
-                let inherited = held.newest();
-                self.streams[*stream as usize] = Stream { purged, inherited, ..held };
+                let inherited = parent.last_offset();
+                self.streams[*stream as usize] = Stream { purged, inherited, ..parent };
             }
-            Step::Continue { seq } => self.last_seq = self.last_seq.max(*seq),
-            Step::ContinueStream { stream, offset } => {
-                let held = &mut self.streams[*stream as usize];
-                held.records.resize(*offset as usize, None);
-                held.purged = *offset;
-                let cursors = self.cursors.iter_mut().filter(|((of, _), _)| of == stream);
-                cursors.for_each(|(_, at)| *at = *offset);
+            Step::SkipSeqIds { seq } => self.last_seq = self.last_seq.max(*seq),
+            Step::SkipOffsets { stream, offset } => {
+                let contents = &mut self.streams[*stream as usize];
+                contents.records.resize(*offset as usize, None);
+                contents.purged = *offset;
+                let cursors = self.cursors.iter_mut().filter(|((owner, _), _)| owner == stream);
+                cursors.for_each(|(_, position)| *position = *offset);
                 self.last_seq = self.last_seq.max(*offset);
             }
         }
     }
 
-    /// Where this differs from what was found in a log; `None` if it is the same as far as a reader
-    /// can see.
-    pub(crate) fn difference(&self, seen: &State) -> Option<String> {
-        for (n, (mine, theirs)) in self.streams.iter().zip(&seen.streams).enumerate() {
-            if (mine.newest(), mine.purged) != (theirs.newest(), theirs.purged) {
+    /// Describes the first difference from `observed` that is visible to a reader, if any.
+    pub(crate) fn difference(&self, observed: &State) -> Option<String> {
+        for (n, (expected, actual)) in self.streams.iter().zip(&observed.streams).enumerate() {
+            if (expected.last_offset(), expected.purged) != (actual.last_offset(), actual.purged) {
                 return Some(format!(
                     "stream {n}: expected {} records, {} of them purged, found {} and {}",
-                    mine.newest(),
-                    mine.purged,
-                    theirs.newest(),
-                    theirs.purged
+                    expected.last_offset(),
+                    expected.purged,
+                    actual.last_offset(),
+                    actual.purged
                 ));
             }
-            if mine.last_inherited() != theirs.inherited {
+            if expected.last_inherited() != actual.inherited {
                 return Some(format!(
-                    "stream {n}: expected up to log_offset {} records that were appended to another, found {}",
-                    mine.last_inherited(),
-                    theirs.inherited
+                    "stream {n}: expected inherited records up to log offset {}, found {}",
+                    expected.last_inherited(),
+                    actual.inherited
                 ));
             }
-            for ((offset, mine), (_, theirs)) in mine.visible().zip(theirs.visible()) {
-                let same_seq = mine.seq.is_none() || mine.seq == theirs.seq;
-                if mine.id != theirs.id || !same_seq {
+            for ((offset, expected), (_, actual)) in expected.visible().zip(actual.visible()) {
+                let same_seq = expected.seq.is_none() || expected.seq == actual.seq;
+                if expected.id != actual.id || !same_seq {
                     return Some(format!(
-                        "stream {n}, log_offset {offset}: expected {mine:?}, found {theirs:?}"
+                        "stream {n}, log offset {offset}: expected {expected:?}, found {actual:?}"
                     ));
                 }
             }
         }
-        (self.cursors != seen.cursors)
-            .then(|| format!("expected cursors {:?}, found {:?}", self.cursors, seen.cursors))
+        (self.cursors != observed.cursors)
+            .then(|| format!("expected cursors {:?}, found {:?}", self.cursors, observed.cursors))
     }
 
-    /// Why this is not what was found.
-    pub(crate) fn explain(&self, seen: &State) -> String {
-        let seqs = || format!("expected SeqIds up to {} to be taken, found {}", self.last_seq, seen.last_seq);
-        self.difference(seen).unwrap_or_else(seqs)
+    /// Describes why this state does not match `observed`.
+    pub(crate) fn explain(&self, observed: &State) -> String {
+        let seq_mismatch =
+            || format!("expected a last SeqId of at least {}, found {}", self.last_seq, observed.last_seq);
+        self.difference(observed).unwrap_or_else(seq_mismatch)
     }
 
-    /// Takes over what this did not know of numbers, from what was found and is the same.
-    pub(crate) fn learn(&mut self, seen: &State) {
-        for (mine, theirs) in self.streams.iter_mut().zip(&seen.streams) {
-            for (mine, theirs) in mine.records.iter_mut().zip(&theirs.records) {
-                if let (Some(mine), Some(theirs)) = (mine, theirs) {
-                    mine.seq = theirs.seq;
+    /// Copies unknown SeqIds from a matching observed state.
+    pub(crate) fn fill_seq_ids(&mut self, observed: &State) {
+        for (expected, actual) in self.streams.iter_mut().zip(&observed.streams) {
+            for (expected, actual) in expected.records.iter_mut().zip(&actual.records) {
+                if let (Some(expected), Some(actual)) = (expected, actual) {
+                    expected.seq = actual.seq;
                 }
             }
         }
-        self.last_seq = self.last_seq.max(seen.last_seq);
+        self.last_seq = self.last_seq.max(observed.last_seq);
     }
 }

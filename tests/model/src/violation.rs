@@ -1,49 +1,44 @@
-//! A promise that was not kept.
+//! The error type of the model checker.
 
 use std::fmt;
 
-/// What was promised, and what was found.
+pub(crate) type CheckResult = Result<(), Violation>;
+
+/// A violation of one of the log's guarantees.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// By its number in the list of promises, "P1".
-    pub promise: &'static str,
-    /// The session in which it was seen, from 0.
+    /// The ID of the guarantee, such as `"P1"`.
+    pub guarantee: &'static str,
+    /// The index of the failing session.
     pub session: usize,
-    /// The operation, from 0; `None`: while the log was opened.
+    /// The index of the failing operation, or `None` if the log was being opened.
     pub op: Option<usize>,
-    /// What should have been.
+    /// The expected behaviour.
     pub expected: String,
-    /// What was.
-    pub found: String,
+    /// The observed behaviour.
+    pub actual: String,
+}
+
+impl Violation {
+    /// Creates a violation. The session and operation are filled in when the run ends.
+    pub(crate) fn new(
+        guarantee: &'static str,
+        expected: impl Into<String>,
+        actual: impl Into<String>,
+    ) -> Self {
+        Self { guarantee, session: 0, op: None, expected: expected.into(), actual: actual.into() }
+    }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} in session {}", self.promise, self.session)?;
+        write!(f, "{} in session {}", self.guarantee, self.session)?;
         match self.op {
             Some(op) => write!(f, ", operation {op}")?,
-            None => write!(f, ", when it was opened")?,
+            None => write!(f, ", while opening the log")?,
         }
-        write!(f, "\n  expected {}\n  found {}", self.expected, self.found)
+        write!(f, "\n  expected {}\n  found {}", self.expected, self.actual)
     }
 }
 
 impl std::error::Error for Violation {}
-
-/// A promise broken, before it is known where.
-#[derive(Debug, Clone)]
-pub(crate) struct Broken {
-    pub(crate) promise: &'static str,
-    pub(crate) expected: String,
-    pub(crate) found: String,
-}
-
-impl Broken {
-    pub(crate) fn new(promise: &'static str, expected: impl Into<String>, found: impl Into<String>) -> Self {
-        Broken { promise, expected: expected.into(), found: found.into() }
-    }
-
-    pub(crate) fn at(self, session: usize, op: Option<usize>) -> Violation {
-        Violation { promise: self.promise, session, op, expected: self.expected, found: self.found }
-    }
-}

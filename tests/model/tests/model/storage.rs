@@ -1,4 +1,4 @@
-//! Storages with a defect.
+//! A storage wrapper that injects defects.
 
 use std::io;
 use std::sync::Arc;
@@ -8,40 +8,39 @@ use stratalog::storage::{
     Access, DirectoryEntry, Mapping, SimulatedStorage, Storage, StorageFile, StorageLock,
 };
 
-/// What is wrong with a storage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Defect {
+pub(crate) enum Defect {
     None,
     NoSync,
     NoDirectorySync,
-    /// One write in thirty.
+    /// Silently drops every thirtieth write.
     DropsWrites,
     HidesFailedSyncs,
     NoRename,
 }
 
-/// Makes storages with this defect.
-pub fn defective(defect: Defect) -> impl Fn(&SimulatedStorage) -> Arc<dyn Storage> + Sync {
+/// Returns a wrapper that adds `defect` to a simulated disk.
+pub(crate) fn defective(defect: Defect) -> impl Fn(&SimulatedStorage) -> Arc<dyn Storage> + Sync {
     move |storage| {
         let writes = Arc::new(AtomicU64::new(storage.calls()));
-        Arc::new(Defective { inner: storage.clone(), defect, writes })
+        Arc::new(DefectiveStorage { inner: storage.clone(), defect, writes })
     }
 }
 
 #[derive(Debug)]
-struct Defective {
+struct DefectiveStorage {
     inner: SimulatedStorage,
     defect: Defect,
     writes: Arc<AtomicU64>,
 }
 
-impl Defective {
+impl DefectiveStorage {
     fn wrap(&self, file: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
         Arc::new(DefectiveFile { inner: file, defect: self.defect, writes: Arc::clone(&self.writes) })
     }
 }
 
-impl Storage for Defective {
+impl Storage for DefectiveStorage {
     fn name(&self) -> String {
         self.inner.name()
     }

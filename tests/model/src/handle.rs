@@ -1,4 +1,4 @@
-//! An open log and what it is written through.
+//! A common interface to the log, hub and ingest layers.
 
 use std::sync::Arc;
 
@@ -12,42 +12,42 @@ use stratalog::{
     Record, Result, SeqId, Start, SubscribeOptions,
 };
 
-use crate::payload::{Coding, Id};
-use crate::program::Front;
+use crate::payload::{Codec, RecordId};
+use crate::program::Layer;
 use crate::state::stream_id;
 
-/// What an inline subscription was called with.
+/// The records received by the inline subscription.
 pub(crate) type Delivered = Arc<Mutex<Vec<Record>>>;
 
-pub(crate) enum Open {
+/// An open log, accessed through one of the API layers.
+pub(crate) enum Handle {
     Log(Log),
     Hub(Hub, Delivered),
     Ingest(LocalIngest),
 }
 
-/// With which append options a batch is appended.
+/// The preconditions of an append.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Conditions {
     pub(crate) next_offset: Option<u64>,
     pub(crate) producer: Option<(ProducerId, u64)>,
 }
 
-/// The numbers a batch got.
+/// The SeqIds and first log offset assigned to a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Numbers {
+pub(crate) struct AssignedIds {
     pub(crate) seq_ids: Vec<u64>,
-    /// The ingest layer does not tell.
-    pub(crate) first_offset: Option<u64>,
+    pub(crate) first_offset: u64,
 }
 
-impl Open {
-    pub(crate) fn new(front: Front, options: &Options, storage: Arc<dyn Storage>) -> Result<Open> {
-        match front {
-            Front::Log => options.open_storage(storage).map(Open::Log),
-            Front::Ingest => {
-                IngestOptions::new().log(options.clone()).open_storage(storage).map(Open::Ingest)
+impl Handle {
+    pub(crate) fn new(layer: Layer, options: &Options, storage: Arc<dyn Storage>) -> Result<Handle> {
+        match layer {
+            Layer::Log => options.open_storage(storage).map(Handle::Log),
+            Layer::Ingest => {
+                IngestOptions::new().log(options.clone()).open_storage(storage).map(Handle::Ingest)
             }
-            Front::Hub => {
+            Layer::Hub => {
                 let hub = Hub::new(options.open_storage(storage)?, HubOptions::new())?;
                 let delivered = Delivered::default();
                 let sink = Arc::clone(&delivered);
@@ -56,115 +56,125 @@ impl Open {
                     sink.lock().extend_from_slice(records);
                     Ok(())
                 })?;
-                Ok(Open::Hub(hub, delivered))
+                Ok(Handle::Hub(hub, delivered))
             }
         }
     }
 
     pub(crate) fn log(&self) -> &Log {
         match self {
-            Open::Log(log) => log,
-            Open::Hub(hub, _) => hub.log(),
-            Open::Ingest(ingest) => ingest.log(),
+            Handle::Log(log) => log,
+            Handle::Hub(hub, _) => hub.log(),
+            Handle::Ingest(ingest) => ingest.log(),
         }
     }
 
     pub(crate) fn hub(&self) -> Option<&Hub> {
         match self {
-            Open::Log(_) => None,
-            Open::Hub(hub, _) => Some(hub),
-            Open::Ingest(ingest) => Some(ingest.hub()),
+            Handle::Log(_) => None,
+            Handle::Hub(hub, _) => Some(hub),
+            Handle::Ingest(ingest) => Some(ingest.hub()),
         }
     }
 
-    pub(crate) fn append(&self, stream: u64, ids: &[Id], on: Conditions, coding: Coding) -> Result<Numbers> {
+    pub(crate) fn append(
+        &self,
+        stream: u64,
+        ids: &[RecordId],
+        conditions: Conditions,
+        codec: Codec,
+    ) -> Result<AssignedIds> {
         let id = stream_id(stream);
         let mut append_options = AppendOptions::new();
-        if let Some(next) = on.next_offset {
+        if let Some(next) = conditions.next_offset {
             append_options = append_options.first_log_offset(LogOffset(next));
         }
-        if let Some((producer, sequence)) = on.producer {
+        if let Some((producer, sequence)) = conditions.producer {
             append_options = append_options.producer(producer, sequence);
         }
         let appended = match self {
-            Open::Log(log) => log.append_with(id, &coding.batch(ids), &append_options)?,
-            Open::Hub(hub, _) => hub.append_with(id, &coding.batch(ids), &append_options)?,
-            Open::Ingest(ingest) => {
+            Handle::Log(log) => log.append_with(id, &codec.batch(ids), &append_options)?,
+            Handle::Hub(hub, _) => hub.append_with(id, &codec.batch(ids), &append_options)?,
+            Handle::Ingest(ingest) => {
                 let mut options = SubmitOptions::new();
-                if let Some((producer, sequence)) = on.producer {
+                if let Some((producer, sequence)) = conditions.producer {
                     options = options.producer(producer, sequence);
                 }
-                if let Some(next) = on.next_offset {
+                if let Some(next) = conditions.next_offset {
                     options = options.condition(Condition::NextOffset(LogOffset(next)));
                 }
-                let records: Vec<_> = ids.iter().map(|id| Coding::record(*id)).collect();
-                of_log(ingest.submit_with(id, &records, &options))?
+                let records: Vec<_> = ids.iter().map(|id| Codec::record(*id)).collect();
+                to_log_result(ingest.submit_with(id, &records, &options))?
             }
         };
-        Ok(Numbers {
+        Ok(AssignedIds {
             seq_ids: appended.seq_ids().map(|seq| seq.0).collect(),
-            first_offset: Some(appended.first_log_offset.0),
+            first_offset: appended.first_log_offset.0,
         })
     }
 
     pub(crate) fn advance(&self, stream: u64, name: &str, seq: u64) -> Result<Cursor> {
         match self {
-            Open::Ingest(ingest) => of_log(ingest.advance_cursor(stream_id(stream), name, SeqId(seq))),
+            Handle::Ingest(ingest) => {
+                to_log_result(ingest.advance_cursor(stream_id(stream), name, SeqId(seq)))
+            }
             _ => self.log().advance_cursor(stream_id(stream), name, SeqId(seq)),
         }
     }
 
     pub(crate) fn rollback(&self, stream: u64, name: &str, seq: u64) -> Result<Cursor> {
         match self {
-            Open::Ingest(ingest) => of_log(ingest.rollback_cursor(stream_id(stream), name, SeqId(seq))),
+            Handle::Ingest(ingest) => {
+                to_log_result(ingest.rollback_cursor(stream_id(stream), name, SeqId(seq)))
+            }
             _ => self.log().rollback_cursor(stream_id(stream), name, SeqId(seq)),
         }
     }
 
     pub(crate) fn drop_cursor(&self, stream: u64, name: &str) -> Result<bool> {
         match self {
-            Open::Ingest(ingest) => of_log(ingest.drop_cursor(stream_id(stream), name)),
+            Handle::Ingest(ingest) => to_log_result(ingest.drop_cursor(stream_id(stream), name)),
             _ => self.log().drop_cursor(stream_id(stream), name),
         }
     }
 
     pub(crate) fn purge(&self, stream: u64, upto: u64) -> Result<PurgePoint> {
         match self {
-            Open::Ingest(ingest) => of_log(ingest.purge_upto(stream_id(stream), SeqId(upto))),
+            Handle::Ingest(ingest) => to_log_result(ingest.purge_upto(stream_id(stream), SeqId(upto))),
             _ => self.log().purge(stream_id(stream), SeqId(upto)),
         }
     }
 
     pub(crate) fn purge_passed(&self, stream: u64) -> Result<Option<PurgePoint>> {
         match self {
-            Open::Ingest(ingest) => of_log(ingest.purge_log(stream_id(stream))),
+            Handle::Ingest(ingest) => to_log_result(ingest.purge_log(stream_id(stream))),
             _ => self.log().purge_passed(stream_id(stream)),
         }
     }
 
     pub(crate) fn delete(&self, stream: u64) -> Result<()> {
         match self {
-            Open::Ingest(ingest) => of_log(ingest.delete_log(stream_id(stream))),
+            Handle::Ingest(ingest) => to_log_result(ingest.delete_log(stream_id(stream))),
             _ => self.log().delete_stream(stream_id(stream)),
         }
     }
 
     pub(crate) fn close(&self) -> Result<()> {
         match self {
-            Open::Log(log) => log.close(),
-            Open::Hub(hub, _) => {
+            Handle::Log(log) => log.close(),
+            Handle::Hub(hub, _) => {
                 hub.close();
                 hub.log().close()
             }
-            Open::Ingest(ingest) => of_log(ingest.close()),
+            Handle::Ingest(ingest) => to_log_result(ingest.close()),
         }
     }
 }
 
-/// The model knows errors of the log. Any other is a bug of the caller, and no batch of the model's has it.
-fn of_log<T>(outcome: ingest::Result<T>) -> Result<T> {
-    outcome.map_err(|error| match error {
+/// Unwraps the underlying log error. Programs only submit valid records, so any other error is a bug.
+fn to_log_result<T>(result: ingest::Result<T>) -> Result<T> {
+    result.map_err(|error| match error {
         ingest::Error::Log(error) => error,
-        error => panic!("expected an error of the log, found {error}"),
+        error => panic!("unexpected ingest error: {error}"),
     })
 }

@@ -1,0 +1,67 @@
+//! Tests of program generation.
+
+use stratalog_model::{Layer, Program, passthrough, run, run_bytes};
+
+#[test]
+fn runs_are_deterministic() {
+    for seed in (0..60).filter(|seed| seed % 16 != 15) {
+        let mut program = Program::from_seed(seed);
+        // The hub moves a slow or failed delivery to a worker thread, whose reads race with the program's.
+        for session in program.sessions.iter_mut().filter(|session| matches!(session.layer, Layer::Hub)) {
+            session.layer = Layer::Log;
+        }
+        assert_eq!(run(&program, &passthrough), run(&program, &passthrough), "seed {seed}");
+    }
+}
+
+#[test]
+fn arbitrary_bytes_decode_to_a_program() {
+    run_bytes(&[]);
+    for seed in 0..100 {
+        let mut bytes = vec![0; seed * 4];
+        fastrand::Rng::with_seed(seed as u64).fill(&mut bytes);
+        run_bytes(&bytes);
+        assert!(!Program::from_bytes(&bytes).sessions.is_empty());
+    }
+}
+
+#[test]
+fn programs_cover_all_operations_and_faults() {
+    let text: String = (0..400).map(|seed| format!("{:?}", Program::from_seed(seed))).collect();
+    for word in [
+        "Append",
+        "Submit",
+        "Wait",
+        "Advance",
+        "Rollback",
+        "DropCursor",
+        "Purge {",
+        "PurgeConsumed",
+        "Delete",
+        "Checkpoint",
+        "Sync",
+        "Maintain",
+        "Reopen",
+        "Read",
+        "Follow",
+        "Pull",
+        "FreeSpace",
+        "SkipSeqIds",
+        "SkipOffsets",
+        "Fork",
+        "retain: Unconsumed",
+        "retain: Nothing",
+        "WrongOffset",
+        "Retry",
+        "Stale(",
+        "Ingest",
+        "Hub",
+        "concurrent: true",
+        "fail_sync: Some",
+        "full_from: Some",
+        "fails: true",
+        "Kill",
+    ] {
+        assert!(text.contains(word), "{word}");
+    }
+}
