@@ -1,79 +1,73 @@
-//! A load in a process of its own.
+//! Runs a workload in a child process.
 
 use std::io::Write;
 use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::load::LoadOptions;
+use crate::system::{TIMEOUT, poll_until};
+use crate::workload::WorkloadOptions;
 
-/// Longer than anything here takes, also on a machine that is 20 times slower: a wait of this length hangs.
-pub(crate) const LONG: Duration = Duration::from_secs(120);
+/// The duration of a workload that should run until it is stopped or killed.
+pub(crate) const UNTIL_STOPPED_MILLIS: u64 = 3_600_000;
 
-/// A load that runs until it is killed or asked to end: none ends by itself meanwhile.
-pub(crate) const ENDLESS_MILLIS: u64 = 3_600_000;
-
-/// Killed when dropped.
+/// A running workload. The process is killed on drop.
 #[derive(Debug)]
-pub(crate) struct Lived {
+pub(crate) struct WorkloadProcess {
     child: Child,
-    /// The load ends when this closes; waiting for it must not close it.
-    while_open: Option<ChildStdin>,
+    /// Held separately because [`Child::wait`] closes stdin, which makes the workload exit.
+    stdin: Option<ChildStdin>,
 }
 
-impl Lived {
-    pub(crate) fn start(load: &LoadOptions) -> Result<Lived> {
-        Lived::start_under(&[], Stdio::inherit(), load)
+impl WorkloadProcess {
+    pub(crate) fn start(workload: &WorkloadOptions) -> Result<WorkloadProcess> {
+        WorkloadProcess::start_under(&[], Stdio::inherit(), workload)
     }
 
-    /// `under` runs the program that is its last argument: `strace` and its options.
-    pub(crate) fn start_under(under: &[String], errors: Stdio, load: &LoadOptions) -> Result<Lived> {
-        let this = std::env::current_exe()?;
-        let mut command = match under.split_first() {
+    /// Starts the workload under a wrapper command such as `strace`.
+    pub(crate) fn start_under(
+        wrapper: &[String],
+        stderr: Stdio,
+        workload: &WorkloadOptions,
+    ) -> Result<WorkloadProcess> {
+        let exe = std::env::current_exe()?;
+        let mut command = match wrapper.split_first() {
             Some((program, arguments)) => {
                 let mut command = Command::new(program);
-                command.args(arguments).arg(this);
+                command.args(arguments).arg(exe);
                 command
             }
-            None => Command::new(this),
+            None => Command::new(exe),
         };
-        command.arg("load").args(load.arguments()).stdin(Stdio::piped()).stderr(errors);
-        let mut child = command.spawn().with_context(|| format!("start {command:?}"))?;
-        let while_open = child.stdin.take();
-        Ok(Lived { child, while_open })
+        command.arg("workload").arg(serde_json::to_string(workload)?).stdin(Stdio::piped()).stderr(stderr);
+        let mut child = command.spawn().with_context(|| format!("failed to start {command:?}"))?;
+        let stdin = child.stdin.take();
+        Ok(WorkloadProcess { child, stdin })
     }
 
-    /// Asks it to end in good order.
-    pub(crate) fn ask_to_end(&mut self) -> Result<()> {
-        let pipe = self.while_open.as_mut().context("expected a load with a standard input")?;
-        // It may have ended by itself.
+    /// Requests a graceful shutdown.
+    pub(crate) fn request_stop(&mut self) -> Result<()> {
+        let pipe = self.stdin.as_mut().context("the workload's stdin is not piped")?;
+        // The workload may have exited already.
         let _ = pipe.write_all(b"e");
         Ok(())
     }
 
-    /// Waits for its end; one that takes longer hangs.
-    pub(crate) fn ends_within(&mut self, limit: Duration) -> Result<ExitStatus> {
-        let deadline = Instant::now() + limit;
-        while Instant::now() < deadline {
-            if let Some(status) = self.child.try_wait()? {
-                return Ok(status);
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        bail!("the load hangs: expected it to end within {limit:?}");
+    pub(crate) fn wait(&mut self, timeout: Duration) -> Result<ExitStatus> {
+        poll_until("the workload to exit", timeout, || Ok(self.child.try_wait()?))
     }
 
-    /// It said all that it had to say, and broke no promise while it ran.
-    pub(crate) fn ends_well(&mut self, load: &LoadOptions) -> Result<()> {
-        let status = self.ends_within(Duration::from_millis(load.millis) + LONG)?;
-        ensure!(status.success(), "the load ended with {status}");
+    /// Waits for the workload to exit and checks that it detected no violation.
+    pub(crate) fn wait_for_success(&mut self, workload: &WorkloadOptions) -> Result<()> {
+        let status = self.wait(Duration::from_millis(workload.millis) + TIMEOUT)?;
+        ensure!(status.success(), "the workload failed with {status}");
         Ok(())
     }
 
     pub(crate) fn kill(&mut self) -> Result<()> {
         if let Some(status) = self.child.try_wait()? {
-            bail!("expected the load to run until it is killed, it ended with {status}");
+            bail!("the workload exited early with {status}");
         }
         self.child.kill()?;
         self.child.wait()?;
@@ -81,7 +75,7 @@ impl Lived {
     }
 }
 
-impl Drop for Lived {
+impl Drop for WorkloadProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

@@ -1,14 +1,14 @@
-//! A disk in memory, as a file of a FUSE file system, that records what reaches it.
+//! An in-memory disk, served over FUSE, that records every write and flush.
 //!
-//! The file `disk` goes under a loop device. What a load writes into the file `said` is recorded among
-//! the writes and flushes of the disk: one thread serves both, so there is one order.
+//! The file `disk` backs a loop device, and the workload logs its operations to the file `history`. One
+//! thread serves both files, so disk I/O and acknowledgements are recorded in a single total order.
 
 use std::ffi::OsStr;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use fuser::{
@@ -16,26 +16,27 @@ use fuser::{
     INodeNo, LockOwner, MountOption, OpenFlags, ReplyAttr, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
     ReplyOpen, ReplyWrite, Request, WriteFlags,
 };
+use parking_lot::Mutex;
 
 use crate::blocks::Blocks;
-use crate::chance::Chance;
-use crate::history::Said;
-use crate::recording::{Event, Recording, Survives, survive};
+use crate::history::Message;
+use crate::recording::{Event, Recording, Survives, apply_partial_write};
+use crate::system::poll_until;
 
 const DISK: INodeNo = INodeNo(2);
-const SAID: INodeNo = INodeNo(3);
-const NEVER_CHANGES: Duration = Duration::from_secs(3600);
-/// `O_SYNC` and `O_DSYNC`, as Linux has them.
-const SYNCHRONOUS: i32 = 0o4_010_000;
+const HISTORY: INodeNo = INodeNo(3);
+const ATTRIBUTE_TTL: Duration = Duration::from_secs(3600);
+/// `O_SYNC | O_DSYNC` on Linux.
+const SYNC_FLAGS: i32 = 0o4_010_000;
 
-/// One write or flush is to fail.
+/// A failure to inject into one write or flush.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Fault {
-    /// So many writes and flushes succeed before.
+    /// The number of writes and flushes that succeed first.
     pub(crate) after: u64,
     pub(crate) seed: u64,
-    /// A flush that fails loses, by the throw of a coin, each write of data since the last one, for
-    /// good: what is read back from the disk still shows it.
+    /// Whether a failed flush permanently loses each unflushed data write with probability 1/2. Reads still
+    /// return the lost data until the power is cut.
     pub(crate) flush_loses: bool,
 }
 
@@ -43,17 +44,17 @@ pub(crate) struct Fault {
 struct State {
     content: Blocks,
     recording: Option<Recording>,
-    said: Vec<u8>,
-    unread: Vec<u8>,
+    history: Vec<u8>,
+    line_buffer: Vec<u8>,
     fault: Option<Fault>,
-    /// Where the file system keeps what it can't live without: bytes of the disk.
+    /// The byte ranges that hold file system metadata.
     metadata: Vec<Range<u64>>,
-    /// What failed, once it has, and how many events came before.
-    failed: Option<(String, usize)>,
-    broken: Option<String>,
+    /// A description of the failed I/O and its event index, once the fault has triggered.
+    triggered_fault: Option<(String, usize)>,
+    parse_error: Option<String>,
 }
 
-/// The mounted file system; unmounted when dropped.
+/// The FUSE mount. It is unmounted on drop.
 #[derive(Debug)]
 pub(crate) struct Device {
     state: Arc<Mutex<State>>,
@@ -67,17 +68,18 @@ impl Device {
         let state = Arc::new(Mutex::new(State {
             content: Blocks::new(bytes),
             recording: None,
-            said: Vec::new(),
-            unread: Vec::new(),
+            history: Vec::new(),
+            line_buffer: Vec::new(),
             fault: None,
             metadata: Vec::new(),
-            failed: None,
-            broken: None,
+            triggered_fault: None,
+            parse_error: None,
         }));
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("stratalog-disks".into())];
-        let files = Files { state: Arc::clone(&state) };
-        let session = fuser::spawn_mount(files, mount_point, &config).context("mount a FUSE file system")?;
+        let server = FuseServer { state: Arc::clone(&state) };
+        let session = fuser::spawn_mount(server, mount_point, &config)
+            .context("failed to mount the FUSE file system")?;
         Ok(Device { state, mount_point: mount_point.to_owned(), session: Some(session) })
     }
 
@@ -85,80 +87,71 @@ impl Device {
         self.mount_point.join("disk")
     }
 
-    pub(crate) fn said(&self) -> PathBuf {
-        self.mount_point.join("said")
+    pub(crate) fn history(&self) -> PathBuf {
+        self.mount_point.join("history")
     }
 
-    /// What is on the disk now counts as durable; from here on all is recorded.
-    pub(crate) fn begin(&self) {
-        let mut state = lock(&self.state);
-        state.recording = Some(Recording { before: state.content.clone(), events: Vec::new() });
+    /// Starts recording. The current contents of the disk are treated as durable.
+    pub(crate) fn start_recording(&self) {
+        let mut state = self.state.lock();
+        state.recording = Some(Recording { initial: state.content.clone(), events: Vec::new() });
     }
 
     /// Ends the recording.
     pub(crate) fn finish(&self) -> Result<Recording> {
-        let mut state = lock(&self.state);
-        if let Some(broken) = state.broken.take() {
-            anyhow::bail!("{broken}");
+        let mut state = self.state.lock();
+        if let Some(parse_error) = state.parse_error.take() {
+            anyhow::bail!("{parse_error}");
         }
-        state.recording.take().context("expected a recording, found none")
+        state.recording.take().context("recording was never started")
     }
 
-    /// One write or flush fails with EIO, once. Of a write that fails, any sectors may have reached the
-    /// disk.
-    pub(crate) fn fail(&self, fault: Fault) {
-        let mut state = lock(&self.state);
+    /// Makes one write or flush fail with `EIO`. Any subset of a failed write's sectors may reach the disk.
+    pub(crate) fn inject(&self, fault: Fault) {
+        let mut state = self.state.lock();
         state.fault = Some(fault);
-        state.failed = None;
+        state.triggered_fault = None;
     }
 
-    /// What a failed flush does not lose.
+    /// Sets the byte ranges that a failed flush never loses.
     pub(crate) fn protect(&self, metadata: Vec<Range<u64>>) {
-        lock(&self.state).metadata = metadata;
+        self.state.lock().metadata = metadata;
     }
 
-    /// Waits for the failure: what failed, and how many events came before.
-    pub(crate) fn until_failed(&self, limit: Duration) -> Result<(String, usize)> {
-        let deadline = Instant::now() + limit;
-        loop {
-            if let Some(failed) = lock(&self.state).failed.clone() {
-                return Ok(failed);
-            }
-            anyhow::ensure!(Instant::now() < deadline, "expected more writes and flushes within {limit:?}");
-            std::thread::sleep(Duration::from_millis(2));
-        }
+    /// Waits for the fault to trigger and returns its description and event index.
+    pub(crate) fn wait_for_fault(&self, timeout: Duration) -> Result<(String, usize)> {
+        poll_until("the injected fault", timeout, || Ok(self.state.lock().triggered_fault.clone()))
     }
 
-    /// How often the load said that it had opened its log.
-    pub(crate) fn opened(&self) -> usize {
-        self.count_said(|said| matches!(said, Said::Open { .. }))
+    /// Returns how many times a workload has opened the log.
+    pub(crate) fn open_count(&self) -> usize {
+        self.count_messages(|message| matches!(message, Message::Open { .. }))
     }
 
-    /// Why a call of the log failed last.
+    /// Returns the last error that a workload reported.
     pub(crate) fn last_failure(&self) -> Option<String> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.recording.iter().flat_map(|recording| recording.events.iter().rev()).find_map(|event| {
             match event {
-                Event::Said(Said::Failed { why, .. }) => Some(why.clone()),
+                Event::Message(Message::Error { reason, .. }) => Some(reason.clone()),
                 _ => None,
             }
         })
     }
 
-    fn count_said(&self, wanted: impl Fn(&Said) -> bool) -> usize {
-        let state = lock(&self.state);
+    fn count_messages(&self, predicate: impl Fn(&Message) -> bool) -> usize {
+        let state = self.state.lock();
         let events = state.recording.iter().flat_map(|recording| &recording.events);
-        events.filter(|event| matches!(event, Event::Said(said) if wanted(said))).count()
+        events.filter(|event| matches!(event, Event::Message(message) if predicate(message))).count()
     }
 
-    /// Waits until the load says something.
-    pub(crate) fn until_said(&self, wanted: impl Fn(&Said) -> bool, limit: Duration) -> Result<()> {
-        let deadline = Instant::now() + limit;
-        while self.count_said(&wanted) == 0 {
-            anyhow::ensure!(Instant::now() < deadline, "the load said nothing of it within {limit:?}");
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        Ok(())
+    /// Waits until the workload has logged a matching message.
+    pub(crate) fn wait_for_message(
+        &self,
+        predicate: impl Fn(&Message) -> bool,
+        timeout: Duration,
+    ) -> Result<()> {
+        poll_until("the workload", timeout, || Ok((self.count_messages(&predicate) > 0).then_some(())))
     }
 }
 
@@ -167,13 +160,9 @@ impl Drop for Device {
         if let Some(session) = self.session.take()
             && let Err(error) = session.umount_and_join()
         {
-            eprintln!("unmount {}: {error}", self.mount_point.display());
+            eprintln!("failed to unmount {}: {error}", self.mount_point.display());
         }
     }
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl State {
@@ -183,8 +172,8 @@ impl State {
         }
     }
 
-    /// How, if this call is the one that fails.
-    fn fails(&mut self, what: impl FnOnce() -> String) -> Option<Fault> {
+    /// Counts one I/O and returns the fault if it triggers now.
+    fn take_fault(&mut self, describe: impl FnOnce() -> String) -> Option<Fault> {
         let fault = self.fault.as_mut()?;
         if fault.after > 0 {
             fault.after -= 1;
@@ -192,20 +181,20 @@ impl State {
         }
         let fault = *fault;
         self.fault = None;
-        let at = self.recording.as_ref().map_or(0, |recording| recording.events.len());
-        self.failed = Some((what(), at));
+        let index = self.recording.as_ref().map_or(0, |recording| recording.events.len());
+        self.triggered_fault = Some((describe(), index));
         Some(fault)
     }
 
     fn write(&mut self, position: u64, bytes: &[u8], synchronous: bool) -> io::Result<()> {
-        if let Some(fault) = self.fails(|| format!("write of {} bytes at {position}", bytes.len())) {
-            let mut chance = Chance::new(fault.seed);
-            let survives = if chance.one_in(2) { Survives::None } else { Survives::Sectors };
-            let before = self.content.clone();
-            survive(&mut self.content, position, bytes, survives, &mut chance);
-            let partly = self.content.read(position, bytes.len());
-            if partly != before.read(position, bytes.len()) {
-                self.record(Event::Write { position, bytes: partly.into() });
+        if let Some(fault) = self.take_fault(|| format!("write of {} bytes at {position}", bytes.len())) {
+            let mut rng = fastrand::Rng::with_seed(fault.seed);
+            let survives = if rng.bool() { Survives::None } else { Survives::Sectors };
+            let initial = self.content.clone();
+            apply_partial_write(&mut self.content, position, bytes, survives, &mut rng);
+            let torn = self.content.read(position, bytes.len());
+            if torn != initial.read(position, bytes.len()) {
+                self.record(Event::Write { position, bytes: torn.into() });
             }
             return Err(io::ErrorKind::Other.into());
         }
@@ -218,9 +207,9 @@ impl State {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if let Some(fault) = self.fails(|| "flush".into()) {
+        if let Some(fault) = self.take_fault(|| "flush".into()) {
             if fault.flush_loses {
-                self.lose(&mut Chance::new(fault.seed));
+                self.drop_unflushed(&mut fastrand::Rng::with_seed(fault.seed));
             }
             return Err(io::ErrorKind::Other.into());
         }
@@ -228,45 +217,45 @@ impl State {
         Ok(())
     }
 
-    fn lose(&mut self, chance: &mut Chance) {
+    fn drop_unflushed(&mut self, rng: &mut fastrand::Rng) {
         let metadata = &self.metadata;
         let events = self.recording.iter_mut().flat_map(|recording| recording.events.iter_mut().rev());
         for event in events.take_while(|event| !matches!(event, Event::Flush)) {
             if let Event::Write { position, bytes } = event {
-                let of_the_file_system = metadata.iter().any(|range| range.contains(position))
+                let is_metadata = metadata.iter().any(|range| range.contains(position))
                     || bytes.windows(11).any(|name| name == b"checkpoint-");
-                if !of_the_file_system && chance.one_in(2) {
+                if !is_metadata && rng.bool() {
                     *bytes = Vec::new().into();
                 }
             }
         }
     }
 
-    fn say(&mut self, bytes: &[u8]) {
-        self.said.extend_from_slice(bytes);
-        self.unread.extend_from_slice(bytes);
-        while let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = self.unread.drain(..=end).collect();
-            let line = String::from_utf8_lossy(&line[..end]).into_owned();
-            match line.parse() {
-                Ok(said) => self.record(Event::Said(said)),
-                Err(error) => self.broken = Some(format!("{line:?}: {error}")),
+    fn append_history(&mut self, bytes: &[u8]) {
+        self.history.extend_from_slice(bytes);
+        self.line_buffer.extend_from_slice(bytes);
+        while let Some(end) = self.line_buffer.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = self.line_buffer.drain(..=end).collect();
+            let line = String::from_utf8_lossy(&line[..end]);
+            match serde_json::from_str(&line) {
+                Ok(message) => self.record(Event::Message(message)),
+                Err(error) => self.parse_error = Some(format!("{line:?}: {error}")),
             }
         }
     }
 }
 
-struct Files {
+struct FuseServer {
     state: Arc<Mutex<State>>,
 }
 
-impl Files {
+impl FuseServer {
     fn attributes(&self, inode: INodeNo) -> Option<FileAttr> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let (kind, size) = match inode {
             INodeNo::ROOT => (FileType::Directory, 0),
             DISK => (FileType::RegularFile, state.content.bytes()),
-            SAID => (FileType::RegularFile, state.said.len() as u64),
+            HISTORY => (FileType::RegularFile, state.history.len() as u64),
             _ => return None,
         };
         Some(FileAttr {
@@ -288,34 +277,34 @@ impl Files {
         })
     }
 
-    fn lifetime(inode: INodeNo) -> Duration {
-        if inode == SAID { Duration::ZERO } else { NEVER_CHANGES }
+    fn ttl(inode: INodeNo) -> Duration {
+        if inode == HISTORY { Duration::ZERO } else { ATTRIBUTE_TTL }
     }
 }
 
-impl Filesystem for Files {
+impl Filesystem for FuseServer {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let inode = match name.to_str() {
             Some("disk") if parent == INodeNo::ROOT => DISK,
-            Some("said") if parent == INodeNo::ROOT => SAID,
+            Some("history") if parent == INodeNo::ROOT => HISTORY,
             _ => return reply.error(Errno::ENOENT),
         };
         match self.attributes(inode) {
-            Some(attributes) => reply.entry(&Self::lifetime(inode), &attributes, Generation(0)),
+            Some(attributes) => reply.entry(&Self::ttl(inode), &attributes, Generation(0)),
             None => reply.error(Errno::ENOENT),
         }
     }
 
     fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         match self.attributes(inode) {
-            Some(attributes) => reply.attr(&Self::lifetime(inode), &attributes),
+            Some(attributes) => reply.attr(&Self::ttl(inode), &attributes),
             None => reply.error(Errno::ENOENT),
         }
     }
 
     fn open(&self, _: &Request, inode: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        // A line must arrive when it is said, not when pages are written back.
-        let flags = if inode == SAID { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::FOPEN_KEEP_CACHE };
+        // History writes bypass the page cache so that they are recorded immediately.
+        let flags = if inode == HISTORY { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::FOPEN_KEEP_CACHE };
         reply.opened(FileHandle(0), flags);
     }
 
@@ -330,15 +319,15 @@ impl Filesystem for Files {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         if inode == DISK {
             let bytes = state.content.read(position, size as usize);
             drop(state);
             return reply.data(&bytes);
         }
-        let begin = state.said.len().min(position as usize);
-        let end = state.said.len().min(begin + size as usize);
-        reply.data(&state.said[begin..end]);
+        let start = state.history.len().min(position as usize);
+        let end = state.history.len().min(start + size as usize);
+        reply.data(&state.history[start..end]);
     }
 
     fn write(
@@ -353,10 +342,10 @@ impl Filesystem for Files {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let mut state = lock(&self.state);
-        if inode == SAID {
-            state.say(bytes);
-        } else if state.write(position, bytes, flags.0 & SYNCHRONOUS != 0).is_err() {
+        let mut state = self.state.lock();
+        if inode == HISTORY {
+            state.append_history(bytes);
+        } else if state.write(position, bytes, flags.0 & SYNC_FLAGS != 0).is_err() {
             return reply.error(Errno::EIO);
         }
         drop(state);
@@ -364,7 +353,7 @@ impl Filesystem for Files {
     }
 
     fn fsync(&self, _: &Request, inode: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        match if inode == DISK { lock(&self.state).flush() } else { Ok(()) } {
+        match if inode == DISK { self.state.lock().flush() } else { Ok(()) } {
             Ok(()) => reply.ok(),
             Err(_) => reply.error(Errno::EIO),
         }
@@ -375,10 +364,10 @@ impl Filesystem for Files {
     }
 
     fn readdir(&self, _: &Request, _: INodeNo, _: FileHandle, skip: u64, mut reply: ReplyDirectory) {
-        for (at, (inode, name)) in
-            [(DISK, "disk"), (SAID, "said")].into_iter().enumerate().skip(skip as usize)
+        for (index, (inode, name)) in
+            [(DISK, "disk"), (HISTORY, "history")].into_iter().enumerate().skip(skip as usize)
         {
-            if reply.add(inode, at as u64 + 1, FileType::RegularFile, name) {
+            if reply.add(inode, index as u64 + 1, FileType::RegularFile, name) {
                 break;
             }
         }
@@ -386,7 +375,7 @@ impl Filesystem for Files {
     }
 }
 
-/// Whether a FUSE file system can be served here.
+/// Returns whether this process can use FUSE.
 pub(crate) fn available() -> bool {
     std::fs::File::options().read(true).write(true).open("/dev/fuse").is_ok()
 }

@@ -1,5 +1,4 @@
-//! One write or flush of the disk fails; the log is opened again in the same boot and appended to; then
-//! the power fails.
+//! Fails one disk write or flush, reopens the log without rebooting, appends to it, then cuts the power.
 
 use std::ffi::OsStr;
 use std::ops::Range;
@@ -8,219 +7,225 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::blocks::BLOCK;
-use crate::chance::Chance;
-use crate::child::{ENDLESS_MILLIS, LONG, Lived};
+use crate::blocks::BLOCK_SIZE;
+use crate::child::{UNTIL_STOPPED_MILLIS, WorkloadProcess};
+use crate::derive_rng;
 use crate::device::{Device, Fault};
-use crate::history::Said;
-use crate::image::Check;
-use crate::load::LoadOptions;
-use crate::power_cuts::{Totals, log_in, look_at};
+use crate::history::Message;
+use crate::image::{ImageChecker, Totals};
 use crate::recording::{Cut, Event, Recording, Survives};
-use crate::system::{self, FileSystem, LoopDevice, Mounted};
+use crate::system::{self, FileSystem, LoopDevice, Mount, TIMEOUT};
+use crate::workload::WorkloadOptions;
 
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Eio {
-    /// The file system beneath the log
+    /// File system to test
     #[arg(long, value_enum, default_value = "ext4")]
     pub(crate) fs: FileSystem,
-    /// The first write or flush to fail
-    #[arg(long, default_value_t = 1, value_parser = crate::some::<u64>())]
+    /// Number of the first write or flush to fail
+    #[arg(long, default_value_t = 1, value_parser = crate::positive::<u64>())]
     from: u64,
-    /// The last one
-    #[arg(long, default_value_t = 50, value_parser = crate::some::<u64>())]
+    /// Number of the last write or flush to fail
+    #[arg(long, default_value_t = 50, value_parser = crate::positive::<u64>())]
     to: u64,
+    /// Random seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Power cuts after each failure, not counting the one at the very end
+    /// Power cuts per fault, in addition to one at the end
     #[arg(long, default_value_t = 6)]
     cuts: usize,
-    #[arg(long, default_value_t = 2, value_parser = crate::some::<usize>())]
+    /// Number of images to check in parallel
+    #[arg(long, default_value_t = 2, value_parser = crate::positive::<usize>())]
     jobs: usize,
-    /// A flush that fails loses, for good, some of the data written since the last one, whatever was synced.
-    /// Losses are to be expected then: see docs/disks.md. ext4 only, which keeps its own metadata
+    /// Make a failed flush permanently lose unflushed data (ext4 only; losses are expected, see the README)
     #[arg(long)]
     flush_loses: bool,
-    /// Keep images on which something is wrong, and what had been said by then, in this directory
+    /// Save failing images and their histories in this directory
     #[arg(long)]
     save: Option<PathBuf>,
 }
 
-/// From when on writes and flushes are counted.
+/// The point from which writes and flushes are counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Counted {
-    /// From before the log is made.
-    FromTheStart,
-    /// From some moment at which it is at work.
-    AtWork,
+enum Phase {
+    /// Before the log is created.
+    Startup,
+    /// A random time after the first append.
+    Running,
 }
 
-/// What one failure led to.
+/// The recording of a run with one injected fault.
 #[derive(Debug)]
-struct Failed {
+struct FaultRun {
     recording: Recording,
-    what: String,
-    /// The first event after it.
-    at: usize,
-    /// Calls of the log that failed, and whether the log stopped.
+    fault: String,
+    /// The index of the first event after the fault.
+    event_index: usize,
+    /// The number of log calls that returned an error.
     reported: usize,
     poisoned: bool,
-    /// The file system went read-only and had to be mounted again.
-    mounted_again: bool,
+    /// Whether the file system became read-only and had to be remounted.
+    remounted: bool,
 }
 
-pub(crate) fn run(options: &Eio, work: &Path) -> Result<bool> {
-    ensure!(!options.flush_loses || options.fs == FileSystem::Ext4, "--flush-loses: expected --fs ext4");
+pub(crate) fn run(options: &Eio, work_dir: &Path) -> Result<bool> {
+    ensure!(!options.flush_loses || options.fs == FileSystem::Ext4, "--flush-loses requires --fs ext4");
     let (from, to) = (options.from, options.to);
-    ensure!(from <= to, "expected --from up to --to, found --from {from} --to {to}");
+    ensure!(from <= to, "--from ({from}) must not exceed --to ({to})");
     let started = Instant::now();
     let mut totals = Totals::default();
-    let (mut runs, mut reported, mut poisoned, mut again, mut broken) = (0, 0, 0, 0, Vec::new());
+    let (mut runs, mut reported, mut poisoned, mut remounts, mut failed_runs) = (0, 0, 0, 0, Vec::new());
     for n in options.from..=options.to {
-        for counted in [Counted::FromTheStart, Counted::AtWork] {
-            let seed = Chance::part(options.seed, n * 2 + u64::from(counted == Counted::AtWork)).next();
-            let name = format!("{}-{}-{n}-{counted:?}", options.fs.name(), options.seed);
+        for phase in [Phase::Startup, Phase::Running] {
+            let seed = derive_rng(options.seed, n * 2 + u64::from(phase == Phase::Running)).u64(..);
+            let name = format!("{}-{}-{n}-{phase:?}", options.fs.name(), options.seed);
             runs += 1;
-            let failed = match fail(options, n, counted, seed, work) {
-                Ok(failed) => failed,
+            let fault_run = match run_with_fault(options, n, phase, seed, work_dir) {
+                Ok(fault_run) => fault_run,
                 Err(error) => {
                     println!("  {name}: {error:#}");
-                    broken.push(name);
+                    failed_runs.push(name);
                     continue;
                 }
             };
-            reported += usize::from(failed.reported > 0);
-            poisoned += usize::from(failed.poisoned);
-            again += usize::from(failed.mounted_again);
-            let before = (totals.bad, totals.unclean);
-            let check =
-                Check { fs: options.fs, mount_every: 1, work: work.to_owned(), save: options.save.clone() };
-            let cuts = cuts(options, &failed, seed);
-            for (at, cut, outcome) in look_at(&failed.recording, &cuts, &check, options.jobs, &name)? {
-                totals.add(&format!("{name}-{at}"), &cut, &outcome);
-            }
-            if before != (totals.bad, totals.unclean) {
-                println!("  {name}: {failed}: LOSSES OR DAMAGE");
+            reported += usize::from(fault_run.reported > 0);
+            poisoned += usize::from(fault_run.poisoned);
+            remounts += usize::from(fault_run.remounted);
+            let previous = (totals.lossy, totals.corrupt);
+            let checker = ImageChecker {
+                fs: options.fs,
+                mount_every: 1,
+                work_dir: work_dir.to_owned(),
+                save: options.save.clone(),
+            };
+            let cuts = cuts(options, &fault_run, seed);
+            checker.check_cuts(&fault_run.recording, &cuts, options.jobs, &name, &mut totals)?;
+            if previous != (totals.lossy, totals.corrupt) {
+                println!("  {name}: {fault_run}: DATA LOSS OR CORRUPTION");
             }
         }
     }
     totals.examples.iter().for_each(|example| println!("  {example}"));
     println!(
-        "eio {} seed {}: {runs} failures of a write or flush, {reported} reported by the log, {poisoned} \
-         stopped it, {again} made the file system read-only, {} hung or broke a promise at run time; \
-         {} images after more was appended, {} with losses, {} not clean; {:.0} s",
+        "eio {} seed {}: {runs} faults injected, {reported} reported by the log, {poisoned} poisoned it, \
+         {remounts} required a remount, {} runs failed; {} images, {} with losses, {} corrupt; {:.0} s",
         options.fs.name(),
         options.seed,
-        broken.len(),
+        failed_runs.len(),
         totals.images,
-        totals.bad,
-        totals.unclean,
+        totals.lossy,
+        totals.corrupt,
         started.elapsed().as_secs_f64()
     );
-    Ok(totals.is_good() && broken.is_empty())
+    Ok(totals.passed() && failed_runs.is_empty())
 }
 
-impl std::fmt::Display for Failed {
+impl std::fmt::Display for FaultRun {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
             "{} failed, {} calls failed, {}{}",
-            self.what,
+            self.fault,
             self.reported,
-            if self.poisoned { "the log stopped" } else { "the log went on" },
-            if self.mounted_again { ", the file system was mounted again" } else { "" }
+            if self.poisoned { "the log was poisoned" } else { "the log continued" },
+            if self.remounted { ", the file system was remounted" } else { "" }
         )
     }
 }
 
-fn cuts(options: &Eio, failed: &Failed, seed: u64) -> Vec<Cut> {
-    let end = failed.recording.events.len();
-    let mut cuts = failed.recording.cuts(failed.at..end, options.cuts, seed);
-    cuts.push(Cut { at: end, survives: Survives::None, seed });
+fn cuts(options: &Eio, fault_run: &FaultRun, seed: u64) -> Vec<Cut> {
+    let end = fault_run.recording.events.len();
+    let mut cuts = fault_run.recording.cuts(fault_run.event_index..end, options.cuts, seed);
+    cuts.push(Cut { event_index: end, survives: Survives::None, seed });
     cuts
 }
 
-/// The journal, the superblock and the tables; directories are known by what is in them.
+/// Returns the byte ranges of the journal, superblock and inode tables. Directory blocks are not included
+/// because the device recognises them by their contents.
 fn ext4_metadata(disk: &Path) -> Result<Vec<Range<u64>>> {
-    let block = |n: u64| n * BLOCK as u64;
+    let block = |n: u64| n * BLOCK_SIZE as u64;
     let mut ranges = Vec::new();
-    let words = [OsStr::new("-R"), OsStr::new("blocks <8>"), disk.as_os_str()];
-    for journal in system::run("debugfs", words)?.split_whitespace() {
-        let n: u64 = journal.parse().with_context(|| format!("a block of the journal: {journal:?}"))?;
+    let arguments = [OsStr::new("-R"), OsStr::new("blocks <8>"), disk.as_os_str()];
+    for journal in system::run("debugfs", arguments)?.split_whitespace() {
+        let n: u64 = journal.parse().with_context(|| format!("invalid journal block {journal:?}"))?;
         ranges.push(block(n)..block(n + 1));
     }
     let tables = system::run("dumpe2fs", [disk])?;
     let tables = tables.lines().filter_map(|line| line.trim().strip_prefix("Inode table at "));
     for table in tables {
         let range = table.split([' ', ',']).next().and_then(|range| range.split_once('-'));
-        let (_, last) = range.with_context(|| format!("where an inode table is: {table:?}"))?;
+        let (_, last) = range.with_context(|| format!("invalid inode table location {table:?}"))?;
         // Superblock, descriptors and bitmaps come before the tables of the first group.
         ranges.push(0..block(last.parse::<u64>()? + 1));
     }
-    ensure!(ranges.len() > 100, "expected a journal of ext4, found {} ranges", ranges.len());
+    ensure!(
+        ranges.len() > 100,
+        "failed to locate the ext4 journal: only {} metadata ranges found",
+        ranges.len()
+    );
     Ok(ranges)
 }
 
-fn fail(options: &Eio, n: u64, counted: Counted, seed: u64, work: &Path) -> Result<Failed> {
-    let mut chance = Chance::part(seed, 3);
-    let device = Device::mount(&work.join("device"), FileSystem::DISK_BYTES)?;
-    let disk = LoopDevice::over(&device.disk())?;
+fn run_with_fault(options: &Eio, n: u64, phase: Phase, seed: u64, work_dir: &Path) -> Result<FaultRun> {
+    let mut rng = derive_rng(seed, 3);
+    let device = Device::mount(&work_dir.join("device"), FileSystem::DISK_BYTES)?;
+    let disk = LoopDevice::attach(&device.disk())?;
     options.fs.mkfs(disk.path())?;
     if options.flush_loses {
         device.protect(ext4_metadata(disk.path())?);
     }
-    let mount = || Mounted::mount(disk.path(), &work.join("disk"), options.fs.name(), "defaults");
+    let mount = || Mount::new(disk.path(), &work_dir.join("disk"), options.fs.name(), "defaults");
     let mut mounted = mount()?;
-    device.begin();
-    let mut load = LoadOptions {
-        dir: log_in(mounted.path()),
-        said: device.said(),
-        seed: chance.next(),
-        producers: chance.between(1, 4),
-        // It is asked to end once the failure has come.
-        millis: ENDLESS_MILLIS,
-        ..LoadOptions::default()
+    device.start_recording();
+    let mut workload = WorkloadOptions {
+        dir: mounted.path().join("log"),
+        history: device.history(),
+        seed: rng.u64(..),
+        producers: rng.u64(1..=4),
+        // The workload is stopped after the fault triggers.
+        millis: UNTIL_STOPPED_MILLIS,
+        ..WorkloadOptions::default()
     };
-    if counted == Counted::FromTheStart {
-        device.fail(Fault { after: n - 1, seed: chance.next(), flush_loses: options.flush_loses });
+    if phase == Phase::Startup {
+        device.inject(Fault { after: n - 1, seed: rng.u64(..), flush_loses: options.flush_loses });
     }
-    let mut child = Lived::start(&load)?;
-    if counted == Counted::AtWork {
-        device.until_said(|said| matches!(said, Said::Appended { .. }), LONG)?;
-        std::thread::sleep(Duration::from_millis(chance.between(0, 150)));
-        device.fail(Fault { after: n - 1, seed: chance.next(), flush_loses: options.flush_loses });
+    let mut child = WorkloadProcess::start(&workload)?;
+    if phase == Phase::Running {
+        device.wait_for_message(|message| matches!(message, Message::Appended { .. }), TIMEOUT)?;
+        std::thread::sleep(Duration::from_millis(rng.u64(0..=150)));
+        device.inject(Fault { after: n - 1, seed: rng.u64(..), flush_loses: options.flush_loses });
     }
-    let (what, at) = device.until_failed(LONG)?;
-    std::thread::sleep(Duration::from_millis(chance.between(50, 300)));
-    child.ask_to_end()?;
-    load.millis = 0;
-    child.ends_well(&load).context("with the failure")?;
+    let (fault, event_index) = device.wait_for_fault(TIMEOUT)?;
+    std::thread::sleep(Duration::from_millis(rng.u64(50..=300)));
+    child.request_stop()?;
+    workload.millis = 0;
+    child.wait_for_success(&workload).context("workload during the fault")?;
 
-    // In the same boot: the page cache is as the failure left it.
-    let mut mounted_again = false;
+    // There is no reboot, so the page cache stays as the fault left it.
+    let mut remounted = false;
     for session in 2.. {
-        let opened = device.opened();
-        load.session = session;
-        load.seed = chance.next();
-        load.millis = 250;
-        load.close = chance.one_in(2);
-        Lived::start(&load)?.ends_well(&load).context("after the failure")?;
-        if device.opened() > opened {
+        let open_count = device.open_count();
+        workload.session = session;
+        workload.seed = rng.u64(..);
+        workload.millis = 250;
+        workload.close = rng.bool();
+        WorkloadProcess::start(&workload)?.wait_for_success(&workload).context("workload after the fault")?;
+        if device.open_count() > open_count {
             break;
         }
-        ensure!(session < 4, "the log can't be opened again: {:?}", device.last_failure());
-        // ext4 and xfs stop for good when their own journal fails.
-        mounted_again = true;
+        ensure!(session < 4, "failed to reopen the log: {:?}", device.last_failure());
+        // ext4 and xfs reject all writes after a journal failure until they are remounted.
+        remounted = true;
         drop(mounted);
         mounted = mount()?;
     }
     drop((mounted, disk));
     let recording = device.finish()?;
     let failures = recording.events.iter().filter_map(|event| match event {
-        Event::Said(Said::Failed { poisoned, .. }) => Some(*poisoned),
+        Event::Message(Message::Error { poisoned, .. }) => Some(*poisoned),
         _ => None,
     });
     let failures: Vec<bool> = failures.collect();
     let poisoned = failures.contains(&true);
-    Ok(Failed { recording, what, at, reported: failures.len(), poisoned, mounted_again })
+    Ok(FaultRun { recording, fault, event_index, reported: failures.len(), poisoned, remounted })
 }

@@ -1,159 +1,151 @@
-//! Disks that fill up under a load: the error is a clean one, nothing is lost, and the log goes on once
-//! there is room again.
+//! Fills the disk during a workload. The log must report the cause, lose nothing, and resume once space is
+//! freed.
 
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
-use crate::chance::Chance;
-use crate::child::{ENDLESS_MILLIS, LONG, Lived};
-use crate::history::{self, Known, Said};
-use crate::judge::judge;
-use crate::load::LoadOptions;
-use crate::power_cuts::log_in;
-use crate::system::{FileSystem, LoopDevice, Mounted};
+use crate::checker::check_log;
+use crate::child::{UNTIL_STOPPED_MILLIS, WorkloadProcess};
+use crate::derive_rng;
+use crate::history::{self, Expected, Message};
+use crate::system::{FileSystem, LoopDevice, Mount, TIMEOUT, poll_until};
+use crate::workload::WorkloadOptions;
 
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct FullDisk {
-    /// How often each file system is filled, with another amount of room each time
-    #[arg(long, default_value_t = 12, value_parser = crate::some::<u64>())]
+    /// Number of times to fill each file system, each starting with a different amount of free space
+    #[arg(long, default_value_t = 12, value_parser = crate::positive::<u64>())]
     rounds: u64,
+    /// Random seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
 
-/// What one round found.
 #[derive(Debug, Default)]
-struct Full {
+struct RoundStats {
     errors: usize,
     poisoned: bool,
     /// Batches acknowledged after the first error.
-    went_on: usize,
+    resumed_batches: usize,
 }
 
-pub(crate) fn run(options: &FullDisk, work: &Path) -> Result<bool> {
-    let mut good = true;
+pub(crate) fn run(options: &FullDisk, work_dir: &Path) -> Result<bool> {
+    let mut passed = true;
     for tmpfs in [true, false] {
         let started = Instant::now();
-        let name = if tmpfs { "tmpfs of 10 MiB" } else { "ext4 of 16 MiB" };
-        let (mut errors, mut poisoned, mut wrong) = (0, 0, 0);
+        let name = if tmpfs { "10 MiB tmpfs" } else { "16 MiB ext4" };
+        let (mut errors, mut poisoned, mut failures) = (0, 0, 0);
         for round in 0..options.rounds {
-            match fill(tmpfs, Chance::part(options.seed, round * 2 + u64::from(tmpfs)), work) {
-                Ok(full) => {
-                    errors += full.errors;
-                    poisoned += usize::from(full.poisoned);
+            match fill(tmpfs, derive_rng(options.seed, round * 2 + u64::from(tmpfs)), work_dir) {
+                Ok(stats) => {
+                    errors += stats.errors;
+                    poisoned += usize::from(stats.poisoned);
                 }
                 Err(error) => {
-                    wrong += 1;
+                    failures += 1;
                     println!("  {name}, round {round}: {error:#}");
                 }
             }
         }
-        good &= wrong == 0;
+        passed &= failures == 0;
         println!(
-            "full-disk {name} seed {}: filled {} times, {errors} calls failed with a clean error, {poisoned} \
-             times the log stopped and was opened again, {wrong} failures; {:.0} s",
+            "full-disk {name} seed {}: {} rounds, {errors} disk-full errors, {poisoned} poisoned logs, \
+             {failures} failures; {:.0} s",
             options.seed,
             options.rounds,
             started.elapsed().as_secs_f64()
         );
     }
-    Ok(good)
+    Ok(passed)
 }
 
-fn fill(tmpfs: bool, mut chance: Chance, work: &Path) -> Result<Full> {
-    let place = work.join("full");
-    let image = work.join("full-image");
+fn fill(tmpfs: bool, mut rng: fastrand::Rng, work_dir: &Path) -> Result<RoundStats> {
+    let mount_point = work_dir.join("full");
+    let image = work_dir.join("full-image");
     let mut device = None;
     let mounted = if tmpfs {
-        Mounted::mount(Path::new("tmpfs"), &place, "tmpfs", "size=10m")?
+        Mount::new(Path::new("tmpfs"), &mount_point, "tmpfs", "size=10m")?
     } else {
         File::create(&image)?.set_len(16 << 20)?;
-        let device = device.insert(LoopDevice::over(&image)?);
+        let device = device.insert(LoopDevice::attach(&image)?);
         FileSystem::Ext4.mkfs(device.path())?;
-        Mounted::mount(device.path(), &place, "ext4", "defaults")?
+        Mount::new(device.path(), &mount_point, "ext4", "defaults")?
     };
     let ballast = mounted.path().join("ballast");
-    // For the judge, in case the disk is full again by then.
+    // This space is released for the final check, in case the workload fills the disk again.
     let reserve = mounted.path().join("reserve");
     fs::write(&reserve, vec![0; 3 << 20])?;
-    let room = chance.between(100 << 10, 4 << 20);
-    take_all_but(&ballast, room)?;
-    let mut load = LoadOptions {
-        dir: log_in(mounted.path()),
-        said: work.join("full-said"),
-        seed: chance.next(),
-        millis: ENDLESS_MILLIS,
+    let free_bytes = rng.u64(100 << 10..=4 << 20);
+    create_ballast(&ballast, free_bytes)?;
+    let mut workload = WorkloadOptions {
+        dir: mounted.path().join("log"),
+        history: work_dir.join("full-history"),
+        seed: rng.u64(..),
+        millis: UNTIL_STOPPED_MILLIS,
         segment_bytes: 256 << 10,
-        // No purge: it is the disk that must fill up.
-        keep: 1 << 40,
-        ..LoadOptions::default()
+        // Disable purging so that the disk fills up.
+        max_cursor_lag: 1 << 40,
+        ..WorkloadOptions::default()
     };
-    let _ = fs::remove_file(&load.said);
-    let mut child = Lived::start(&load)?;
-    let failed = |said: &[Said]| said.iter().position(|said| matches!(said, Said::Failed { .. }));
-    let first = until(&load.said, failed).context("no error on a full disk")?;
+    let _ = fs::remove_file(&workload.history);
+    let mut child = WorkloadProcess::start(&workload)?;
+    let is_error = |message: &Message| matches!(message, Message::Error { .. });
+    let read_history = || history::read_or_empty(&workload.history);
+    let first_error =
+        poll_until("a disk-full error", TIMEOUT, || Ok(read_history()?.iter().position(is_error)))?;
     fs::remove_file(&ballast)?;
-    let appended_since = |said: &[Said]| {
-        let appended = |said: &&Said| matches!(said, Said::Appended { .. });
-        said[first..].iter().filter(appended).count()
+    let resumed_batches = |messages: &[Message]| {
+        messages[first_error..].iter().filter(|message| matches!(message, Message::Appended { .. })).count()
     };
-    // It goes on by itself, or says that it stopped.
-    let stopped = |said: &[Said]| said.iter().any(|said| matches!(said, Said::Failed { poisoned: true, .. }));
-    let never_opened = |said: &[Said]| !said.iter().any(|said| matches!(said, Said::Open { .. }));
-    until(&load.said, |said| {
-        (appended_since(said) > 20 || stopped(said) || never_opened(said)).then_some(())
-    })
-    .context("it did not go on once there was room")?;
-    child.ask_to_end()?;
-    load.millis = 0;
-    child.ends_well(&load)?;
+    let is_poisoned = |messages: &[Message]| {
+        messages.iter().any(|message| matches!(message, Message::Error { poisoned: true, .. }))
+    };
+    let never_opened =
+        |messages: &[Message]| !messages.iter().any(|message| matches!(message, Message::Open { .. }));
+    poll_until("the log to resume or report that it is poisoned", TIMEOUT, || {
+        let messages = read_history()?;
+        Ok((resumed_batches(&messages) > 20 || is_poisoned(&messages) || never_opened(&messages))
+            .then_some(()))
+    })?;
+    child.request_stop()?;
+    workload.millis = 0;
+    child.wait_for_success(&workload)?;
     drop(child);
-    let said = history::read(&load.said)?;
-    let full = Full {
-        errors: said.iter().filter(|said| matches!(said, Said::Failed { .. })).count(),
-        poisoned: stopped(&said),
-        went_on: appended_since(&said),
+    let messages = read_history()?;
+    let stats = RoundStats {
+        errors: messages.iter().filter(|message| is_error(message)).count(),
+        poisoned: is_poisoned(&messages),
+        resumed_batches: resumed_batches(&messages),
     };
-    for said in &said {
-        if let Said::Failed { why, .. } = said {
-            ensure!(why.contains("No space left"), "expected an error that names the cause, found: {why}");
+    for message in &messages {
+        if let Message::Error { reason, .. } = message {
+            ensure!(reason.contains("No space left"), "the error does not mention the full disk: {reason}");
         }
     }
     fs::remove_file(&reserve)?;
-    let verdict = judge(&load.dir, &Known::from(&said))?;
-    ensure!(verdict.is_good(), "{verdict:#?}");
-    ensure!(full.went_on > 0 || full.poisoned || never_opened(&said), "it did not go on: {full:?}");
+    let report = check_log(&workload.dir, &Expected::new(&messages))?;
+    ensure!(report.passed(), "{report:#?}");
+    ensure!(
+        stats.resumed_batches > 0 || stats.poisoned || never_opened(&messages),
+        "appends did not resume: {stats:?}"
+    );
     drop((mounted, device));
-    Ok(full)
+    Ok(stats)
 }
 
-/// A file that leaves so many bytes free.
-fn take_all_but(ballast: &Path, room: u64) -> Result<()> {
+/// Creates a file that fills the disk except for `free_bytes` bytes.
+fn create_ballast(ballast: &Path, free_bytes: u64) -> Result<()> {
     let mut file = File::create(ballast)?;
     let zeros = vec![0; 64 << 10];
-    let mut taken = 0u64;
-    while let Ok(more) = file.write(&zeros) {
-        taken += more as u64;
+    let mut len = 0u64;
+    while let Ok(written) = file.write(&zeros) {
+        len += written as u64;
     }
     file.sync_all().ok();
-    file.set_len(taken.saturating_sub(room))?;
+    file.set_len(len.saturating_sub(free_bytes))?;
     Ok(())
-}
-
-/// Reads what a load has said so far until it is as wanted.
-fn until<T>(said: &Path, wanted: impl Fn(&[Said]) -> Option<T>) -> Result<T> {
-    let deadline = Instant::now() + LONG;
-    loop {
-        if said.exists()
-            && let Some(found) = wanted(&history::read(said)?)
-        {
-            return Ok(found);
-        }
-        ensure!(Instant::now() < deadline, "waited for {LONG:?}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }

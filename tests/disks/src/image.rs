@@ -1,91 +1,173 @@
-//! From the image of a disk to the log on it, by the file system's own recovery.
+//! Recovers the file system on a disk image and checks the log it contains.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 
 use crate::blocks::Blocks;
-use crate::history::{Known, Said};
-use crate::judge::{Verdict, judge};
-use crate::power_cuts::log_in;
-use crate::system::{FileSystem, LoopDevice, Mounted, run, run_with};
+use crate::checker::{Report, check_log};
+use crate::history::{Expected, Message};
+use crate::recording::{Cut, ImageBuilder, Recording};
+use crate::system::{FileSystem, LoopDevice, Mount, run, run_with};
 
-/// What an image was found to hold.
-#[derive(Debug)]
-pub(crate) struct Outcome {
-    pub(crate) verdict: Verdict,
-    /// Batches that had been acknowledged by then.
+/// The maximum number of failing logs to describe in detail.
+const MAX_EXAMPLES: usize = 10;
+
+/// The result of checking one image.
+enum ImageResult {
+    Checked(Report),
+    /// The file system itself could not be recovered, so the log was not checked.
+    Unusable(anyhow::Error),
+}
+
+/// Stats over all checked images.
+#[derive(Debug, Default)]
+pub(crate) struct Totals {
+    pub(crate) images: usize,
+    /// Images that violate a guarantee.
+    pub(crate) lossy: usize,
+    /// Images on which `check::verify` reports corruption.
+    pub(crate) corrupt: usize,
+    /// Images whose file system could not be recovered.
+    pub(crate) unusable: usize,
+    pub(crate) torn: usize,
+    pub(crate) rewritten: usize,
+    pub(crate) records: u64,
     pub(crate) acknowledged: usize,
-    /// Why the file system itself could not be recovered; there is no verdict then.
-    pub(crate) unusable: Option<String>,
+    pub(crate) examples: Vec<String>,
+}
+
+impl Totals {
+    fn add(&mut self, name: &str, cut: &Cut, expected: &Expected, result: ImageResult) {
+        self.images += 1;
+        self.acknowledged += expected.acknowledged.len();
+        match result {
+            ImageResult::Unusable(error) => {
+                self.unusable += 1;
+                self.examples.push(format!("image {name}, {cut:?}\n      {error:#}"));
+            }
+            ImageResult::Checked(report) => {
+                self.torn += usize::from(report.torn);
+                self.rewritten += usize::from(report.rewritten > 0);
+                self.records += report.records;
+                self.lossy += usize::from(!report.violations.is_empty());
+                self.corrupt += usize::from(!report.corruption.is_empty());
+                if !report.passed() && self.examples.len() < MAX_EXAMPLES {
+                    let details = [report.violations, report.corruption].concat().join("\n      ");
+                    self.examples.push(format!("image {name}, {cut:?}\n      {details}"));
+                }
+            }
+        }
+    }
+
+    /// Returns whether every log passed and at most 1% of the images were unusable.
+    pub(crate) fn passed(&self) -> bool {
+        self.lossy == 0 && self.corrupt == 0 && self.unusable * 100 <= self.images
+    }
 }
 
 #[derive(Debug)]
-pub(crate) struct Check {
+pub(crate) struct ImageChecker {
     pub(crate) fs: FileSystem,
-    /// Every n-th image of ext4 is mounted, the others are replayed without the kernel.
+    /// Every nth ext4 image is mounted. The others are recovered in user space.
     pub(crate) mount_every: usize,
-    pub(crate) work: PathBuf,
-    /// Where images go on which something was wrong: no two recordings are the same.
+    pub(crate) work_dir: PathBuf,
+    /// The directory for failing images, which cannot be reproduced from the seed alone.
     pub(crate) save: Option<PathBuf>,
 }
 
-impl Check {
-    /// `job` tells apart what is done at the same time.
-    pub(crate) fn look(&self, job: usize, at: usize, image: &Blocks, known: &Known) -> Result<Outcome> {
-        let file = self.work.join(format!("image-{job}"));
-        image.write_to(&file).with_context(|| format!("write {}", file.display()))?;
-        let looked = if self.fs == FileSystem::Ext4 && !at.is_multiple_of(self.mount_every.max(1)) {
-            self.replayed(job, &file, known)
-        } else {
-            self.mounted(job, &file, known)
+impl ImageChecker {
+    /// Builds and checks the image of each cut on `jobs` threads. `prefix` starts the name of each image.
+    pub(crate) fn check_cuts(
+        &self,
+        recording: &Recording,
+        cuts: &[Cut],
+        jobs: usize,
+        prefix: &str,
+        totals: &mut Totals,
+    ) -> Result<()> {
+        let (mut images, mut expected, mut applied) = (ImageBuilder::new(recording), Expected::default(), 0);
+        let queue = Mutex::new(cuts.iter().enumerate().map(|(index, cut)| {
+            recording.messages(applied..cut.event_index).for_each(|message| expected.apply(message));
+            applied = cut.event_index;
+            (index, cut, images.after(cut), expected.clone())
+        }));
+        let totals = Mutex::new(totals);
+        let worker = &|job| -> Result<()> {
+            loop {
+                let Some((index, cut, image, expected)) = queue.lock().next() else { return Ok(()) };
+                let name = format!("{prefix}-{index}");
+                let result = self.check_image(job, index, &image, &expected)?;
+                if !matches!(&result, ImageResult::Checked(report) if report.passed()) {
+                    self.save(&name, &image, recording.messages(0..cut.event_index))?;
+                }
+                totals.lock().add(&name, cut, &expected, result);
+            }
         };
-        std::fs::remove_file(&file)?;
-        let (verdict, unusable) = match looked.with_context(|| format!("image {at}"))? {
-            Ok(verdict) => (verdict, None),
-            Err(why) => (Verdict::default(), Some(format!("{why:#}"))),
-        };
-        Ok(Outcome { verdict, acknowledged: known.acknowledged.len(), unusable })
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = (0..jobs).map(|job| scope.spawn(move || worker(job))).collect();
+            threads.into_iter().try_for_each(|thread| thread.join().ok().context("a worker panicked")?)
+        })
     }
 
-    /// Keeps the image, untouched by any recovery, and what had been said by then.
-    pub(crate) fn save<'a>(
+    /// Checks one image. `job` keeps the temporary files of concurrent checks apart.
+    fn check_image(
+        &self,
+        job: usize,
+        index: usize,
+        image: &Blocks,
+        expected: &Expected,
+    ) -> Result<ImageResult> {
+        let file = self.work_dir.join(format!("image-{job}"));
+        image.write_to(&file).with_context(|| format!("failed to write {}", file.display()))?;
+        let result = if self.fs == FileSystem::Ext4 && !index.is_multiple_of(self.mount_every.max(1)) {
+            self.check_extracted(job, &file, expected)
+        } else {
+            self.check_mounted(job, &file, expected)
+        };
+        std::fs::remove_file(&file)?;
+        result.with_context(|| format!("failed to check image {index}"))
+    }
+
+    /// Saves the image as it was before recovery, along with its history.
+    fn save<'a>(
         &self,
         name: &str,
         image: &Blocks,
-        said: impl Iterator<Item = &'a Said>,
+        messages: impl Iterator<Item = &'a Message>,
     ) -> Result<()> {
         let Some(save) = &self.save else { return Ok(()) };
         std::fs::create_dir_all(save)?;
-        let lines: String = said.map(|said| format!("{said}\n")).collect();
-        std::fs::write(save.join(format!("{name}.said")), lines)?;
-        image.write_to(&save.join(format!("{name}.image"))).context("save an image")
+        let lines = messages.map(Message::to_line).collect::<Result<String>>()?;
+        std::fs::write(save.join(format!("{name}.history")), lines)?;
+        image.write_to(&save.join(format!("{name}.image"))).context("failed to save the image")
     }
 
-    fn mounted(&self, job: usize, file: &Path, known: &Known) -> Result<Result<Verdict>> {
-        let disk = LoopDevice::over(file)?;
+    fn check_mounted(&self, job: usize, file: &Path, expected: &Expected) -> Result<ImageResult> {
+        let disk = LoopDevice::attach(file)?;
         let options = if self.fs == FileSystem::Xfs { "nouuid" } else { "defaults" };
-        let place = self.work.join(format!("image-{job}-mounted"));
-        match Mounted::mount(disk.path(), &place, self.fs.name(), options) {
-            Ok(mounted) => judge(&log_in(mounted.path()), known).map(Ok),
-            Err(why) => Ok(Err(why)),
+        let mount_point = self.work_dir.join(format!("image-{job}-mounted"));
+        match Mount::new(disk.path(), &mount_point, self.fs.name(), options) {
+            Ok(mounted) => check_log(&mounted.path().join("log"), expected).map(ImageResult::Checked),
+            Err(error) => Ok(ImageResult::Unusable(error)),
         }
     }
 
-    /// ext4 only: the journal is replayed by e2fsck, the files are taken out by debugfs.
-    fn replayed(&self, job: usize, file: &Path, known: &Known) -> Result<Result<Verdict>> {
+    /// Replays the ext4 journal with `e2fsck` and extracts the files with `debugfs`.
+    fn check_extracted(&self, job: usize, file: &Path, expected: &Expected) -> Result<ImageResult> {
         let arguments = ["-y", "-E", "journal_only"].map(OsStr::new);
-        // 1: something was corrected.
-        if let Err(why) = run_with("e2fsck", arguments.into_iter().chain([file.as_os_str()]), &[0, 1]) {
-            return Ok(Err(why));
+        // Exit status 1 means that errors were corrected.
+        if let Err(error) = run_with("e2fsck", arguments.into_iter().chain([file.as_os_str()]), &[0, 1]) {
+            return Ok(ImageResult::Unusable(error));
         }
-        let taken_out = self.work.join(format!("image-{job}-files"));
-        std::fs::create_dir_all(&taken_out)?;
-        let order = format!("rdump / {}", taken_out.display());
-        run("debugfs", [OsStr::new("-R"), OsStr::new(&order), file.as_os_str()])?;
-        let verdict = judge(&log_in(&taken_out), known);
-        std::fs::remove_dir_all(&taken_out)?;
-        verdict.map(Ok)
+        let output_dir = self.work_dir.join(format!("image-{job}-files"));
+        std::fs::create_dir_all(&output_dir)?;
+        let request = format!("rdump / {}", output_dir.display());
+        run("debugfs", [OsStr::new("-R"), OsStr::new(&request), file.as_os_str()])?;
+        let report = check_log(&output_dir.join("log"), expected);
+        std::fs::remove_dir_all(&output_dir)?;
+        report.map(ImageResult::Checked)
     }
 }

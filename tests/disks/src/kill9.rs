@@ -1,5 +1,5 @@
-//! kill -9 of the command line in mid-ingest, over and over: what was acknowledged is there, batches are
-//! whole, and `--resume` goes on without a gap and without a duplicate.
+//! Repeatedly kills `stratalog ingest`. Acknowledged records must survive, batches must be atomic, and
+//! `--resume` must continue without gaps or duplicates.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,119 +8,107 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::chance::Chance;
-use crate::system::run;
+use crate::derive_rng;
+use crate::system::{find_cli, run};
 
-const BATCH: u64 = 5;
-/// Records of one input; what is killed seldom comes to its end.
+const BATCH_SIZE: u64 = 5;
+/// The size of the input, large enough that an ingest rarely finishes before it is killed.
 const RECORDS: u64 = 40_000;
 
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Kill9 {
-    #[arg(long, default_value_t = 100, value_parser = crate::some::<u64>())]
+    /// Number of times to start and kill an ingest
+    #[arg(long, default_value_t = 100, value_parser = crate::positive::<u64>())]
     rounds: u64,
-    /// Where the logs go, for a disk of one's own choice; by default beside everything else
+    /// Directory for the logs [default: the work directory]
     #[arg(long)]
     dir: Option<PathBuf>,
+    /// Random seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// The longest that an ingest runs before it is killed
+    /// Maximum time before an ingest is killed, in milliseconds
     #[arg(long, default_value_t = 80, value_parser = crate::millis())]
     millis: u64,
-    /// The `stratalog` command; by default the one beside this program
+    /// Path of the `stratalog` binary [default: next to this program]
     #[arg(long)]
     cli: Option<PathBuf>,
 }
 
 #[derive(Debug)]
-struct Place {
+struct Fixture {
     cli: PathBuf,
     input: PathBuf,
     log: PathBuf,
     acks: PathBuf,
-    seed: u64,
 }
 
-/// The command, and where it is missing what to do.
-pub(crate) fn cli(options: &Kill9) -> Result<PathBuf> {
-    let beside = || std::env::current_exe().ok().and_then(|this| Some(this.parent()?.join("stratalog")));
-    let cli = options.cli.clone().or_else(beside).context("expected a path of this program")?;
-    ensure!(
-        cli.is_file(),
-        "expected the command at {}, found none; cargo build --release --features cli, or --cli PATH",
-        cli.display()
-    );
-    Ok(cli)
-}
-
-pub(crate) fn run_rounds(options: &Kill9, work: &Path) -> Result<bool> {
+pub(crate) fn run_rounds(options: &Kill9, work_dir: &Path) -> Result<bool> {
     let base = match &options.dir {
         Some(dir) => dir.join(format!("stratalog-kill9-{}", std::process::id())),
-        None => work.join("kill9"),
+        None => work_dir.join("kill9"),
     };
-    fs::create_dir_all(&base).with_context(|| format!("create {}", base.display()))?;
-    let outcome = rounds(options, &base);
+    fs::create_dir_all(&base).with_context(|| format!("failed to create {}", base.display()))?;
+    let result = rounds(options, &base);
     fs::remove_dir_all(&base)?;
-    outcome
+    result
 }
 
 fn rounds(options: &Kill9, base: &Path) -> Result<bool> {
     let started = Instant::now();
-    let mut chance = Chance::part(options.seed, 9);
-    let place = Place {
-        cli: cli(options)?,
+    let mut rng = derive_rng(options.seed, 9);
+    let fixture = Fixture {
+        cli: find_cli(options.cli.as_deref())?,
         input: base.join("input.jsonl"),
         log: base.join("log"),
         acks: base.join("acks"),
-        seed: options.seed,
     };
     let lines: String = (0..RECORDS).map(line).collect();
-    fs::write(&place.input, lines)?;
-    let (mut killed, mut ended, mut logs, mut most, mut wrong) = (0u64, 0u64, 1u64, 0u64, 0u64);
-    // What was found after one kill is durable, and must be there after the next.
-    let (mut resume, mut least) = (false, 0);
+    fs::write(&fixture.input, lines)?;
+    let (mut killed, mut finished, mut logs, mut max_records, mut failures) = (0u64, 0u64, 1u64, 0u64, 0u64);
+    // Recovered records are durable, so they must also survive the next kill.
+    let (mut resume, mut min_records) = (false, 0);
     for round in 0..options.rounds {
-        // A machine that is slower than was thought gets more time, until a batch was written.
-        let millis = if most == 0 { options.millis * (1 + round / 8) } else { options.millis };
-        let after = Duration::from_micros(chance.below(millis * 1000 + 1));
-        if place.killed(resume, chance.between(1, 4), after)? {
+        // On a slow machine, increase the delay until a batch has been written.
+        let millis = if max_records == 0 { options.millis * (1 + round / 8) } else { options.millis };
+        let delay = Duration::from_micros(rng.u64(..=millis * 1000));
+        if fixture.ingest_and_kill(resume, rng.u64(1..=4), delay)? {
             killed += 1;
         } else {
-            ended += 1;
+            finished += 1;
         }
-        match place.look(least) {
-            Ok(found) => {
-                (most, least) = (most.max(found), found);
-                // Nothing can be resumed that never began.
-                resume = place.log.join("ingest.resume").exists();
-                if found >= RECORDS || chance.one_in(40) {
-                    place.complete(resume).with_context(|| format!("round {round}"))?;
+        match fixture.recover_and_check(min_records) {
+            Ok(count) => {
+                (max_records, min_records) = (max_records.max(count), count);
+                // The ingest may have been killed before it created its resume file.
+                resume = fixture.log.join("ingest.resume").exists();
+                if count >= RECORDS || rng.u8(..40) == 0 {
+                    fixture.complete(resume).with_context(|| format!("round {round}"))?;
                     logs += 1;
-                    (resume, least) = (false, 0);
-                    fs::remove_dir_all(&place.log)?;
+                    (resume, min_records) = (false, 0);
+                    fs::remove_dir_all(&fixture.log)?;
                 }
             }
             Err(error) => {
-                wrong += 1;
+                failures += 1;
                 println!("  round {round}: {error:#}");
-                (resume, least) = (false, 0);
-                let _ = fs::remove_dir_all(&place.log);
+                (resume, min_records) = (false, 0);
+                let _ = fs::remove_dir_all(&fixture.log);
             }
         }
-        let _ = fs::remove_file(&place.acks);
+        let _ = fs::remove_file(&fixture.acks);
     }
     println!(
-        "kill9 seed {}: {} rounds, {killed} killed, {ended} came to their end first, {logs} logs, up to {most} \
-         records found; {wrong} with losses; {:.0} s",
-        place.seed,
+        "kill9 seed {}: {} rounds, {killed} killed, {finished} finished, {logs} logs, up to {max_records} records \
+         recovered; {failures} with losses; {:.0} s",
+        options.seed,
         options.rounds,
         started.elapsed().as_secs_f64()
     );
     ensure!(
-        wrong > 0 || most > 0,
-        "no ingest came to a batch before it was killed: more --rounds or --millis"
+        failures > 0 || max_records > 0,
+        "every ingest was killed before its first batch; increase --rounds or --millis"
     );
-    Ok(wrong == 0)
+    Ok(failures == 0)
 }
 
 fn line(n: u64) -> String {
@@ -131,32 +119,32 @@ fn line(n: u64) -> String {
     )
 }
 
-impl Place {
-    /// Runs an ingest; true if it was killed.
-    fn killed(&self, resume: bool, producers: u64, after: Duration) -> Result<bool> {
+impl Fixture {
+    /// Starts an ingest and kills it after `delay`. Returns `false` if it had already finished.
+    fn ingest_and_kill(&self, resume: bool, producers: u64, delay: Duration) -> Result<bool> {
         let mut command = Command::new(&self.cli);
         command.arg("ingest").arg(&self.input).arg("--dir").arg(&self.log).arg("--acks").arg(&self.acks);
-        command.args(["--batch", &BATCH.to_string(), "--producers", &producers.to_string()]);
+        command.args(["--batch", &BATCH_SIZE.to_string(), "--producers", &producers.to_string()]);
         if resume {
             command.arg("--resume");
         }
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut child = command.spawn().context("start an ingest")?;
-        std::thread::sleep(after);
+        let mut child = command.spawn().context("failed to start the ingest")?;
+        std::thread::sleep(delay);
         child.kill()?;
-        let ended = child.wait_with_output()?;
-        if ended.status.code().is_some_and(|code| code != 0) {
-            bail!("the ingest failed with {}: {}", ended.status, String::from_utf8_lossy(&ended.stderr));
+        let output = child.wait_with_output()?;
+        if output.status.code().is_some_and(|code| code != 0) {
+            bail!("the ingest failed with {}: {}", output.status, String::from_utf8_lossy(&output.stderr));
         }
-        Ok(!ended.status.success())
+        Ok(!output.status.success())
     }
 
-    /// Verifies, recovers, compares; how many records are there.
-    fn look(&self, least: u64) -> Result<u64> {
-        let acknowledged = self.acknowledged()?.max(least);
+    /// Recovers the log, checks it against the input, and returns its record count.
+    fn recover_and_check(&self, min_records: u64) -> Result<u64> {
+        let acknowledged = self.acknowledged()?.max(min_records);
         let files = fs::read_dir(&self.log).map_or(0, |files| files.count());
         if files == 0 || (acknowledged == 0 && !self.has_segment()) {
-            ensure!(acknowledged == 0, "{acknowledged} records were acknowledged, the log is not there");
+            ensure!(acknowledged == 0, "{acknowledged} records were acknowledged, but the log is missing");
             return Ok(0);
         }
         let log = self.log.display().to_string();
@@ -164,30 +152,33 @@ impl Place {
         run(&cli, ["verify", "--dir", &log]).context("verify before recovery")?;
         run(&cli, ["recover", "--dir", &log]).context("recover")?;
         run(&cli, ["verify", "--dir", &log]).context("verify after recovery")?;
-        let printed = run(&cli, ["cat", "--dir", &log])?;
-        let mut found = 0;
-        for text in printed.lines() {
-            let id = format!("\"record-{found}\"");
-            ensure!(text.contains(&id), "expected {id} as record {found}, found {text:.120}");
-            found += 1;
+        let stdout = run(&cli, ["cat", "--dir", &log])?;
+        let mut count = 0;
+        for text in stdout.lines() {
+            let id = format!("\"record-{count}\"");
+            ensure!(text.contains(&id), "expected {id} as record {count}, found {text:.120}");
+            count += 1;
         }
-        ensure!(found >= acknowledged, "lost: {acknowledged} records were acknowledged, {found} are there");
-        ensure!(found % BATCH == 0, "a batch is there in part: {found} records");
-        Ok(found)
+        ensure!(
+            count >= acknowledged,
+            "lost: {acknowledged} records were acknowledged, but only {count} remain"
+        );
+        ensure!(count % BATCH_SIZE == 0, "incomplete batch: the log has {count} records");
+        Ok(count)
     }
 
     fn has_segment(&self) -> bool {
-        let mut names = fs::read_dir(&self.log).into_iter().flatten().flatten();
-        names.any(|entry| entry.path().extension().is_some_and(|extension| extension == "segment"))
+        let mut entries = fs::read_dir(&self.log).into_iter().flatten().flatten();
+        entries.any(|entry| entry.path().extension().is_some_and(|extension| extension == "segment"))
     }
 
-    /// The newest SeqId that was written down as acknowledged.
+    /// Returns the highest SeqId in the acknowledgement file.
     fn acknowledged(&self) -> Result<u64> {
         let text = fs::read_to_string(&self.acks).unwrap_or_default();
-        let whole = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
-        whole
-            .map(|line| line.parse::<u64>().with_context(|| format!("a line of acks: {line:?}")))
-            .try_fold(0, |most, n| Ok(most.max(n?)))
+        let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+        lines
+            .map(|line| line.parse::<u64>().with_context(|| format!("invalid acknowledgement {line:?}")))
+            .try_fold(0, |max, seq| Ok(max.max(seq?)))
     }
 
     fn complete(&self, resume: bool) -> Result<()> {
@@ -195,8 +186,8 @@ impl Place {
         let input = self.input.display().to_string();
         if resume {
             run(&cli, ["ingest", &input, "--dir", &log, "--resume"])?;
-            let found = self.look(0)?;
-            ensure!(found == RECORDS, "resumed: expected {RECORDS} records, found {found}");
+            let count = self.recover_and_check(0)?;
+            ensure!(count == RECORDS, "resumed: expected {RECORDS} records, found {count}");
         }
         Ok(())
     }

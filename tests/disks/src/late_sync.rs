@@ -1,4 +1,5 @@
-//! The journal of a file system cannot be written. The sync that waits for it fails, and so does one that begins later.
+//! Fails a write to the file system journal. The sync waiting for that write must fail, and so must a later
+//! sync of another file in the same transaction.
 
 use std::fs::File;
 use std::io;
@@ -9,61 +10,61 @@ use anyhow::{Context, Result};
 use stratalog::storage::{DiskStorage, Storage};
 
 use crate::device::{Device, Fault};
-use crate::system::{FileSystem, LoopDevice, Mounted};
+use crate::system::{FileSystem, LoopDevice, Mount};
 
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct LateSync {
-    /// The file system beneath the files
+    /// File system to test
     #[arg(long, value_enum, default_value = "ext4")]
     pub(crate) fs: FileSystem,
-    /// With an overlay over it, as containers have
+    /// Mount an overlayfs on top, as in a container
     #[arg(long)]
     overlay: bool,
 }
 
-pub(crate) fn run(options: &LateSync, work: &Path) -> Result<bool> {
-    let device = Device::mount(&work.join("device"), FileSystem::DISK_BYTES)?;
-    let disk = LoopDevice::over(&device.disk())?;
+pub(crate) fn run(options: &LateSync, work_dir: &Path) -> Result<bool> {
+    let device = Device::mount(&work_dir.join("device"), FileSystem::DISK_BYTES)?;
+    let disk = LoopDevice::attach(&device.disk())?;
     options.fs.mkfs(disk.path())?;
-    let mounted = Mounted::mount(disk.path(), &work.join("disk"), options.fs.name(), "defaults")?;
-    let overlay = options.overlay.then(|| overlay(mounted.path(), &work.join("overlay"))).transpose()?;
-    let place = overlay.as_ref().unwrap_or(&mounted).path();
-    let storage = DiskStorage::existing(place)?;
+    let mounted = Mount::new(disk.path(), &work_dir.join("disk"), options.fs.name(), "defaults")?;
+    let overlay = options.overlay.then(|| overlay(mounted.path(), &work_dir.join("overlay"))).transpose()?;
+    let dir = overlay.as_ref().unwrap_or(&mounted).path();
+    let storage = DiskStorage::existing(dir)?;
     let (early, late) = (storage.create("early", 4096)?, storage.create("late", 4096)?);
     early.sync()?;
     late.sync()?;
-    let the_same = File::open(place.join("late"))?;
+    let raw_file = File::open(dir.join("late"))?;
     storage.sync_directory()?;
 
-    // Both lengths are in one transaction.
+    // Both length changes join the same journal transaction.
     early.set_len(8192)?;
     late.set_len(8192)?;
-    device.fail(Fault { after: 0, seed: 1, flush_loses: false });
+    device.inject(Fault { after: 0, seed: 1, flush_loses: false });
     let early = early.sync();
-    let (what, _) = device.until_failed(Duration::from_secs(10)).context("the journal was not written")?;
-    let system = the_same.sync_data();
+    let (fault, _) = device.wait_for_fault(Duration::from_secs(10)).context("the journal was not written")?;
+    let raw = raw_file.sync_data();
     let late = late.sync();
-    let said = |outcome: &io::Result<()>| match outcome {
+    let describe = |result: &io::Result<()>| match result {
         Ok(()) => "success".to_owned(),
         Err(error) => error.to_string(),
     };
     println!(
-        "late-sync {}: {what} failed; the sync that waited for it: {}; fdatasync of another file: {}; the same \
-         through the log's storage: {}",
+        "late-sync {}: {fault} failed; first sync: {}; raw fdatasync of the second file: {}; \
+         DiskStorage sync of the second file: {}",
         options.fs.name(),
-        said(&early),
-        said(&system),
-        said(&late)
+        describe(&early),
+        describe(&raw),
+        describe(&late)
     );
     Ok(early.is_err() && late.is_err())
 }
 
-fn overlay(beneath: &Path, mount_point: &Path) -> Result<Mounted> {
-    let [lower, upper, work] = ["lower", "upper", "work"].map(|name| beneath.join(name));
-    for directory in [&lower, &upper, &work] {
+fn overlay(base: &Path, mount_point: &Path) -> Result<Mount> {
+    let [lower, upper, work_dir] = ["lower", "upper", "work"].map(|name| base.join(name));
+    for directory in [&lower, &upper, &work_dir] {
         std::fs::create_dir(directory)?;
     }
-    let (lower, upper, work) = (lower.display(), upper.display(), work.display());
-    let options = format!("lowerdir={lower},upperdir={upper},workdir={work}");
-    Mounted::mount(Path::new("overlay"), mount_point, "overlay", &options)
+    let (lower, upper, work_dir) = (lower.display(), upper.display(), work_dir.display());
+    let options = format!("lowerdir={lower},upperdir={upper},workdir={work_dir}");
+    Mount::new(Path::new("overlay"), mount_point, "overlay", &options)
 }

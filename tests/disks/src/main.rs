@@ -1,27 +1,26 @@
-//! A log on real file systems: power cuts, failing and full disks, kill -9, failing system calls.
+//! Tests the log on real file systems under power cuts, I/O errors, full disks and process kills.
 //!
-//! See docs/disks.md of the repository.
+//! See `README.md` in this crate for a description of each test.
 
 mod blocks;
-mod chance;
+mod checker;
 mod child;
 mod device;
 mod eio;
 mod full_disk;
 mod history;
 mod image;
-mod judge;
 mod kill9;
 mod late_sync;
-mod load;
 mod payload;
-mod place;
 mod power_cuts;
 mod recording;
 mod reserve;
+mod supervisor;
 mod syscalls;
 mod system;
 mod unsynced;
+mod workload;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -29,86 +28,102 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::builder::RangedU64ValueParser;
 use clap::{Parser, Subcommand};
+use fastrand::Rng;
 
-use system::Need;
+use system::Requirement;
 
 #[derive(Debug, Parser)]
-#[command(about = "A log on real file systems: what it acknowledged must be there")]
+#[command(about = "Tests the log's durability on real file systems")]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
-    /// Fail where something that is needed is missing, instead of skipping
+    /// Fail instead of skipping if a prerequisite is missing
     #[arg(long, global = true)]
     require: bool,
-    /// Where to make a directory for all files; by default in memory
+    /// Parent of the temporary work directory [default: /dev/shm]
     #[arg(long, global = true)]
     work: Option<PathBuf>,
-    /// Keep that directory
+    /// Keep the work directory after the run
     #[arg(long, global = true)]
     keep_work: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Cut the power beneath a file system at many moments of a load
+    /// Simulate power cuts at many points in a workload
     PowerCuts(power_cuts::PowerCuts),
-    /// Let one write or flush of a disk fail, go on in the same boot, then cut the power
+    /// Fail one disk write or flush, continue without rebooting, then cut the power
     Eio(eio::Eio),
-    /// Let the write of a file system's journal fail, then sync a file that it was for
+    /// Fail a journal write, then sync another file in the same transaction
     LateSync(late_sync::LateSync),
-    /// Kill the command line in mid-ingest, over and over
+    /// Repeatedly kill and resume `stratalog ingest`
     Kill9(kill9::Kill9),
-    /// Fill small file systems under a load
+    /// Fill small file systems during a workload
     FullDisk(full_disk::FullDisk),
     /// Purge, delete and move cursors on full file systems, as an unprivileged user
     Reserve(reserve::Reserve),
-    /// Let each system call fail in turn
+    /// Fail each system call in turn
     Syscalls(syscalls::Syscalls),
-    /// Run a load; the other commands start this
+    /// Run a workload (used internally by the other commands)
     #[command(hide = true)]
-    Load(load::LoadOptions),
-    /// Compare a log with what a load on it said
-    #[command(hide = true)]
-    Look {
+    Workload { options_json: String },
+    /// Check a log against a saved history
+    Check {
+        /// Log directory
         #[arg(long)]
         dir: PathBuf,
+        /// History file written by --save
         #[arg(long)]
-        said: PathBuf,
+        history: PathBuf,
     },
 }
 
-/// How many of something: none would prove nothing.
-fn some<T: TryFrom<u64>>() -> RangedU64ValueParser<T> {
+/// Returns an independent generator for each `key`, so that one task's choices do not affect another's.
+fn derive_rng(seed: u64, key: u64) -> Rng {
+    Rng::with_seed(seed ^ Rng::with_seed(key).u64(..))
+}
+
+/// Parses a count of at least 1.
+fn positive<T: TryFrom<u64>>() -> RangedU64ValueParser<T> {
     RangedU64ValueParser::new().range(1..)
 }
 
-/// Milliseconds, up to an hour.
+/// Parses a duration in milliseconds, up to one hour.
 fn millis() -> RangedU64ValueParser<u64> {
     RangedU64ValueParser::new().range(1..=3_600_000)
 }
 
 impl Command {
-    fn needs(&self) -> Vec<Need> {
-        let mut needs = Vec::new();
-        let mut recorded_disk = |fs: system::FileSystem| {
-            needs.extend([Need::Root, Need::Fuse, Need::Command("losetup"), Need::LoopDevice]);
-            needs.extend(fs.commands().iter().copied().map(Need::Command));
+    fn requirements(&self) -> Vec<Requirement> {
+        let mut requirements = Vec::new();
+        let mut require_device = |fs: system::FileSystem| {
+            requirements.extend([
+                Requirement::Root,
+                Requirement::Fuse,
+                Requirement::Command("losetup"),
+                Requirement::LoopDevice,
+            ]);
+            requirements.extend(fs.commands().iter().copied().map(Requirement::Command));
         };
         match self {
-            Command::PowerCuts(options) => recorded_disk(options.fs),
-            Command::Eio(options) => recorded_disk(options.fs),
-            Command::LateSync(options) => recorded_disk(options.fs),
+            Command::PowerCuts(options) => require_device(options.fs),
+            Command::Eio(options) => require_device(options.fs),
+            Command::LateSync(options) => require_device(options.fs),
             Command::FullDisk(_) | Command::Reserve(_) => {
-                needs.extend([Need::Root, Need::Command("losetup"), Need::LoopDevice]);
-                needs.push(Need::Command("mkfs.ext4"));
+                requirements.extend([
+                    Requirement::Root,
+                    Requirement::Command("losetup"),
+                    Requirement::LoopDevice,
+                ]);
+                requirements.push(Requirement::Command("mkfs.ext4"));
             }
-            Command::Syscalls(_) => needs.push(Need::Command("strace")),
-            Command::Kill9(_) | Command::Load(_) | Command::Look { .. } => {}
+            Command::Syscalls(_) => requirements.push(Requirement::Command("strace")),
+            Command::Kill9(_) | Command::Workload { .. } | Command::Check { .. } => {}
         }
-        needs
+        requirements
     }
 
-    /// True if all is as it must be.
+    /// Returns whether the test passed.
     fn run(&self, work: &Path) -> Result<bool> {
         match self {
             Command::PowerCuts(options) => power_cuts::run(options, work),
@@ -118,11 +133,13 @@ impl Command {
             Command::FullDisk(options) => full_disk::run(options, work),
             Command::Reserve(options) => reserve::run(options, work),
             Command::Syscalls(options) => syscalls::run(options, work),
-            Command::Load(options) => load::run(options.clone()).map(|()| true),
-            Command::Look { dir, said } => {
-                let verdict = judge::judge(dir, &history::Known::from(&history::read(said)?))?;
-                println!("{verdict:#?}");
-                Ok(verdict.is_good())
+            Command::Workload { options_json } => {
+                workload::run(serde_json::from_str(options_json)?).map(|()| true)
+            }
+            Command::Check { dir, history } => {
+                let report = checker::check_log(dir, &history::Expected::new(&history::read(history)?))?;
+                println!("{report:#?}");
+                Ok(report.passed())
             }
         }
     }
@@ -130,34 +147,34 @@ impl Command {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let outcome = match (&arguments.command, place::inside()) {
-        (Command::Load(_), _) => {
-            place::end_with_parent(&load::ASKED_TO_END);
-            arguments.command.run(Path::new("")).map(exit)
+    let result = match (&arguments.command, supervisor::child_work_dir()) {
+        (Command::Workload { .. }, _) => {
+            supervisor::watch_parent(&workload::STOP_REQUESTED);
+            arguments.command.run(Path::new("")).map(exit_code)
         }
         (_, Some(work)) => {
-            place::end_with_parent(&load::ASKED_TO_END);
-            arguments.command.run(&work).map(exit)
+            supervisor::watch_parent(&workload::STOP_REQUESTED);
+            arguments.command.run(&work).map(exit_code)
         }
         (_, None) => {
-            let missing = system::missing(&arguments.command.needs());
+            let missing = system::missing(&arguments.command.requirements());
             if missing.is_empty() {
-                place::supervise(
-                    &arguments.work.clone().unwrap_or_else(place::default_base),
+                supervisor::supervise(
+                    &arguments.work.clone().unwrap_or_else(supervisor::default_base),
                     arguments.keep_work,
                 )
             } else {
                 println!("SKIPPED: {}", missing.join(", "));
-                Ok(exit(!arguments.require))
+                Ok(exit_code(!arguments.require))
             }
         }
     };
-    outcome.unwrap_or_else(|error| {
+    result.unwrap_or_else(|error| {
         eprintln!("{error:#}");
         ExitCode::FAILURE
     })
 }
 
-fn exit(good: bool) -> ExitCode {
-    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+fn exit_code(passed: bool) -> ExitCode {
+    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -1,65 +1,66 @@
-//! Records that say which ones they are, with content that can be made again from that.
+//! Self-identifying records whose contents can be regenerated from their ID.
 
 use anyhow::{Context, Result, ensure};
+use byteorder::{ByteOrder, LittleEndian};
+use serde::{Deserialize, Serialize};
 use stratalog::Batch;
 
-use crate::chance::Chance;
+use crate::derive_rng;
 
-const HEAD: usize = 24;
+const HEADER_LEN: usize = 24;
 
-/// A batch: its producer, that one's own count of it, and how many records it has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct BatchName {
+/// Identifies a batch by its producer and that producer's sequence number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct BatchId {
     pub(crate) producer: u64,
     pub(crate) number: u64,
 }
 
-/// One record of a batch.
+/// Identifies a record by its index in a batch of `count` records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RecordName {
-    pub(crate) batch: BatchName,
-    pub(crate) place: u32,
+pub(crate) struct RecordId {
+    pub(crate) batch: BatchId,
+    pub(crate) index: u32,
     pub(crate) count: u32,
 }
 
-pub(crate) fn batch(name: BatchName, count: u32) -> Batch {
+pub(crate) fn batch(id: BatchId, count: u32) -> Batch {
     let mut batch = Batch::new();
-    for place in 0..count {
-        batch.push(&record(RecordName { batch: name, place, count }));
+    for index in 0..count {
+        batch.push(&record(RecordId { batch: id, index, count }));
     }
     batch
 }
 
-/// Mostly some hundred bytes, sometimes some KiB, now and then much more than a block.
-fn record(name: RecordName) -> Vec<u8> {
-    let BatchName { producer, number } = name.batch;
-    let mut chance = Chance::part(producer, number.wrapping_mul(64) + u64::from(name.place));
-    let filler = match chance.below(10) {
-        0..6 => chance.between(0, 400),
-        6..9 => chance.between(400, 4000),
-        _ => chance.between(4000, 24_000),
+/// Generates a payload. Most are a few hundred bytes long, and some span several blocks.
+fn record(id: RecordId) -> Vec<u8> {
+    let BatchId { producer, number } = id.batch;
+    let mut rng = derive_rng(producer, number.wrapping_mul(64) + u64::from(id.index));
+    let body_len = match rng.u64(..10) {
+        0..6 => rng.u64(0..=400),
+        6..9 => rng.u64(400..=4000),
+        _ => rng.u64(4000..=24_000),
     };
-    let mut record = Vec::with_capacity(HEAD + filler as usize);
-    record.extend_from_slice(&producer.to_le_bytes());
-    record.extend_from_slice(&number.to_le_bytes());
-    record.extend_from_slice(&name.place.to_le_bytes());
-    record.extend_from_slice(&name.count.to_le_bytes());
-    record.resize(HEAD + filler as usize, 0);
-    chance.fill(&mut record[HEAD..]);
+    let mut record = vec![0; HEADER_LEN + body_len as usize];
+    LittleEndian::write_u64_into(&[producer, number], &mut record[..16]);
+    LittleEndian::write_u32_into(&[id.index, id.count], &mut record[16..HEADER_LEN]);
+    rng.fill(&mut record[HEADER_LEN..]);
     record
 }
 
-/// Which one the record says it is, if all of it is as it was made.
-pub(crate) fn recognise(payload: &[u8]) -> Result<RecordName> {
-    let word = |at: usize| -> Result<u64> {
-        let bytes = payload.get(at..at + 8).context("expected a record of the load, found a shorter one")?;
-        Ok(u64::from_le_bytes(bytes.try_into()?))
+/// Decodes the ID of a record and checks that the whole payload matches it.
+pub(crate) fn decode(payload: &[u8]) -> Result<RecordId> {
+    let header = payload.get(..HEADER_LEN).context("the record is shorter than its header")?;
+    let id = RecordId {
+        batch: BatchId {
+            producer: LittleEndian::read_u64(header),
+            number: LittleEndian::read_u64(&header[8..]),
+        },
+        index: LittleEndian::read_u32(&header[16..]),
+        count: LittleEndian::read_u32(&header[20..]),
     };
-    let (producer, number, last) = (word(0)?, word(8)?, word(16)?);
-    let name =
-        RecordName { batch: BatchName { producer, number }, place: last as u32, count: (last >> 32) as u32 };
-    ensure!(name.place < name.count && record(name) == payload, "{name:?}: other bytes than were appended");
-    Ok(name)
+    ensure!(id.index < id.count && record(id) == payload, "{id:?} has a corrupt payload");
+    Ok(id)
 }
 
 #[cfg(test)]
@@ -67,12 +68,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_is_recognised_and_a_flipped_bit_is_not() {
-        let name = RecordName { batch: BatchName { producer: 7, number: 9 }, place: 2, count: 5 };
-        let mut bytes = record(name);
-        assert_eq!(recognise(&bytes).unwrap(), name);
+    fn decode_detects_corruption() {
+        let id = RecordId { batch: BatchId { producer: 7, number: 9 }, index: 2, count: 5 };
+        let mut bytes = record(id);
+        assert_eq!(decode(&bytes).unwrap(), id);
         *bytes.last_mut().unwrap() ^= 1;
-        assert!(recognise(&bytes).is_err());
-        assert!(recognise(b"short").is_err());
+        assert!(decode(&bytes).is_err());
+        assert!(decode(b"short").is_err());
     }
 }

@@ -1,11 +1,11 @@
-//! Everything that reached a disk, in its order, and the images that a power cut could leave.
+//! A recording of disk I/O, and the images that a power cut could leave.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::blocks::{BLOCK, Blocks, SECTOR};
-use crate::chance::Chance;
-use crate::history::Said;
+use crate::blocks::{BLOCK_SIZE, Blocks, SECTOR_SIZE};
+use crate::derive_rng;
+use crate::history::Message;
 
 #[derive(Debug, Clone)]
 pub(crate) enum Event {
@@ -13,80 +13,84 @@ pub(crate) enum Event {
         position: u64,
         bytes: Arc<[u8]>,
     },
-    /// All writes before it are durable.
+    /// Makes all earlier writes durable.
     Flush,
-    /// Of the load: what it was about to do, or what it was told.
-    Said(Said),
+    /// A line of the workload's history.
+    Message(Message),
 }
 
-/// What becomes of writes that no flush followed.
+/// The unflushed writes that survive a power cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Survives {
     None,
     All,
-    /// Each block of each write, by the throw of a coin.
+    /// Each block survives with probability 1/2.
     Blocks,
-    /// Each sector of each write.
+    /// Each sector survives with probability 1/2.
     Sectors,
 }
 
-/// A moment at which the power fails, and what the disk does then.
+/// A power cut at one point in a recording.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cut {
-    /// This many events came before.
-    pub(crate) at: usize,
+    /// The number of events before the cut.
+    pub(crate) event_index: usize,
     pub(crate) survives: Survives,
     pub(crate) seed: u64,
 }
 
 #[derive(Debug)]
 pub(crate) struct Recording {
-    /// The disk before the first event, all of it durable.
-    pub(crate) before: Blocks,
+    /// The durable contents of the disk before the first event.
+    pub(crate) initial: Blocks,
     pub(crate) events: Vec<Event>,
 }
 
 impl Recording {
-    /// Cuts within a range of events, in order of time: half of them anywhere, half right after an
-    /// acknowledgement, where a loss shows at once.
+    /// Picks `count` cuts in `range`, sorted by time. Half are uniformly distributed. The rest directly follow
+    /// an acknowledgement, where a missing sync is most likely to lose data.
     pub(crate) fn cuts(&self, range: Range<usize>, count: usize, seed: u64) -> Vec<Cut> {
-        let mut chance = Chance::part(seed, 1);
-        let acknowledged: Vec<usize> = range
+        let mut rng = derive_rng(seed, 1);
+        let acks: Vec<usize> = range
             .clone()
-            .filter(|at| matches!(self.events[*at], Event::Said(Said::Appended { .. } | Said::Purged { .. })))
+            .filter(|event_index| {
+                matches!(
+                    self.events[*event_index],
+                    Event::Message(Message::Appended { .. } | Message::Purged { .. })
+                )
+            })
             .collect();
         let mut cuts: Vec<Cut> = (0..count)
             .map(|n| {
-                let anywhere = chance.between(range.start as u64, range.end as u64) as usize;
-                let at = if n % 2 == 0 || acknowledged.is_empty() {
-                    anywhere
+                let event_index = if n % 2 == 0 || acks.is_empty() {
+                    rng.usize(range.start..=range.end)
                 } else {
-                    acknowledged[chance.below(acknowledged.len() as u64) as usize] + 1
+                    acks[rng.usize(..acks.len())] + 1
                 };
-                let survives = match chance.below(8) {
+                let survives = match rng.u64(..8) {
                     0 | 1 => Survives::None,
                     2 => Survives::All,
                     3..6 => Survives::Blocks,
                     _ => Survives::Sectors,
                 };
-                Cut { at, survives, seed: chance.next() }
+                Cut { event_index, survives, seed: rng.u64(..) }
             })
             .collect();
-        cuts.sort_by_key(|cut| cut.at);
+        cuts.sort_by_key(|cut| cut.event_index);
         cuts
     }
 
-    /// What the load said in a range of events.
-    pub(crate) fn said_in(&self, range: Range<usize>) -> impl Iterator<Item = &Said> {
+    /// Returns the workload's messages in a range of events.
+    pub(crate) fn messages(&self, range: Range<usize>) -> impl Iterator<Item = &Message> {
         self.events[range].iter().filter_map(|event| match event {
-            Event::Said(said) => Some(said),
+            Event::Message(message) => Some(message),
             _ => None,
         })
     }
 
-    /// Where the log is open for the first time.
+    /// Returns the index of the event at which the log was first opened.
     pub(crate) fn first_open(&self) -> Option<usize> {
-        self.events.iter().position(|event| matches!(event, Event::Said(Said::Open { .. })))
+        self.events.iter().position(|event| matches!(event, Event::Message(Message::Open { .. })))
     }
 
     pub(crate) fn written_bytes(&self) -> u64 {
@@ -99,24 +103,24 @@ impl Recording {
     }
 }
 
-/// Makes the images of cuts that come in order of time, in one pass over the recording.
+/// Builds the images for a sorted sequence of cuts in one pass over the recording.
 #[derive(Debug)]
-pub(crate) struct Images<'a> {
+pub(crate) struct ImageBuilder<'a> {
     recording: &'a Recording,
-    /// All that is durable before `flushed`.
+    /// The disk with all writes before `flushed` applied.
     durable: Blocks,
-    /// The first event after the last flush that `durable` knows.
+    /// The index of the first event after the last applied flush.
     flushed: usize,
 }
 
-impl<'a> Images<'a> {
-    pub(crate) fn of(recording: &'a Recording) -> Self {
-        Images { recording, durable: recording.before.clone(), flushed: 0 }
+impl<'a> ImageBuilder<'a> {
+    pub(crate) fn new(recording: &'a Recording) -> Self {
+        ImageBuilder { recording, durable: recording.initial.clone(), flushed: 0 }
     }
 
-    /// The disk after a cut that is not before the one asked for last.
+    /// Returns the disk image after `cut`, which must not precede the previous cut.
     pub(crate) fn after(&mut self, cut: &Cut) -> Blocks {
-        let events = &self.recording.events[self.flushed..cut.at];
+        let events = &self.recording.events[self.flushed..cut.event_index];
         if let Some(last) = events.iter().rposition(|event| matches!(event, Event::Flush)) {
             for event in &events[..last] {
                 if let Event::Write { position, bytes } = event {
@@ -126,41 +130,41 @@ impl<'a> Images<'a> {
             self.flushed += last + 1;
         }
         let mut image = self.durable.clone();
-        let mut chance = Chance::new(cut.seed);
-        for event in &self.recording.events[self.flushed..cut.at] {
+        let mut rng = fastrand::Rng::with_seed(cut.seed);
+        for event in &self.recording.events[self.flushed..cut.event_index] {
             if let Event::Write { position, bytes } = event {
-                survive(&mut image, *position, bytes, cut.survives, &mut chance);
+                apply_partial_write(&mut image, *position, bytes, cut.survives, &mut rng);
             }
         }
         image
     }
 }
 
-/// A part of one write reaches the disk.
-pub(crate) fn survive(
+/// Applies the surviving parts of one write to `image`.
+pub(crate) fn apply_partial_write(
     image: &mut Blocks,
     position: u64,
     bytes: &[u8],
     survives: Survives,
-    chance: &mut Chance,
+    rng: &mut fastrand::Rng,
 ) {
     let unit = match survives {
         Survives::None => return,
         Survives::All => return image.write(position, bytes),
-        Survives::Blocks => BLOCK,
-        Survives::Sectors => SECTOR,
+        Survives::Blocks => BLOCK_SIZE,
+        Survives::Sectors => SECTOR_SIZE,
     };
-    let mut at = position;
+    let mut offset = position;
     let mut rest = bytes;
     while !rest.is_empty() {
-        // The superblock of ext4 is two sectors under one checksum: no cut may tear it.
-        let unit = if at < BLOCK as u64 { BLOCK } else { unit };
-        let (piece, later) = rest.split_at(rest.len().min(unit - at as usize % unit));
-        if chance.one_in(2) {
-            image.write(at, piece);
+        // The ext4 superblock spans two sectors under one checksum, and ext4 cannot recover if it is torn.
+        let unit = if offset < BLOCK_SIZE as u64 { BLOCK_SIZE } else { unit };
+        let (chunk, tail) = rest.split_at(rest.len().min(unit - offset as usize % unit));
+        if rng.bool() {
+            image.write(offset, chunk);
         }
-        at += piece.len() as u64;
-        rest = later;
+        offset += chunk.len() as u64;
+        rest = tail;
     }
 }
 
@@ -170,38 +174,39 @@ mod tests {
 
     fn recording() -> Recording {
         let write = |position: u64, byte: u8| Event::Write { position, bytes: vec![byte; 8192].into() };
-        let said = || Event::Said(Said::Closed);
+        let message = || Event::Message(Message::Closed);
         Recording {
-            before: Blocks::new(1 << 20),
-            events: vec![write(0, 1), Event::Flush, write(0, 2), said(), write(8192, 3), Event::Flush],
+            initial: Blocks::new(1 << 20),
+            events: vec![write(0, 1), Event::Flush, write(0, 2), message(), write(8192, 3), Event::Flush],
         }
     }
 
     #[test]
-    fn what_was_flushed_is_in_every_image() {
+    fn flushed_writes_always_survive() {
         let recording = recording();
         for survives in [Survives::None, Survives::All, Survives::Blocks, Survives::Sectors] {
-            let mut images = Images::of(&recording);
-            let before = images.after(&Cut { at: 1, survives: Survives::None, seed: 1 });
-            assert_eq!(before.read(0, 8192), vec![0; 8192]);
-            let flushed = images.after(&Cut { at: 2, survives, seed: 1 });
+            let mut images = ImageBuilder::new(&recording);
+            let initial = images.after(&Cut { event_index: 1, survives: Survives::None, seed: 1 });
+            assert_eq!(initial.read(0, 8192), vec![0; 8192]);
+            let flushed = images.after(&Cut { event_index: 2, survives, seed: 1 });
             assert_eq!(flushed.read(0, 8192), vec![1; 8192]);
-            let all = images.after(&Cut { at: 6, survives, seed: 1 });
-            assert_eq!(all.read(0, 16384), [vec![2; 8192], vec![3; 8192]].concat());
+            let last = images.after(&Cut { event_index: 6, survives, seed: 1 });
+            assert_eq!(last.read(0, 16384), [vec![2; 8192], vec![3; 8192]].concat());
         }
     }
 
     #[test]
-    fn what_was_not_flushed_survives_in_any_part() {
+    fn unflushed_writes_may_survive_partially() {
         let recording = recording();
-        let after = |survives, seed| Images::of(&recording).after(&Cut { at: 5, survives, seed });
+        let after =
+            |survives, seed| ImageBuilder::new(&recording).after(&Cut { event_index: 5, survives, seed });
         assert_eq!(after(Survives::None, 0).read(0, 16384), [vec![1; 8192], vec![0; 8192]].concat());
         assert_eq!(after(Survives::All, 0).read(0, 16384), [vec![2; 8192], vec![3; 8192]].concat());
-        let firsts: Vec<Vec<u8>> = (0..32).map(|seed| after(Survives::Blocks, seed).read(0, 16384)).collect();
-        for image in &firsts {
-            assert!(image.chunks(BLOCK).all(|block| block.iter().all(|byte| *byte == block[0])));
+        let images: Vec<Vec<u8>> = (0..32).map(|seed| after(Survives::Blocks, seed).read(0, 16384)).collect();
+        for image in &images {
+            assert!(image.chunks(BLOCK_SIZE).last(|block| block.iter().last(|byte| *byte == block[0])));
         }
-        assert!(firsts.iter().any(|image| image[0] == 1 && image[4096] == 2 && image[8192] == 0));
+        assert!(images.iter().any(|image| image[0] == 1 && image[4096] == 2 && image[8192] == 0));
         assert!((0..32).any(|seed| {
             let image = after(Survives::Sectors, seed).read(4096, 4096);
             image[0] != image[512]

@@ -1,4 +1,4 @@
-//! An unprivileged user empties a full volume with the command line, at default options.
+//! Checks that an unprivileged user can reclaim space on a full volume using the CLI's default options.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use stratalog::{Log, StreamId};
 
-use crate::system::{FileSystem, LoopDevice, Mounted};
+use crate::system::{FileSystem, LoopDevice, Mount, find_cli};
 
 const NOBODY: u32 = 65_534;
 const VOLUME_BYTES: u64 = 40 << 20;
@@ -17,31 +17,31 @@ const RECORD_BYTES: usize = 4_000;
 
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Reserve {
-    /// The `stratalog` command; by default the one in the directory of this program
+    /// Path of the `stratalog` binary [default: next to this program]
     #[arg(long)]
     cli: Option<PathBuf>,
 }
 
-pub(crate) fn run(options: &Reserve, work: &Path) -> Result<bool> {
-    let built = options.cli.clone().unwrap_or(std::env::current_exe()?.with_file_name("stratalog"));
-    // The unprivileged user may have no access to the build directory, and `work` may be mounted `noexec`.
-    let bin = Mounted::mount(Path::new("tmpfs"), &work.join("bin"), "tmpfs", "mode=755")?;
+pub(crate) fn run(options: &Reserve, work_dir: &Path) -> Result<bool> {
+    let binary = find_cli(options.cli.as_deref())?;
+    // The unprivileged user may have no access to the build directory, and `work_dir` may be mounted `noexec`.
+    let bin = Mount::new(Path::new("tmpfs"), &work_dir.join("bin"), "tmpfs", "mode=755")?;
     let cli = bin.path().join("stratalog");
-    fs::copy(&built, &cli).with_context(|| format!("copy {}", built.display()))?;
+    fs::copy(&binary, &cli).with_context(|| format!("failed to copy {}", binary.display()))?;
 
-    let image = work.join("image");
+    let image = work_dir.join("image");
     File::create(&image)?.set_len(VOLUME_BYTES)?;
-    let device = LoopDevice::over(&image)?;
+    let device = LoopDevice::attach(&image)?;
     FileSystem::Ext4.mkfs(device.path())?;
     let size = format!("size={VOLUME_BYTES}");
     let mut passed = true;
     for (source, kind, flags) in
         [(Path::new("tmpfs"), "tmpfs", size.as_str()), (device.path(), "ext4", "defaults")]
     {
-        let mounted = Mounted::mount(source, &work.join("volume"), kind, flags)?;
+        let mounted = Mount::new(source, &work_dir.join("volume"), kind, flags)?;
         std::os::unix::fs::chown(mounted.path(), Some(NOBODY), Some(NOBODY))?;
         let volume = Volume { cli: &cli, root: mounted.path() };
-        match volume.filled_by_the_log().and_then(|()| volume.filled_by_root_after_a_kill()) {
+        match volume.test_filled_by_log().and_then(|()| volume.test_filled_by_root_after_kill()) {
             Ok(()) => println!("reserve {kind}: passed"),
             Err(error) => {
                 println!("reserve {kind}: {error:#}");
@@ -58,21 +58,24 @@ struct Volume<'a> {
 }
 
 impl Volume<'_> {
-    fn filled_by_the_log(&self) -> Result<()> {
+    fn test_filled_by_log(&self) -> Result<()> {
         self.fill(&["a", "b"])?;
-        let kept = self.count("b")?;
-        ensure!(kept > 2_500, "the volume was full after only {kept} records of b");
+        let initial_count = self.count("b")?;
+        ensure!(initial_count > 2_500, "the volume was full after only {initial_count} records of b");
         self.run("delete --collection a --yes")?;
         self.fill(&["c"])?;
-        let added = self.count("c")?;
-        ensure!(added > kept * 3 / 4, "deleting {kept} records made space for only {added}");
-        ensure!(self.count("b")? == kept, "records of b were lost");
+        let new_count = self.count("c")?;
+        ensure!(
+            new_count > initial_count * 3 / 4,
+            "deleting {initial_count} records made space for only {new_count}"
+        );
+        ensure!(self.count("b")? == initial_count, "records of b were lost");
         self.run("purge --keep-bytes 100KB")
     }
 
-    fn filled_by_root_after_a_kill(&self) -> Result<()> {
+    fn test_filled_by_root_after_kill(&self) -> Result<()> {
         let mut ingest = self.command("ingest --forget-interrupted --durability buffered").spawn()?;
-        let mut input = ingest.stdin.take().context("no pipe to ingest")?;
+        let mut input = ingest.stdin.take().context("the ingest's stdin is not piped")?;
         // Ingest buffers its input, so it is killed only once enough has reached the log.
         while self.count("d")? < 2_500 {
             (0..200).try_for_each(|_| input.write_all(line("d").as_bytes()))?;
@@ -80,10 +83,10 @@ impl Volume<'_> {
         ingest.kill()?;
         ingest.wait()?;
 
-        // Root also takes the blocks that ext4 keeps from other users.
-        let mut other = File::create(self.root.join("other"))?;
-        while other.write_all(&[1; 4096]).is_ok() {}
-        // An unprivileged program then takes whatever each command releases.
+        // Root also fills the blocks that ext4 reserves for it.
+        let mut ballast = File::create(self.root.join("other"))?;
+        while ballast.write_all(&[1; 4096]).is_ok() {}
+        // An unprivileged process then consumes any space that each command releases.
         let run_when_full = |arguments: &str| {
             let dd = ["if=/dev/zero", "of=more", "bs=4k", "oflag=append", "conv=notrunc"];
             Command::new("dd").args(dd).current_dir(self.root).uid(NOBODY).gid(NOBODY).output()?;
@@ -97,15 +100,15 @@ impl Volume<'_> {
         run_when_full("purge --collection d --passed")?;
         self.run("delete --collection d --yes")?;
         self.fill(&["e"])?;
-        let added = self.count("e")?;
-        ensure!(added > 500, "the purge made space for only {added} records");
+        let new_count = self.count("e")?;
+        ensure!(new_count > 500, "the purge made space for only {new_count} records");
         self.run("verify")
     }
 
     /// Ingests into the collections in turn until the volume is full.
     fn fill(&self, collections: &[&str]) -> Result<()> {
         let mut ingest = self.command("ingest --forget-interrupted").spawn()?;
-        let mut input = ingest.stdin.take().context("no pipe to ingest")?;
+        let mut input = ingest.stdin.take().context("the ingest's stdin is not piped")?;
         let lines: String = collections.iter().map(|collection| line(collection).repeat(20)).collect();
         while input.write_all(lines.as_bytes()).is_ok() {}
         let stderr = String::from_utf8(ingest.wait_with_output()?.stderr)?;

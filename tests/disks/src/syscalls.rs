@@ -1,5 +1,5 @@
-//! Each system call of the log in turn fails: the log says so, or it has no effect; it never acknowledges
-//! what it has not, and nothing acknowledged is lost.
+//! Fails each of the log's system calls in turn, using `strace`. The log must report or tolerate the error
+//! and must never lose acknowledged data.
 
 use std::collections::HashMap;
 use std::fs;
@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::child::{ENDLESS_MILLIS, LONG, Lived};
-use crate::history::{self, Known, Said};
-use crate::judge::judge;
-use crate::load::LoadOptions;
-use crate::system::run as run_command;
+use crate::checker::check_log;
+use crate::child::{UNTIL_STOPPED_MILLIS, WorkloadProcess};
+use crate::history::{self, Expected, Message};
+use crate::system::{self, TIMEOUT};
+use crate::workload::WorkloadOptions;
 
-/// Calls by the names of strace; those with `?` are not on every machine.
+/// System calls in `strace` syntax, where `?` marks a call that some architectures lack.
 const CALLS: [&str; 11] = [
     "write",
     "pwrite64",
@@ -34,116 +34,125 @@ const SIGABRT: i32 = 6;
 
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Syscalls {
-    /// How many different calls of each kind fail, each once and each with all that follow
-    #[arg(long, default_value_t = 10, value_parser = crate::some::<u64>())]
+    /// Number of invocations of each system call to fail, both once and persistently
+    #[arg(long, default_value_t = 10, value_parser = crate::positive::<u64>())]
     each: u64,
+    /// Random seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Only calls whose name has this in it
+    /// Only test system calls whose name contains this text
     #[arg(long, default_value = "")]
     only: String,
 }
 
-/// What the load begins with.
+/// The state of the log directory when the workload starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Before {
-    Nothing,
-    /// A log whose process was killed: opening it recovers.
+enum InitialState {
+    Empty,
+    /// A log that needs recovery because its process was killed.
     Killed,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct Stats {
     runs: u64,
-    /// The log, or the call that opens it, told.
-    told: u64,
+    /// Runs in which the log returned an error.
+    reported: u64,
     poisoned: u64,
-    /// The process ended before the log was open, or for want of memory.
-    ended: u64,
-    wrong: u64,
+    /// Runs in which the process exited before opening the log or ran out of memory.
+    exited: u64,
+    failures: u64,
 }
 
-pub(crate) fn run(options: &Syscalls, work: &Path) -> Result<bool> {
+pub(crate) fn run(options: &Syscalls, work_dir: &Path) -> Result<bool> {
     let only = &options.only;
-    ensure!(
-        CALLS.iter().any(|calls| calls.contains(only)),
-        "--only: expected a part of {CALLS:?}, found {only:?}"
-    );
-    let mut good = true;
-    make_killed(options, work).context("make a log that was not closed")?;
+    ensure!(CALLS.iter().any(|calls| calls.contains(only)), "--only: {only:?} matches none of {CALLS:?}");
+    let mut passed = true;
+    create_killed_log(options, work_dir).context("failed to prepare a log that needs recovery")?;
     for calls in CALLS.into_iter().filter(|calls| calls.contains(only)) {
-        let started = Instant::now();
+        let started = Instant::new_messages();
         let name = calls.replace('?', "");
-        let mut counts = Counts::default();
-        let mut seen = [0, 0];
-        for (before, seen) in [Before::Nothing, Before::Killed].into_iter().zip(&mut seen) {
-            *seen = count(options, calls, before, work).with_context(|| format!("count {name}"))?;
-            for error in ["EIO", "ENOSPC"] {
-                for which in chosen(*seen, options.each) {
-                    for when in [which.to_string(), format!("{which}+")] {
-                        let fault = format!("{calls}:error={error}:when={when}");
-                        if let Err(wrong) = fail(options, calls, &fault, before, work, &mut counts) {
-                            counts.wrong += 1;
-                            println!("  inject={fault} before={before:?}: {wrong:#}");
+        let mut stats = Stats::default();
+        let mut call_counts = [0, 0];
+        for (initial, call_counts) in
+            [InitialState::Empty, InitialState::Killed].into_iter().zip(&mut call_counts)
+        {
+            *call_counts = count_calls(options, calls, initial, work_dir)
+                .with_context(|| format!("failed to count {name} calls"))?;
+            for errno in ["EIO", "ENOSPC"] {
+                for nth in sample(*call_counts, options.each) {
+                    for when in [nth.to_string(), format!("{nth}+")] {
+                        let fault = format!("{calls}:error={errno}:when={when}");
+                        if let Err(error) =
+                            run_with_fault(options, calls, &fault, initial, work_dir, &mut stats)
+                        {
+                            stats.failures += 1;
+                            println!("  inject={fault} initial={initial:?}: {error:#}");
                         }
                     }
                 }
             }
         }
-        good &= counts.wrong == 0;
-        let Counts { runs, told, poisoned, ended, wrong } = counts;
+        passed &= stats.failures == 0;
+        let Stats { runs, reported, poisoned, exited, failures } = stats;
         println!(
-            "syscalls {name}: up to {} calls in a thread, {runs} runs with a failure, {told} told, \
-             {poisoned} stopped the log, {ended} ended the process before its log was open or for want of \
-             memory, {wrong} failures; {:.0} s",
-            seen[0].max(seen[1]),
+            "syscalls {name}: up to {} calls per thread, {runs} runs, {reported} reported an error, \
+             {poisoned} poisoned the log, {exited} exited at startup or ran out of memory, {failures} failures; \
+             {:.0} s",
+            call_counts[0].max(call_counts[1]),
             started.elapsed().as_secs_f64()
         );
     }
-    Ok(good)
+    Ok(passed)
 }
 
-/// The first few, and some of the others.
-fn chosen(most: u64, each: u64) -> Vec<u64> {
-    if most <= each {
-        return (1..=most).collect();
+/// Picks `each` numbers from `1..=max`: half from the start, and the rest evenly spaced.
+fn sample(max: u64, each: u64) -> Vec<u64> {
+    if max <= each {
+        return (1..=max).collect();
     }
     let first = each / 2;
     let rest = each - first;
-    let spread = (1..=rest).map(|n| first + (most - first) * n / rest);
+    let spread = (1..=rest).map(|n| first + (max - first) * n / rest);
     (1..=first).chain(spread).collect()
 }
 
-fn load(options: &Syscalls, before: Before, work: &Path) -> Result<LoadOptions> {
-    let place = work.join("syscalls");
-    let _ = fs::remove_dir_all(&place);
-    match before {
-        Before::Nothing => fs::create_dir_all(&place)?,
-        Before::Killed => drop(run_command("cp", [Path::new("-a"), &work.join("killed"), &place])?),
+fn prepare(options: &Syscalls, initial: InitialState, work_dir: &Path) -> Result<WorkloadOptions> {
+    let dir = work_dir.join("syscalls");
+    let _ = fs::remove_dir_all(&dir);
+    match initial {
+        InitialState::Empty => fs::create_dir_all(&dir)?,
+        InitialState::Killed => drop(system::run("cp", [Path::new("-a"), &work_dir.join("killed"), &dir])?),
     }
-    Ok(LoadOptions {
-        dir: place.join("log"),
-        said: place.join("said"),
+    Ok(WorkloadOptions {
+        dir: dir.join("log"),
+        history: dir.join("history"),
         session: 2,
         seed: options.seed,
         producers: 2,
         batches: 250,
         millis: 20_000,
         segment_bytes: 128 << 10,
-        keep: 60,
+        max_cursor_lag: 60,
         close: true,
-        ..LoadOptions::default()
+        ..WorkloadOptions::default()
     })
 }
 
-/// The log that [`Before::Killed`] copies.
-fn make_killed(options: &Syscalls, work: &Path) -> Result<()> {
-    let load = load(options, Before::Nothing, work)?;
-    let load = LoadOptions { session: 1, batches: u64::MAX, millis: ENDLESS_MILLIS, close: false, ..load };
-    let mut child = Lived::start(&load)?;
+/// Creates the log that [`InitialState::Killed`] copies.
+fn create_killed_log(options: &Syscalls, work_dir: &Path) -> Result<()> {
+    let workload = prepare(options, InitialState::Empty, work_dir)?;
+    let workload = WorkloadOptions {
+        session: 1,
+        batches: u64::MAX,
+        millis: UNTIL_STOPPED_MILLIS,
+        close: false,
+        ..workload
+    };
+    let mut child = WorkloadProcess::start(&workload)?;
     std::thread::sleep(Duration::from_millis(300));
     child.kill()?;
-    fs::rename(work.join("syscalls"), work.join("killed"))?;
+    fs::rename(work_dir.join("syscalls"), work_dir.join("killed"))?;
     Ok(())
 }
 
@@ -155,58 +164,60 @@ fn strace(arguments: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// How many calls of a kind the busiest thread makes.
-fn count(options: &Syscalls, calls: &str, before: Before, work: &Path) -> Result<u64> {
-    let load = load(options, before, work)?;
-    let trace = work.join("trace");
+/// Returns the highest number of matching system calls made by any one thread.
+fn count_calls(options: &Syscalls, calls: &str, initial: InitialState, work_dir: &Path) -> Result<u64> {
+    let workload = prepare(options, initial, work_dir)?;
+    let trace = work_dir.join("trace");
     let arguments = ["-o".into(), trace.display().to_string(), "-e".into(), format!("trace={calls}")];
-    Lived::start_under(&strace(&arguments), Stdio::inherit(), &load)?.ends_well(&load)?;
+    WorkloadProcess::start_under(&strace(&arguments), Stdio::inherit(), &workload)?
+        .wait_for_success(&workload)?;
     let mut threads: HashMap<String, u64> = HashMap::new();
     for line in fs::read_to_string(&trace)?.lines().filter(|line| !line.contains("resumed>")) {
         *threads.entry(line.split(' ').next().unwrap_or_default().to_owned()).or_default() += 1;
     }
-    let verdict = judge(&load.dir, &Known::from(&history::read(&load.said)?))?;
-    ensure!(verdict.is_good(), "without a failure: {verdict:#?}");
+    let report = check_log(&workload.dir, &Expected::new(&history::read(&workload.history)?))?;
+    ensure!(report.passed(), "the run without faults failed: {report:#?}");
     Ok(threads.into_values().max().unwrap_or(0))
 }
 
-fn fail(
+fn run_with_fault(
     options: &Syscalls,
     calls: &str,
     fault: &str,
-    before: Before,
-    work: &Path,
-    counts: &mut Counts,
+    initial: InitialState,
+    work_dir: &Path,
+    stats: &mut Stats,
 ) -> Result<()> {
-    let load = load(options, before, work)?;
-    let said = || if load.said.exists() { history::read(&load.said) } else { Ok(Vec::new()) };
-    let said_before = said()?.len();
+    let workload = prepare(options, initial, work_dir)?;
+    let initial_len = history::read_or_empty(&workload.history)?.len();
     let arguments = ["-o", "/dev/null", "-e", &format!("trace={calls}"), "-e", &format!("inject={fault}")];
-    let errors = work.join("errors");
-    let mut child = Lived::start_under(
+    let stderr = work_dir.join("errors");
+    let mut child = WorkloadProcess::start_under(
         &strace(&arguments.map(str::to_owned)),
-        Stdio::from(fs::File::create(&errors)?),
-        &load,
+        Stdio::from(fs::File::create(&stderr)?),
+        &workload,
     )?;
-    let status = child.ends_within(LONG)?;
+    let status = child.wait(TIMEOUT)?;
     drop(child);
-    let said = said()?;
-    let now = &said[said_before..];
-    counts.runs += 1;
-    counts.told += u64::from(now.iter().any(|said| matches!(said, Said::Failed { .. })));
-    counts.poisoned += u64::from(now.iter().any(|said| matches!(said, Said::Failed { poisoned: true, .. })));
+    let messages = history::read_or_empty(&workload.history)?;
+    let new_messages = &messages[initial_len..];
+    stats.runs += 1;
+    stats.reported += u64::from(new_messages.iter().any(|message| matches!(message, Message::Error { .. })));
+    stats.poisoned += u64::from(
+        new_messages.iter().any(|message| matches!(message, Message::Error { poisoned: true, .. })),
+    );
     if !status.success() {
-        counts.ended += 1;
-        let opened = now.iter().any(|said| matches!(said, Said::Open { .. }));
-        let errors = fs::read_to_string(&errors).unwrap_or_default();
-        ensure!(!opened || out_of_memory(status, calls), "the load ended with {status}: {errors}");
+        stats.exited += 1;
+        let opened = new_messages.iter().any(|message| matches!(message, Message::Open { .. }));
+        let stderr = fs::read_to_string(&stderr).unwrap_or_default();
+        ensure!(!opened || out_of_memory(status, calls), "the workload failed with {status}: {stderr}");
     }
-    let verdict = judge(&load.dir, &Known::from(&said))?;
-    ensure!(verdict.is_good(), "{verdict:#?}");
+    let report = check_log(&workload.dir, &Expected::new(&messages))?;
+    ensure!(report.passed(), "{report:#?}");
     Ok(())
 }
 
-/// An allocator whose mmap fails ends the process, and no code of the log's can help that.
+/// Returns whether the process aborted because the allocator's `mmap` failed, which the log cannot prevent.
 fn out_of_memory(status: ExitStatus, calls: &str) -> bool {
     calls == "mmap" && (status.signal() == Some(SIGABRT) || status.code() == Some(128 + SIGABRT))
 }

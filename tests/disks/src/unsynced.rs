@@ -1,4 +1,4 @@
-//! A real directory whose syncs do nothing: what it loses must be found.
+//! Disk storage that ignores syncs, used to confirm that the tests detect data loss.
 
 use std::io;
 use std::sync::Arc;
@@ -7,9 +7,9 @@ use stratalog::Result;
 use stratalog::storage::{Access, DirectoryEntry, DiskStorage, Mapping, Storage, StorageFile, StorageLock};
 
 #[derive(Debug)]
-pub(crate) struct WithoutSync(pub(crate) DiskStorage);
+pub(crate) struct NoSyncStorage(pub(crate) DiskStorage);
 
-impl Storage for WithoutSync {
+impl Storage for NoSyncStorage {
     fn name(&self) -> String {
         self.0.name()
     }
@@ -23,11 +23,11 @@ impl Storage for WithoutSync {
     }
 
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn StorageFile>> {
-        Ok(Arc::new(FileWithoutSync(self.0.create(name, len)?)))
+        Ok(Arc::new(NoSyncFile(self.0.create(name, len)?)))
     }
 
     fn open(&self, name: &str, access: Access) -> io::Result<Arc<dyn StorageFile>> {
-        Ok(Arc::new(FileWithoutSync(self.0.open(name, access)?)))
+        Ok(Arc::new(NoSyncFile(self.0.open(name, access)?)))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -52,9 +52,9 @@ impl Storage for WithoutSync {
 }
 
 #[derive(Debug)]
-struct FileWithoutSync(Arc<dyn StorageFile>);
+struct NoSyncFile(Arc<dyn StorageFile>);
 
-impl StorageFile for FileWithoutSync {
+impl StorageFile for NoSyncFile {
     fn size(&self) -> io::Result<u64> {
         self.0.size()
     }

@@ -1,7 +1,7 @@
-//! A fresh directory for everything, and an end that leaves nothing.
+//! Runs a test in a child process and cleans up after it.
 //!
-//! The work is done by a child of this program: however it ends, its parent then unmounts what is
-//! mounted below the directory, frees the loop devices over files in it, and removes it.
+//! However the child exits, the parent unmounts everything under the work directory, detaches its loop
+//! devices and removes it.
 
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
@@ -16,13 +16,13 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::system::{run, unmount};
 
-/// Tells the child where to work; only a parent sets it.
-const INSIDE: &str = "STRATALOG_DISKS_INSIDE";
+/// The environment variable that passes the work directory to the child.
+const WORK_DIR_VAR: &str = "STRATALOG_DISKS_WORK_DIR";
 const PREFIX: &str = "stratalog-disks-";
 
-/// Where to work, in the child.
-pub(crate) fn inside() -> Option<PathBuf> {
-    std::env::var_os(INSIDE).map(PathBuf::from)
+/// Returns the work directory if this process is the child.
+pub(crate) fn child_work_dir() -> Option<PathBuf> {
+    std::env::var_os(WORK_DIR_VAR).map(PathBuf::from)
 }
 
 /// Runs this program again with the same arguments, in a fresh directory.
@@ -31,53 +31,53 @@ pub(crate) fn supervise(base: &Path, keep: bool) -> Result<ExitCode> {
     for signal in [SIGINT, SIGTERM, SIGHUP] {
         signal_hook::flag::register(signal, Arc::clone(&stop))?;
     }
-    ensure!(base.is_dir(), "--work: expected a directory at {}, found none; make it", base.display());
+    ensure!(base.is_dir(), "--work: {} is not a directory", base.display());
     remove_stale(base);
     let directory = base.join(format!("{PREFIX}{}", std::process::id()));
-    std::fs::create_dir(&directory).with_context(|| format!("create {}", directory.display()))?;
+    std::fs::create_dir(&directory).with_context(|| format!("failed to create {}", directory.display()))?;
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
-    // Its end of the pipe closes with this process: the child then ends too.
+    // The pipe closes when this process exits, which makes the child exit too.
     let child = Command::new(std::env::current_exe()?)
         .args(arguments)
-        .env(INSIDE, &directory)
+        .env(WORK_DIR_VAR, &directory)
         .stdin(Stdio::piped())
         .spawn();
-    let mut child = child.context("start the child that does the work")?;
-    let _while_open = child.stdin.take();
+    let mut child = child.context("failed to start the test process")?;
+    let _stdin = child.stdin.take();
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
         }
         if stop.load(Ordering::Relaxed) {
-            eprintln!("stopped; cleaning up");
+            eprintln!("interrupted; cleaning up");
             child.kill()?;
         }
         std::thread::sleep(Duration::from_millis(20));
     };
     if keep {
-        free(&directory);
-        eprintln!("kept: {}", directory.display());
+        unmount_all(&directory);
+        eprintln!("kept the work directory {}", directory.display());
     } else {
         remove(&directory);
     }
     if let Some(signal) = status.signal() {
-        eprintln!("expected the child to end by itself, found it ended by signal {signal}");
+        eprintln!("the test process was killed by signal {signal}");
     }
     Ok(ExitCode::from(status.code().map_or(1, |code| code as u8)))
 }
 
-/// Ends this process once its parent is gone. What the parent writes is a wish to end in good order.
-pub(crate) fn end_with_parent(asked: &'static AtomicBool) {
+/// Exits this process when stdin closes, and sets `stop_requested` when the parent writes to stdin.
+pub(crate) fn watch_parent(stop_requested: &'static AtomicBool) {
     std::thread::spawn(|| {
         let mut byte = [0];
         while std::io::Read::read(&mut std::io::stdin(), &mut byte).is_ok_and(|read| read > 0) {
-            asked.store(true, Ordering::Relaxed);
+            stop_requested.store(true, Ordering::Relaxed);
         }
         std::process::exit(1);
     });
 }
 
-/// What an earlier run left whose process was killed.
+/// Removes the work directories of earlier runs that were killed.
 fn remove_stale(base: &Path) {
     for entry in std::fs::read_dir(base).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -91,28 +91,28 @@ fn remove_stale(base: &Path) {
 }
 
 fn remove(directory: &Path) {
-    free(directory);
+    unmount_all(directory);
     if let Err(error) = std::fs::remove_dir_all(directory) {
-        eprintln!("remove {}: {error}", directory.display());
+        eprintln!("failed to remove {}: {error}", directory.display());
     }
 }
 
-fn free(directory: &Path) {
+fn unmount_all(directory: &Path) {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let below = mounts.lines().filter_map(|line| line.split(' ').nth(4)).map(Path::new);
-    let mut below: Vec<&Path> = below.filter(|path| path.starts_with(directory)).collect();
-    // A file system of a loop device whose file lies in another mount goes before that mount.
-    below.reverse();
-    for mount_point in below {
+    let mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(4)).map(Path::new);
+    let mut mount_points: Vec<&Path> = mount_points.filter(|path| path.starts_with(directory)).collect();
+    // Unmount in reverse order, because a loop device may be backed by a file in an earlier mount.
+    mount_points.reverse();
+    for mount_point in mount_points {
         let _ = unmount(mount_point);
-        free_loops(directory);
+        detach_loop_devices(directory);
     }
-    free_loops(directory);
+    detach_loop_devices(directory);
 }
 
-fn free_loops(directory: &Path) {
-    let listed = run("losetup", ["--list", "--noheadings", "--output", "NAME,BACK-FILE"]);
-    for line in listed.unwrap_or_default().lines() {
+fn detach_loop_devices(directory: &Path) {
+    let listing = run("losetup", ["--list", "--noheadings", "--output", "NAME,BACK-FILE"]);
+    for line in listing.unwrap_or_default().lines() {
         if let Some((device, file)) = line.trim().split_once(' ')
             && Path::new(file.trim()).starts_with(directory)
         {
@@ -121,7 +121,7 @@ fn free_loops(directory: &Path) {
     }
 }
 
-/// Memory, where there is enough of it: what is timed here is not the machine's own disk.
+/// Returns `/dev/shm` if it exists, so that the host's disk does not affect timing.
 pub(crate) fn default_base() -> PathBuf {
     let shm = Path::new("/dev/shm");
     if shm.is_dir() { shm.to_owned() } else { std::env::temp_dir() }
