@@ -1,26 +1,32 @@
-//! Group commit: which thread leads, which ones wait, which ones are told.
+//! Group commit with blocking, pipelined and async producers.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
+use shuttle::future::block_on;
+use shuttle::sync::atomic::{AtomicUsize, Ordering};
 use shuttle::thread;
 use stratalog::{AppendOptions, Durability, Error, ProducerId, SeqId};
 
-use super::disk::Disk;
-use super::explore::{
-    all, assert_acknowledged, assert_durable_prefix, explore, fresh, one, open, options, produce, stream,
-    token,
+use crate::disk::Disk;
+use crate::harness::{
+    assert_acknowledged, assert_durable_prefix, batch, explore, join_all, new_log, open, options, payload,
+    read_all, spawn_checked_producer, spawn_with, stream,
 };
 
 #[test]
-fn an_acknowledgement_comes_after_the_sync_that_covers_it() {
+fn append_is_acknowledged_after_sync() {
     explore(|| {
-        let (disk, log) = fresh();
-        let producers: Vec<_> = (0..3).map(|p| produce(&disk, &log, p, 2)).collect();
-        let given: Vec<SeqId> = producers.into_iter().flat_map(|p| p.join().unwrap()).collect();
-        let dense: BTreeSet<u64> = given.iter().map(|seq_id| seq_id.0).collect();
-        assert_eq!(dense, (1..=6).collect(), "{given:?}");
-        let records = all(&log);
+        let (disk, log) = new_log();
+        let producers: Vec<_> =
+            (0..3).map(|producer| spawn_checked_producer(&disk, &log, producer, 2)).collect();
+        let seq_ids = join_all(producers).concat();
+        let distinct: BTreeSet<u64> = seq_ids.iter().map(|seq_id| seq_id.0).collect();
+        assert_eq!(distinct, (1..=6).collect(), "{seq_ids:?}");
+        let records = read_all(&log);
         assert_eq!(records.len(), 6);
         assert_durable_prefix(&disk, &records);
         log.close().unwrap();
@@ -28,34 +34,31 @@ fn an_acknowledgement_comes_after_the_sync_that_covers_it() {
 }
 
 #[test]
-fn what_is_submitted_by_some_and_appended_by_others_is_committed_for_all() {
+fn concurrent_submits_and_appends_all_commit() {
     explore(|| {
-        let (disk, log) = fresh();
-        let producer = produce(&disk, &log, 0, 2);
-        let submitted: Vec<_> = (0..3).map(|n| log.submit(stream(2), &one(1, n)).unwrap()).collect();
+        let (disk, log) = new_log();
+        let producer = spawn_checked_producer(&disk, &log, 0, 2);
+        let submitted: Vec<_> = (0..3).map(|n| log.submit(stream(2), &batch(1, n)).unwrap()).collect();
         for (n, pending) in submitted.into_iter().enumerate().rev() {
             let appended = pending.wait().unwrap();
-            assert_acknowledged(&disk, &log, appended.first_seq_id, &token(1, n as u64));
+            assert_acknowledged(&disk, &log, appended.first_seq_id, &payload(1, n as u64));
         }
         producer.join().unwrap();
-        assert_durable_prefix(&disk, &all(&log));
+        assert_durable_prefix(&disk, &read_all(&log));
         log.close().unwrap();
     });
 }
 
 #[test]
-fn nobody_has_to_wait_for_a_submit_to_be_committed() {
+fn submit_commits_without_a_waiter() {
     explore(|| {
-        let (disk, log) = fresh();
-        let reader = {
-            let log = log.clone();
-            thread::spawn(move || {
-                let mut reader = log.reader(..).unwrap();
-                (0..3).map(|_| reader.wait_record(None).unwrap().unwrap()).collect::<Vec<_>>()
-            })
-        };
+        let (disk, log) = new_log();
+        let reader = spawn_with(&log, |log| {
+            let mut reader = log.reader(..).unwrap();
+            (0..3).map(|_| reader.wait_record(None).unwrap().unwrap()).collect::<Vec<_>>()
+        });
         for n in 0..3 {
-            drop(log.submit(stream(1), &one(0, n)).unwrap());
+            drop(log.submit(stream(1), &batch(0, n)).unwrap());
         }
         assert_durable_prefix(&disk, &reader.join().unwrap());
         log.close().unwrap();
@@ -63,92 +66,138 @@ fn nobody_has_to_wait_for_a_submit_to_be_committed() {
 }
 
 #[test]
-fn an_idle_log_writes_its_witness_beside_appends() {
+fn idle_sync_during_appends_loses_nothing() {
     explore(|| {
         let disk = Disk::default();
         let log = open(&options().idle_witness(Duration::from_millis(50)), &disk);
-        let producers: Vec<_> = (0..2).map(|p| produce(&disk, &log, p, 3)).collect();
-        for producer in producers {
-            producer.join().unwrap();
-        }
-        assert_durable_prefix(&disk, &all(&log));
+        let producers: Vec<_> =
+            (0..2).map(|producer| spawn_checked_producer(&disk, &log, producer, 3)).collect();
+        join_all(producers);
+        assert_durable_prefix(&disk, &read_all(&log));
         log.close().unwrap();
-        assert_eq!(all(&open(&options(), &disk)).len(), 6);
+        assert_eq!(read_all(&open(&options(), &disk)).len(), 6);
     });
 }
 
 #[test]
-fn a_wait_for_room_in_the_queue_ends() {
+fn backpressure_releases_blocked_producers() {
     explore(|| {
         let disk = Disk::default();
         let log = open(&options().queue_bytes(4096), &disk);
-        let producers = (0..3).map(|p| {
-            let log = log.clone();
-            thread::spawn(move || {
-                let mut batch = one(p, 0);
-                batch.push(&[p as u8; 2_500]);
+        let producers = (0..3).map(|producer| {
+            spawn_with(&log, move |log| {
+                let mut batch = batch(producer, 0);
+                batch.push(&[producer as u8; 2_500]);
                 let first = log.submit(stream(1), &batch).unwrap();
                 let second = log.append(stream(1), &batch).unwrap();
                 assert!(first.wait().unwrap().first_seq_id < second.first_seq_id);
             })
         });
-        producers.collect::<Vec<_>>().into_iter().for_each(|producer| producer.join().unwrap());
+        join_all(producers);
         assert_eq!(log.committed(), SeqId(12));
         log.close().unwrap();
     });
 }
 
 #[test]
-fn a_retry_beside_its_first_attempt_is_written_once() {
+fn concurrent_retry_is_written_once() {
     explore(|| {
-        let (disk, log) = fresh();
-        let other = produce(&disk, &log, 0, 2);
+        let (disk, log) = new_log();
+        let producer = spawn_checked_producer(&disk, &log, 0, 2);
         let attempts = (0..2).map(|_| {
             let (disk, log) = (disk.clone(), log.clone());
             thread::spawn(move || {
                 let append_options = AppendOptions::new().producer(ProducerId::from_u128(7), 1);
-                let appended = log.append_with(stream(2), &one(1, 1), &append_options).unwrap();
-                assert_acknowledged(&disk, &log, appended.first_seq_id, &token(1, 1));
+                let appended = log.append_with(stream(2), &batch(1, 1), &append_options).unwrap();
+                assert_acknowledged(&disk, &log, appended.first_seq_id, &payload(1, 1));
                 appended
             })
         });
-        let attempts: Vec<_> = attempts.collect::<Vec<_>>().into_iter().map(|a| a.join().unwrap()).collect();
+        let attempts = join_all(attempts);
         assert_eq!(attempts[0], attempts[1]);
-        other.join().unwrap();
-        assert_eq!(all(&log).len(), 3);
+        producer.join().unwrap();
+        assert_eq!(read_all(&log).len(), 3);
         log.close().unwrap();
     });
 }
 
 #[test]
-fn of_two_that_append_on_the_same_condition_one_wins() {
+fn only_one_conflicting_conditional_append_succeeds() {
     explore(|| {
-        let (_disk, log) = fresh();
-        let rivals = (0..2).map(|p| {
+        let (_disk, log) = new_log();
+        let producers = (0..2).map(|producer| {
             let log = log.clone();
             let append_options = AppendOptions::new().first_seq_id(SeqId(1));
-            thread::spawn(move || log.append_with(stream(1), &one(p, 0), &append_options))
+            thread::spawn(move || log.append_with(stream(1), &batch(producer, 0), &append_options))
         });
-        let outcomes: Vec<_> = rivals.collect::<Vec<_>>().into_iter().map(|r| r.join().unwrap()).collect();
-        assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 1, "{outcomes:?}");
-        let refused = |outcome: &Result<_, Error>| matches!(outcome, Err(Error::OutOfTurn { .. }));
-        assert_eq!(outcomes.iter().filter(|outcome| refused(outcome)).count(), 1, "{outcomes:?}");
+        let results = join_all(producers);
+        assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 1, "{results:?}");
+        let is_mismatch = |result: &Result<_, Error>| matches!(result, Err(Error::OutOfTurn { .. }));
+        assert_eq!(results.iter().filter(|result| is_mismatch(result)).count(), 1, "{results:?}");
         log.close().unwrap();
     });
 }
 
 #[test]
-fn a_timed_sync_beside_appends_and_close_loses_nothing() {
+fn periodic_sync_during_appends_and_close_loses_nothing() {
     explore(|| {
         let disk = Disk::default();
         let log = open(&options().durability(Durability::SyncEvery(Duration::from_millis(5))), &disk);
-        let producers = (0..2).map(|p| {
-            let log = log.clone();
-            thread::spawn(move || log.append(stream(1), &one(p, 0)).unwrap().first_seq_id)
+        let producers = (0..2).map(|producer| {
+            spawn_with(&log, move |log| log.append(stream(1), &batch(producer, 0)).unwrap().first_seq_id)
         });
-        producers.collect::<Vec<_>>().into_iter().for_each(|p| assert!(p.join().unwrap() <= log.committed()));
+        for producer in producers.collect::<Vec<_>>() {
+            assert!(producer.join().unwrap() <= log.committed());
+        }
         log.close().unwrap();
         assert_eq!(log.durable(), SeqId(2));
-        assert!((0..2).all(|p| disk.has_durable(&token(p, 0))));
+        assert!((0..2).all(|producer| disk.is_durable(&payload(producer, 0))));
     });
+}
+
+#[test]
+fn awaited_submit_is_woken() {
+    explore(|| {
+        let (disk, log) = new_log();
+        let tasks = (0..3).map(|producer| {
+            let (disk, log) = (disk.clone(), log.clone());
+            thread::spawn(move || {
+                for n in 0..2 {
+                    let appended = block_on(log.submit(stream(1), &batch(producer, n)).unwrap()).unwrap();
+                    assert_acknowledged(&disk, &log, appended.first_seq_id, &payload(producer, n));
+                }
+            })
+        });
+        join_all(tasks);
+        log.close().unwrap();
+    });
+}
+
+#[test]
+fn future_moved_to_another_task_wakes_that_task() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        let mut pending = log.submit(stream(1), &batch(0, 0)).unwrap();
+        let wakes = Arc::new(WakeCounter::default());
+        let waker = Waker::from(Arc::clone(&wakes));
+        let poll = pin!(&mut pending).poll(&mut Context::from_waker(&waker));
+        if poll.is_pending() {
+            let task = thread::spawn(move || block_on(pending).unwrap());
+            task.join().unwrap();
+            assert!(wakes.0.load(Ordering::SeqCst) <= 1);
+        }
+        // A batch is committed even if its future is dropped.
+        drop(log.submit(stream(1), &batch(0, 1)).unwrap());
+        log.close().unwrap();
+        assert_eq!(log.committed().0, 2);
+    });
+}
+
+#[derive(Default)]
+struct WakeCounter(AtomicUsize);
+
+impl Wake for WakeCounter {
+    fn wake(self: Arc<Self>) {
+        self.0.fetch_add(1, Ordering::SeqCst);
+    }
 }

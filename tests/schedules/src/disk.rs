@@ -1,4 +1,4 @@
-//! Memory that knows what was synced, and whose syncs take their time and fail.
+//! In-memory storage that tracks durable writes, yields during syncs, and can fail a sync.
 
 use std::collections::HashMap;
 use std::io;
@@ -8,65 +8,65 @@ use std::time::Duration;
 use stratalog::Result;
 use stratalog::storage::{Access, DirectoryEntry, Mapping, MemoryStorage, Storage, StorageFile, StorageLock};
 
-/// Clones show the same disk. Its own locks are the standard library's and never held across a switch.
+/// A handle to a shared disk. Its locks are invisible to shuttle and must not be held across a yield.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Disk {
-    pub(crate) memory: MemoryStorage,
-    facts: Arc<Mutex<Facts>>,
+    memory: MemoryStorage,
+    state: Arc<Mutex<State>>,
 }
 
 #[derive(Debug, Default)]
-struct Facts {
-    /// What was written to each file and is not synced. Files keep theirs when they are renamed.
+struct State {
+    /// The unsynced writes of each file. Entries follow renames.
     unsynced: HashMap<String, Arc<Mutex<Unsynced>>>,
     durable: Vec<Vec<u8>>,
     syncs: u64,
-    failing: Option<u64>,
+    fail_at: Option<u64>,
     failed: bool,
 }
 
 #[derive(Debug, Default)]
 struct Unsynced {
-    pieces: Vec<Vec<u8>>,
-    /// Thrown away if it can't be synced: that sync is not among those of which one fails.
+    writes: Vec<Vec<u8>>,
+    /// Syncs of temporary files are never failed, because the log would simply discard the file.
     temporary: bool,
 }
 
 impl Disk {
-    pub(crate) fn has_durable(&self, payload: &[u8]) -> bool {
-        let facts = self.facts.lock().unwrap();
-        facts.durable.iter().any(|piece| piece.windows(payload.len()).any(|window| window == payload))
+    pub(crate) fn is_durable(&self, payload: &[u8]) -> bool {
+        let state = self.state.lock().unwrap();
+        state.durable.iter().any(|write| write.windows(payload.len()).any(|window| window == payload))
     }
 
     pub(crate) fn syncs(&self) -> u64 {
-        self.facts.lock().unwrap().syncs
+        self.state.lock().unwrap().syncs
     }
 
-    /// The sync after `n` more fails, and what it was to make durable is lost.
+    /// Lets `n` more syncs succeed, then fails one and discards its writes.
     pub(crate) fn fail_after(&self, n: u64) {
-        let mut facts = self.facts.lock().unwrap();
-        facts.failing = Some(facts.syncs + n + 1);
+        let mut state = self.state.lock().unwrap();
+        state.fail_at = Some(state.syncs + n + 1);
     }
 
-    /// A sync has failed.
+    /// Returns whether the injected failure has occurred.
     pub(crate) fn has_failed(&self) -> bool {
-        self.facts.lock().unwrap().failed
+        self.state.lock().unwrap().failed
     }
 
-    /// What a crash of the process would leave.
+    /// Returns a copy of the disk as a process crash would leave it.
     pub(crate) fn after_crash(&self) -> Disk {
         Disk { memory: self.memory.copy().unwrap(), ..Disk::default() }
     }
 
     fn file(&self, name: &str, file: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
-        let unsynced = Arc::clone(self.facts.lock().unwrap().unsynced.entry(name.to_owned()).or_default());
+        let unsynced = Arc::clone(self.state.lock().unwrap().unsynced.entry(name.to_owned()).or_default());
         unsynced.lock().unwrap().temporary = name.ends_with(".tmp");
-        Arc::new(File { file, unsynced, facts: Arc::clone(&self.facts) })
+        Arc::new(File { file, unsynced, state: Arc::clone(&self.state) })
     }
 }
 
-/// Others may come first.
-fn switch() {
+/// Gives the scheduler a chance to run another thread.
+fn yield_point() {
     shuttle::thread::sleep(Duration::ZERO);
 }
 
@@ -85,7 +85,7 @@ impl Storage for Disk {
 
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn StorageFile>> {
         let file = self.memory.create(name, len)?;
-        self.facts.lock().unwrap().unsynced.remove(name);
+        self.state.lock().unwrap().unsynced.remove(name);
         Ok(self.file(name, file))
     }
 
@@ -95,10 +95,10 @@ impl Storage for Disk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.memory.rename(from, to)?;
-        let mut facts = self.facts.lock().unwrap();
-        if let Some(unsynced) = facts.unsynced.remove(from) {
+        let mut state = self.state.lock().unwrap();
+        if let Some(unsynced) = state.unsynced.remove(from) {
             unsynced.lock().unwrap().temporary = false;
-            facts.unsynced.insert(to.to_owned(), unsynced);
+            state.unsynced.insert(to.to_owned(), unsynced);
         }
         Ok(())
     }
@@ -108,7 +108,7 @@ impl Storage for Disk {
     }
 
     fn sync_directory(&self) -> io::Result<()> {
-        switch();
+        yield_point();
         self.memory.sync_directory()
     }
 
@@ -125,7 +125,7 @@ impl Storage for Disk {
 struct File {
     file: Arc<dyn StorageFile>,
     unsynced: Arc<Mutex<Unsynced>>,
-    facts: Arc<Mutex<Facts>>,
+    state: Arc<Mutex<State>>,
 }
 
 impl StorageFile for File {
@@ -139,7 +139,7 @@ impl StorageFile for File {
 
     fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
         self.file.write_at(bytes, position)?;
-        self.unsynced.lock().unwrap().pieces.push(bytes.to_vec());
+        self.unsynced.lock().unwrap().writes.push(bytes.to_vec());
         Ok(())
     }
 
@@ -147,26 +147,26 @@ impl StorageFile for File {
         self.file.set_len(len)
     }
 
-    /// Covers what was written before it began, and counts when it ends.
+    /// Makes the writes that preceded the call durable. Writes made during the call are not covered.
     fn sync(&self) -> io::Result<()> {
-        let (pieces, temporary) = {
+        let (writes, temporary) = {
             let mut unsynced = self.unsynced.lock().unwrap();
-            (std::mem::take(&mut unsynced.pieces), unsynced.temporary)
+            (std::mem::take(&mut unsynced.writes), unsynced.temporary)
         };
-        switch();
+        yield_point();
         let fails = {
-            let mut facts = self.facts.lock().unwrap();
-            facts.syncs += u64::from(!temporary);
-            let fails = !temporary && facts.failing == Some(facts.syncs);
+            let mut state = self.state.lock().unwrap();
+            state.syncs += u64::from(!temporary);
+            let fails = !temporary && state.fail_at == Some(state.syncs);
             if fails {
-                facts.failed = true;
+                state.failed = true;
             } else {
-                facts.durable.extend(pieces);
+                state.durable.extend(writes);
             }
             fails
         };
-        switch();
-        if fails { Err(io::Error::other("injected: a sync that fails")) } else { Ok(()) }
+        yield_point();
+        if fails { Err(io::Error::other("injected sync failure")) } else { Ok(()) }
     }
 
     fn map(&self, len: u64) -> io::Result<Option<Mapping>> {

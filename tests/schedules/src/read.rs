@@ -1,58 +1,62 @@
-//! Watermarks: what readers see, and that it never goes away.
+//! The visibility of records and the ordering of watermarks.
 
 use shuttle::thread;
 use stratalog::{Durability, Hub, HubOptions, PullOptions, Record, SeqId, Start, SubscribeOptions};
 
-use super::disk::Disk;
-use super::explore::{all, assert_durable_prefix, explore, fresh, one, open, options, produce, stream};
+use crate::disk::Disk;
+use crate::harness::{
+    assert_durable_prefix, batch, explore, join_all, new_log, open, options, read_all,
+    spawn_checked_producer, spawn_producer, spawn_with, stream,
+};
 
 const DURABILITIES: [Durability; 2] = [Durability::Sync, Durability::Buffered];
 
 #[test]
-fn a_reader_sees_what_is_durable_and_never_loses_it() {
+fn reads_are_durable_and_monotonic() {
     explore(|| {
-        let (disk, log) = fresh();
-        let producers: Vec<_> = (0..2).map(|p| produce(&disk, &log, p, 2)).collect();
+        let (disk, log) = new_log();
+        let producers: Vec<_> =
+            (0..2).map(|producer| spawn_checked_producer(&disk, &log, producer, 2)).collect();
         let readers = (0..2).map(|_| {
             let (disk, log) = (disk.clone(), log.clone());
             thread::spawn(move || {
-                let mut seen = 0;
-                while seen < 4 {
+                let mut last_read = 0;
+                while last_read < 4 {
                     let committed = log.committed();
                     let durable = log.durable();
-                    assert!(committed <= durable, "{committed} is committed and {durable} durable");
-                    assert!(committed >= SeqId(seen), "{committed} is committed and {seen} was seen");
-                    let records = all(&log);
+                    assert!(committed <= durable, "committed ({committed}) is ahead of durable ({durable})");
+                    assert!(
+                        committed >= SeqId(last_read),
+                        "committed ({committed}) is behind the last read ({last_read})"
+                    );
+                    let records = read_all(&log);
                     assert_durable_prefix(&disk, &records);
-                    assert!(records.len() as u64 >= committed.0, "{committed} is not there yet");
-                    seen = records.len() as u64;
+                    assert!(records.len() as u64 >= committed.0, "{committed} is committed but not readable");
+                    last_read = records.len() as u64;
                     thread::yield_now();
                 }
             })
         });
-        readers.collect::<Vec<_>>().into_iter().for_each(|reader| reader.join().unwrap());
-        producers.into_iter().for_each(|producer| drop(producer.join().unwrap()));
+        join_all(readers);
+        join_all(producers);
         log.close().unwrap();
     });
 }
 
 #[test]
-fn what_a_reader_has_seen_it_may_name() {
+fn visible_seq_id_is_valid_for_cursors_and_pulls() {
     for durability in DURABILITIES {
         explore(move || {
             let disk = Disk::default();
             let log = open(&options().durability(durability), &disk);
             let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
-            let producer = {
-                let log = log.clone();
-                thread::spawn(move || (0..2).for_each(|n| _ = log.append(stream(1), &one(0, n)).unwrap()))
-            };
+            let producer = spawn_producer(&log, 0, 2);
             let mut reader = log.stream_reader(stream(1), ..).unwrap();
             for _ in 0..2 {
-                let seen = reader.wait_record(None).unwrap().unwrap().seq_id;
-                assert!(log.committed() >= seen, "{seen} was seen before it was committed");
-                log.advance_cursor(stream(1), "reader", seen).unwrap();
-                hub.pull(stream(1), PullOptions::new().start(Start::After(seen))).unwrap();
+                let last_read = reader.wait_record(None).unwrap().unwrap().seq_id;
+                assert!(log.committed() >= last_read, "{last_read} was seen before it was committed");
+                log.advance_cursor(stream(1), "reader", last_read).unwrap();
+                hub.pull(stream(1), PullOptions::new().start(Start::After(last_read))).unwrap();
             }
             producer.join().unwrap();
             hub.close();
@@ -62,9 +66,9 @@ fn what_a_reader_has_seen_it_may_name() {
 }
 
 #[test]
-fn a_subscription_moves_its_cursor_without_a_failure_while_others_append() {
+fn subscription_advances_cursor_during_appends() {
     explore(|| {
-        let (_disk, log) = fresh();
+        let (_disk, log) = new_log();
         let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
         let options = SubscribeOptions::new()
             .start(Start::Cursor("c".into()))
@@ -73,7 +77,7 @@ fn a_subscription_moves_its_cursor_without_a_failure_while_others_append() {
         let id = hub.subscribe(stream(1), options, |_: &[Record]| Ok(())).unwrap();
         let mut last = SeqId(0);
         for n in 0..2 {
-            last = log.append(stream(1), &one(0, n)).unwrap().first_seq_id;
+            last = log.append(stream(1), &batch(0, n)).unwrap().first_seq_id;
         }
         while log.cursor(stream(1), "c").is_none_or(|cursor| cursor.seq_id < last) {
             thread::yield_now();
@@ -86,33 +90,27 @@ fn a_subscription_moves_its_cursor_without_a_failure_while_others_append() {
 }
 
 #[test]
-fn without_a_sync_each_durable_is_not_ahead_of_committed() {
+fn buffered_durable_watermark_never_exceeds_committed() {
     explore(|| {
         let disk = Disk::default();
         let log = open(&options().durability(Durability::Buffered), &disk);
-        let producer = {
-            let log = log.clone();
-            thread::spawn(move || (0..2).for_each(|n| _ = log.append(stream(1), &one(0, n)).unwrap()))
-        };
-        let syncing = {
-            let log = log.clone();
-            thread::spawn(move || log.sync().unwrap())
-        };
+        let producer = spawn_producer(&log, 0, 2);
+        let syncer = spawn_with(&log, |log| log.sync().unwrap());
         for _ in 0..3 {
             let durable = log.durable();
             let committed = log.committed();
-            assert!(durable <= committed, "{durable} is durable and {committed} committed");
+            assert!(durable <= committed, "durable ({durable}) is ahead of committed ({committed})");
         }
         producer.join().unwrap();
-        syncing.join().unwrap();
+        syncer.join().unwrap();
         log.close().unwrap();
     });
 }
 
 #[test]
-fn a_reader_at_the_tail_is_told_of_every_commit() {
+fn tailing_readers_wake_on_every_commit() {
     explore(|| {
-        let (disk, log) = fresh();
+        let (disk, log) = new_log();
         let readers: Vec<_> = (0..2)
             .map(|_| {
                 let (disk, log) = (disk.clone(), log.clone());
@@ -124,55 +122,47 @@ fn a_reader_at_the_tail_is_told_of_every_commit() {
                 })
             })
             .collect();
-        let producers: Vec<_> = (0..2).map(|p| produce(&disk, &log, p, 2)).collect();
-        readers.into_iter().for_each(|reader| reader.join().unwrap());
-        producers.into_iter().for_each(|producer| drop(producer.join().unwrap()));
+        let producers: Vec<_> =
+            (0..2).map(|producer| spawn_checked_producer(&disk, &log, producer, 2)).collect();
+        join_all(readers);
+        join_all(producers);
         log.close().unwrap();
     });
 }
 
 #[test]
-fn what_is_said_to_be_durable_is_there_and_durable() {
+fn durable_watermark_covers_only_synced_records() {
     explore(|| {
         let disk = Disk::default();
         let log = open(&options().durability(Durability::Buffered), &disk);
-        let producer = {
-            let log = log.clone();
-            thread::spawn(move || (0..3).for_each(|n| _ = log.append(stream(1), &one(0, n)).unwrap()))
-        };
-        let syncing = {
-            let log = log.clone();
-            thread::spawn(move || (0..2).for_each(|_| log.sync().unwrap()))
-        };
+        let producer = spawn_producer(&log, 0, 3);
+        let syncer = spawn_with(&log, |log| (0..2).for_each(|_| log.sync().unwrap()));
         for _ in 0..3 {
             let durable = log.durable();
             let committed = log.committed();
-            let records = all(&log);
+            let records = read_all(&log);
             assert!(records.len() as u64 >= committed.0);
             assert_durable_prefix(&disk, &records[..durable.0 as usize]);
         }
         producer.join().unwrap();
-        syncing.join().unwrap();
+        syncer.join().unwrap();
         log.close().unwrap();
-        assert_durable_prefix(&disk, &all(&open(&options(), &disk)));
+        assert_durable_prefix(&disk, &read_all(&open(&options(), &disk)));
     });
 }
 
 #[test]
-fn readers_pass_from_one_segment_to_the_next_while_it_is_begun() {
+fn reader_follows_segment_rollover() {
     explore(|| {
-        let (disk, log) = fresh();
-        let reader = {
-            let log = log.clone();
-            thread::spawn(move || {
-                let mut reader = log.reader(..).unwrap();
-                for n in 1..=3 {
-                    let record = reader.wait_record(None).unwrap().unwrap();
-                    assert_eq!(record.seq_id, SeqId(n));
-                    assert_eq!(record.payload, vec![n as u8; 40_000]);
-                }
-            })
-        };
+        let (disk, log) = new_log();
+        let reader = spawn_with(&log, |log| {
+            let mut reader = log.reader(..).unwrap();
+            for n in 1..=3 {
+                let record = reader.wait_record(None).unwrap().unwrap();
+                assert_eq!(record.seq_id, SeqId(n));
+                assert_eq!(record.payload, vec![n as u8; 40_000]);
+            }
+        });
         for n in 1..=3 {
             log.append(stream(1), &stratalog::Batch::one(&[n; 40_000])).unwrap();
         }

@@ -1,4 +1,4 @@
-//! When `unsubscribe` or `close` has returned, the callback does not run and will not.
+//! No callback may run after `unsubscribe` or `close` returns.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -8,105 +8,100 @@ use stratalog::{
     ConsumeError, Delivery, Hub, HubOptions, Record, SeqId, Start, SubscribeOptions, SubscriptionId,
 };
 
-use super::explore::{explore, fresh, one, stream};
+use crate::harness::{
+    batch, explore, join_all, new_log, spawn_hub_producer, spawn_producer, spawn_with, stream,
+};
 
-/// What a callback does, seen from outside. No scheduling of its own.
+/// Tracks the activity of a callback. It uses standard atomics, so it adds no scheduling points.
 #[derive(Default)]
-struct Calls {
-    inside: AtomicBool,
-    begun: AtomicUsize,
+struct Probe {
+    running: AtomicBool,
+    calls: AtomicUsize,
     overlapped: AtomicBool,
     dropped: AtomicBool,
 }
 
-impl Calls {
-    fn consume(self: &Arc<Self>) -> impl FnMut(&[Record]) -> Result<(), ConsumeError> + Send + use<> {
-        let owned = Dropped(Arc::clone(self));
+impl Probe {
+    fn callback(self: &Arc<Self>) -> impl FnMut(&[Record]) -> Result<(), ConsumeError> + Send + use<> {
+        let guard = DropGuard(Arc::clone(self));
         move |_: &[Record]| {
-            let calls = &owned.0;
-            if calls.inside.swap(true, Ordering::SeqCst) {
-                calls.overlapped.store(true, Ordering::SeqCst);
+            let probe = &guard.0;
+            if probe.running.swap(true, Ordering::SeqCst) {
+                probe.overlapped.store(true, Ordering::SeqCst);
             }
-            calls.begun.fetch_add(1, Ordering::SeqCst);
+            probe.calls.fetch_add(1, Ordering::SeqCst);
             (0..3).for_each(|_| thread::yield_now());
-            calls.inside.store(false, Ordering::SeqCst);
+            probe.running.store(false, Ordering::SeqCst);
             Ok(())
         }
     }
 
-    fn assert_over(&self) -> usize {
-        assert!(!self.inside.load(Ordering::SeqCst), "it returned, and the callback runs");
-        assert!(!self.overlapped.load(Ordering::SeqCst), "two calls at once");
-        self.begun.load(Ordering::SeqCst)
+    /// Asserts that the callback is not running and never overlapped itself. Returns the number of calls.
+    fn assert_idle(&self) -> usize {
+        assert!(!self.running.load(Ordering::SeqCst), "the callback is still running");
+        assert!(!self.overlapped.load(Ordering::SeqCst), "the callback ran concurrently with itself");
+        self.calls.load(Ordering::SeqCst)
     }
 }
 
-struct Dropped(Arc<Calls>);
+struct DropGuard(Arc<Probe>);
 
-impl Drop for Dropped {
+impl Drop for DropGuard {
     fn drop(&mut self) {
         self.0.dropped.store(true, Ordering::SeqCst);
     }
 }
 
-fn appending(hub: &Hub) -> thread::JoinHandle<()> {
-    let hub = hub.clone();
-    thread::spawn(move || (0..3).for_each(|n| _ = hub.append(stream(1), &one(0, n)).unwrap()))
-}
-
-fn unsubscribed(delivery: Delivery) {
-    let (_disk, log) = fresh();
+fn check_unsubscribe(delivery: Delivery) {
+    let (_disk, log) = new_log();
     let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
-    let calls = Arc::new(Calls::default());
-    let producer = appending(&hub);
+    let probe = Arc::new(Probe::default());
+    let producer = spawn_hub_producer(&hub, 0, 3);
     let options =
         SubscribeOptions::new().start(Start::After(SeqId(0))).max_batch_records(1).delivery(delivery);
-    let id = hub.subscribe(stream(1), options, calls.consume()).unwrap();
+    let id = hub.subscribe(stream(1), options, probe.callback()).unwrap();
     hub.unsubscribe(&id);
-    let begun = calls.assert_over();
-    assert!(calls.dropped.load(Ordering::SeqCst), "it returned, and the callback was not dropped");
+    let calls = probe.assert_idle();
+    assert!(probe.dropped.load(Ordering::SeqCst), "the callback was not dropped");
     assert!(hub.status(&id).is_none());
     producer.join().unwrap();
-    hub.append(stream(1), &one(1, 0)).unwrap();
-    assert_eq!(calls.assert_over(), begun, "called after it was unsubscribed");
+    hub.append(stream(1), &batch(1, 0)).unwrap();
+    assert_eq!(probe.assert_idle(), calls, "called after it was unsubscribed");
     hub.close();
-    assert_eq!(calls.assert_over(), begun, "called after it was unsubscribed");
+    assert_eq!(probe.assert_idle(), calls, "called after it was unsubscribed");
     log.close().unwrap();
 }
 
 #[test]
 fn no_callback_runs_after_unsubscribe_returned() {
-    explore(|| unsubscribed(Delivery::Threaded));
+    explore(|| check_unsubscribe(Delivery::Threaded));
 }
 
 #[test]
 fn no_inline_callback_runs_after_unsubscribe_returned() {
-    explore(|| unsubscribed(Delivery::Inline));
+    explore(|| check_unsubscribe(Delivery::Inline));
 }
 
 #[test]
-fn of_two_unsubscribers_each_finds_the_callback_dropped() {
+fn concurrent_unsubscribes_both_wait_for_callback_drop() {
     for delivery in [Delivery::Threaded, Delivery::Inline] {
         explore(move || {
-            let (_disk, log) = fresh();
+            let (_disk, log) = new_log();
             let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
-            let calls = Arc::new(Calls::default());
-            let producer = appending(&hub);
+            let probe = Arc::new(Probe::default());
+            let producer = spawn_hub_producer(&hub, 0, 3);
             let options = SubscribeOptions::new().start(Start::After(SeqId(0))).delivery(delivery);
-            let id = hub.subscribe(stream(1), options, calls.consume()).unwrap();
-            let unsubscribing = (0..2).map(|_| {
-                let (hub, id, calls) = (hub.clone(), id.clone(), Arc::clone(&calls));
+            let id = hub.subscribe(stream(1), options, probe.callback()).unwrap();
+            let threads = (0..2).map(|_| {
+                let (hub, id, probe) = (hub.clone(), id.clone(), Arc::clone(&probe));
                 thread::spawn(move || {
                     hub.unsubscribe(&id);
-                    calls.assert_over();
-                    assert!(
-                        calls.dropped.load(Ordering::SeqCst),
-                        "it returned before the callback was dropped"
-                    );
+                    probe.assert_idle();
+                    assert!(probe.dropped.load(Ordering::SeqCst), "the callback was not dropped");
                     assert!(hub.status(&id).is_none());
                 })
             });
-            unsubscribing.collect::<Vec<_>>().into_iter().for_each(|thread| thread.join().unwrap());
+            join_all(threads);
             producer.join().unwrap();
             hub.close();
             log.close().unwrap();
@@ -117,51 +112,46 @@ fn of_two_unsubscribers_each_finds_the_callback_dropped() {
 #[test]
 fn no_callback_runs_after_the_hub_was_closed() {
     explore(|| {
-        let (_disk, log) = fresh();
+        let (_disk, log) = new_log();
         let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
-        let calls: Vec<_> = (0..2).map(|_| Arc::new(Calls::default())).collect();
-        let producer = {
-            let log = log.clone();
-            thread::spawn(move || (0..3).for_each(|n| _ = log.append(stream(1), &one(0, n)).unwrap()))
-        };
-        for (calls, delivery) in calls.iter().zip([Delivery::Threaded, Delivery::Inline]) {
+        let probes: Vec<_> = (0..2).map(|_| Arc::new(Probe::default())).collect();
+        let producer = spawn_producer(&log, 0, 3);
+        for (probe, delivery) in probes.iter().zip([Delivery::Threaded, Delivery::Inline]) {
             let options =
                 SubscribeOptions::new().start(Start::After(SeqId(0))).max_batch_records(1).delivery(delivery);
-            hub.subscribe(stream(1), options, calls.consume()).unwrap();
+            hub.subscribe(stream(1), options, probe.callback()).unwrap();
         }
-        let also = {
-            let hub = hub.clone();
-            thread::spawn(move || hub.close())
-        };
+        let closer = spawn_with(&hub, |hub| hub.close());
         hub.close();
-        let begun: Vec<_> = calls.iter().map(|calls| calls.assert_over()).collect();
+        let calls: Vec<_> = probes.iter().map(|probe| probe.assert_idle()).collect();
         producer.join().unwrap();
-        also.join().unwrap();
-        assert_eq!(calls.iter().map(|calls| calls.assert_over()).collect::<Vec<_>>(), begun);
+        closer.join().unwrap();
+        assert_eq!(probes.iter().map(|probe| probe.assert_idle()).collect::<Vec<_>>(), calls);
         log.close().unwrap();
     });
 }
 
 #[test]
-fn a_callback_may_unsubscribe_itself_and_another_that_does_the_same() {
+fn callbacks_unsubscribing_each_other_do_not_deadlock() {
     explore(|| {
-        let (_disk, log) = fresh();
+        let (_disk, log) = new_log();
         let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
         let counts: Vec<_> = (0..2).map(|_| Arc::new(AtomicUsize::new(0))).collect();
-        let names = ["one", "other"];
-        for (count, (own, other)) in counts.iter().zip([(names[0], names[1]), (names[1], names[0])]) {
-            let (count, inside) = (Arc::clone(count), hub.clone());
-            let consume = move |_: &[Record]| {
+        let names = ["a", "b"];
+        for (count, (own_id, other_id)) in counts.iter().zip([(names[0], names[1]), (names[1], names[0])]) {
+            let (count, callback_hub) = (Arc::clone(count), hub.clone());
+            let callback = move |_: &[Record]| {
                 count.fetch_add(1, Ordering::SeqCst);
-                // Each waits for the other: that circle must not close.
-                inside.unsubscribe(&SubscriptionId::from(other));
-                inside.unsubscribe(&SubscriptionId::from(own));
+                // Each callback may wait for the other to finish, which must not deadlock.
+                callback_hub.unsubscribe(&SubscriptionId::from(other_id));
+                callback_hub.unsubscribe(&SubscriptionId::from(own_id));
                 Ok(())
             };
-            let options = SubscribeOptions::new().id(own).start(Start::After(SeqId(0))).max_batch_records(1);
-            hub.subscribe(stream(1), options, consume).unwrap();
+            let options =
+                SubscribeOptions::new().id(own_id).start(Start::After(SeqId(0))).max_batch_records(1);
+            hub.subscribe(stream(1), options, callback).unwrap();
         }
-        let producer = appending(&hub);
+        let producer = spawn_hub_producer(&hub, 0, 3);
         producer.join().unwrap();
         names.iter().for_each(|name| hub.unsubscribe(&SubscriptionId::from(*name)));
         for count in counts {

@@ -1,0 +1,124 @@
+//! Inline delivery and pulls.
+
+use std::sync::Arc;
+
+use shuttle::thread;
+use stratalog::{Delivery, Error, Hub, HubOptions, PullOptions, SeqId, SubscribeOptions};
+
+use crate::harness::{Deliveries, batch, explore, join_all, new_log, spawn_producer, spawn_with, stream};
+
+#[test]
+fn append_returns_after_inline_callback() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let deliveries = Arc::new(Deliveries::default());
+        let sink = Arc::clone(&deliveries);
+        let callback = move |records: &[stratalog::Record]| {
+            thread::yield_now();
+            sink.record(records);
+            Ok(())
+        };
+        hub.subscribe(stream(1), SubscribeOptions::new().delivery(Delivery::Inline), callback).unwrap();
+        let producers = (0..3).map(|producer| {
+            let (hub, deliveries) = (hub.clone(), Arc::clone(&deliveries));
+            thread::spawn(move || {
+                for n in 0..2 {
+                    let appended = hub.append(stream(1), &batch(producer, n)).unwrap();
+                    assert!(
+                        deliveries.seq_ids().contains(&appended.first_seq_id.0),
+                        "append returned before delivery"
+                    );
+                }
+            })
+        });
+        join_all(producers);
+        assert_eq!(deliveries.seq_ids(), [1, 2, 3, 4, 5, 6]);
+        hub.close();
+        log.close().unwrap();
+    });
+}
+
+#[test]
+fn inline_subscription_receives_appends_that_bypass_hub() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let deliveries = Arc::new(Deliveries::default());
+        hub.subscribe(stream(1), SubscribeOptions::new().delivery(Delivery::Inline), deliveries.callback())
+            .unwrap();
+        let producer = spawn_producer(&log, 0, 2);
+        for n in 0..2 {
+            hub.append(stream(1), &batch(1, n)).unwrap();
+        }
+        assert_eq!(deliveries.wait(4), [1, 2, 3, 4]);
+        producer.join().unwrap();
+        hub.close();
+        log.close().unwrap();
+    });
+}
+
+#[test]
+fn pull_returns_each_record_once_in_order() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0))).unwrap();
+        let producers: Vec<_> = (0..2).map(|producer| spawn_producer(&log, producer, 2)).collect();
+        let mut seq_ids = Vec::new();
+        while seq_ids.len() < 4 {
+            // Alternate between the blocking and async interfaces.
+            let batch = match seq_ids.len() % 2 {
+                0 => pull.next_batch(None).unwrap(),
+                _ => shuttle::future::block_on(pull.next_batch_async()).unwrap(),
+            };
+            assert!(!batch.is_empty());
+            seq_ids.extend(batch.iter().map(|record| record.seq_id.0));
+        }
+        assert_eq!(seq_ids, [1, 2, 3, 4]);
+        join_all(producers);
+        drop(pull);
+        hub.close();
+        log.close().unwrap();
+    });
+}
+
+#[test]
+fn blocked_pull_finishes_when_another_stream_reaches_its_end() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0)).end(SeqId(2))).unwrap();
+        let producer =
+            spawn_with(&log, |log| (0..2).for_each(|n| _ = log.append(stream(2), &batch(0, n)).unwrap()));
+        assert!(pull.next_batch(None).unwrap().is_empty());
+        assert!(pull.is_finished());
+        producer.join().unwrap();
+        drop(pull);
+        hub.close();
+        log.close().unwrap();
+    });
+}
+
+#[test]
+fn blocked_pull_fails_when_hub_or_log_closes() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let consumers = (0..2).map(|i| {
+            let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0))).unwrap();
+            thread::spawn(move || {
+                let result = match i {
+                    0 => pull.next_batch(None),
+                    _ => shuttle::future::block_on(pull.next_batch_async()),
+                };
+                assert!(matches!(result, Err(Error::Closed)), "{result:?}");
+            })
+        });
+        let consumers: Vec<_> = consumers.collect();
+        let closer = spawn_with(&log, |log| log.close().unwrap());
+        hub.close();
+        closer.join().unwrap();
+        join_all(consumers);
+    });
+}

@@ -1,0 +1,153 @@
+//! Subscriptions must move from backfill to the live tail in order, without gaps or duplicates.
+
+use std::sync::Arc;
+
+use shuttle::thread;
+use stratalog::{Hub, HubOptions, SeqId, Start, SubscribeOptions, SubscriptionState};
+
+use crate::harness::{
+    Deliveries, batch, explore, join_all, new_log, spawn_hub_producer, spawn_producer, spawn_with, stream,
+};
+
+#[test]
+fn subscribe_during_appends_delivers_each_record_once_in_order() {
+    explore(|| {
+        let (disk, log) = new_log();
+        log.append(stream(1), &batch(9, 0)).unwrap();
+        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let producers: Vec<_> = (0..2).map(|producer| spawn_hub_producer(&hub, producer, 2)).collect();
+        let deliveries = Arc::new(Deliveries::default());
+        let (sink, unsynced) = (Arc::clone(&deliveries), Arc::new(Deliveries::default()));
+        let unsynced_sink = Arc::clone(&unsynced);
+        let callback = move |records: &[stratalog::Record]| {
+            for record in records.iter().filter(|record| !disk.is_durable(&record.payload)) {
+                unsynced_sink.record(std::slice::from_ref(record));
+            }
+            sink.record(records);
+            Ok(())
+        };
+        let id = hub
+            .subscribe(stream(1), SubscribeOptions::new().start(Start::After(SeqId(0))), callback)
+            .unwrap();
+        assert_eq!(deliveries.wait(5), [1, 2, 3, 4, 5]);
+        join_all(producers);
+        hub.unsubscribe(&id);
+        assert_eq!(deliveries.seq_ids(), [1, 2, 3, 4, 5]);
+        assert_eq!(unsynced.seq_ids(), [0; 0], "records were delivered before they were durable");
+        hub.close();
+        log.close().unwrap();
+    });
+}
+
+/// The first commit may trigger a delivery while `subscribe` is still running.
+#[test]
+fn delivery_continues_if_it_starts_before_subscribe_returns() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let producer = spawn_producer(&log, 0, 3);
+        let deliveries = Arc::new(Deliveries::default());
+        hub.subscribe(
+            stream(1),
+            SubscribeOptions::new().start(Start::After(SeqId(0))),
+            deliveries.callback(),
+        )
+        .unwrap();
+        assert_eq!(deliveries.wait(3), [1, 2, 3]);
+        producer.join().unwrap();
+        hub.close();
+        log.close().unwrap();
+    });
+}
+
+#[test]
+fn subscription_from_tail_has_no_gaps() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let producer = spawn_hub_producer(&hub, 0, 3);
+        let before = log.committed().0;
+        let deliveries = Arc::new(Deliveries::default());
+        hub.subscribe(stream(1), SubscribeOptions::new(), deliveries.callback()).unwrap();
+        let after = log.committed().0;
+        producer.join().unwrap();
+        log.append(stream(1), &batch(9, 0)).unwrap();
+        let seq_ids = deliveries.wait((4 - after) as usize);
+        let first = seq_ids[0];
+        assert!(first > before, "{first} was committed before the subscription started");
+        assert!(first <= after + 1, "delivery started at {first}, leaving a gap after {after}");
+        // Records committed during the call to `subscribe` may also be delivered.
+        let seq_ids = deliveries.wait((5 - first) as usize);
+        assert_eq!(seq_ids, (first..=4).collect::<Vec<_>>());
+        hub.close();
+        log.close().unwrap();
+    });
+}
+
+#[test]
+fn subscription_ends_when_another_stream_reaches_its_end() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let deliveries = Arc::new(Deliveries::default());
+        let options = SubscribeOptions::new().start(Start::After(SeqId(0))).end(SeqId(3));
+        let producer = spawn_with(&log, |log| {
+            log.append(stream(1), &batch(0, 0)).unwrap();
+            log.append(stream(2), &batch(0, 1)).unwrap();
+            log.append(stream(2), &batch(0, 2)).unwrap();
+        });
+        let id = hub.subscribe(stream(1), options, deliveries.callback()).unwrap();
+        producer.join().unwrap();
+        assert_eq!(deliveries.wait(1), [1]);
+        while hub.status(&id).unwrap().state != SubscriptionState::Ended {
+            thread::yield_now();
+        }
+        assert_eq!(deliveries.seq_ids(), [1]);
+        hub.close();
+        log.close().unwrap();
+    });
+}
+
+#[test]
+fn failed_delivery_is_retried_in_order() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+        let producer = spawn_hub_producer(&hub, 0, 3);
+        let deliveries = Arc::new(Deliveries::default());
+        let (sink, mut failures) = (Arc::clone(&deliveries), 2);
+        let callback = move |records: &[stratalog::Record]| {
+            if failures > 0 {
+                failures -= 1;
+                return Err("transient failure".into());
+            }
+            sink.record(records);
+            Ok(())
+        };
+        hub.subscribe(stream(1), SubscribeOptions::new().start(Start::After(SeqId(0))), callback).unwrap();
+        assert_eq!(deliveries.wait(3), [1, 2, 3]);
+        producer.join().unwrap();
+        hub.close();
+        log.close().unwrap();
+    });
+}
+
+#[test]
+fn two_subscriptions_share_one_worker() {
+    explore(|| {
+        let (_disk, log) = new_log();
+        let hub = Hub::new(log.clone(), HubOptions::new().max_threads(1)).unwrap();
+        let deliveries: Vec<_> = (0..2).map(|_| Arc::new(Deliveries::default())).collect();
+        let producer = spawn_hub_producer(&hub, 0, 3);
+        for deliveries in &deliveries {
+            let options = SubscribeOptions::new().start(Start::After(SeqId(0))).max_batch_records(1);
+            hub.subscribe(stream(1), options, deliveries.callback()).unwrap();
+        }
+        for deliveries in &deliveries {
+            assert_eq!(deliveries.wait(3), [1, 2, 3]);
+        }
+        producer.join().unwrap();
+        hub.close();
+        log.close().unwrap();
+    });
+}
