@@ -1,28 +1,24 @@
-//! Writes the seeds of every corpus, from real logs: `cargo run --example seeds`, in `fuzz/`.
+//! Generates the seed corpus from real logs. Run `cargo run --example seeds` in `fuzz/`.
 
 use std::path::Path;
 
 use stratalog::ingest::{Envelope, Metadata, MetadataValue, OperationRecord, SparseVector, write_line};
 use stratalog::storage::MemoryStorage;
-use stratalog_fuzz::{content, directory, files, history, options};
+use stratalog_fuzz::{directory, files, history, options};
 
-/// Operations of `history`: three small batches, a checkpoint, a large one, a crash, one more.
+/// Operations for `history::build`: three small batches, a checkpoint, a large batch, a crash and a batch.
 const HISTORY: [u8; 14] = [0, 9, 1, 30, 0, 2, 5, 0, 4, 20, 7, 0, 2, 6];
 
-/// Small batches, cursors, a batch of a producer; then enough for segments, and purges that free some.
+/// Small batches, cursor updates and an idempotent append, then several segments of data and purges.
 const CONSUMED: [u8; 46] = [
     0, 9, 1, 30, 8, 252, 15, 40, 15, 128, 10, 60, 4, 200, 4, 200, 4, 200, 5, 0, 4, 200, 4, 200, 2, 5, 8, 252,
     14, 0, 12, 1, 13, 128, 7, 0, 4, 200, 8, 252, 14, 0, 11, 2, 0, 7,
 ];
 const CONSUMED_SMALL: [u8; 20] = [0, 9, 1, 30, 8, 252, 15, 40, 10, 60, 5, 0, 14, 0, 12, 1, 13, 130, 2, 6];
 
-fn eight(bytes: &[u8], at: usize) -> [u8; 8] {
-    bytes.get(at..).and_then(|rest| rest.first_chunk()).copied().unwrap_or_default()
-}
-
 fn main() -> std::io::Result<()> {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
-    let put = |target: &str, name: &str, bytes: &[u8]| {
+    let write_seed = |target: &str, name: &str, bytes: &[u8]| {
         let directory = corpus.join(target);
         std::fs::create_dir_all(&directory)?;
         std::fs::write(directory.join(name), bytes)
@@ -35,21 +31,21 @@ fn main() -> std::io::Result<()> {
     for (name, bytes) in files(&closed) {
         let seed = match name.rsplit('.').next().unwrap_or_default() {
             "segment" => {
-                put("frame_decode", "segment_header", &tagged(1, &bytes[..128]))?;
-                // With its checksums set again for the position at which the target decodes it.
-                put("frame_decode", "frame", &tagged(0x80, &bytes[4096..]))?;
+                write_seed("frame_decode", "segment_header", &tagged(1, &bytes[..128]))?;
+                // The tag makes the target recompute the checksums for its own salt and position.
+                write_seed("frame_decode", "frame", &tagged(0x80, &bytes[4096..]))?;
                 continue;
             }
             "index" => ("index", tagged(3, &bytes)),
             _ => ("checkpoint", tagged(2, &bytes)),
         };
-        put("frame_decode", seed.0, &seed.1)?;
+        write_seed("frame_decode", seed.0, &seed.1)?;
     }
 
     for (name, record) in records() {
         let mut payload = Vec::new();
         record.encode_into(&mut payload).map_err(std::io::Error::other)?;
-        put("record_codec", name, &payload)?;
+        write_seed("record_codec", name, &payload)?;
         let mut line = Vec::new();
         let envelope = Envelope {
             collection: Some("papers"),
@@ -58,39 +54,39 @@ fn main() -> std::io::Result<()> {
             unix_micros: Some(-5),
         };
         write_line(&mut line, envelope, &record)?;
-        put("json_lines", name, &line)?;
+        write_seed("json_lines", name, &line)?;
     }
 
     for (name, storage) in [("closed", closed), ("crashed", crashed(small))] {
-        for (kind, mode) in [("as_it_is", 0), ("resealed", 1)] {
-            if let Some(squeezed) = directory::squeezed(&without_background_files(&storage), mode) {
-                put("open_directory", &format!("{name}_{kind}"), &tagged(0, &squeezed))?;
+        for (kind, mode) in [("unmodified", 0), ("resealed", 1)] {
+            if let Some(input) = directory::encode(&without_background_files(&storage), mode) {
+                write_seed("open_directory", &format!("{name}_{kind}"), &tagged(0, &input))?;
             }
         }
     }
-    put("open_directory", "recovered", &tagged(1, &recovered(small)))?;
-    put("open_directory", "repaired", &tagged(0, &repaired()))?;
-    put("open_directory", "before_the_first", &tagged(0, &before_the_first(small)))?;
+    write_seed("open_directory", "recovered", &tagged(1, &recovered(small)))?;
+    write_seed("open_directory", "repaired", &tagged(0, &repaired()))?;
+    write_seed("open_directory", "segment_zero", &tagged(0, &segment_zero(small)))?;
 
     let mut controls = Vec::new();
     for (name, bytes) in files(&history::build(&options(0), &CONSUMED, false).0) {
         if name.starts_with("checkpoint") {
-            put("frame_decode", "checkpoint_with_controls", &tagged(2, &bytes))?;
-            let start = bytes.len() - u64::from_le_bytes(eight(&bytes, 96)) as usize;
+            write_seed("frame_decode", "checkpoint_with_controls", &tagged(2, &bytes))?;
+            let start = bytes.len() - testkit::forge::u64_at(&bytes, 96) as usize;
             controls = bytes[start..].to_vec();
         }
     }
-    put("frame_decode", "controls", &tagged(4, &controls))?;
+    write_seed("frame_decode", "controls", &tagged(4, &controls))?;
     for (name, crash) in [("consumed_closed", false), ("consumed_crashed", true)] {
         let storage = without_background_files(&history::build(&options(0), &CONSUMED_SMALL, crash).0);
-        if let Some(squeezed) = directory::squeezed(&storage, 0) {
-            put("open_directory", name, &tagged(0, &squeezed))?;
+        if let Some(input) = directory::encode(&storage, 0) {
+            write_seed("open_directory", name, &tagged(0, &input))?;
         }
     }
 
-    for (target, name, choice, operations, pieces) in [
-        ("damaged_log", "consumed_crash", 4u8, &CONSUMED[..], &[][..]),
-        ("damaged_log", "consumed_flipped", 0, &CONSUMED, &[[0, 3, 64, 16, 0, 3]]),
+    for (target, name, flags, operations, mutations) in [
+        ("corrupt_log", "consumed_crash", 4u8, &CONSUMED[..], &[][..]),
+        ("corrupt_log", "consumed_flipped", 0, &CONSUMED, &[[0, 3, 64, 16, 0, 3]]),
         ("check_log", "consumed_close", 0, &CONSUMED, &[]),
         ("check_log", "consumed_crash", 4, &CONSUMED, &[]),
         ("check_log", "consumed_flipped", 0, &CONSUMED, &[[0, 3, 64, 16, 0, 3]]),
@@ -100,72 +96,70 @@ fn main() -> std::io::Result<()> {
         ("check_log", "truncated", 5, &HISTORY, &[[1, 1, 0, 17, 0, 0]]),
     ] {
         let count = (operations.len() / 2) as u8;
-        put(target, name, &[&[choice, count][..], operations, &pieces.concat()].concat())?;
+        write_seed(target, name, &[&[flags, count][..], operations, &mutations.concat()].concat())?;
     }
 
     let count = (HISTORY.len() / 2) as u8;
-    for (name, choice, pieces) in [
-        ("undamaged_crash", 4u8, &[][..]),
-        ("undamaged_close", 0, &[]),
+    for (name, flags, mutations) in [
+        ("intact_crash", 4u8, &[][..]),
+        ("intact_close", 0, &[]),
         ("flipped_bit", 4, &[[0, 0, 40, 16, 0, 3]]),
         ("truncated", 5, &[[1, 1, 0, 17, 0, 0]]),
         ("zeros", 2, &[[2, 0, 0, 16, 200, 0]]),
         ("moved_frame", 4, &[[4, 0, 0, 16, 255, 66]]),
         ("swapped_and_removed", 1, &[[6, 0, 0, 0, 0, 1], [5, 2, 0, 0, 0, 0]]),
     ] {
-        let seed = [&[choice, count][..], &HISTORY, &pieces.concat()].concat();
-        put("damaged_log", name, &seed)?;
+        let seed = [&[flags, count][..], &HISTORY, &mutations.concat()].concat();
+        write_seed("corrupt_log", name, &seed)?;
     }
     Ok(())
 }
 
-/// A log that was recovered, and crashed again before anything else happened.
+/// Returns a log that crashed again immediately after recovery.
 fn recovered(operations: &[u8]) -> Vec<u8> {
     let operations = [operations, &[7, 0]].concat();
     let (storage, _) = history::build(&options(1), &operations, true);
-    directory::squeezed(&without_background_files(&storage), 0).unwrap_or_default()
+    directory::encode(&without_background_files(&storage), 0).unwrap_or_default()
 }
 
-/// A segment that a repair wrote again without a record in its middle, and no checkpoint beyond it.
+/// Returns a segment from which a repair removed a record, without a checkpoint.
 fn repaired() -> Vec<u8> {
     let storage = history::build(&options(0), &[0, 9, 1, 30, 0, 2, 1, 5, 0, 9, 1, 30], false).0;
     for (name, mut bytes) in files(&storage).into_iter().filter(|(name, _)| name.ends_with(".segment")) {
         bytes[4096 + 300] ^= 1;
-        stratalog_fuzz::put(&storage, &name, &bytes);
+        stratalog_fuzz::write_file(&storage, &name, &bytes);
     }
     let _ = stratalog::check::repair(std::sync::Arc::new(storage.clone()));
-    directory::squeezed(&segments_only(&storage), 0).unwrap_or_default()
+    directory::encode(&segments_only(&storage), 0).unwrap_or_default()
 }
 
-/// A copy of the first segment under a name that comes before all.
-fn before_the_first(operations: &[u8]) -> Vec<u8> {
+/// Returns a log whose first segment is duplicated with base SeqId 0.
+fn segment_zero(operations: &[u8]) -> Vec<u8> {
     let storage = segments_only(&history::build(&options(0), operations, false).0);
     if let Some((_, bytes)) = files(&storage).into_iter().next() {
-        stratalog_fuzz::put(&storage, &format!("{:020}.segment", 0), &bytes);
+        stratalog_fuzz::write_file(&storage, &format!("{:020}.segment", 0), &bytes);
     }
-    directory::squeezed(&storage, 0).unwrap_or_default()
+    directory::encode(&storage, 0).unwrap_or_default()
 }
 
 fn segments_only(storage: &MemoryStorage) -> MemoryStorage {
-    let kept = MemoryStorage::new();
-    for (name, bytes) in files(storage).into_iter().filter(|(name, _)| name.ends_with(".segment")) {
-        stratalog_fuzz::put(&kept, &name, &bytes);
-    }
-    kept
+    copy_files(storage, |name| name.ends_with(".segment"))
 }
 
-/// Without what the background may or may not have made by now.
+/// Omits files whose existence depends on the timing of background threads.
 fn without_background_files(storage: &MemoryStorage) -> MemoryStorage {
-    let kept = MemoryStorage::new();
-    for (name, _) in files(storage) {
-        if name != "spare" && !name.ends_with(".tmp") {
-            stratalog_fuzz::put(&kept, &name, &content(storage, &name));
-        }
-    }
-    kept
+    copy_files(storage, |name| name != "spare" && !name.ends_with(".tmp"))
 }
 
-/// A record of every field and every type of value, and small ones.
+fn copy_files(storage: &MemoryStorage, include: impl Fn(&str) -> bool) -> MemoryStorage {
+    let copy = MemoryStorage::new();
+    for (name, bytes) in files(storage).into_iter().filter(|(name, _)| include(name)) {
+        stratalog_fuzz::write_file(&copy, &name, &bytes);
+    }
+    copy
+}
+
+/// Returns one record that uses every field and value type, and several minimal records.
 fn records() -> Vec<(&'static str, OperationRecord)> {
     let mut metadata = Metadata::new();
     metadata

@@ -1,7 +1,6 @@
-//! `verify` and `repair` of a real log with arbitrary damage: without damage there is nothing to find,
-//! and what a repair leaves is clean, can be opened, and holds and claims nothing that was not so.
+//! Verifies and repairs a corrupted log. The result must be clean and usable, and contain no invented data.
 //!
-//! Input: as that of `damaged_log`.
+//! The input format is the same as for `corrupt_log`.
 
 #![no_main]
 
@@ -12,39 +11,36 @@ use stratalog::{Batch, StreamId, check};
 use stratalog_fuzz::{files, history, open, options, read_all};
 
 fuzz_target!(|data: &[u8]| {
-    let Some((&[choice, count], data)) = data.split_first_chunk::<2>() else { return };
-    let options = options(choice);
-    let (operations, damage) = data.split_at((usize::from(count % 24) * 2).min(data.len()));
-    let (storage, model) = history::build(&options, operations, choice & 4 != 0);
-    let damage = damage.as_chunks::<6>().0;
-    damage.iter().take(8).for_each(|piece| history::damage(&storage, *piece));
-    // What was cut or zeroed may leave nothing that says it is a log.
+    let Some((flags, operations, mutations)) = history::split_input(data) else { return };
+    let options = options(flags);
+    let (storage, model) = history::build(&options, operations, flags & 4 != 0);
+    let corrupted = history::corrupt(&storage, mutations);
+    // The corruption may have left nothing that identifies the directory as a log.
     let Ok(report) = check::verify(&storage, &mut |_| {}) else { return };
-    if damage.is_empty() {
-        assert!(report.is_clean(), "nothing is damaged: {:#?}", report.findings);
+    if !corrupted {
+        assert!(report.is_clean(), "verify rejected an intact log: {:#?}", report.findings);
     }
     let before = files(&storage);
     let plan = check::plan_repair(Arc::new(storage.clone()));
-    assert!(files(&storage) == before, "a plan changed something");
+    assert!(files(&storage) == before, "planning a repair modified the files");
     let Ok(plan) = plan else { return };
     assert_eq!(plan.actions.is_empty(), report.is_clean(), "{plan:#?}");
 
-    let repaired =
-        check::repair(Arc::new(storage.clone())).expect("it was planned, and memory does not fail");
-    // With every segment and checkpoint gone nothing is left but the lock file.
-    let Ok(again) = check::verify(&storage, &mut |_| {}) else { return };
-    assert!(again.is_clean(), "{repaired:#?} left {:#?}", again.findings);
-    let log = open(&options, &storage).expect("what was repaired can be opened");
+    let repair = check::repair(Arc::new(storage.clone())).unwrap();
+    // The repair may have removed every segment and checkpoint.
+    let Ok(report) = check::verify(&storage, &mut |_| {}) else { return };
+    assert!(report.is_clean(), "{repair:#?} left {:#?}", report.findings);
+    let log = open(&options, &storage).unwrap();
     let bytes = files(&storage).iter().map(|(_, content)| content.len()).sum();
     let (records, _) = read_all(&log, bytes);
-    records.iter().for_each(|record| model.assert_holds(record));
-    model.assert_claims_nothing(&log);
+    records.iter().for_each(|record| model.assert_contains(record));
+    model.assert_valid_metadata(&log);
     for n in 1..5 {
         let stream = StreamId::from_u128(n);
-        let appended = log.append(stream, &Batch::one(b"one more")).expect("an open log takes more");
-        assert!(!model.is_record(appended.first_seq_id) || appended.first_seq_id.0 > repaired.last_seq_id.0);
+        let appended = log.append(stream, &Batch::one(b"one more")).unwrap();
+        assert!(!model.is_record(appended.first_seq_id) || appended.first_seq_id.0 > repair.last_seq_id.0);
     }
-    log.close().expect("memory does not fail");
-    let last = check::verify(&storage, &mut |_| {}).expect("there is a log");
-    assert!(last.is_clean(), "{:#?}", last.findings);
+    log.close().unwrap();
+    let report = check::verify(&storage, &mut |_| {}).unwrap();
+    assert!(report.is_clean(), "{:#?}", report.findings);
 });

@@ -1,7 +1,7 @@
-//! Operations on a log whose storage fails where the input says: every call of it, in opening and
-//! recovery too, once or for good. What was acknowledged is there whatever failed.
+//! Runs operations on storage that fails once or persistently, including during recovery. Acknowledged
+//! writes must survive.
 //!
-//! Input: one byte of options, then operations and faults (see `failing`).
+//! The input is a flags byte followed by operations and faults (see `failing`).
 
 #![no_main]
 
@@ -9,10 +9,10 @@ use libfuzzer_sys::fuzz_target;
 use stratalog_fuzz::{failing::Run, options};
 
 fuzz_target!(|data: &[u8]| {
-    let Some((choice, data)) = data.split_first() else { return };
-    let mut run = Run::new(options(*choice));
+    let Some((flags, data)) = data.split_first() else { return };
+    let mut run = Run::new(options(*flags));
     for &[operation, argument] in data.as_chunks::<2>().0.iter().take(60) {
         run.step(operation, argument);
     }
-    run.look_at_files();
+    run.check_recovery();
 });

@@ -1,7 +1,7 @@
-//! A real log whose files were forged, with checksums that are right: whatever they say, reading ends and gives
-//! no wrong record, a clean log opens, and what a repair leaves is clean and opens.
+//! Alters fields in a log's files and recomputes their checksums. Reads must terminate, a log that passes
+//! verification must open, and a repair must produce a clean log.
 //!
-//! Input: options, the number of operations, operations (see `history`), then forgeries (see `forged`).
+//! See `history::split_input` and `forged` for the input format.
 
 #![no_main]
 
@@ -13,88 +13,85 @@ use stratalog::{Batch, Error, Log, Options, Record, StreamId, check};
 use stratalog_fuzz::history::Model;
 use stratalog_fuzz::{files, forged, history, open, open_read_only, options, read_all};
 
-const MOST_FORGERIES: usize = 6;
+const MAX_FORGERIES: usize = 6;
 
-/// Reads by every way. Where no frame was forged, what is read is what was appended.
-fn read(log: &Log, storage: &MemoryStorage, model: Option<&Model>) {
+/// Exercises every read path. `model` is `None` if frames were forged, since the records may then differ.
+fn check_reads(log: &Log, storage: &MemoryStorage, model: Option<&Model>) {
     let bytes = files(storage).iter().map(|(_, content)| content.len()).sum();
     let (records, _) = read_all(log, bytes);
-    let holds = |record: &Record| model.iter().for_each(|model| model.assert_holds(record));
-    records.iter().for_each(holds);
+    let check_record = |record: &Record| model.iter().for_each(|model| model.assert_contains(record));
+    records.iter().for_each(check_record);
     for stream in (0..8).map(StreamId::from_u128) {
-        for record in log.stream_reader(stream, ..).expect("the log is open").take(10_000).flatten() {
+        for record in log.stream_reader(stream, ..).unwrap().take(10_000).flatten() {
             assert_eq!(record.stream, stream);
-            holds(&record);
+            check_record(&record);
         }
     }
     for record in records.iter().take(50) {
-        if let Ok(Some(found)) = log.record(record.seq_id) {
-            assert_eq!(&found, record);
+        if let Ok(Some(actual)) = log.record(record.seq_id) {
+            assert_eq!(&actual, record);
         }
-        if let Ok(Some(found)) = log.record_at(record.stream, record.log_offset) {
-            assert_eq!((found.stream, found.log_offset), (record.stream, record.log_offset));
-            holds(&found);
+        if let Ok(Some(actual)) = log.record_at(record.stream, record.log_offset) {
+            assert_eq!((actual.stream, actual.log_offset), (record.stream, record.log_offset));
+            check_record(&actual);
         }
     }
 }
 
-/// A log without findings, and one after a repair: it opens, takes records, and closes.
-fn assert_sound(
+/// Asserts that a repaired log is clean and can be opened, appended to and closed.
+fn assert_usable(
     options: &Options,
     storage: &MemoryStorage,
     model: Option<&Model>,
-    what: &dyn std::fmt::Debug,
+    repair: &dyn std::fmt::Debug,
 ) {
     match check::verify(storage, &mut |_| {}) {
-        Ok(report) => assert!(report.is_clean(), "{what:#?} left {:#?}", report.findings),
-        // Its only file was a checkpoint that said nothing: the next open begins a log.
+        Ok(report) => assert!(report.is_clean(), "{repair:#?} left {:#?}", report.findings),
+        // The only file was an invalid checkpoint, so the next open creates a new log.
         Err(Error::NotALog { .. }) => {
             assert!(files(storage).iter().all(|(name, _)| name.ends_with(".aside")))
         }
-        Err(error) => panic!("{error}: after {what:#?}"),
+        Err(error) => panic!("{error}: after {repair:#?}"),
     }
-    let log = open(options, storage).unwrap_or_else(|error| panic!("{error}: after {what:#?}"));
-    read(&log, storage, model);
+    let log = open(options, storage).unwrap_or_else(|error| panic!("{error}: after {repair:#?}"));
+    check_reads(&log, storage, model);
     for stream in (1..5).map(StreamId::from_u128) {
         match log.append(stream, &Batch::one(b"one more")) {
             Ok(appended) => {
-                let found = log.record(appended.first_seq_id).expect("just appended").expect("just appended");
-                assert_eq!(&found.payload[..], b"one more");
+                let actual = log.record(appended.first_seq_id).unwrap().unwrap();
+                assert_eq!(&actual.payload[..], b"one more");
             }
             Err(Error::Exhausted) => {}
-            Err(error) => panic!("appending to an open log: {error}"),
+            Err(error) => panic!("append failed: {error}"),
         }
     }
-    log.close().expect("memory does not fail");
-    let last = check::verify(storage, &mut |_| {}).expect("there is a log");
-    assert!(last.is_clean(), "{what:#?}, after appends: {:#?}", last.findings);
+    log.close().unwrap();
+    let report = check::verify(storage, &mut |_| {}).unwrap();
+    assert!(report.is_clean(), "{repair:#?}, after appends: {:#?}", report.findings);
 }
 
 fuzz_target!(|data: &[u8]| {
-    let Some((&[choice, count], data)) = data.split_first_chunk::<2>() else { return };
-    let options = options(choice & !8);
-    let (operations, forgeries) = data.split_at((usize::from(count % 24) * 2).min(data.len()));
-    let (storage, model) = history::build(&options, operations, choice & 4 != 0);
-    let mut frames = false;
-    for piece in forgeries.as_chunks::<8>().0.iter().take(MOST_FORGERIES) {
-        frames |= forged::apply(&storage, *piece);
+    let Some((flags, operations, forgeries)) = history::split_input(data) else { return };
+    let options = options(flags & !8);
+    let (storage, model) = history::build(&options, operations, flags & 4 != 0);
+    let mut frames_forged = false;
+    for forgery in forgeries.as_chunks::<8>().0.iter().take(MAX_FORGERIES) {
+        frames_forged |= forged::apply(&storage, *forgery);
     }
-    let model = (!frames).then_some(&model);
+    let model = (!frames_forged).then_some(&model);
     let Ok(report) = check::verify(&storage, &mut |_| {}) else { return };
     if let Ok(log) = open_read_only(&options, &storage) {
-        read(&log, &storage, model);
+        check_reads(&log, &storage, model);
     }
     let before = files(&storage);
-    let opened = storage.copy().expect("there is memory");
-    match open(&options, &opened) {
-        Ok(log) => read(&log, &opened, model),
-        Err(error) => assert!(!report.is_clean(), "verify finds nothing, opening says {error}"),
+    let copy = storage.copy().unwrap();
+    match open(&options, &copy) {
+        Ok(log) => check_reads(&log, &copy, model),
+        Err(error) => assert!(!report.is_clean(), "the log passed verification but failed to open: {error}"),
     }
-    let plan =
-        check::plan_repair(Arc::new(storage.clone())).expect("a repair of every forged file is planned");
-    assert!(files(&storage) == before, "a plan changed something");
+    let plan = check::plan_repair(Arc::new(storage.clone())).unwrap();
+    assert!(files(&storage) == before, "planning a repair modified the files");
     assert_eq!(plan.actions.is_empty(), report.is_clean(), "{plan:#?}");
-    let repaired =
-        check::repair(Arc::new(storage.clone())).expect("it was planned, and memory does not fail");
-    assert_sound(&options, &storage, model, &repaired);
+    let repair = check::repair(Arc::new(storage.clone())).unwrap();
+    assert_usable(&options, &storage, model, &repair);
 });

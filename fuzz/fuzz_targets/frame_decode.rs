@@ -1,7 +1,6 @@
-//! Decoders of frame, segment header, index, checkpoint and control records: no input makes them panic, and what
-//! they accept encodes to what decodes to the same.
+//! Checks that the on-disk format decoders never panic and that valid input round-trips.
 //!
-//! Input: one byte that says what it is and whether its checksums are set right first, then it.
+//! The first byte selects the decoder (low three bits) and whether to recompute checksums first (high bit).
 
 #![no_main]
 
@@ -23,30 +22,30 @@ fuzz_target!(|data: &[u8]| {
     }
     match kind & 7 {
         0 => {
-            if let Some(again) = fuzzing::frame(&bytes, SALT, POSITION) {
-                assert_eq!(again, bytes[..again.len()], "a frame has one encoding");
+            if let Some(encoded) = fuzzing::frame(&bytes, SALT, POSITION) {
+                assert_eq!(encoded, bytes[..encoded.len()], "the frame encoding is not canonical");
                 let moved = fuzzing::frame(&bytes, SALT, POSITION + 8);
-                assert_eq!(moved, None, "a frame is valid only where it was written");
+                assert_eq!(moved, None, "the frame was accepted at a different position");
             }
         }
         1 => {
-            if let Some(again) = fuzzing::segment_header(&bytes) {
-                assert_eq!(fuzzing::segment_header(&again), Some(again));
+            if let Some(encoded) = fuzzing::segment_header(&bytes) {
+                assert_eq!(fuzzing::segment_header(&encoded), Some(encoded));
             }
         }
         2 => {
-            if let Some(again) = fuzzing::checkpoint(&bytes) {
-                assert_eq!(fuzzing::checkpoint(&again), Some(again));
+            if let Some(encoded) = fuzzing::checkpoint(&bytes) {
+                assert_eq!(fuzzing::checkpoint(&encoded), Some(encoded));
             }
         }
         4 => {
-            if let Some(again) = fuzzing::controls(&bytes) {
-                assert_eq!(again, bytes, "control records have one encoding");
+            if let Some(encoded) = fuzzing::controls(&bytes) {
+                assert_eq!(encoded, bytes, "the control record encoding is not canonical");
             }
         }
         5 => {
-            if let Some(again) = fuzzing::origin(&bytes) {
-                assert_eq!(fuzzing::origin(&again), Some(again));
+            if let Some(encoded) = fuzzing::origin(&bytes) {
+                assert_eq!(fuzzing::origin(&encoded), Some(encoded));
             }
         }
         _ => drop(fuzzing::index(&bytes)),

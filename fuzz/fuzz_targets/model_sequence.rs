@@ -1,7 +1,4 @@
-//! Programs of everything a log does, on a simulated disk, with crashes at any call, crashes in the
-//! recovery from them, and calls that fail: after each the log is compared with a plain list.
-//!
-//! Input: what the program is made of (see `Program::of_bytes` in `tests/model`).
+//! Runs a model checker program decoded from the input (see `stratalog_model::Program::from_bytes`).
 
 #![no_main]
 

@@ -1,7 +1,7 @@
-//! A directory of arbitrary files under a log's names: opening it is an error that changes
-//! nothing, or gives a log that can be read, appended to, closed and opened again.
+//! Opens a directory of arbitrary files. This must either fail without modifying them, or return a log that
+//! can be read, appended to, closed and reopened.
 //!
-//! Input: one byte of options, then files (see `directory`).
+//! The input is a flags byte followed by files (see `directory`).
 
 #![no_main]
 
@@ -11,54 +11,54 @@ use stratalog::{Batch, Error, Log, Record, StreamId};
 use stratalog_fuzz::{assert_reads_agree, directory, files, open, open_read_only, options, read_all};
 
 fuzz_target!(|data: &[u8]| {
-    let Some((choice, data)) = data.split_first() else { return };
-    let options = options(*choice);
+    let Some((flags, data)) = data.split_first() else { return };
+    let options = options(*flags);
     let storage = MemoryStorage::new();
-    let forged = directory::fill(&storage, data);
+    let forged = directory::populate(&storage, data);
     let before = files(&storage);
     let bytes = before.iter().map(|(_, content)| content.len()).sum();
 
     if let Ok(log) = open_read_only(&options, &storage) {
         let (records, _) = read_all(&log, bytes);
-        reads(&log, &records, forged);
+        check_reads(&log, &records, forged);
         let _ = (log.refresh(), log.stats(), log.streams(), log.directory_stats());
-        log.close().expect("a log opened for reading has nothing to fail at");
+        log.close().unwrap();
     }
-    assert!(files(&storage) == before, "opening for reading changed something");
+    assert!(files(&storage) == before, "a read-only open modified the files");
 
-    let log = match open(&options, &storage) {
-        Ok(log) => log,
-        Err(_) => {
-            assert!(files(&storage) == before, "opening failed and changed something");
-            return;
-        }
+    let Ok(log) = open(&options, &storage) else {
+        assert!(files(&storage) == before, "a failed open modified the files");
+        return;
     };
     let (records, errors) = read_all(&log, bytes);
-    reads(&log, &records, forged);
+    check_reads(&log, &records, forged);
     let _ = (log.stats(), log.streams(), log.directory_stats());
     let stream = StreamId::from_u128(7);
     let appended = match log.append(stream, &Batch::one(b"one more")) {
         Ok(appended) => appended,
         Err(Error::Exhausted) => return,
-        Err(error) => panic!("appending to an open log: {error}"),
+        Err(error) => panic!("append failed: {error}"),
     };
-    let read = log.record(appended.first_seq_id).expect("just appended").expect("just appended");
-    assert_eq!((&read.payload[..], read.log_offset), (&b"one more"[..], appended.first_log_offset));
-    let closed = log.close();
+    let record = log.record(appended.first_seq_id).unwrap().unwrap();
+    assert_eq!((&record.payload[..], record.log_offset), (&b"one more"[..], appended.first_log_offset));
+    let close_result = log.close();
     if forged {
         let _ = open(&options, &storage).map(|log| read_all(&log, bytes + 65536));
         return;
     }
 
-    closed.expect("memory does not fail");
-    let log = open(&options, &storage).expect("what was closed can be opened");
+    close_result.unwrap();
+    let log = open(&options, &storage).unwrap();
     assert!(log.recovery().clean);
-    let (again, errors_again) = read_all(&log, bytes + 65536);
-    assert_eq!(errors_again, errors);
-    assert!(again.starts_with(&records) && again.len() == records.len() + 1, "a record more and none less");
+    let (reopened_records, reopened_errors) = read_all(&log, bytes + 65536);
+    assert_eq!(reopened_errors, errors);
+    assert!(
+        reopened_records.starts_with(&records) && reopened_records.len() == records.len() + 1,
+        "reopening must return the original records and the new one"
+    );
 });
 
-fn reads(log: &Log, records: &[Record], forged: bool) {
+fn check_reads(log: &Log, records: &[Record], forged: bool) {
     if forged {
         for record in records {
             let _ = (log.record(record.seq_id), log.record_at(record.stream, record.log_offset));

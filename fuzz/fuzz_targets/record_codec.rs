@@ -1,4 +1,4 @@
-//! Operation records: whatever decodes has exactly the bytes it encodes to.
+//! Checks that every valid operation record re-encodes to the same bytes.
 
 #![no_main]
 
@@ -10,14 +10,14 @@ fuzz_target!(|data: &[u8]| {
     let payload = Bytes::copy_from_slice(data);
     let Ok(view) = RecordView::decode(payload) else { return };
     let record = view.to_record();
-    let mut again = Vec::new();
-    record.encode_into(&mut again).expect("what was decoded is within the limits");
-    assert_eq!(again, data, "a record has one encoding");
+    let mut encoded = Vec::new();
+    record.encode_into(&mut encoded).unwrap();
+    assert_eq!(encoded, data, "the record encoding is not canonical");
     assert_eq!(record.encoded_bytes(), Ok(data.len()));
     if let Some(metadata) = view.metadata_view() {
         for (key, value) in metadata.iter() {
-            let found = metadata.find(key).expect("the key is there");
-            assert_eq!(found.to_value(), value.to_value(), "keys are unique");
+            let actual = metadata.find(key).unwrap();
+            assert_eq!(actual.to_value(), value.to_value(), "duplicate metadata key");
         }
     }
 });

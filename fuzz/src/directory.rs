@@ -1,10 +1,10 @@
-//! A directory of files as fuzz input, and back, for seeds.
+//! Converts between fuzzer input and a directory of files.
 //!
 //! ```text
 //! entry = kind u8 | base u8 | mode u8 | zero KiB u8 | content bytes u16 | content
 //! ```
 //!
-//! Content of a segment is squeezed: its header's 128 bytes, then what begins at position 4096.
+//! A segment's content omits the padding between its 128-byte header and the first frame at position 4096.
 
 use stratalog::fuzzing;
 use stratalog::storage::MemoryStorage;
@@ -12,12 +12,12 @@ use stratalog::storage::MemoryStorage;
 const HEADER_BYTES: usize = 128;
 const DATA_START: usize = 4096;
 
-/// Set the checksums right before the file is stored.
+/// Mode flag: recompute the checksums, so that the fuzzer reaches the code behind them.
 const RESEAL: u8 = 1;
-/// The content of a segment is the file's as it is.
-const WHOLE: u8 = 2;
+/// Mode flag: store a segment's content verbatim, without inserting the header padding.
+const VERBATIM: u8 = 2;
 
-fn name(kind: u8, base: u8) -> String {
+fn file_name(kind: u8, base: u8) -> String {
     let base = match base {
         255 => u64::MAX,
         254 => i64::MAX as u64,
@@ -42,16 +42,16 @@ fn name(kind: u8, base: u8) -> String {
     }
 }
 
-/// Makes the files that `data` describes. True if any got checksums that its own writer did not
-/// give it: such files may contradict one another, and all that is promised then is an end.
-pub fn fill(storage: &MemoryStorage, mut data: &[u8]) -> bool {
+/// Creates the files described by `data` and returns whether any checksum was recomputed. Such files may be
+/// inconsistent with each other, in which case the log only guarantees termination.
+pub fn populate(storage: &MemoryStorage, mut data: &[u8]) -> bool {
     let mut forged = false;
     while let Some((&[kind, base, mode, zero_kib, low, high], rest)) = data.split_first_chunk::<6>() {
         let len = usize::from(u16::from_le_bytes([low, high])).min(rest.len());
         let (content, rest) = rest.split_at(len);
         data = rest;
         let mut bytes = match kind % 12 {
-            0 | 4 | 7 if mode & WHOLE == 0 => stretched(content),
+            0 | 4 | 7 if mode & VERBATIM == 0 => pad_header(content),
             _ => content.to_vec(),
         };
         bytes.resize(bytes.len() + usize::from(zero_kib) * 1024, 0);
@@ -62,12 +62,12 @@ pub fn fill(storage: &MemoryStorage, mut data: &[u8]) -> bool {
                 _ => fuzzing::reseal_file(&mut bytes),
             }
         }
-        crate::put(storage, &name(kind, base), &bytes);
+        crate::write_file(storage, &file_name(kind, base), &bytes);
     }
     forged
 }
 
-fn stretched(content: &[u8]) -> Vec<u8> {
+fn pad_header(content: &[u8]) -> Vec<u8> {
     let (header, frames) = content.split_at(HEADER_BYTES.min(content.len()));
     let mut bytes = header.to_vec();
     if !frames.is_empty() {
@@ -77,12 +77,12 @@ fn stretched(content: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The input that `fill` makes these files of; `None` if one is too large or has a name of its own.
-pub fn squeezed(storage: &MemoryStorage, mode: u8) -> Option<Vec<u8>> {
+/// The inverse of [`populate`]. Returns `None` if a file is too large or its name cannot be encoded.
+pub fn encode(storage: &MemoryStorage, mode: u8) -> Option<Vec<u8>> {
     let mut data = Vec::new();
     for (file, bytes) in crate::files(storage) {
         let base = file.get(..20).and_then(|digits| digits.parse::<u8>().ok()).unwrap_or(0);
-        let kind = (0..12).find(|kind| name(*kind, base) == file)?;
+        let kind = (0..12).find(|kind| file_name(*kind, base) == file)?;
         let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1).next_multiple_of(8);
         let used = bytes.get(..used).unwrap_or(&bytes);
         let content = match kind {

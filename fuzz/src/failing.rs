@@ -1,8 +1,8 @@
-//! A log on a storage whose calls fail, and what must hold of it whatever fails when.
+//! Runs a log on faulty storage.
 //!
-//! A program is a list of operations of two bytes each (see [`Run::step`]). After each crash of the
-//! process, and at the end, the files are looked at as they are, on a storage that fails nothing:
-//! what was acknowledged is there, what was never submitted is not, batches are whole.
+//! A program is a list of two-byte operations (see [`Run::step`]). After each crash and at the end, a copy
+//! of the files is opened on healthy storage. It must contain every acknowledged batch, no partial batch,
+//! and nothing that was not submitted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -30,34 +30,35 @@ const CALLS: [&str; 11] = [
 ];
 const ERRORS: [ErrorKind; 3] = [ErrorKind::Other, ErrorKind::StorageFull, ErrorKind::PermissionDenied];
 
-/// A batch as it was submitted. Its records say which batch they are of, and which of it.
+/// A submitted batch. Each payload starts with the batch number and the record's index.
 #[derive(Debug)]
-struct Submitted {
+struct SubmittedBatch {
     stream: StreamId,
     count: u32,
     bytes: usize,
-    /// Its first SeqId, once it was acknowledged.
+    /// The first SeqId, if the batch was acknowledged.
     first: Option<SeqId>,
 }
 
-impl Submitted {
-    fn payload(&self, batch: u32, k: u32) -> Vec<u8> {
-        let mut payload = [batch.to_le_bytes(), k.to_le_bytes()].concat();
+impl SubmittedBatch {
+    fn payload(&self, batch: u32, index: u32) -> Vec<u8> {
+        let mut payload = [batch.to_le_bytes(), index.to_le_bytes()].concat();
         payload.resize(8 + self.bytes, batch as u8 | 1);
         payload
     }
 }
 
+/// A log on faulty storage, and the states it may be in.
 #[derive(Debug)]
 pub struct Run {
     options: Options,
     storage: FaultyStorage,
     log: Option<Log>,
     follower: Option<Log>,
-    batches: Vec<Submitted>,
-    /// As far as each stream may have been purged, by a call that failed too.
+    batches: Vec<SubmittedBatch>,
+    /// An upper bound on each stream's purge point, including purges that returned an error.
     purged: BTreeMap<StreamId, SeqId>,
-    /// Where each cursor may stand: where it was acknowledged last, or was to be moved since.
+    /// The valid positions of each cursor: the last acknowledged one and any requested since.
     cursors: BTreeMap<StreamId, BTreeSet<Option<SeqId>>>,
 }
 
@@ -75,6 +76,7 @@ impl Run {
         }
     }
 
+    /// Runs one operation, first opening the log if necessary.
     pub fn step(&mut self, operation: u8, argument: u8) {
         let size = usize::from(argument);
         if self.log.is_none() {
@@ -83,8 +85,8 @@ impl Run {
         match operation % 16 {
             0..=2 => self.append(argument, size % 4 + 1, size),
             3 => self.append(argument, 1, 8_000 + size * 150),
-            4 => self.told(|log| log.checkpoint()),
-            5 => self.told(|log| log.run_maintenance()),
+            4 => self.try_call(|log| log.checkpoint()),
+            5 => self.try_call(|log| log.run_maintenance()),
             6 => self.move_cursor(argument, size / 4),
             7 => self.purge(argument, size / 4),
             8 => self.follow(argument),
@@ -99,7 +101,7 @@ impl Run {
             }
             12 => self.storage.fail(CALLS[size % 11], ERRORS[size / 11 % 3]),
             13 => self.storage.heal(),
-            14 => self.look_at_log(),
+            14 => self.check_reads(),
             _ => self.storage.make_special(match argument % 8 {
                 0 => "checkpoint-0",
                 1 => "00000000000000000001.segment",
@@ -110,8 +112,8 @@ impl Run {
         }
     }
 
-    fn told(&self, call: impl Fn(&Log) -> stratalog::Result<()>) {
-        // An error is an answer. What it did is seen when the files are looked at.
+    fn try_call(&self, call: impl Fn(&Log) -> stratalog::Result<()>) {
+        // Errors are expected here. Their effects are checked by `check_recovery`.
         let _ = self.log.as_ref().map(call);
     }
 
@@ -123,61 +125,64 @@ impl Run {
         let Some(log) = &self.log else { return };
         let batch = self.batches.len() as u32;
         let mut submitted =
-            Submitted { stream: Self::stream(argument), count: count as u32, bytes, first: None };
+            SubmittedBatch { stream: Self::stream(argument), count: count as u32, bytes, first: None };
         let mut records = Batch::new();
-        (0..submitted.count).for_each(|k| records.push(&submitted.payload(batch, k)));
+        (0..submitted.count).for_each(|index| records.push(&submitted.payload(batch, index)));
         if let Ok(appended) = log.append(submitted.stream, &records) {
             assert_eq!(appended.count, submitted.count);
             submitted.first = Some(appended.first_seq_id);
             let record = log.record(appended.first_seq_id);
-            if let Ok(found) = record {
-                let found = found.expect("what was acknowledged can be read");
-                assert_eq!(&found.payload[..], submitted.payload(batch, 0));
+            if let Ok(actual) = record {
+                let actual = actual.unwrap();
+                assert_eq!(&actual.payload[..], submitted.payload(batch, 0));
             }
         }
         self.batches.push(submitted);
     }
 
-    fn move_cursor(&mut self, argument: u8, at: usize) {
+    fn move_cursor(&mut self, argument: u8, fraction: usize) {
         let Some(log) = &self.log else { return };
         let stream = Self::stream(argument);
-        let may = self.cursors.entry(stream).or_insert_with(|| BTreeSet::from([None]));
-        let to = SeqId(log.committed().0 * at as u64 / 63);
-        let outcome = match at % 8 {
+        let allowed = self.cursors.entry(stream).or_insert_with(|| BTreeSet::from([None]));
+        let to = SeqId(log.committed().0 * fraction as u64 / 63);
+        let result = match fraction % 8 {
             0 => log.drop_cursor(stream, CURSOR).map(|_| None),
             1 => log.rollback_cursor(stream, CURSOR, to).map(|cursor| Some(cursor.seq_id)),
             _ => log.advance_cursor(stream, CURSOR, to).map(|cursor| Some(cursor.seq_id)),
         };
-        match outcome {
-            Ok(stands) => *may = BTreeSet::from([stands]),
-            Err(_) => drop(may.insert((at % 8 != 0).then_some(to))),
+        match result {
+            Ok(position) => *allowed = BTreeSet::from([position]),
+            Err(_) => drop(allowed.insert((fraction % 8 != 0).then_some(to))),
         }
     }
 
-    fn purge(&mut self, argument: u8, at: usize) {
+    fn purge(&mut self, argument: u8, fraction: usize) {
         let Some(log) = &self.log else { return };
         let stream = Self::stream(argument);
-        let upto = SeqId(log.committed().0 * at as u64 / 63);
-        let may = match at % 8 {
+        let target = SeqId(log.committed().0 * fraction as u64 / 63);
+        let bound = match fraction % 8 {
             0 => {
-                let may = self.cursors.entry(stream).or_insert_with(|| BTreeSet::from([None]));
+                let allowed = self.cursors.entry(stream).or_insert_with(|| BTreeSet::from([None]));
                 match log.delete_stream(stream) {
-                    Ok(()) => *may = BTreeSet::from([None]),
-                    Err(_) => drop(may.insert(None)),
+                    Ok(()) => *allowed = BTreeSet::from([None]),
+                    Err(_) => drop(allowed.insert(None)),
                 }
                 log.committed()
             }
             1 => {
                 let _ = log.purge_passed(stream);
-                self.cursors.get(&stream).and_then(|may| may.last().copied().flatten()).unwrap_or_default()
+                self.cursors
+                    .get(&stream)
+                    .and_then(|allowed| allowed.last().copied().flatten())
+                    .unwrap_or_default()
             }
             _ => {
-                let _ = log.purge(stream, upto);
-                upto
+                let _ = log.purge(stream, target);
+                target
             }
         };
-        let held = self.purged.entry(stream).or_default();
-        *held = may.max(*held);
+        let purged = self.purged.entry(stream).or_default();
+        *purged = bound.max(*purged);
     }
 
     fn follow(&mut self, argument: u8) {
@@ -187,102 +192,111 @@ impl Run {
         if let Some(follower) = &self.follower {
             let _ = follower.refresh();
             for record in self.read(follower) {
-                self.is_of(&record);
+                self.identify(&record);
             }
         }
     }
 
-    /// The process dies, and so does what made calls fail. A new one opens the log, and its calls
-    /// fail as `argument` says.
+    /// Simulates a process crash, which clears all faults. `argument` selects a fault for the next recovery.
     fn crash(&mut self, argument: u8) {
-        let left = self.storage.inner.copy().expect("there is memory");
+        let image = self.storage.inner.copy().unwrap();
         (self.log, self.follower) = (None, None);
-        self.storage = FaultyStorage::of(left);
-        self.look_at_files();
+        self.storage = FaultyStorage::of(image);
+        self.check_recovery();
         if argument != 0 {
             self.storage.fail_nth(u64::from(argument & 127), argument & 128 != 0);
         }
     }
 
-    fn look_at_log(&self) {
+    fn check_reads(&self) {
         let Some(log) = &self.log else { return };
         for record in self.read(log) {
-            self.is_of(&record);
+            self.identify(&record);
         }
         for record in
             log.stream_reader(StreamId::from_u128(1), ..).into_iter().flatten().map_while(Result::ok)
         {
-            self.is_of(&record);
+            self.identify(&record);
         }
         let _ = (log.stats(), log.directory_stats(), log.streams());
     }
 
-    /// Up to the first error: a reader stays where a call failed.
+    /// Reads up to the first error, because a reader does not advance past a failed storage call.
     fn read(&self, log: &Log) -> Vec<Record> {
-        let most = self.batches.len() * 4;
-        let read: Vec<Record> =
-            log.reader(..).into_iter().flatten().map_while(Result::ok).take(most + 1).collect();
-        assert!(read.len() <= most, "reading does not end");
-        read
-    }
-
-    /// The batch that a record is of, which must have been submitted as it was read.
-    fn is_of(&self, record: &Record) -> (u32, u32) {
-        let (batch, rest) = record.payload.split_first_chunk().expect("a number in front");
-        let k = rest.first_chunk().copied().map(u32::from_le_bytes).expect("a number after it");
-        let batch = u32::from_le_bytes(*batch);
-        let submitted = self.batches.get(batch as usize).expect("it was submitted");
-        assert_eq!(record.stream, submitted.stream);
-        assert!(k < submitted.count && record.payload[..] == submitted.payload(batch, k), "{record:?}");
-        let first = submitted.first.map(|first| first.0 + u64::from(k));
-        assert!(first.is_none_or(|due| due == record.seq_id.0), "{record:?} was acknowledged as {first:?}");
-        (batch, k)
-    }
-
-    /// Opens a copy of the files, where nothing fails.
-    pub fn look_at_files(&self) {
-        let copy = self.storage.inner.copy().expect("there is memory");
-        let log = crate::open(&self.options, &copy).expect("no error damages a log");
+        let max_records = self.batches.len() * 4;
         let records: Vec<Record> =
-            log.reader(..).expect("it is open").map(|record| record.expect("nothing is damaged")).collect();
-        let mut found: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
+            log.reader(..).into_iter().flatten().map_while(Result::ok).take(max_records + 1).collect();
+        assert!(records.len() <= max_records, "the reader did not terminate");
+        records
+    }
+
+    /// Asserts that `record` matches a submitted record, and returns its batch number and index.
+    fn identify(&self, record: &Record) -> (u32, u32) {
+        let (batch, rest) = record.payload.split_first_chunk().unwrap();
+        let index = rest.first_chunk().copied().map(u32::from_le_bytes).unwrap();
+        let batch = u32::from_le_bytes(*batch);
+        let submitted = self.batches.get(batch as usize).unwrap();
+        assert_eq!(record.stream, submitted.stream);
+        assert!(
+            index < submitted.count && record.payload[..] == submitted.payload(batch, index),
+            "{record:?}"
+        );
+        let first = submitted.first.map(|first| first.0 + u64::from(index));
+        assert!(
+            first.is_none_or(|expected| expected == record.seq_id.0),
+            "{record:?} was acknowledged as {first:?}"
+        );
+        (batch, index)
+    }
+
+    /// Opens a copy of the files on healthy storage and checks its contents.
+    pub fn check_recovery(&self) {
+        let copy = self.storage.inner.copy().unwrap();
+        let log = crate::open(&self.options, &copy).unwrap();
+        let records: Vec<Record> = log.reader(..).unwrap().map(|record| record.unwrap()).collect();
+        let mut batches: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
         let mut offsets = BTreeMap::new();
-        for (before, record) in [None].into_iter().chain(records.iter().map(Some)).zip(&records) {
-            assert!(before.is_none_or(|before| before.seq_id < record.seq_id));
-            let newer =
-                offsets.insert(record.stream, record.log_offset).is_none_or(|o| o < record.log_offset);
-            assert!(newer, "{record:?} has a log_offset that was used before");
-            let (batch, k) = self.is_of(record);
-            found.entry(batch).or_default().push(k);
+        for (previous, record) in [None].into_iter().chain(records.iter().map(Some)).zip(&records) {
+            assert!(previous.is_none_or(|previous| previous.seq_id < record.seq_id));
+            let increasing = offsets
+                .insert(record.stream, record.log_offset)
+                .is_none_or(|offset| offset < record.log_offset);
+            assert!(increasing, "{record:?} reuses a log offset");
+            let (batch, index) = self.identify(record);
+            batches.entry(batch).or_default().push(index);
         }
         for (batch, submitted) in (0..).zip(&self.batches) {
-            let parts = found.remove(&batch).unwrap_or_default();
+            let indices = batches.remove(&batch).unwrap_or_default();
             let purged = self.purged.get(&submitted.stream).copied().unwrap_or_default();
             let last = submitted.first.map(|first| first.0 + u64::from(submitted.count) - 1);
-            // Between the records of a batch a purge may divide.
+            // A purge point may fall inside a batch.
             if last.is_some_and(|last| last <= purged.0) || submitted.first.is_none() && purged > SeqId(0) {
                 continue;
             }
             let first = submitted.first.unwrap_or_default();
-            let cut = (0..submitted.count).find(|k| first.0 + u64::from(*k) > purged.0).unwrap_or(0);
-            let due: Vec<u32> = (cut..submitted.count).collect();
-            let all_there = parts.ends_with(&due) && parts.len() <= submitted.count as usize;
-            let none_there = submitted.first.is_none() && parts.is_empty();
-            assert!(all_there || none_there, "of batch {batch}, {submitted:?}, there are {parts:?}");
+            let first_live =
+                (0..submitted.count).find(|index| first.0 + u64::from(*index) > purged.0).unwrap_or(0);
+            let expected: Vec<u32> = (first_live..submitted.count).collect();
+            let complete = indices.ends_with(&expected) && indices.len() <= submitted.count as usize;
+            let absent = submitted.first.is_none() && indices.is_empty();
+            assert!(complete || absent, "batch {batch} ({submitted:?}) is incomplete: {indices:?}");
         }
-        for (stream, may) in &self.cursors {
-            let stands = log.cursor(*stream, CURSOR).map(|cursor| cursor.seq_id);
+        for (stream, allowed) in &self.cursors {
+            let position = log.cursor(*stream, CURSOR).map(|cursor| cursor.seq_id);
             assert!(
-                may.contains(&stands),
-                "the cursor of {stream} stands at {stands:?}, not at one of {may:?}"
+                allowed.contains(&position),
+                "cursor of {stream}: expected one of {allowed:?}, found {position:?}"
             );
-            let purged = log.purge_point(*stream).map(|upto| upto.seq_id).unwrap_or_default();
-            assert!(stands.is_none_or(|stands| purged <= stands), "purged up to {purged}, beyond the cursor");
+            let purged = log.purge_point(*stream).map(|target| target.seq_id).unwrap_or_default();
+            assert!(
+                position.is_none_or(|position| purged <= position),
+                "purged up to {purged}, beyond the cursor"
+            );
         }
-        let written = log.committed() > SeqId(0);
-        log.close().expect("memory does not fail");
-        if written {
-            let report = check::verify(&copy, &mut |_| {}).expect("there is a log");
+        let has_records = log.committed() > SeqId(0);
+        log.close().unwrap();
+        if has_records {
+            let report = check::verify(&copy, &mut |_| {}).unwrap();
             assert!(report.is_clean(), "{:#?}", report.findings);
         }
     }

@@ -1,24 +1,26 @@
-//! Contents that contradict the log, under checksums that are right.
+//! Alters individual fields of a log's files and recomputes their checksums.
 //!
-//! A forgery is eight bytes: what, file, item (two bytes), field, kind of value, value (two bytes).
+//! ```text
+//! forgery = action u8 | file u8 | item u16 | field u8 | value kind u8 | value u16
+//! ```
 
 use stratalog::storage::MemoryStorage;
 
 use crate::forge::{self, Checkpoint, Control, Index, Run, Stream};
 
-/// The same is done to every file of the kind: to both checkpoints, say.
-const ALL: u8 = 0x80;
-const HEADER: usize = 128;
-const CONTROL: u8 = 3;
+/// Action flag: apply the forgery to every file of the same type, such as both checkpoints.
+const ALL_FILES: u8 = 0x80;
+const HEADER_BYTES: usize = 128;
+const CONTROL_FRAME: u8 = 3;
 
-/// A number that may be in the place of `before`.
-fn number(before: u64, kind: u8, value: u16) -> u64 {
+/// Returns a replacement for `original`: a small, nearby or extreme value.
+fn mutate(original: u64, kind: u8, value: u16) -> u64 {
     let small = u64::from(value);
     match kind % 8 {
         0 => small,
-        1 => before.wrapping_add(small % 64),
-        2 => before.wrapping_sub(small % 64),
-        3 => before.wrapping_add(small * 8),
+        1 => original.wrapping_add(small % 64),
+        2 => original.wrapping_sub(small % 64),
+        3 => original.wrapping_add(small * 8),
         4 => (1 << 62) + small,
         5 => (1 << 32) + small,
         6 => (1 << 40) + small,
@@ -26,10 +28,10 @@ fn number(before: u64, kind: u8, value: u16) -> u64 {
     }
 }
 
-fn change(bytes: &mut [u8], at: usize, kind: u8, value: u16) {
-    if bytes.len() >= at + 8 {
-        let before = forge::u64_at(bytes, at);
-        forge::put(bytes, at, number(before, kind, value));
+fn mutate_at(bytes: &mut [u8], position: usize, kind: u8, value: u16) {
+    if bytes.len() >= position + 8 {
+        let original = forge::u64_at(bytes, position);
+        forge::put(bytes, position, mutate(original, kind, value));
     }
 }
 
@@ -37,71 +39,73 @@ fn stream(value: u16) -> [u8; 16] {
     u128::from(value % 6).to_be_bytes()
 }
 
-/// Forges one file, or all of its kind. True if that was a segment, whose frames say what is true.
-pub fn apply(storage: &MemoryStorage, piece: [u8; 8]) -> bool {
-    let [what, file, low, high, field, kind, value_low, value_high] = piece;
+/// Applies one forgery. Returns whether it targeted a segment, and so may have changed the records.
+pub fn apply(storage: &MemoryStorage, forgery: [u8; 8]) -> bool {
+    let [action, file, low, high, field, kind, value_low, value_high] = forgery;
     let (item, value) = (u16::from_le_bytes([low, high]), u16::from_le_bytes([value_low, value_high]));
     let mut names: Vec<String> = crate::files(storage).into_iter().map(|(name, _)| name).collect();
     names.retain(|name| {
         name.ends_with(".segment") || name.ends_with(".index") || name.starts_with("checkpoint-")
     });
     let Some(name) = names.get(usize::from(file).checked_rem(names.len()).unwrap_or(0)) else { return false };
-    let ending =
-        |name: &str| name.rsplit('.').next().map(|ending| ending.trim_end_matches(['0', '1']).to_owned());
-    let all =
-        names.iter().filter(|other| *other == name || (what & ALL != 0 && ending(other) == ending(name)));
-    for name in all {
-        let mut bytes = crate::content(storage, name);
+    let file_type = |name: &str| {
+        name.rsplit('.').next().map(|file_type| file_type.trim_end_matches(['0', '1']).to_owned())
+    };
+    let targets = names
+        .iter()
+        .filter(|other| *other == name || (action & ALL_FILES != 0 && file_type(other) == file_type(name)));
+    for name in targets {
+        let mut bytes = crate::read_file(storage, name);
         if name.ends_with(".segment") {
-            segment(&mut bytes, what & !ALL, item, field, kind, value);
+            forge_segment(&mut bytes, action & !ALL_FILES, item, field, kind, value);
         } else if name.ends_with(".index") {
-            bytes = index(&bytes, what & !ALL, item, field, kind, value);
+            bytes = forge_index(&bytes, action & !ALL_FILES, item, field, kind, value);
         } else {
-            bytes = checkpoint(&bytes, what & !ALL, item, field, kind, value);
+            bytes = forge_checkpoint(&bytes, action & !ALL_FILES, item, field, kind, value);
         }
-        crate::put(storage, name, &bytes);
+        crate::write_file(storage, name, &bytes);
     }
     name.ends_with(".segment")
 }
 
 fn nth<T>(items: &mut [T], item: u16) -> Option<&mut T> {
-    let k = usize::from(item).checked_rem(items.len())?;
-    items.get_mut(k)
+    let i = usize::from(item).checked_rem(items.len())?;
+    items.get_mut(i)
 }
 
 fn remove<T>(items: &mut Vec<T>, item: u16) {
-    if let Some(k) = usize::from(item).checked_rem(items.len()) {
-        items.remove(k);
+    if let Some(i) = usize::from(item).checked_rem(items.len()) {
+        items.remove(i);
     }
 }
 
-fn checkpoint(bytes: &[u8], what: u8, item: u16, field: u8, kind: u8, value: u16) -> Vec<u8> {
+fn forge_checkpoint(bytes: &[u8], action: u8, item: u16, field: u8, kind: u8, value: u16) -> Vec<u8> {
     let mut forged = Checkpoint::parse(bytes);
-    match what % 12 {
-        0 => change(&mut forged.head, 32 + 8 * usize::from(item % 6), kind, value),
+    match action % 12 {
+        0 => mutate_at(&mut forged.head, 32 + 8 * usize::from(item % 6), kind, value),
         1 => remove(&mut forged.bases, item),
         2 => {
             if let Some(base) = nth(&mut forged.bases, item) {
-                *base = number(*base, kind, value);
+                *base = mutate(*base, kind, value);
             }
         }
-        3 => forged.bases.push(number(forge::u64_at(&forged.head, 40), kind, value)),
+        3 => forged.bases.push(mutate(forge::u64_at(&forged.head, 40), kind, value)),
         4 => remove(&mut forged.streams, item),
         5 => {
             if let Some(stream) = nth(&mut forged.streams, item) {
-                let changed = match field % 3 {
+                let target = match field % 3 {
                     0 => &mut stream.next_log_offset,
                     1 => &mut stream.first_seq,
                     _ => &mut stream.last_seq,
                 };
-                *changed = number(*changed, kind, value);
+                *target = mutate(*target, kind, value);
             }
         }
         6 => {
-            let seq = number(1, kind, value);
+            let seq = mutate(1, kind, value);
             forged.streams.push(Stream {
                 id: stream(item),
-                next_log_offset: number(2, field, value),
+                next_log_offset: mutate(2, field, value),
                 first_seq: seq,
                 last_seq: seq,
             });
@@ -112,18 +116,18 @@ fn checkpoint(bytes: &[u8], what: u8, item: u16, field: u8, kind: u8, value: u16
             if let Some(control) = nth(&mut forged.controls, item) {
                 match field % 5 {
                     0 => control.what = kind % 8,
-                    1 => control.seq = number(control.seq, kind, value),
-                    2 => control.log_offset = number(control.log_offset, kind, value),
+                    1 => control.seq = mutate(control.seq, kind, value),
+                    2 => control.log_offset = mutate(control.log_offset, kind, value),
                     3 => control.stream = stream(value),
                     _ => control.count = u32::from(value),
                 }
             }
         }
-        9 => forged.controls.push(Control::freed(u64::from(item), number(u64::from(item), kind, value))),
+        9 => forged.controls.push(Control::freed(u64::from(item), mutate(u64::from(item), kind, value))),
         10 => forged.controls.push(Control {
             what: field % 8,
             count: 0,
-            seq: number(1, kind, value),
+            seq: mutate(1, kind, value),
             log_offset: u64::from(item),
             stream: stream(item),
             name: if field & 8 == 0 { Vec::new() } else { b"forged".to_vec() },
@@ -133,28 +137,28 @@ fn checkpoint(bytes: &[u8], what: u8, item: u16, field: u8, kind: u8, value: u16
     forged.bytes()
 }
 
-fn index(bytes: &[u8], what: u8, item: u16, field: u8, kind: u8, value: u16) -> Vec<u8> {
+fn forge_index(bytes: &[u8], action: u8, item: u16, field: u8, kind: u8, value: u16) -> Vec<u8> {
     let mut forged = Index::parse(bytes);
-    match what % 8 {
-        0 => change(&mut forged.head, 32 + 8 * usize::from(item % 3), kind, value),
+    match action % 8 {
+        0 => mutate_at(&mut forged.head, 32 + 8 * usize::from(item % 3), kind, value),
         1 => remove(&mut forged.places, item),
         2 => {
-            if let Some(place) = nth(&mut forged.places, item) {
-                place.0 = number(u64::from(place.0), kind, value) as u32;
+            if let Some(entry) = nth(&mut forged.places, item) {
+                entry.0 = mutate(u64::from(entry.0), kind, value) as u32;
             }
         }
         3 => {
-            let Some(places) = forged.runs.get(usize::from(value)).map(|run| run.frames.clone()) else {
+            let Some(frames) = forged.runs.get(usize::from(value)).map(|run| run.frames.clone()) else {
                 return bytes.to_vec();
             };
             if let Some(run) = nth(&mut forged.runs, item) {
-                run.frames = places;
+                run.frames = frames;
             }
         }
         4 => remove(&mut forged.runs, item),
         5 => {
             if let Some(run) = nth(&mut forged.runs, item) {
-                run.first_log_offset = number(run.first_log_offset, kind, value);
+                run.first_log_offset = mutate(run.first_log_offset, kind, value);
             }
         }
         6 => {
@@ -167,9 +171,9 @@ fn index(bytes: &[u8], what: u8, item: u16, field: u8, kind: u8, value: u16) -> 
         }
         _ => {
             let frames = forged.places.iter().take(1 + usize::from(field % 4)).enumerate();
-            let frames = frames.map(|(k, (_, slot))| (k as u32, *slot)).collect::<Vec<_>>();
+            let frames = frames.map(|(i, (_, slot))| (i as u32, *slot)).collect::<Vec<_>>();
             if !frames.is_empty() {
-                let first_log_offset = number(1, kind, value);
+                let first_log_offset = mutate(1, kind, value);
                 forged.runs.retain(|run| run.stream != stream(item));
                 forged.runs.push(Run { stream: stream(item), first_log_offset, frames });
                 forged.runs.sort_by_key(|run| run.stream);
@@ -179,52 +183,52 @@ fn index(bytes: &[u8], what: u8, item: u16, field: u8, kind: u8, value: u16) -> 
     forged.bytes()
 }
 
-fn segment(bytes: &mut [u8], what: u8, item: u16, field: u8, kind: u8, value: u16) {
-    if bytes.len() < HEADER {
+fn forge_segment(bytes: &mut [u8], action: u8, item: u16, field: u8, kind: u8, value: u16) {
+    if bytes.len() < HEADER_BYTES {
         return;
     }
-    if what % 4 == 0 {
-        let header = &mut bytes[..HEADER];
+    if action % 4 == 0 {
+        let header = &mut bytes[..HEADER_BYTES];
         match field % 5 {
-            0 => change(header, 32, kind, value),
-            1 => change(header, 40, kind, value),
-            2 => change(header, 64, kind, value),
+            0 => mutate_at(header, 32, kind, value),
+            1 => mutate_at(header, 40, kind, value),
+            2 => mutate_at(header, 64, kind, value),
             3 => header[60] ^= (value % 4) as u8,
-            _ => change(header, 16, kind, value),
+            _ => mutate_at(header, 16, kind, value),
         }
         forge::seal(header);
         return;
     }
     let frames = forge::frames(bytes);
-    let pick = |want: &dyn Fn(&usize) -> bool| {
-        let some: Vec<usize> = frames.iter().copied().filter(|at| want(at)).collect();
-        usize::from(item).checked_rem(some.len()).map(|k| some[k])
+    let pick = |predicate: &dyn Fn(&usize) -> bool| {
+        let candidates: Vec<usize> = frames.iter().copied().filter(|position| predicate(position)).collect();
+        usize::from(item).checked_rem(candidates.len()).map(|i| candidates[i])
     };
-    if what % 4 == 1 {
-        let Some(at) = pick(&|at| forge::kind(bytes, *at) == CONTROL) else { return };
-        let body = forge::body(bytes, at);
-        // An earlier forgery may have called something else one.
+    if action % 4 == 1 {
+        let Some(position) = pick(&|position| forge::kind(bytes, *position) == CONTROL_FRAME) else { return };
+        let body = forge::body(bytes, position);
+        // An earlier forgery may have marked a shorter frame as a control frame.
         if bytes.len() < body + 40 {
             return;
         }
         match field % 5 {
             0 => bytes[body] = kind % 9,
-            1 => change(bytes, body + 8, kind, value),
-            2 => change(bytes, body + 16, kind, value),
+            1 => mutate_at(bytes, body + 8, kind, value),
+            2 => mutate_at(bytes, body + 16, kind, value),
             3 => bytes[body + 39] = (value % 6) as u8,
             _ => bytes[body + 2] = value as u8,
         }
-        return forge::seal_frame(bytes, at);
+        return forge::seal_frame(bytes, position);
     }
-    let Some(at) = pick(&|_| true) else { return };
+    let Some(position) = pick(&|_| true) else { return };
     match field % 7 {
-        0 => bytes[at + 4] = kind % 5,
-        1 => bytes[at + 5] ^= (value % 4) as u8,
-        2 => change(bytes, at + 16, kind, value),
-        3 => change(bytes, at + 24, kind, value),
-        4 => bytes[at + 47] = (value % 6) as u8,
-        5 => change(bytes, at + 48, kind, value),
-        _ => change(bytes, at + 56, kind, value),
+        0 => bytes[position + 4] = kind % 5,
+        1 => bytes[position + 5] ^= (value % 4) as u8,
+        2 => mutate_at(bytes, position + 16, kind, value),
+        3 => mutate_at(bytes, position + 24, kind, value),
+        4 => bytes[position + 47] = (value % 6) as u8,
+        5 => mutate_at(bytes, position + 48, kind, value),
+        _ => mutate_at(bytes, position + 56, kind, value),
     }
-    forge::seal_frame(bytes, at);
+    forge::seal_frame(bytes, position);
 }

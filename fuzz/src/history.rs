@@ -1,76 +1,79 @@
-//! A small log made by a sequence of operations, and what it must hold; and damage to its files.
+//! Builds a small log and its model from a sequence of operations, and corrupts its files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stratalog::storage::MemoryStorage;
+use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{
     AppendOptions, Appended, Batch, Log, LogOffset, Options, ProducerId, Record, SeqId, StreamId,
 };
 
-/// The one cursor of each stream.
-pub const CURSOR: &str = "reader";
+const CURSOR: &str = "reader";
+const MAX_MUTATIONS: usize = 8;
 
-/// One record as it was appended.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Written {
-    pub stream: StreamId,
-    pub log_offset: LogOffset,
-    pub payload: Vec<u8>,
+#[derive(Debug, PartialEq, Eq)]
+struct Entry {
+    stream: StreamId,
+    log_offset: LogOffset,
+    payload: Vec<u8>,
 }
 
-/// What the log was told.
+/// The expected contents of the log.
 #[derive(Debug, Default)]
 pub struct Model {
-    /// By SeqId, purged ones as well. The SeqIds between are control records.
-    records: BTreeMap<SeqId, Written>,
-    next: BTreeMap<StreamId, u64>,
+    /// All appended records, including purged ones. Gaps in the SeqIds are control records.
+    records: BTreeMap<SeqId, Entry>,
+    next_offsets: BTreeMap<StreamId, u64>,
     cursors: BTreeMap<StreamId, SeqId>,
-    /// Wherever a cursor ever stood.
-    stood: BTreeMap<StreamId, BTreeSet<SeqId>>,
+    /// Every position that each cursor has had.
+    cursor_history: BTreeMap<StreamId, BTreeSet<SeqId>>,
     purged: BTreeMap<StreamId, SeqId>,
     producers: BTreeMap<u128, (u64, StreamId, Appended)>,
 }
 
 impl Model {
-    /// A record that was read is the one that was appended under its SeqId.
-    pub fn assert_holds(&self, record: &Record) {
-        let read = Written {
-            stream: record.stream,
-            log_offset: record.log_offset,
-            payload: record.payload.to_vec(),
-        };
-        assert_eq!(Some(&read), self.records.get(&record.seq_id), "SeqId {}", record.seq_id);
+    /// Asserts that `record` is the record that was appended with its SeqId.
+    pub fn assert_contains(&self, record: &Record) {
+        let actual =
+            Entry { stream: record.stream, log_offset: record.log_offset, payload: record.payload.to_vec() };
+        assert_eq!(Some(&actual), self.records.get(&record.seq_id), "SeqId {}", record.seq_id);
     }
 
+    /// Returns whether `seq_id` belongs to an appended record.
     pub fn is_record(&self, seq_id: SeqId) -> bool {
         self.records.contains_key(&seq_id)
     }
 
-    /// Cursors stand where they once stood, or where a repair sets them: at the purge point. Purges
-    /// reach no further than they did, and beyond no cursor.
-    pub fn assert_claims_nothing(&self, log: &Log) {
+    /// Asserts that each cursor is at a former position or at the purge point (where a repair resets it), and
+    /// that no purge point is past a cursor or the requested position.
+    pub fn assert_valid_metadata(&self, log: &Log) {
         for cursor in log.cursors() {
-            let purged = log.purge_point(cursor.stream).map_or(SeqId(0), |upto| upto.seq_id);
-            let stood = self.stood.get(&cursor.stream).is_some_and(|stood| stood.contains(&cursor.seq_id));
-            assert!(stood || cursor.seq_id == purged, "{cursor:?} never stood there");
-            assert!(purged <= cursor.seq_id, "{cursor:?} stands before the purge point {purged}");
+            let purged = log.purge_point(cursor.stream).map_or(SeqId(0), |point| point.seq_id);
+            let valid = self
+                .cursor_history
+                .get(&cursor.stream)
+                .is_some_and(|positions| positions.contains(&cursor.seq_id));
+            assert!(valid || cursor.seq_id == purged, "{cursor:?} was never at this position");
+            assert!(purged <= cursor.seq_id, "{cursor:?} is behind the purge point {purged}");
         }
         for n in 0..8 {
             let stream = StreamId::from_u128(n);
-            let upto = log.purge_point(stream).map_or(SeqId(0), |upto| upto.seq_id);
-            let most = self.purged.get(&stream).copied().unwrap_or_default();
-            assert!(upto <= most, "stream {stream} is purged up to {upto}, it was asked up to {most}");
+            let purged = log.purge_point(stream).map_or(SeqId(0), |purged| purged.seq_id);
+            let requested = self.purged.get(&stream).copied().unwrap_or_default();
+            assert!(
+                purged <= requested,
+                "stream {stream} is purged to {purged}, but only {requested} was requested"
+            );
         }
     }
 
-    /// Nothing is damaged: all of it is there.
-    pub fn assert_all_there(&self, log: &Log, records: &[Record]) {
+    /// Asserts that the log has exactly the expected records and cursors.
+    pub fn assert_complete(&self, log: &Log, records: &[Record]) {
         let live = self
             .records
             .iter()
-            .filter(|(seq_id, written)| self.purged.get(&written.stream).is_none_or(|upto| *seq_id > upto));
-        let read: Vec<SeqId> = records.iter().map(|record| record.seq_id).collect();
-        assert_eq!(read, live.map(|(seq_id, _)| *seq_id).collect::<Vec<_>>(), "the live records");
+            .filter(|(seq_id, entry)| self.purged.get(&entry.stream).is_none_or(|point| *seq_id > point));
+        let actual: Vec<SeqId> = records.iter().map(|record| record.seq_id).collect();
+        assert_eq!(actual, live.map(|(seq_id, _)| *seq_id).collect::<Vec<_>>(), "live records differ");
         let cursors: BTreeMap<StreamId, SeqId> =
             log.cursors().into_iter().map(|cursor| (cursor.stream, cursor.seq_id)).collect();
         assert_eq!(cursors, self.cursors);
@@ -88,18 +91,18 @@ impl Model {
         let mut batch = Batch::new();
         let n = self.records.len();
         let payloads: Vec<Vec<u8>> =
-            (n..n + count).map(|n| (0..len).map(|k| (n * 31 + k * 7 + 1) as u8).collect()).collect();
+            (n..n + count).map(|n| (0..len).map(|i| (n * 31 + i * 7 + 1) as u8).collect()).collect();
         payloads.iter().for_each(|payload| batch.push(payload));
-        let due = self.next.entry(stream).or_insert(1);
-        let appended = log.append_with(stream, &batch, options).expect("memory does not fail");
-        assert_eq!(appended.first_log_offset, LogOffset(*due));
-        let newest = self.records.keys().next_back().copied().unwrap_or_default();
-        assert!(appended.first_seq_id > newest, "a SeqId is given out once");
-        for (k, payload) in (0..).zip(payloads) {
-            let written = Written { stream, log_offset: LogOffset(*due + k), payload };
-            self.records.insert(SeqId(appended.first_seq_id.0 + k), written);
+        let next_offset = self.next_offsets.entry(stream).or_insert(1);
+        let appended = log.append_with(stream, &batch, options).unwrap();
+        assert_eq!(appended.first_log_offset, LogOffset(*next_offset));
+        let last_seq_id = self.records.keys().next_back().copied().unwrap_or_default();
+        assert!(appended.first_seq_id > last_seq_id, "a SeqId was reused");
+        for (i, payload) in (0..).zip(payloads) {
+            let entry = Entry { stream, log_offset: LogOffset(*next_offset + i), payload };
+            self.records.insert(SeqId(appended.first_seq_id.0 + i), entry);
         }
-        *due += count as u64;
+        *next_offset += count as u64;
         appended
     }
 
@@ -109,8 +112,8 @@ impl Model {
         let last = self.producers.get(&producer).copied();
         let options = |sequence| AppendOptions::new().producer(ProducerId::from_u128(producer), sequence);
         if let Some((sequence, stream, appended)) = last.filter(|_| argument & 0x80 != 0) {
-            let again = log.append_with(stream, &Batch::one(b"again"), &options(sequence));
-            assert_eq!(again.expect("memory does not fail"), appended, "a retry");
+            let retry = log.append_with(stream, &Batch::one(b"again"), &options(sequence));
+            assert_eq!(retry.unwrap(), appended, "a retry");
             return;
         }
         let sequence = last.map_or(1, |(sequence, ..)| sequence + 1);
@@ -119,60 +122,71 @@ impl Model {
         self.producers.insert(producer, (sequence, stream, appended));
     }
 
-    /// What a consumer does; a refusal is no failure.
+    /// Runs a cursor or purge operation. The log may reject the randomly chosen position.
     fn consume(&mut self, log: &Log, operation: u8, argument: u8) {
         let stream = StreamId::from_u128(u128::from(argument % 4) + 1);
-        let at = SeqId(log.committed().0 * u64::from(argument / 4) / 63);
-        let mut moved = |cursors: &mut BTreeMap<_, _>, to| {
+        let target = SeqId(log.committed().0 * u64::from(argument / 4) / 63);
+        let mut record_move = |cursors: &mut BTreeMap<_, _>, to| {
             cursors.insert(stream, to);
-            self.stood.entry(stream).or_default().insert(to);
+            self.cursor_history.entry(stream).or_default().insert(to);
         };
         match operation {
             8 | 9 => {
-                let known = self.cursors.get(&stream).copied().unwrap_or_default();
-                if let Ok(cursor) = log.advance_cursor(stream, CURSOR, at.max(known)) {
-                    moved(&mut self.cursors, cursor.seq_id);
+                let current = self.cursors.get(&stream).copied().unwrap_or_default();
+                if let Ok(cursor) = log.advance_cursor(stream, CURSOR, target.max(current)) {
+                    record_move(&mut self.cursors, cursor.seq_id);
                 }
             }
             10 => {
-                if let Ok(cursor) = log.rollback_cursor(stream, CURSOR, at) {
-                    moved(&mut self.cursors, cursor.seq_id);
+                if let Ok(cursor) = log.rollback_cursor(stream, CURSOR, target) {
+                    record_move(&mut self.cursors, cursor.seq_id);
                 }
             }
             11 => {
-                let was = log.drop_cursor(stream, CURSOR).expect("memory does not fail");
-                assert_eq!(was, self.cursors.remove(&stream).is_some());
+                let existed = log.drop_cursor(stream, CURSOR).unwrap();
+                assert_eq!(existed, self.cursors.remove(&stream).is_some());
             }
             12 => {
-                log.delete_stream(stream).expect("memory does not fail");
+                log.delete_stream(stream).unwrap();
                 self.cursors.remove(&stream);
                 self.purged.insert(stream, log.committed());
             }
             13 => {
-                if let Ok(upto) = log.purge(stream, at) {
-                    assert!(self.cursors.get(&stream).is_none_or(|cursor| upto.seq_id <= *cursor));
-                    self.purged_up_to(stream, upto.seq_id);
+                if let Ok(point) = log.purge(stream, target) {
+                    assert!(self.cursors.get(&stream).is_none_or(|cursor| point.seq_id <= *cursor));
+                    self.record_purge(stream, point.seq_id);
                 }
             }
             _ => {
-                if let Some(upto) = log.purge_passed(stream).expect("memory does not fail") {
-                    self.purged_up_to(stream, upto.seq_id);
+                if let Some(point) = log.purge_passed(stream).unwrap() {
+                    self.record_purge(stream, point.seq_id);
                 }
             }
         }
     }
 
-    fn purged_up_to(&mut self, stream: StreamId, upto: SeqId) {
-        let held = self.purged.entry(stream).or_default();
-        *held = upto.max(*held);
+    fn record_purge(&mut self, stream: StreamId, point: SeqId) {
+        let purged = self.purged.entry(stream).or_default();
+        *purged = point.max(*purged);
     }
 }
 
-/// Runs the operations, two bytes each, and leaves the log closed, or as a crash would.
+/// Splits fuzzer input into flags, operations and trailing mutations.
+///
+/// ```text
+/// input = flags u8 | operation count u8 | operations | mutations
+/// ```
+pub fn split_input(data: &[u8]) -> Option<(u8, &[u8], &[u8])> {
+    let (&[flags, count], data) = data.split_first_chunk()?;
+    let (operations, mutations) = data.split_at((usize::from(count % 24) * 2).min(data.len()));
+    Some((flags, operations, mutations))
+}
+
+/// Runs two-byte operations on a new log, then closes it or simulates a process crash.
 pub fn build(options: &Options, operations: &[u8], crash: bool) -> (MemoryStorage, Model) {
     let mut storage = MemoryStorage::new();
     let mut model = Model::default();
-    let mut log = crate::open(options, &storage).expect("an empty directory can be opened");
+    let mut log = crate::open(options, &storage).unwrap();
     for &[operation, argument] in operations.as_chunks::<2>().0 {
         let size = usize::from(argument);
         let operation = operation % 16;
@@ -183,44 +197,54 @@ pub fn build(options: &Options, operations: &[u8], crash: bool) -> (MemoryStorag
             4 => {
                 model.append(&log, &AppendOptions::new(), argument % 4, 1, 8000 + size * 150);
             }
-            5 if argument & 1 == 0 => log.checkpoint().expect("memory does not fail"),
-            5 => log.run_maintenance().expect("memory does not fail"),
+            5 if argument & 1 == 0 => log.checkpoint().unwrap(),
+            5 => log.run_maintenance().unwrap(),
             6 => {
-                log.close().expect("memory does not fail");
-                log = crate::open(options, &storage).expect("a closed log can be opened");
+                log.close().unwrap();
+                log = crate::open(options, &storage).unwrap();
             }
             7 => {
-                storage = storage.copy().expect("there is memory");
-                log = crate::open(options, &storage).expect("a crashed log can be opened");
+                storage = storage.copy().unwrap();
+                log = crate::open(options, &storage).unwrap();
             }
             15 => model.produce(&log, argument),
             _ => model.consume(&log, operation, argument),
         }
     }
     if crash {
-        storage = storage.copy().expect("there is memory");
+        storage = storage.copy().unwrap();
     } else {
-        log.close().expect("memory does not fail");
+        log.close().unwrap();
     }
     (storage, model)
 }
 
-/// One piece of damage, six bytes: what, file, position (two bytes), length, pattern.
-pub fn damage(storage: &MemoryStorage, piece: [u8; 6]) {
-    let [what, file, low, high, len, pattern] = piece;
-    // Files that the background may or may not have made by now are left alone.
+/// Applies the mutations in `data` and returns whether there were any.
+///
+/// ```text
+/// mutation = action u8 | file u8 | position u16 | length u8 | pattern u8
+/// ```
+pub fn corrupt(storage: &MemoryStorage, data: &[u8]) -> bool {
+    let (mutations, _) = data.as_chunks();
+    mutations.iter().take(MAX_MUTATIONS).for_each(|mutation| mutate(storage, *mutation));
+    !mutations.is_empty()
+}
+
+fn mutate(storage: &MemoryStorage, mutation: [u8; 6]) {
+    let [action, file, low, high, len, pattern] = mutation;
+    // Skip files whose existence depends on the timing of background threads.
     let mut names: Vec<String> = crate::files(storage).into_iter().map(|(name, _)| name).collect();
     names.retain(|name| name.ends_with(".segment") || name.starts_with("checkpoint"));
-    let pick = |k: u8| names.get(usize::from(k).checked_rem(names.len())?);
+    let pick = |i: u8| names.get(usize::from(i).checked_rem(names.len())?);
     let Some(name) = pick(file) else { return };
-    let mut bytes = crate::content(storage, name);
+    let mut bytes = crate::read_file(storage, name);
     let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-    // Most positions in what was written, some in the zeros after it.
-    let space = if what & 0x80 == 0 { used } else { bytes.len() };
-    let at = |position: usize| position.checked_rem(space).unwrap_or(0);
-    let start = at(usize::from(u16::from_le_bytes([low, high])));
+    // The high bit extends the range of positions to the zero padding after the data.
+    let space = if action & 0x80 == 0 { used } else { bytes.len() };
+    let wrap = |position: usize| position.checked_rem(space).unwrap_or(0);
+    let start = wrap(usize::from(u16::from_le_bytes([low, high])));
     let end = (start + 1 + usize::from(len)).min(bytes.len());
-    match what % 8 {
+    match action % 8 {
         0 => {
             if let Some(byte) = bytes.get_mut(start) {
                 *byte ^= 1 << (pattern % 8);
@@ -231,21 +255,18 @@ pub fn damage(storage: &MemoryStorage, piece: [u8; 6]) {
         3 => bytes.get_mut(start..end).unwrap_or_default().fill(pattern),
         4 => {
             let target =
-                at(usize::from(pattern) * 64).min(bytes.len().saturating_sub(end.saturating_sub(start)));
+                wrap(usize::from(pattern) * 64).min(bytes.len().saturating_sub(end.saturating_sub(start)));
             if start < end {
                 bytes.copy_within(start..end, target);
             }
         }
-        5 => {
-            use stratalog::storage::Storage;
-            return storage.remove(name).expect("the file was listed");
-        }
+        5 => return storage.remove(name).unwrap(),
         6 => {
             let Some(other) = pick(pattern) else { return };
-            crate::put(storage, name, &crate::content(storage, other));
-            return crate::put(storage, other, &bytes);
+            crate::write_file(storage, name, &crate::read_file(storage, other));
+            return crate::write_file(storage, other, &bytes);
         }
         _ => bytes.resize(bytes.len() + usize::from(len) * 64, pattern),
     }
-    crate::put(storage, name, &bytes);
+    crate::write_file(storage, name, &bytes);
 }
