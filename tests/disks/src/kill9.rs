@@ -98,8 +98,8 @@ fn rounds(options: &Kill9, base: &Path) -> Result<bool> {
         let _ = fs::remove_file(&fixture.acks);
     }
     println!(
-        "kill9 seed {}: {} rounds, {killed} killed, {finished} finished, {logs} logs, up to {max_records} records \
-         recovered; {failures} with losses; {:.0} s",
+        "kill9 seed {}: {} rounds, {killed} killed, {finished} finished, {logs} logs, \
+         up to {max_records} records recovered; {failures} with losses; {:.0} s",
         options.seed,
         options.rounds,
         started.elapsed().as_secs_f64()

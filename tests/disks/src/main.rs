@@ -67,7 +67,7 @@ enum Command {
     /// Run a workload (used internally by the other commands)
     #[command(hide = true)]
     Workload { options_json: String },
-    /// Check a log against a saved history
+    /// Check a log against a saved history (this recovers the log and appends to it)
     Check {
         /// Log directory
         #[arg(long)]
@@ -80,7 +80,7 @@ enum Command {
 
 /// Returns an independent generator for each `key`, so that one task's choices do not affect another's.
 fn derive_rng(seed: u64, key: u64) -> Rng {
-    Rng::with_seed(seed ^ Rng::with_seed(key).u64(..))
+    Rng::with_seed(seed ^ Rng::with_seed(key).u64(..)).fork()
 }
 
 /// Parses a count of at least 1.
@@ -95,32 +95,21 @@ fn millis() -> RangedU64ValueParser<u64> {
 
 impl Command {
     fn requirements(&self) -> Vec<Requirement> {
-        let mut requirements = Vec::new();
-        let mut require_device = |fs: system::FileSystem| {
-            requirements.extend([
-                Requirement::Root,
-                Requirement::Fuse,
-                Requirement::Command("losetup"),
-                Requirement::LoopDevice,
-            ]);
-            requirements.extend(fs.commands().iter().copied().map(Requirement::Command));
+        use Requirement::{Fuse, LoopDevice, Program, Root};
+        let recorded_disk = |fs: system::FileSystem| {
+            let programs = fs.commands().iter().copied().map(Program);
+            [Root, Fuse, Program("losetup"), LoopDevice].into_iter().chain(programs).collect()
         };
         match self {
-            Command::PowerCuts(options) => require_device(options.fs),
-            Command::Eio(options) => require_device(options.fs),
-            Command::LateSync(options) => require_device(options.fs),
+            Command::PowerCuts(options) => recorded_disk(options.fs),
+            Command::Eio(options) => recorded_disk(options.fs),
+            Command::LateSync(options) => recorded_disk(options.fs),
             Command::FullDisk(_) | Command::Reserve(_) => {
-                requirements.extend([
-                    Requirement::Root,
-                    Requirement::Command("losetup"),
-                    Requirement::LoopDevice,
-                ]);
-                requirements.push(Requirement::Command("mkfs.ext4"));
+                vec![Root, Program("losetup"), LoopDevice, Program("mkfs.ext4")]
             }
-            Command::Syscalls(_) => requirements.push(Requirement::Command("strace")),
-            Command::Kill9(_) | Command::Workload { .. } | Command::Check { .. } => {}
+            Command::Syscalls(_) => vec![Program("strace")],
+            Command::Kill9(_) | Command::Workload { .. } | Command::Check { .. } => Vec::new(),
         }
-        requirements
     }
 
     /// Returns whether the test passed.
@@ -147,16 +136,12 @@ impl Command {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let result = match (&arguments.command, supervisor::child_work_dir()) {
-        (Command::Workload { .. }, _) => {
-            supervisor::watch_parent(&workload::STOP_REQUESTED);
-            arguments.command.run(Path::new("")).map(exit_code)
-        }
-        (_, Some(work)) => {
+    let result = match supervisor::child_work_dir() {
+        Some(work) => {
             supervisor::watch_parent(&workload::STOP_REQUESTED);
             arguments.command.run(&work).map(exit_code)
         }
-        (_, None) => {
+        None => {
             let missing = system::missing(&arguments.command.requirements());
             if missing.is_empty() {
                 supervisor::supervise(

@@ -74,7 +74,7 @@ pub(crate) fn run(options: &PowerCuts, work_dir: &Path) -> Result<bool> {
         checker.check_cuts(&recording, &cuts, options.jobs, &name, &mut totals)?;
         check_time += check_start.elapsed();
         println!(
-            "workload {workload}: {} events, {} flushes, {} MiB; {} images so far, {} with losses, {} corrupt",
+            "workload {workload}: {} events, {} flushes, {} MiB; {} images, {} with losses, {} corrupt",
             recording.events.len(),
             recording.flushes(),
             recording.written_bytes() >> 20,

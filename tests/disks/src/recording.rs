@@ -47,7 +47,7 @@ pub(crate) struct Recording {
 }
 
 impl Recording {
-    /// Picks `count` cuts in `range`, sorted by time. Half are uniformly distributed. The rest directly follow
+    /// Picks `count` cuts in `range`, sorted by time. Half are placed at random. The rest directly follow
     /// an acknowledgement, where a missing sync is most likely to lose data.
     pub(crate) fn cuts(&self, range: Range<usize>, count: usize, seed: u64) -> Vec<Cut> {
         let mut rng = derive_rng(seed, 1);

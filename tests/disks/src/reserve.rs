@@ -24,7 +24,7 @@ pub(crate) struct Reserve {
 
 pub(crate) fn run(options: &Reserve, work_dir: &Path) -> Result<bool> {
     let binary = find_cli(options.cli.as_deref())?;
-    // The unprivileged user may have no access to the build directory, and `work_dir` may be mounted `noexec`.
+    // The unprivileged user may lack access to the build directory, and `work_dir` may be mounted `noexec`.
     let bin = Mount::new(Path::new("tmpfs"), &work_dir.join("bin"), "tmpfs", "mode=755")?;
     let cli = bin.path().join("stratalog");
     fs::copy(&binary, &cli).with_context(|| format!("failed to copy {}", binary.display()))?;

@@ -20,7 +20,7 @@ use crate::system::{run, unmount};
 const WORK_DIR_VAR: &str = "STRATALOG_DISKS_WORK_DIR";
 const PREFIX: &str = "stratalog-disks-";
 
-/// Returns the work directory if this process is the child.
+/// Returns the work directory if this process is the child or one of its workloads.
 pub(crate) fn child_work_dir() -> Option<PathBuf> {
     std::env::var_os(WORK_DIR_VAR).map(PathBuf::from)
 }

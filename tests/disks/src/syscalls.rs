@@ -97,8 +97,8 @@ pub(crate) fn run(options: &Syscalls, work_dir: &Path) -> Result<bool> {
         let Stats { runs, reported, poisoned, exited, failures } = stats;
         println!(
             "syscalls {name}: up to {} calls per thread, {runs} runs, {reported} reported an error, \
-             {poisoned} poisoned the log, {exited} exited at startup or ran out of memory, {failures} failures; \
-             {:.0} s",
+             {poisoned} poisoned the log, {exited} exited at startup or ran out of memory, \
+             {failures} failures; {:.0} s",
             call_counts[0].max(call_counts[1]),
             started.elapsed().as_secs_f64()
         );

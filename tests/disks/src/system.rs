@@ -174,7 +174,7 @@ pub(crate) enum Requirement {
     Root,
     Fuse,
     LoopDevice,
-    Command(&'static str),
+    Program(&'static str),
 }
 
 /// Returns a description of each unmet requirement.
@@ -189,7 +189,7 @@ pub(crate) fn missing(requirements: &[Requirement]) -> Vec<String> {
                 let free = supported && run("losetup", ["--find"]).is_ok();
                 (!free).then(|| "no free loop device".to_owned())
             }
-            Requirement::Command(name) => (!has_command(name)).then(|| format!("{name} is not installed")),
+            Requirement::Program(name) => (!has_command(name)).then(|| format!("{name} is not installed")),
         })
         .collect()
 }

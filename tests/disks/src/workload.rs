@@ -161,16 +161,13 @@ impl Workload {
                 let (count, stream) = (rng.u32(1..=8), rng.u128(1..=STREAMS));
                 self.history.write(&Message::Append { batch, count, stream })?;
                 let records = payload::batch(batch, count);
+                let stream = StreamId::from_u128(stream);
                 // Cover both write paths: `append` can lead a group commit, while `submit` delegates it.
                 let poisoned = self.poisoned.load(Ordering::SeqCst);
                 if in_flight == 1 {
-                    self.record_append(
-                        batch,
-                        self.log.append(StreamId::from_u128(stream), &records),
-                        poisoned,
-                    )?;
+                    self.record_append(batch, self.log.append(stream, &records), poisoned)?;
                 } else {
-                    pending.push((batch, self.log.submit(StreamId::from_u128(stream), &records), poisoned));
+                    pending.push((batch, self.log.submit(stream, &records), poisoned));
                 }
             }
             for (batch, result, poisoned) in pending {

@@ -167,11 +167,8 @@ impl ConcurrentHistory {
                 let batch = self.submitted.range(..=entry.id.number).next_back();
                 let batch = batch.filter(|(_, (owner, ids))| *owner == n as u64 && ids.contains(&entry.id));
                 let Some((first, (_, ids))) = batch else {
-                    return Err(Violation::new(
-                        "P2",
-                        format!("a record submitted to stream {n}"),
-                        format!("{entry:?}"),
-                    ));
+                    let expected = format!("a record submitted to stream {n}");
+                    return Err(Violation::new("P2", expected, format!("{entry:?}")));
                 };
                 if !visited.insert(*first) {
                     return Err(Violation::new("P3", "a batch once", format!("no duplicate batches")));
@@ -219,11 +216,8 @@ impl ConcurrentHistory {
                 self.requested_cursors.get(key).is_some_and(|requested| requested.contains(offset));
             if previous != Some(offset) && !requested {
                 let expected = format!("{previous:?} or one of {:?}", self.requested_cursors.get(key));
-                return Err(Violation::new(
-                    "P6",
-                    format!("cursor {key:?} at {expected}"),
-                    offset.to_string(),
-                ));
+                let expected = format!("cursor {key:?} at {expected}");
+                return Err(Violation::new("P6", expected, offset.to_string()));
             }
         }
         // Cursors only advance in a concurrent session, and the initial state is durable.
@@ -245,11 +239,8 @@ impl ConcurrentHistory {
         for (stream, min_offset) in &self.purged {
             let actual = observed.stream(*stream).purged;
             if actual < *min_offset {
-                return Err(Violation::new(
-                    "P1",
-                    format!("stream {stream} purged up to {min_offset}"),
-                    actual.to_string(),
-                ));
+                let expected = format!("stream {stream} purged up to {min_offset}");
+                return Err(Violation::new("P1", expected, actual.to_string()));
             }
         }
         Ok(())

@@ -101,7 +101,7 @@ impl History {
         }
         let guarantee = Self::classify(&first, &state, observed);
         let expected = format!(
-            "the state after {min_steps} to {} steps ({} more failed)\n  shortest prefix: {}\n  all steps: {}",
+            "the state after {min_steps} to {} steps ({} more failed)\n  shortest: {}\n  longest: {}",
             self.steps.len(),
             self.branches.iter().map(|(_, steps)| steps.len()).sum::<usize>(),
             first.explain(observed),

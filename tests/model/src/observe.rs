@@ -79,11 +79,13 @@ pub(crate) fn observe(log: &Log, codec: Codec) -> Result<State, ObserveError> {
             match slot.filter(|_| owner == n && record.log_offset == LogOffset(next_offset)) {
                 Some(slot) => *slot = Some(entry),
                 None => {
-                    return Err(ObserveError::Violation(Violation::new(
+                    let expected = format!("log offset {next_offset} of stream {n}, up to {last_offset}");
+                    return Err(Violation::new(
                         "P3",
-                        format!("log offset {next_offset} of stream {n}, up to {last_offset}"),
+                        expected,
                         format!("log offset {} of stream {owner}", record.log_offset),
-                    )));
+                    )
+                    .into());
                 }
             }
             next_offset += 1;
@@ -92,11 +94,8 @@ pub(crate) fn observe(log: &Log, codec: Codec) -> Result<State, ObserveError> {
         }
         by_stream.push(timestamps);
         if next_offset != last_offset.max(purged) + 1 {
-            return Err(ObserveError::Violation(Violation::new(
-                "P3",
-                format!("records of stream {n} up to log offset {last_offset}"),
-                format!("records up to {}", next_offset - 1),
-            )));
+            let expected = format!("records of stream {n} up to log offset {last_offset}");
+            return Err(Violation::new("P3", expected, format!("records up to {}", next_offset - 1)).into());
         }
         let by_seq = log.stream_reader_by_seq_id(id, ..)?.collect::<Result<Vec<_>, _>>()?;
         let expected: Vec<_> = stream.visible().filter_map(|(_, entry)| entry.seq).collect();
@@ -123,11 +122,8 @@ pub(crate) fn observe(log: &Log, codec: Codec) -> Result<State, ObserveError> {
         actual.push((entry.seq, owner, record.log_offset.0));
         if record.unix_micros < last_timestamp {
             let actual = format!("{} after {last_timestamp} at SeqId {}", record.unix_micros, record.seq_id);
-            return Err(ObserveError::Violation(Violation::new(
-                "P3",
-                "timestamps that never decrease",
-                actual,
-            )));
+            let expected = "timestamps that never decrease";
+            return Err(Violation::new("P3", expected, actual).into());
         }
         last_timestamp = record.unix_micros;
     }

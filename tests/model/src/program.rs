@@ -195,7 +195,8 @@ impl Program {
     /// Generates the program for `seed`. One in sixteen programs uses background threads.
     #[must_use]
     pub fn from_seed(seed: u64) -> Program {
-        let mut source = Source::Seed(fastrand::Rng::with_seed(seed ^ 0x5EED_0000_0000));
+        // Generators with adjacent seeds have correlated low bits. Forking scrambles the seed first.
+        let mut source = Source::Seed(fastrand::Rng::with_seed(seed).fork());
         match seed % 8 {
             // General programs rarely recycle segment files, so one in eight targets recycling.
             3 => Program::generate_recycling(&mut source, seed),

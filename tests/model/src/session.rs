@@ -65,11 +65,8 @@ impl<'a> SessionRunner<'a> {
                 if let Some(dropped) = self.record_control(run, dropped, step)?
                     && dropped != exists
                 {
-                    return Err(Violation::new(
-                        "P6",
-                        format!("drop_cursor to return {exists}"),
-                        format!("{dropped}"),
-                    ));
+                    let expected = format!("drop_cursor to return {exists}");
+                    return Err(Violation::new("P6", expected, format!("{dropped}")));
                 }
             }
             Op::Purge { stream, to } => self.purge(run, stream, to)?,
@@ -81,11 +78,8 @@ impl<'a> SessionRunner<'a> {
                 if let Some(purged) = self.record_control(run, purged, step)?
                     && purged.is_some() != min_cursor.is_some()
                 {
-                    return Err(Violation::new(
-                        "P6",
-                        format!("a purge up to {min_cursor:?}"),
-                        format!("{purged:?}"),
-                    ));
+                    let expected = format!("a purge up to {min_cursor:?}");
+                    return Err(Violation::new("P6", expected, format!("{purged:?}")));
                 }
             }
             Op::Delete { stream } => {
@@ -314,19 +308,13 @@ impl<'a> SessionRunner<'a> {
         let unreadable = |error: Error| Violation::new("P1", "a readable snapshot", error.to_string());
         let report = check::verify(&image, &mut |_| ()).map_err(unreadable)?;
         if !report.is_clean() {
-            return Err(Violation::new(
-                "P7",
-                "a snapshot without corruption",
-                format!("{:?}", report.findings),
-            ));
+            let expected = "a snapshot without corruption";
+            return Err(Violation::new("P7", expected, format!("{:?}", report.findings)));
         }
         let snapshot = options(self.session).open_storage(Arc::new(image)).map_err(unreadable)?;
         if !snapshot.recovery().clean {
-            return Err(Violation::new(
-                "P8",
-                "a cleanly closed snapshot",
-                format!("{:?}", snapshot.recovery()),
-            ));
+            let expected = "a cleanly closed snapshot";
+            return Err(Violation::new("P8", expected, format!("{:?}", snapshot.recovery())));
         }
         match observe(&snapshot, run.codec) {
             Ok(observed) if run.history.permits(&observed, self.in_doubt()) => Ok(()),
@@ -401,11 +389,8 @@ impl<'a> SessionRunner<'a> {
                 Err(error) => {
                     self.poisoned |= matches!(error, Error::Poisoned(_)) && self.fault_injected(run);
                     if !self.is_expected_error(run, &error) && !matches!(error, Error::Closed) {
-                        return Err(Violation::new(
-                            "P9",
-                            "success when no fault was injected",
-                            error.to_string(),
-                        ));
+                        let expected = "success when no fault was injected";
+                        return Err(Violation::new("P9", expected, error.to_string()));
                     }
                     failed.push(step);
                 }
@@ -505,11 +490,8 @@ impl<'a> SessionRunner<'a> {
             let actual = (first_offset, seq_ids.len() as u64);
             let expected = (last.first_offset, last.count);
             if actual != expected {
-                return Err(Violation::new(
-                    "P4",
-                    format!("the original result {expected:?}"),
-                    format!("{actual:?}"),
-                ));
+                let expected = format!("the original result {expected:?}");
+                return Err(Violation::new("P4", expected, format!("{actual:?}")));
             }
             return Ok(());
         }
@@ -678,9 +660,8 @@ impl<'a> SessionRunner<'a> {
                 }
                 next_offset = Some(record.log_offset.0 + 1);
             }
-            let witnessed = |entry: &Entry| {
-                entry.seq.is_some_and(|seq| witnessed.is_some_and(|last_offset| seq <= last_offset))
-            };
+            let witnessed =
+                |entry: &Entry| entry.seq.is_some_and(|seq| witnessed.is_some_and(|last| seq <= last));
             // Inherited records predate the fork, and the fork itself may not have a witness yet.
             let contents = live.stream(n);
             let appended = contents.visible().filter(|(offset, _)| *offset > contents.inherited);
@@ -689,12 +670,8 @@ impl<'a> SessionRunner<'a> {
                 && next_offset.is_none_or(|next_offset| next_offset <= last)
             {
                 let expected = format!("the follower to see stream {n} up to log offset {last}");
-                return Err(Violation::new(
-                    "P5",
-                    expected,
-                    format!("no records from {next_offset:?} onwards"),
-                )
-                .into());
+                let actual = format!("no records from {next_offset:?} onwards");
+                return Err(Violation::new("P5", expected, actual).into());
             }
         }
         self.follower = Some(follower);
@@ -739,11 +716,8 @@ impl<'a> SessionRunner<'a> {
                 check_committed(&run.history.live, owner, record.log_offset, entry)?;
                 if record.log_offset.0 != next {
                     let actual = record.log_offset.to_string();
-                    return Err(Violation::new(
-                        "P5",
-                        format!("log offset {next} of stream {stream}"),
-                        actual,
-                    ));
+                    let expected = format!("log offset {next} of stream {stream}");
+                    return Err(Violation::new("P5", expected, actual));
                 }
                 next += 1;
             }

@@ -19,7 +19,7 @@ fn arbitrary_bytes_decode_to_a_program() {
     run_bytes(&[]);
     for seed in 0..100 {
         let mut bytes = vec![0; seed * 4];
-        fastrand::Rng::with_seed(seed as u64).fill(&mut bytes);
+        fastrand::Rng::with_seed(seed as u64).fork().fill(&mut bytes);
         run_bytes(&bytes);
         assert!(!Program::from_bytes(&bytes).sessions.is_empty());
     }
