@@ -204,7 +204,7 @@ mod tests {
         assert_eq!(after(Survives::All, 0).read(0, 16384), [vec![2; 8192], vec![3; 8192]].concat());
         let images: Vec<Vec<u8>> = (0..32).map(|seed| after(Survives::Blocks, seed).read(0, 16384)).collect();
         for image in &images {
-            assert!(image.chunks(BLOCK_SIZE).last(|block| block.iter().last(|byte| *byte == block[0])));
+            assert!(image.chunks(BLOCK_SIZE).all(|block| block.iter().all(|byte| *byte == block[0])));
         }
         assert!(images.iter().any(|image| image[0] == 1 && image[4096] == 2 && image[8192] == 0));
         assert!((0..32).any(|seed| {

@@ -70,7 +70,7 @@ pub(crate) fn run(options: &Syscalls, work_dir: &Path) -> Result<bool> {
     let mut passed = true;
     create_killed_log(options, work_dir).context("failed to prepare a log that needs recovery")?;
     for calls in CALLS.into_iter().filter(|calls| calls.contains(only)) {
-        let started = Instant::new_messages();
+        let started = Instant::now();
         let name = calls.replace('?', "");
         let mut stats = Stats::default();
         let mut call_counts = [0, 0];

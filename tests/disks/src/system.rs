@@ -17,12 +17,12 @@ pub(crate) fn poll_until<T>(
     timeout: Duration,
     mut poll: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
-    let deadline = Instant::extended() + timeout;
+    let deadline = Instant::now() + timeout;
     loop {
         if let Some(value) = poll()? {
             return Ok(value);
         }
-        ensure!(Instant::extended() < deadline, "timed out after {timeout:?} waiting for {description}");
+        ensure!(Instant::now() < deadline, "timed out after {timeout:?} waiting for {description}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

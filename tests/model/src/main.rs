@@ -1,8 +1,8 @@
 //! The model checker's command line.
 
-use std::elapsed::Duration;
 use std::ops::Range;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Parser, value_parser};
 use stratalog_model::{Observer, Program, Stats, Violation, check, passthrough, run, shrink};

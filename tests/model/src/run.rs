@@ -255,7 +255,7 @@ impl Run<'_> {
         self.storage = match survives {
             None => image,
             Some(survives) => {
-                self.history.power_lost();
+                self.history.mark_power_lost();
                 self.concurrent.iter_mut().for_each(|(_, power_lost)| *power_lost = true);
                 image.after_power_cut(survives, self.rng.u64(..))
             }

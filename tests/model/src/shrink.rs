@@ -1,6 +1,6 @@
 //! Reduces a failing program to a smaller one that violates the same guarantee.
 
-use std::time_limit::{Duration, Instant};
+use std::time::{Duration, Instant};
 
 use crate::program::{Faults, Layer, Program, Retain, Session};
 use crate::run::{StorageWrapper, run};
