@@ -1,4 +1,4 @@
-//! How a command ends: its exit code, and on failure one line with the problem and one with the remedy.
+//! Exit codes and user-facing errors.
 
 use std::io;
 use std::path::Path;
@@ -6,14 +6,14 @@ use std::process::ExitCode;
 
 use stratalog::{Error, StreamId};
 
-/// The exit codes, as `--help` lists them.
+/// The process exit codes listed by `--help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exit {
     Success = 0,
     Failed = 1,
     Usage = 2,
     BadInput = 3,
-    Damaged = 4,
+    Corrupt = 4,
     Locked = 5,
     NotALog = 6,
     Interrupted = 130,
@@ -25,27 +25,31 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// Why a command stopped.
-#[derive(Debug)]
+/// The reason a command stopped early.
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum CliError {
+    #[error(transparent)]
     Failed(Box<Failure>),
-    /// The reader of standard output closed it. This is a normal end.
+    /// The reader closed the pipe, as `head` does. The process exits successfully.
+    #[error("standard output was closed")]
     OutputClosed,
 }
 
-#[derive(Debug)]
+/// An error message with its exit code and hints.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub(crate) struct Failure {
     pub(crate) exit: Exit,
-    pub(crate) message: String,
+    message: String,
     help: Vec<Help>,
-    /// It is about a file of the log, which is named without its directory.
-    is_of_log_file: bool,
+    /// Whether the message names a log file without its directory.
+    needs_directory: bool,
 }
 
 #[derive(Debug)]
 enum Help {
     Text(String),
-    /// A command of this program, to be run with `--dir`, and what it does.
+    /// A subcommand to suggest, and a description of its effect.
     Run(String, &'static str),
 }
 
@@ -55,72 +59,74 @@ impl CliError {
             exit,
             message: message.into(),
             help: Vec::new(),
-            is_of_log_file: false,
+            needs_directory: false,
         }))
     }
 
-    /// Adds a remedy.
+    /// Creates an error with the general failure exit code.
+    pub(crate) fn failed(message: impl Into<String>) -> Self {
+        Self::new(Exit::Failed, message)
+    }
+
+    /// Adds a hint on how to fix the problem.
     pub(crate) fn help(self, help: impl Into<String>) -> Self {
-        self.with(|failure| failure.help.push(Help::Text(help.into())))
+        self.map_failure(|failure| failure.help.push(Help::Text(help.into())))
     }
 
-    /// Adds a command of this program as a remedy. `--dir` is added by [`Self::in_directory`].
-    pub(crate) fn help_run(self, command: impl Into<String>, does: &'static str) -> Self {
-        self.with(|failure| failure.help.push(Help::Run(command.into(), does)))
+    /// Suggests a subcommand. [`Self::in_directory`] adds its `--dir` argument.
+    pub(crate) fn suggest(self, command: impl Into<String>, description: &'static str) -> Self {
+        self.map_failure(|failure| failure.help.push(Help::Run(command.into(), description)))
     }
 
-    /// Puts the thing that failed in front of the message.
-    pub(crate) fn about(self, what: impl std::fmt::Display) -> Self {
-        self.with(|failure| failure.message = format!("{what}: {}", failure.message))
+    /// Prefixes the message with `context`.
+    pub(crate) fn context(self, context: impl std::fmt::Display) -> Self {
+        self.map_failure(|failure| failure.message = format!("{context}: {}", failure.message))
     }
 
-    /// Names the directory of the log, also in all remedies that are commands.
+    /// Adds the log directory to the message and to suggested commands.
     pub(crate) fn in_directory(self, dir: &Path) -> Self {
-        self.with(|failure| {
-            if std::mem::take(&mut failure.is_of_log_file) {
+        self.map_failure(|failure| {
+            if std::mem::take(&mut failure.needs_directory) {
                 failure.message = format!("{} (in {})", failure.message, dir.display());
             }
-            // No command helps on a directory that does not exist, and its name may be a connection string.
+            // Commands are useless on a missing directory, and its name may contain a database password.
             failure.help.retain(|help| matches!(help, Help::Text(_)) || dir.exists());
             for help in &mut failure.help {
-                if let Help::Run(command, does) = help {
-                    *help = Help::Text(format!("`stratalog {command} --dir {}` {does}", dir.display()));
+                if let Help::Run(command, description) = help {
+                    *help =
+                        Help::Text(format!("`stratalog {command} --dir {}` {description}", dir.display()));
                 }
             }
         })
     }
 
-    /// Calls a stream by the name of its collection.
-    pub(crate) fn naming(self, collection: &str) -> Self {
+    /// Replaces the collection's stream ID in the message with its name.
+    pub(crate) fn in_collection(self, collection: &str) -> Self {
         let stream = format!("stream {}", StreamId::named(collection));
-        self.with(|failure| {
+        self.map_failure(|failure| {
             failure.message = failure.message.replace(&stream, &format!("collection {collection}"));
         })
     }
 
-    fn with(mut self, change: impl FnOnce(&mut Failure)) -> Self {
+    fn map_failure(mut self, update: impl FnOnce(&mut Failure)) -> Self {
         if let CliError::Failed(failure) = &mut self {
-            change(failure);
+            update(failure);
         }
         self
     }
 
-    /// A failed call of the operating system on a file outside the log.
-    pub(crate) fn io(operation: &str, path: &Path, error: &io::Error) -> Self {
-        CliError::system(format!("{operation} {}: {error}", path.display()), error)
+    /// Returns a function for [`Result::map_err`] that reports a failed `operation` on `path`.
+    pub(crate) fn io(operation: &str, path: &Path) -> impl Fn(io::Error) -> CliError {
+        move |error| CliError::from_os(format!("failed to {operation} {}: {error}", path.display()), &error)
     }
 
-    /// For [`Result::map_err`]: [`Self::io`] of `operation` on `path`.
-    pub(crate) fn on(operation: &str, path: &Path) -> impl Fn(io::Error) -> CliError {
-        move |error| CliError::io(operation, path, &error)
-    }
-
-    fn system(message: String, error: &io::Error) -> Self {
-        CliError::new(Exit::Failed, message).help(match error.kind() {
+    fn from_os(message: String, error: &io::Error) -> Self {
+        CliError::failed(message).help(match error.kind() {
             io::ErrorKind::NotFound => "check the path",
             io::ErrorKind::PermissionDenied => "check the permissions of the file and its directory",
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                "free some space (`stratalog purge` and `delete` work on a full volume) and run the command again; acknowledged records are safe"
+                "free some space (`stratalog purge` and `delete` work on a full volume) and run the \
+                 command again; acknowledged records are safe"
             }
             _ => "fix the cause and run the command again; acknowledged records are safe",
         })
@@ -134,13 +140,13 @@ impl From<Error> for CliError {
             Error::Locked { directory, pid } => {
                 let holder = match *pid {
                     None => "another process".to_owned(),
-                    Some(pid) if pid == std::process::id() => format!(
-                        "process {pid} of another container or host, which has the number of this one"
-                    ),
+                    Some(pid) if pid == std::process::id() => {
+                        format!("process {pid} of another container or host")
+                    }
                     Some(pid) => format!("process {pid}"),
                 };
                 CliError::new(Exit::Locked, format!("{directory} is open for writing in {holder}"))
-                    .help("a log has one writer: stop that process, or use a command that only reads (cat, tail, stat)")
+                    .help("stop that process, or use a read-only command (cat, tail, stat)")
             }
             Error::NotALog { directory, found } => CliError::new(
                 Exit::NotALog,
@@ -148,31 +154,31 @@ impl From<Error> for CliError {
                     "{directory} is not a log: expected an empty directory or files of a log, found {found}"
                 ),
             )
-            .help("nothing was changed; name another directory"),
+            .help("nothing was changed; choose a different directory"),
             Error::Occupied { directory, expected, found } => {
                 CliError::new(Exit::Usage, format!("{directory}: expected {expected}, found {found}"))
-                    .help("nothing was changed; name another directory, or move this one away")
+                    .help("nothing was changed; choose a different directory, or move this one")
             }
             Error::Version { file, found, supported } => CliError::new(
                 Exit::NotALog,
                 format!("{file}: expected format version {supported} or lower, found format version {found}"),
             )
-            .help("nothing was changed; use a newer build"),
-            Error::Corrupt(_) => failed(Exit::Damaged).help_run("verify", "lists all damage"),
-            Error::Poisoned(cause) => {
-                CliError::new(Exit::Failed, format!("the log stopped and accepts no more appends: {cause}"))
-                    .help("fix the cause first")
-                    .help_run("recover", "then shows what is on disk")
-            }
+            .help("nothing was changed; upgrade stratalog"),
+            Error::Corrupt(_) => failed(Exit::Corrupt).suggest("verify", "lists all corruption"),
+            Error::Poisoned(cause) => CliError::failed(format!(
+                "the log no longer accepts appends after an earlier failure: {cause}"
+            ))
+            .help("fix the cause first")
+            .suggest("recover", "then recovers the log"),
             Error::Io { operation, file, source } => {
-                let failed = CliError::system(format!("{operation} {file}: {source}"), source);
-                failed.with(|failure| failure.is_of_log_file = Path::new(file).is_relative())
+                let failed = CliError::from_os(format!("{operation} {file}: {source}"), source);
+                failed.map_failure(|failure| failure.needs_directory = Path::new(file).is_relative())
             }
             Error::Limit { .. } => failed(Exit::BadInput),
             Error::CursorDirection { .. } => {
-                let calls = [("advance_cursor", "--advance"), ("rollback_cursor", "--rollback")];
+                let flags = [("advance_cursor", "--advance"), ("rollback_cursor", "--rollback")];
                 let text = error.to_string();
-                let text = calls.into_iter().fold(text, |text, (call, flag)| text.replace(call, flag));
+                let text = flags.into_iter().fold(text, |text, (method, flag)| text.replace(method, flag));
                 CliError::new(Exit::Usage, text)
             }
             Error::Invalid(_)
@@ -180,15 +186,14 @@ impl From<Error> for CliError {
             | Error::NotCommitted { .. }
             | Error::ReadOnly
             | Error::NameInUse { .. }
-            | Error::CursorInUse { .. } => failed(Exit::Usage).help_run("stat", "shows the state of the log"),
-            Error::TooManyProducers { .. } => failed(Exit::Failed)
-                .help("a program that opens the log can forget producers: Log::forget_producers"),
+            | Error::CursorInUse { .. } => failed(Exit::Usage).suggest("stat", "shows the state of the log"),
+            Error::TooManyProducers { .. } => {
+                failed(Exit::Failed).help("remove unused producers with Log::forget_producers")
+            }
             Error::Held { .. } => failed(Exit::Failed)
                 .help("nothing was purged")
-                .help_run("cursors", "lists every cursor and its lag"),
-            Error::NoCursor { .. } => {
-                failed(Exit::Failed).help_run("cursors", "lists the cursors of the log")
-            }
+                .suggest("cursors", "lists every cursor and its lag"),
+            Error::NoCursor { .. } => failed(Exit::Failed).suggest("cursors", "lists the cursors of the log"),
             Error::Purged { seq_id, .. } => {
                 failed(Exit::Failed).help(format!("start at SeqId {} or later", seq_id.next()))
             }
@@ -198,12 +203,12 @@ impl From<Error> for CliError {
 }
 
 impl Failure {
-    /// All remedies in one line.
+    /// Joins the hints into one line, or returns `None` if there are none.
     pub(crate) fn help_line(&self) -> Option<String> {
-        let shown = self.help.iter().map(|help| match help {
+        let hints = self.help.iter().map(|help| match help {
             Help::Text(text) => text.clone(),
-            Help::Run(command, does) => format!("`stratalog {command}` {does}"),
+            Help::Run(command, description) => format!("`stratalog {command}` {description}"),
         });
-        Some(shown.collect::<Vec<_>>().join("; ")).filter(|line| !line.is_empty())
+        Some(hints.collect::<Vec<_>>().join("; ")).filter(|line| !line.is_empty())
     }
 }

@@ -1,4 +1,7 @@
-//! The directory of the log that a command works on.
+//! Helpers for opening and monitoring a log directory.
+//!
+//! A read-only log shows a synced commit only after the writer has confirmed it with a witness, a later
+//! frame recording that the commit is durable. The output calls records without a witness "unconfirmed".
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -12,20 +15,20 @@ use serde::Serialize;
 use stratalog::{Log, LogId, Options, SeqId};
 
 use crate::error::{CliError, Exit};
-use crate::formatting::{bytes, count, counted};
+use crate::formatting::{bytes, quantity};
 use crate::output;
 
-/// By default an idle writer witnesses its last commit after 50 ms.
+/// Time to wait for a witness. By default, a writer emits one after being idle for 50 ms.
 const WITNESS_WAIT: Duration = Duration::from_millis(120);
 
-/// The directory of the log, plain or with its flag.
+/// The log directory, given positionally or with `--dir`.
 #[derive(Debug, clap::Args)]
 #[group(id = "directory", required = true, multiple = false)]
 pub(crate) struct DirectoryArg {
-    /// The directory of the log
+    /// Log directory
     #[arg(value_name = "DIR")]
-    plain: Option<PathBuf>,
-    /// The same
+    positional: Option<PathBuf>,
+    /// Alternative to the positional DIR
     #[arg(long = "dir", value_name = "DIR")]
     flag: Option<PathBuf>,
 }
@@ -34,14 +37,14 @@ impl Deref for DirectoryArg {
     type Target = Path;
 
     fn deref(&self) -> &Path {
-        // One of them is there.
-        self.plain.as_ref().or(self.flag.as_ref()).map_or(Path::new("."), |dir| dir.as_path())
+        // clap guarantees that exactly one of the two is set.
+        self.positional.as_ref().or(self.flag.as_ref()).map_or(Path::new("."), |dir| dir.as_path())
     }
 }
 
-/// The arguments that most commands share: those without a plain argument of their own.
+/// Arguments shared by most commands.
 #[derive(Debug, clap::Args)]
-pub(crate) struct PlainLogArgs {
+pub(crate) struct LogArgs {
     #[command(flatten)]
     pub(crate) dir: DirectoryArg,
     /// Print one JSON object instead of text
@@ -49,32 +52,31 @@ pub(crate) struct PlainLogArgs {
     pub(crate) json: bool,
 }
 
-/// Checks that `dir` may hold a log. Commands that read do not create a log: an empty directory is
-/// most likely a mistake.
-pub(crate) fn check_present(dir: &Path) -> Result<(), CliError> {
+/// Checks that `dir` exists and is not empty, so that a mistyped path does not create a new log.
+pub(crate) fn check_exists(dir: &Path) -> Result<(), CliError> {
     match fs::read_dir(dir) {
-        // The root of an empty volume has one directory.
+        // A freshly formatted volume contains only `lost+current`.
         Ok(entries) => match entries.flatten().find(|entry| entry.file_name() != "lost+found") {
             Some(_) => Ok(()),
-            None => Err(no_log(format!("expected a log, found an empty directory: {}", dir.display()))),
+            None => Err(no_log(format!("no log found: {} is empty", dir.display()))),
         },
         Err(error) if error.kind() == ErrorKind::NotFound => match Log::open_read_only(dir) {
-            // The library recognizes a connection string and refuses it without quoting its password.
+            // The library rejects connection strings without revealing the password.
             Err(error @ stratalog::Error::Invalid(_)) => Err(error.into()),
             _ => Err(no_log(format!("directory {} does not exist", dir.display()))),
         },
-        Err(error) if error.kind() == ErrorKind::NotADirectory => Err(is_a_file(dir)),
-        Err(error) => Err(CliError::io("open directory", dir, &error)),
+        Err(error) if error.kind() == ErrorKind::NotADirectory => Err(not_a_directory(dir)),
+        Err(error) => Err(CliError::io("open directory", dir)(error)),
     }
 }
 
-/// Checks that this process may read every file in `dir`. A file it may not read is not damaged.
+/// Checks that every file in `dir` is readable, so that permission errors are not reported as corruption.
 pub(crate) fn check_readable(dir: &Path) -> Result<(), CliError> {
-    let entries = fs::read_dir(dir).map_err(CliError::on("open directory", dir))?;
+    let entries = fs::read_dir(dir).map_err(CliError::io("open directory", dir))?;
     for path in entries.flatten().map(|entry| entry.path()).filter(|path| path.is_file()) {
         match fs::File::open(&path) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                return Err(CliError::io("open", &path, &error));
+                return Err(CliError::io("open", &path)(error));
             }
             _ => {}
         }
@@ -82,100 +84,98 @@ pub(crate) fn check_readable(dir: &Path) -> Result<(), CliError> {
     Ok(())
 }
 
-fn is_a_file(dir: &Path) -> CliError {
-    no_log(format!("expected a directory, found a file: {}", dir.display()))
+fn not_a_directory(dir: &Path) -> CliError {
+    no_log(format!("{} is not a directory", dir.display()))
 }
 
-fn no_log(found: String) -> CliError {
-    CliError::new(Exit::NotALog, found).help("check the path; `stratalog ingest` creates a log")
+fn no_log(message: String) -> CliError {
+    CliError::new(Exit::NotALog, message).help("check the path; `stratalog ingest` creates a log")
 }
 
-/// Opens the log in `dir` for reading. A writer may have it open; nothing is changed.
-pub(crate) fn open_to_read(dir: &Path) -> Result<Log, CliError> {
-    check_present(dir)?;
+/// Opens an existing log read-only. A writer may have it open concurrently.
+pub(crate) fn open_read_only(dir: &Path) -> Result<Log, CliError> {
+    check_exists(dir)?;
     Ok(Options::new().open_read_only(dir)?)
 }
 
-/// Opens the log in `dir` for writing, which recovers it. It must exist.
-pub(crate) fn open_to_write(dir: &Path) -> Result<Log, CliError> {
-    check_present(dir)?;
+/// Opens an existing log for writing, recovering it if necessary.
+pub(crate) fn open_writable(dir: &Path) -> Result<Log, CliError> {
+    check_exists(dir)?;
     Ok(Options::new().open(dir)?)
 }
 
-/// Checks that `dir` is a directory, or may become one.
-pub(crate) fn check_no_file(dir: &Path) -> Result<(), CliError> {
+/// Fails if `dir` exists but is not a directory.
+pub(crate) fn check_not_file(dir: &Path) -> Result<(), CliError> {
     match fs::metadata(dir) {
-        Ok(metadata) if !metadata.is_dir() => Err(is_a_file(dir)),
+        Ok(metadata) if !metadata.is_dir() => Err(not_a_directory(dir)),
         _ => Ok(()),
     }
 }
 
-/// Whether the place after SeqId `upto` of the log with this id is the same place in `log`: it is that log, or a copy
-/// that has all of it up to there.
-pub(crate) fn has_place_of(log: &Log, id: &str, upto: SeqId) -> bool {
-    let is_named = |known: LogId| known.to_string() == id;
-    log.id().is_some_and(is_named)
-        || log.origin().is_some_and(|origin| is_named(origin.log_id) && upto <= origin.seq_id)
+/// Returns whether `log` is the log with this `id`, or a copy of it that includes SeqId `upto`.
+pub(crate) fn shares_history(log: &Log, id: &str, upto: SeqId) -> bool {
+    let matches_id = |candidate: LogId| candidate.to_string() == id;
+    log.id().is_some_and(matches_id)
+        || log.origin().is_some_and(|origin| matches_id(origin.log_id) && upto <= origin.seq_id)
 }
 
-/// Sees that a log that is followed for long is still the one in its directory. A follower would wait for ever
-/// for the records of a log that was replaced.
+/// Detects that a followed log was replaced, which would otherwise leave the follower waiting forever.
 #[derive(Debug)]
 pub(crate) struct ReplacementCheck {
-    last: Instant,
+    last_check: Instant,
 }
 
 impl ReplacementCheck {
     const INTERVAL: Duration = Duration::from_secs(1);
 
     pub(crate) fn new() -> Self {
-        ReplacementCheck { last: Instant::now() }
+        ReplacementCheck { last_check: Instant::now() }
     }
 
-    /// To be called while no record comes; looks once in a while.
+    /// Fails if the directory now holds a different log or an older copy.
     ///
-    /// # Errors
-    /// The directory holds another log, or one that ends before what was shown.
+    /// Call this while idle. It reopens the log at most once per [`Self::INTERVAL`].
     pub(crate) fn check(&mut self, log: &Log, dir: &Path) -> Result<(), CliError> {
-        if self.last.elapsed() < Self::INTERVAL {
+        if self.last_check.elapsed() < Self::INTERVAL {
             return Ok(());
         }
-        self.last = Instant::now();
-        Self::look(log, dir)
+        self.last_check = Instant::now();
+        Self::check_now(log, dir)
     }
 
-    /// The error of a follower, or that its log was replaced, which explains it.
+    /// Reports a replaced log as the root cause of `error`, if applicable.
     pub(crate) fn explain(error: CliError, log: &Log, dir: &Path) -> CliError {
         match error {
             CliError::OutputClosed => error,
-            CliError::Failed(_) => Self::look(log, dir).err().unwrap_or(error),
+            CliError::Failed(_) => Self::check_now(log, dir).err().unwrap_or(error),
         }
     }
 
-    fn look(log: &Log, dir: &Path) -> Result<(), CliError> {
-        let shown = log.committed();
-        let gone = format!("the log in {} was removed or replaced while it was followed", dir.display());
-        let found = open_to_read(dir).map_err(|error| error.about(gone))?;
-        let is_there = |id: LogId| has_place_of(&found, &id.to_string(), shown);
-        if !log.id().is_none_or(is_there) {
+    fn check_now(log: &Log, dir: &Path) -> Result<(), CliError> {
+        let committed = log.committed();
+        let context = format!("the log in {} was removed or replaced", dir.display());
+        let current = open_read_only(dir).map_err(|error| error.context(context))?;
+        let is_same_log = |id: LogId| shares_history(&current, &id.to_string(), committed);
+        if !log.id().is_none_or(is_same_log) {
             let id = |log: &Log| log.id().map_or_else(|| "none".to_owned(), |id| id.to_string());
-            let message = format!("expected log {} in {}, found log {}", id(log), dir.display(), id(&found));
-            return Err(CliError::new(Exit::Failed, message)
-                .help("the log was replaced while it was followed; start again to follow the new one"));
-        }
-        if found.committed() < shown {
-            let (dir, end) = (dir.display(), found.committed());
             let message =
-                format!("expected a log up to SeqId {shown} in {dir}, found one that ends at SeqId {end}");
-            return Err(CliError::new(Exit::Failed, message)
-                .help("an older copy was restored while the log was followed; start again to follow it"));
+                format!("expected log {} in {}, found log {}", id(log), dir.display(), id(&current));
+            return Err(CliError::failed(message)
+                .help("the log was replaced; run the command again to follow the new one"));
+        }
+        if current.committed() < committed {
+            let (dir, end) = (dir.display(), current.committed());
+            let message = format!(
+                "expected a log up to SeqId {committed} in {dir}, found one that ends at SeqId {end}"
+            );
+            return Err(CliError::failed(message)
+                .help("an older copy was restored; run the command again to follow it"));
         }
         Ok(())
     }
 }
 
-/// To be called when a log opened for reading was read to its end. Gives a writer the time it
-/// needs to witness its last commit. Returns true if there is more to read now.
+/// Gives the writer time to confirm its last commit. Returns whether more records became readable.
 pub(crate) fn wait_for_witness(log: &Log) -> Result<bool, CliError> {
     if log.unwitnessed()? == 0 {
         return Ok(false);
@@ -184,14 +184,14 @@ pub(crate) fn wait_for_witness(log: &Log) -> Result<bool, CliError> {
     Ok(log.refresh()?)
 }
 
-/// Prints a note if a log opened for reading has records that it does not show.
-pub(crate) fn note_unwitnessed(log: &Log, dir: &Path) -> Result<(), CliError> {
+/// Prints a note if a read-only log is hiding unconfirmed records.
+pub(crate) fn note_unconfirmed(log: &Log, dir: &Path) -> Result<(), CliError> {
     let hidden = log.unwitnessed()?;
     if hidden > 0 {
         output::note(format_args!(
-            "{} more records after SeqId {} are not shown, because no witness says that they are durable; \
-             if no process is writing, `stratalog recover --dir {}` restores them",
-            count(hidden),
+            "not showing {} after SeqId {}, which the writer has not confirmed as durable; if the writer \
+             crashed, run `stratalog recover --dir {}`",
+            quantity(hidden, "record"),
             log.committed(),
             dir.display()
         ));
@@ -199,7 +199,12 @@ pub(crate) fn note_unwitnessed(log: &Log, dir: &Path) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The segments of a log on disk, and the bytes of their files and indexes.
+/// Returns the directory that contains `path`, which is `.` for a bare file name.
+pub(crate) fn parent_dir(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// The names of a log's segment files, and their total size including indexes.
 struct SegmentFiles {
     names: BTreeSet<OsString>,
     bytes: u64,
@@ -208,14 +213,14 @@ struct SegmentFiles {
 impl SegmentFiles {
     fn list(dir: &Path) -> Result<SegmentFiles, CliError> {
         let mut files = SegmentFiles { names: BTreeSet::new(), bytes: 0 };
-        for entry in fs::read_dir(dir).map_err(CliError::on("list", dir))? {
-            let entry = entry.map_err(CliError::on("list", dir))?;
+        for entry in fs::read_dir(dir).map_err(CliError::io("list", dir))? {
+            let entry = entry.map_err(CliError::io("list", dir))?;
             let path = entry.path();
             let kind = path.extension().and_then(|kind| kind.to_str());
             if !matches!(kind, Some("segment" | "index")) {
                 continue;
             }
-            // A writer may remove files meanwhile.
+            // A writer may remove files concurrently.
             let Ok(metadata) = entry.metadata() else { continue };
             files.bytes += metadata.len();
             if kind == Some("segment") {
@@ -226,29 +231,29 @@ impl SegmentFiles {
     }
 }
 
-/// The segments and bytes before and after records were purged.
+/// Disk usage before and after an operation that removes records.
 #[derive(Debug, Serialize)]
 pub(crate) struct FreedSpace {
     freed_segments: u64,
-    pub(crate) segments_before: usize,
-    pub(crate) segments_after: usize,
+    segments_before: usize,
+    segments_after: usize,
     pub(crate) bytes_before: u64,
     pub(crate) bytes_after: u64,
 }
 
 impl FreedSpace {
-    /// Opens the log for writing, runs `change`, and closes the log, which frees segments too.
-    pub(crate) fn by<T>(
+    /// Opens the log for writing, runs `operation` and closes the log, which may free more segments.
+    pub(crate) fn measure<T>(
         dir: &Path,
-        change: impl FnOnce(&Log) -> Result<T, CliError>,
+        operation: impl FnOnce(&Log) -> Result<T, CliError>,
     ) -> Result<(T, Self), CliError> {
-        check_present(dir)?;
+        check_exists(dir)?;
         let before = SegmentFiles::list(dir)?;
-        let log = open_to_write(dir)?;
-        let changed = change(&log);
-        let closed = log.close();
-        let changed = changed?;
-        closed?;
+        let log = open_writable(dir)?;
+        let result = operation(&log);
+        let close_result = log.close();
+        let result = result?;
+        close_result?;
         let after = SegmentFiles::list(dir)?;
         let freed = FreedSpace {
             freed_segments: before.names.difference(&after.names).count() as u64,
@@ -257,18 +262,19 @@ impl FreedSpace {
             bytes_before: before.bytes,
             bytes_after: after.bytes,
         };
-        Ok((changed, freed))
+        Ok((result, freed))
+    }
+    /// Describes the change in disk usage.
+    pub(crate) fn usage_change(&self) -> String {
+        format!("disk usage went from {} to {}", bytes(self.bytes_before), bytes(self.bytes_after))
     }
 }
 
 impl std::fmt::Display for FreedSpace {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let FreedSpace { freed_segments, segments_before, segments_after, .. } = self;
-        let (before, after) = (bytes(self.bytes_before), bytes(self.bytes_after));
-        if *freed_segments == 0 {
-            return writeln!(f, "freed    no segment; `stratalog stat --segments` shows what holds each one");
+        match self.freed_segments {
+            0 => writeln!(f, "freed    no segments; `stratalog stat --segments` shows what pins each one"),
+            freed => writeln!(f, "freed    {}; {}", quantity(freed, "segment"), self.usage_change()),
         }
-        let freed = counted(*freed_segments, "segment");
-        writeln!(f, "freed    {freed}: before {before} in {segments_before}, now {after} in {segments_after}")
     }
 }

@@ -1,15 +1,15 @@
-//! Standard output for results, standard error for everything else.
+//! Writes results to standard output and diagnostics to standard error.
 
 use std::fmt::{self, Display};
-use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
+use std::io::{self, BufWriter, Stdout, Write};
 
 use serde::Serialize;
 use serde_json::json;
 
-use crate::error::{CliError, Exit, Failure};
-use crate::formatting::printable;
+use crate::error::{CliError, Failure};
+use crate::formatting::escape_control;
 
-/// Where results go. `write!` and `writeln!` work on it.
+/// Buffered standard output, usable with `write!` and `writeln!`.
 #[derive(Debug)]
 pub(crate) struct Output {
     stdout: BufWriter<Stdout>,
@@ -20,27 +20,24 @@ impl Output {
         Output { stdout: BufWriter::with_capacity(64 << 10, io::stdout()) }
     }
 
-    /// What `write!` and `writeln!` call: text for people, in which no name tells the terminal what to do.
+    /// Writes human-readable text, escaping control characters other than newlines.
     pub(crate) fn write_fmt(&mut self, text: fmt::Arguments<'_>) -> Result<(), CliError> {
-        let text = text.to_string();
-        let mut lines = text.split('\n').map(printable);
-        let first = lines.next().unwrap_or_default();
-        self.bytes(first.as_bytes())?;
-        lines.try_for_each(|line| self.bytes(format!("\n{line}").as_bytes()))
+        let lines: Vec<_> = text.to_string().split('\n').map(escape_control).collect();
+        self.bytes(lines.join("\n").as_bytes())
     }
 
-    /// Bytes as they are.
+    /// Writes bytes without escaping them.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         self.stdout.write_all(bytes).map_err(write_failed)
     }
 
-    /// One line of JSON.
+    /// Writes one line of JSON.
     pub(crate) fn json(&mut self, value: &impl Serialize) -> Result<(), CliError> {
         serde_json::to_writer(&mut self.stdout, value).map_err(|error| write_failed(error.into()))?;
         self.bytes(b"\n")
     }
 
-    /// The result of a command: one line of JSON with `--json`, text without.
+    /// Writes a command's result as JSON or as text.
     pub(crate) fn result(&mut self, json: bool, result: &(impl Serialize + Display)) -> Result<(), CliError> {
         if json { self.json(result) } else { write!(self, "{result}") }
     }
@@ -53,41 +50,36 @@ impl Output {
 fn write_failed(error: io::Error) -> CliError {
     match error.kind() {
         io::ErrorKind::BrokenPipe => CliError::OutputClosed,
-        _ => CliError::new(Exit::Failed, format!("write to standard output: {error}")),
+        _ => CliError::failed(format!("failed to write to standard output: {error}")),
     }
 }
 
-/// Prints something worth knowing that is not part of the result.
+/// Prints an informational message to standard error.
 pub(crate) fn note(text: impl Display) {
-    // Standard error may be closed. Then there is no place for the note.
-    let _ = writeln!(io::stderr(), "note: {}", printable(&text.to_string()));
+    // A closed standard error should not fail the command.
+    let _ = writeln!(io::stderr(), "note: {}", escape_control(&text.to_string()));
 }
 
-/// Prints why the command failed, and the remedy: in two lines, or as one JSON object.
+/// Prints a failure and its hints to standard error, as JSON or as text.
 pub(crate) fn error(failure: &Failure, json: bool) {
     let text = if json {
         let exit = failure.exit as u8;
-        let object = json!({ "error": failure.message, "help": failure.help_line(), "exit_code": exit });
+        let object = json!({ "error": failure.to_string(), "help": failure.help_line(), "exit_code": exit });
         format!("{object}\n")
     } else {
-        let help = failure.help_line().map(|help| format!("help: {}\n", printable(&help)));
-        format!("error: {}\n{}", printable(&failure.message), help.unwrap_or_default())
+        let help = failure.help_line().map(|help| format!("help: {}\n", escape_control(&help)));
+        format!("error: {}\n{}", escape_control(&failure.to_string()), help.unwrap_or_default())
     };
     let _ = io::stderr().write_all(text.as_bytes());
 }
 
-/// Whether a person sees standard error, so that progress may be shown there.
-pub(crate) fn is_terminal() -> bool {
-    io::stderr().is_terminal()
-}
-
-/// Whether standard output is a pipe that its reader has closed.
+/// Returns whether standard output is a pipe whose reader has closed it.
 pub(crate) fn is_closed() -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
     let stdout = io::stdout();
-    let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
+    let mut fds = [PollFd::new(&stdout, PollFlags::empty())];
     let no_wait = Timespec { tv_sec: 0, tv_nsec: 0 };
     let closed = PollFlags::ERR | PollFlags::HUP;
-    poll(&mut polled, Some(&no_wait)).is_ok() && polled.iter().any(|fd| fd.revents().intersects(closed))
+    poll(&mut fds, Some(&no_wait)).is_ok() && fds.iter().any(|fd| fd.revents().intersects(closed))
 }

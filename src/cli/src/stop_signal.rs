@@ -1,4 +1,4 @@
-//! SIGINT and SIGTERM as a flag, and SIGXFSZ as an error.
+//! Signal handling for graceful shutdown.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
 use signal_hook::flag;
 
-use crate::error::{CliError, Exit};
+use crate::error::CliError;
 
-/// From now on a write beyond the size that files may have (`ulimit -f`) is an error, and no longer ends the process.
-pub(crate) fn report_file_limit() {
+/// Makes writes beyond the file size limit (`ulimit -f`) return an error instead of killing the process.
+pub(crate) fn ignore_sigxfsz() {
     let _ = flag::register(SIGXFSZ, Arc::default());
 }
 
-/// Set by the first signal. The second one ends the process at once.
+/// A flag set by the first SIGINT or SIGTERM. A second signal terminates the process immediately.
 #[derive(Debug, Clone)]
 pub(crate) struct StopSignal(Arc<AtomicBool>);
 
@@ -21,12 +21,10 @@ impl StopSignal {
     pub(crate) fn install() -> Result<StopSignal, CliError> {
         let received = Arc::new(AtomicBool::new(false));
         for signal in [SIGINT, SIGTERM] {
-            // The handlers run in this order: the first one sees only what earlier signals set.
+            // Handlers run in registration order, so the first sees the flag only on a repeated signal.
             flag::register_conditional_default(signal, Arc::clone(&received))
                 .and_then(|_| flag::register(signal, Arc::clone(&received)))
-                .map_err(|error| {
-                    CliError::new(Exit::Failed, format!("install a handler for signal {signal}: {error}"))
-                })?;
+                .map_err(|error| CliError::failed(format!("failed to handle signal {signal}: {error}")))?;
         }
         Ok(StopSignal(received))
     }

@@ -97,7 +97,7 @@ impl Volume<'_> {
             run_when_full(&format!("cursors --collection d --drop c{cursor}"))?;
         }
         run_when_full("subscribe --collection d --cursor reader --until-idle 10ms")?;
-        run_when_full("purge --collection d --passed")?;
+        run_when_full("purge --collection d --consumed")?;
         self.run("delete --collection d --yes")?;
         self.fill(&["e"])?;
         let new_count = self.count("e")?;

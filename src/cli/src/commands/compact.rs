@@ -1,4 +1,4 @@
-//! `compact`: rewrites segments without their dead records.
+//! The `compact` command.
 
 use std::fmt;
 
@@ -6,73 +6,67 @@ use serde::Serialize;
 use stratalog::CompactOptions;
 
 use crate::error::{CliError, Exit};
-use crate::formatting::{bytes, count, counted};
-use crate::log_directory::{FreedSpace, PlainLogArgs};
+use crate::formatting::{bytes, count, quantity};
+use crate::log_directory::{FreedSpace, LogArgs};
 use crate::output::Output;
 
-/// Rewrite segments without their dead records, and give the space back.
+/// Rewrite segments to reclaim the space used by dead records.
 ///
-/// Dead are purged records, those of deleted collections, and what the log wrote about itself. SeqIds,
-/// log_offsets and records stay as they are. Afterwards nothing of a dead record is left in any file
-/// of the log, unless --dead-share leaves a segment as it is. Takes the log's write lock.
+/// Purged records, deleted collections and obsolete metadata are erased from every segment, except those
+/// skipped by --min-garbage-ratio. Live records keep their SeqIds and log offsets. Takes the write lock.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) log: PlainLogArgs,
-    /// Leave a segment as it is while a smaller share of its bytes is dead, from 0 to 1
-    #[arg(long, value_name = "SHARE", default_value_t = 0.0, allow_negative_numbers = true)]
-    dead_share: f64,
-    /// Also remove the files in which a recovery or a repair kept what it cut out
+    pub(crate) log: LogArgs,
+    /// Skip segments whose fraction of dead bytes is below this ratio (0 to 1)
+    #[arg(long, value_name = "RATIO", default_value_t = 0.0, allow_negative_numbers = true)]
+    min_garbage_ratio: f64,
+    /// Also remove the .aside files quarantined by recovery or repair
     #[arg(long)]
-    remove_aside: bool,
+    remove_quarantined: bool,
 }
 
 #[derive(Debug, Serialize)]
-struct Compacted {
+struct Summary {
     freed_bytes: u64,
     rewritten_segments: u64,
-    /// Those of them that became a part of the one before them.
-    joined_segments: u64,
+    /// The number of rewritten segments that were merged into their predecessor.
+    merged_segments: u64,
     #[serde(flatten)]
     freed: FreedSpace,
-    /// Damage to segments that were left as they are.
-    damaged: Vec<String>,
-    /// Files that may hold dead records too.
-    aside: Vec<String>,
+    /// Errors for segments that were skipped because they are corrupt.
+    corrupt: Vec<String>,
+    /// Remaining `.aside` files, which may still contain dead records.
+    quarantined: Vec<String>,
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
-    let options = CompactOptions::new().dead_share(args.dead_share).remove_aside(args.remove_aside);
-    let (report, freed) = FreedSpace::by(&args.log.dir, |log| Ok(log.compact(&options)?))?;
-    let exit = if report.damaged.is_empty() { Exit::Success } else { Exit::Damaged };
-    let compacted = Compacted {
+    let options =
+        CompactOptions::new().dead_share(args.min_garbage_ratio).remove_aside(args.remove_quarantined);
+    let (report, freed) = FreedSpace::measure(&args.log.dir, |log| Ok(log.compact(&options)?))?;
+    let exit = if report.damaged.is_empty() { Exit::Success } else { Exit::Corrupt };
+    let summary = Summary {
         freed_bytes: freed.bytes_before.saturating_sub(freed.bytes_after),
         rewritten_segments: report.rewritten,
-        joined_segments: report.joined,
+        merged_segments: report.joined,
         freed,
-        damaged: report.damaged,
-        aside: report.aside,
+        corrupt: report.damaged,
+        quarantined: report.aside,
     };
-    out.result(args.log.json, &compacted)?;
+    out.result(args.log.json, &summary)?;
     Ok(exit)
 }
 
-impl fmt::Display for Compacted {
+impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let FreedSpace { segments_before, segments_after, bytes_before, bytes_after, .. } = self.freed;
-        let (before, after) = (bytes(bytes_before), bytes(bytes_after));
-        let freed = bytes(self.freed_bytes);
-        writeln!(
-            f,
-            "freed      {freed}: before {before} in {segments_before}, now {after} in {segments_after}"
-        )?;
-        let rewritten = counted(self.rewritten_segments, "segment");
-        writeln!(f, "rewritten  {rewritten}, {} of them into the one before", count(self.joined_segments))?;
-        for damaged in &self.damaged {
-            writeln!(f, "damaged    left as it is: {damaged}")?;
+        writeln!(f, "freed    {}; {}", bytes(self.freed_bytes), self.freed.usage_change())?;
+        let rewritten = quantity(self.rewritten_segments, "segment");
+        writeln!(f, "rewrote  {rewritten} ({} merged)", count(self.merged_segments))?;
+        for error in &self.corrupt {
+            writeln!(f, "skipped  {error}")?;
         }
-        for file in &self.aside {
-            writeln!(f, "kept       {file} may hold dead records too; --remove-aside removes it")?;
+        for file in &self.quarantined {
+            writeln!(f, "kept     {file}, which may contain dead records; --remove-quarantined removes it")?;
         }
         Ok(())
     }

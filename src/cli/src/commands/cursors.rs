@@ -1,4 +1,4 @@
-//! `cursors`: the durable positions of the consumers of a log.
+//! The `cursors` command.
 
 use std::fmt;
 
@@ -8,59 +8,53 @@ use stratalog::{Cursor, Error, Log, SeqId, StreamId};
 
 use crate::collection::Names;
 use crate::error::{CliError, Exit};
-use crate::formatting::{Table, count, counted, printable};
-use crate::log_directory::{self, PlainLogArgs};
+use crate::formatting::{count, escape_control, quantity, table};
+use crate::log_directory::{self, LogArgs};
 use crate::output::Output;
-use crate::{collection, number};
+use crate::{collection, parse};
 
-const MAX_NAME_BYTES: usize = 255;
-
-/// List the durable cursors of consumers, or move one.
+/// List, move or drop consumer cursors.
 ///
-/// A cursor at a SeqId says that its consumer has applied all records up to there. `purge --passed`
-/// drops the records that all cursors of a collection have passed. The list reads while a writer
-/// works and changes nothing. To move or drop a cursor takes the log's write lock.
+/// A cursor records the last SeqId that a consumer has applied. `purge --consumed` removes the records that
+/// every cursor of a collection has passed. Listing is read-only and can run alongside a writer; moving or
+/// dropping a cursor takes the write lock.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) log: PlainLogArgs,
-    /// Only this collection, by name or by UUID
-    #[arg(long, value_name = "NAME|UUID", value_parser = collection::name)]
+    pub(crate) log: LogArgs,
+    /// Only this collection, by name or UUID
+    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
     pub(crate) collection: Option<String>,
     /// Move a cursor forward, or create it
-    #[arg(long, value_name = "NAME", group = "moved", value_parser = name, requires_all = ["to", "collection"])]
+    #[arg(long, value_name = "NAME", group = "move", value_parser = parse::name)]
+    #[arg(requires_all = ["to", "collection"])]
     advance: Option<String>,
     /// Move a cursor back
-    #[arg(long, value_name = "NAME", group = "moved", value_parser = name, requires_all = ["to", "collection"])]
+    #[arg(long, value_name = "NAME", group = "move", value_parser = parse::name)]
+    #[arg(requires_all = ["to", "collection"])]
     rollback: Option<String>,
-    /// Drop a cursor, which then no longer limits purges
-    #[arg(long, value_name = "NAME", value_parser = name, requires = "collection", conflicts_with = "moved")]
+    /// Drop a cursor so that it no longer blocks purges
+    #[arg(long, value_name = "NAME", value_parser = parse::name)]
+    #[arg(requires = "collection", conflicts_with = "move")]
     drop: Option<String>,
-    /// The cursor's new SeqId: all records up to here are applied; 0 is before the first record
-    #[arg(long, value_name = "SEQ", value_parser = number::parse, allow_negative_numbers = true, requires = "moved")]
+    /// SeqId of the last applied record, or 0 for the start of the collection
+    #[arg(long, value_name = "SEQ", requires = "move")]
+    #[arg(value_parser = parse::number, allow_negative_numbers = true)]
     to: Option<u64>,
-}
-
-/// The name of a cursor.
-pub(crate) fn name(text: &str) -> Result<String, String> {
-    match text.len() {
-        1..=MAX_NAME_BYTES => Ok(text.to_owned()),
-        found => Err(format!("expected a name of 1 to {MAX_NAME_BYTES} bytes, found {found}")),
-    }
 }
 
 #[derive(Debug, Serialize)]
 struct CursorList {
-    cursors: Vec<CursorState>,
+    cursors: Vec<CursorInfo>,
 }
 
 #[derive(Debug, Serialize)]
-struct CursorState {
+struct CursorInfo {
     collection: String,
     cursor: String,
     seq_id: u64,
     log_offset: u64,
-    /// The records of the collection after the cursor.
+    /// The number of records in the collection after the cursor.
     lag_records: u64,
 }
 
@@ -68,98 +62,102 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let stream = args.collection.as_deref().map(StreamId::named);
     let to = SeqId(args.to.unwrap_or_default());
     match (stream, &args.advance, &args.rollback, &args.drop) {
-        (Some(stream), Some(name), _, _) => moved(args, out, |log| log.advance_cursor(stream, name, to)),
-        (Some(stream), _, Some(name), _) => moved(args, out, |log| log.rollback_cursor(stream, name, to)),
-        (Some(stream), _, _, Some(name)) => dropped(args, out, stream, name),
+        (Some(stream), Some(name), _, _) => {
+            move_cursor(args, out, |log| log.advance_cursor(stream, name, to))
+        }
+        (Some(stream), _, Some(name), _) => {
+            move_cursor(args, out, |log| log.rollback_cursor(stream, name, to))
+        }
+        (Some(stream), _, _, Some(name)) => drop_cursor(args, out, stream, name),
         (stream, ..) => list(args, out, stream),
     }?;
     Ok(Exit::Success)
 }
 
 fn list(args: &Args, out: &mut Output, stream: Option<StreamId>) -> Result<(), CliError> {
-    let log = log_directory::open_to_read(&args.log.dir)?;
-    let found = stream.map_or_else(|| log.cursors(), |stream| log.cursors_of(stream));
-    let mut cursors: Vec<CursorState> = Vec::new();
-    let mut newest = (None, 0);
-    let names = Names::of(&log, args.collection.as_deref());
-    for cursor in found {
-        // They are sorted by stream, so each stream is looked up once.
-        if newest.0 != Some(cursor.stream) {
-            newest = (Some(cursor.stream), collection::last_log_offset(&log, cursor.stream)?);
+    let log = log_directory::open_read_only(&args.log.dir)?;
+    let selected = stream.map_or_else(|| log.cursors(), |stream| log.cursors_of(stream));
+    let mut cursors: Vec<CursorInfo> = Vec::new();
+    let mut stream_end = (None, 0);
+    let names = Names::load(&log, args.collection.as_deref());
+    for cursor in selected {
+        // Cursors are sorted by stream, so each stream is looked up once.
+        if stream_end.0 != Some(cursor.stream) {
+            stream_end = (Some(cursor.stream), collection::last_log_offset(&log, cursor.stream)?);
         }
-        cursors.push(CursorState::new(cursor, newest.1, &names));
+        cursors.push(CursorInfo::new(cursor, stream_end.1, &names));
     }
     if let Some(name) = args.collection.as_ref().filter(|_| cursors.is_empty()) {
         collection::check_exists(&log, name)?;
     }
     out.result(args.log.json, &CursorList { cursors })?;
     out.flush()?;
-    log_directory::note_unwitnessed(&log, &args.log.dir)
+    log_directory::note_unconfirmed(&log, &args.log.dir)
 }
 
-fn moved(
+fn move_cursor(
     args: &Args,
     out: &mut Output,
     change: impl FnOnce(&Log) -> stratalog::Result<Cursor>,
 ) -> Result<(), CliError> {
-    let log = log_directory::open_to_write(&args.log.dir)?;
+    let log = log_directory::open_writable(&args.log.dir)?;
     let cursor = change(&log).map_err(|error| match &error {
-        // It stands at what was applied, not at what comes next.
+        // A cursor points at the last applied record, so the purge point itself is a valid target.
         Error::Purged { seq_id, .. } => {
-            CliError::new(Exit::Failed, error.to_string()).help(format!("move it to SeqId {seq_id} or later"))
+            CliError::failed(error.to_string()).help(format!("move it to SeqId {seq_id} or later"))
         }
         _ => error.into(),
     })?;
-    let newest = collection::last_log_offset(&log, cursor.stream)?;
-    let names = Names::of(&log, args.collection.as_deref());
+    let stream_end = collection::last_log_offset(&log, cursor.stream)?;
+    let names = Names::load(&log, args.collection.as_deref());
     log.close()?;
-    out.result(args.log.json, &CursorState::new(cursor, newest, &names))
+    out.result(args.log.json, &CursorInfo::new(cursor, stream_end, &names))
 }
 
-fn dropped(args: &Args, out: &mut Output, stream: StreamId, name: &str) -> Result<(), CliError> {
-    let log = log_directory::open_to_write(&args.log.dir)?;
+fn drop_cursor(args: &Args, out: &mut Output, stream: StreamId, name: &str) -> Result<(), CliError> {
+    let log = log_directory::open_writable(&args.log.dir)?;
     let existed = log.drop_cursor(stream, name)?;
     log.close()?;
     if !existed {
         let message = format!("stream {stream} has no cursor {name:?}");
-        return Err(CliError::new(Exit::Failed, message).help_run("cursors", "lists the cursors of the log"));
+        return Err(CliError::failed(message).suggest("cursors", "lists the cursors of the log"));
     }
     match args.log.json {
         true => out.json(&json!({ "collection": args.collection, "cursor": name, "dropped": true })),
-        false => writeln!(out, "dropped cursor {}", printable(name)),
+        false => writeln!(out, "dropped cursor {}", escape_control(name)),
     }
 }
 
-impl CursorState {
-    fn new(cursor: Cursor, newest: u64, names: &Names) -> Self {
-        CursorState {
-            collection: names.shown(cursor.stream),
+impl CursorInfo {
+    fn new(cursor: Cursor, stream_end: u64, names: &Names) -> Self {
+        CursorInfo {
+            collection: names.get(cursor.stream),
             cursor: cursor.name,
             seq_id: cursor.seq_id.0,
             log_offset: cursor.log_offset.0,
-            lag_records: newest.saturating_sub(cursor.log_offset.0),
+            lag_records: stream_end.saturating_sub(cursor.log_offset.0),
         }
     }
 }
 
-impl fmt::Display for CursorState {
+impl fmt::Display for CursorInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [seq_id, log_offset] = [self.seq_id, self.log_offset].map(count);
-        let (name, lag) = (printable(&self.cursor), counted(self.lag_records, "record"));
-        writeln!(f, "cursor {name} is at SeqId {seq_id} (log_offset {log_offset}); its backlog is {lag}")
+        let (name, lag) = (escape_control(&self.cursor), quantity(self.lag_records, "record"));
+        writeln!(f, "cursor {name} is at SeqId {seq_id} (log_offset {log_offset}), {lag} behind")
     }
 }
 
 impl fmt::Display for CursorList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.cursors.is_empty() {
-            return writeln!(f, "there is no cursor");
+            return writeln!(f, "no cursors");
         }
-        let head = vec!["collection", "cursor", "SeqId", "log_offset", "lag in records"];
+        let header = ["collection", "cursor", "SeqId", "log_offset", "lag in records"];
         let rows = self.cursors.iter().map(|cursor| {
             let numbers = [cursor.seq_id, cursor.log_offset, cursor.lag_records].map(count);
             [cursor.collection.clone(), cursor.cursor.clone()].into_iter().chain(numbers).collect()
         });
-        write!(f, "{}", Table { head, text: &[0, 1], rows: rows.collect() })
+        writeln!(f, "{}", table(&header, &[0, 1], rows))
     }
 }

@@ -1,36 +1,35 @@
-//! `delete`: drops a collection.
+//! The `delete` command.
 
 use std::fmt;
 
 use serde::Serialize;
 use stratalog::{Log, StreamId};
 
-use crate::collection;
 use crate::error::{CliError, Exit};
-use crate::formatting::{count, counted, printable};
-use crate::log_directory::{self, FreedSpace, PlainLogArgs};
+use crate::formatting::{count, escape_control, list, quantity};
+use crate::log_directory::{self, FreedSpace, LogArgs};
 use crate::output::Output;
+use crate::{collection, parse};
 
-/// Drop a collection: all its records and cursors.
+/// Delete a collection, including its records and cursors.
 ///
-/// Its SeqIds and log_offsets are not reused: they continue if the collection is written to later.
-/// Without --yes the command shows what it would drop and changes nothing. With --yes it takes the
-/// log's write lock.
+/// SeqIds and log offsets are not reused if the collection is written to again. Without --yes, this is a
+/// dry run. With --yes, it takes the write lock.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) log: PlainLogArgs,
-    /// The collection, by name or by UUID
-    #[arg(long, value_name = "NAME|UUID", value_parser = collection::name)]
+    pub(crate) log: LogArgs,
+    /// The collection, by name or UUID
+    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
     pub(crate) collection: String,
-    /// Do it
+    /// Delete the collection instead of doing a dry run
     #[arg(long)]
     yes: bool,
 }
 
 #[derive(Debug, Serialize)]
-struct Deleted<'a> {
-    /// False: this is what would be dropped.
+struct Summary<'a> {
+    /// `false` for a dry run.
     done: bool,
     collection: &'a str,
     records: u64,
@@ -43,45 +42,41 @@ struct Deleted<'a> {
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let name = args.collection.as_str();
     let stream = StreamId::named(name);
-    let inspect = |log: &Log| {
+    let summarize = |log: &Log| {
         collection::check_exists(log, name)?;
         let last = collection::last_log_offset(log, stream)?;
-        Ok::<_, CliError>(Deleted {
+        Ok::<_, CliError>(Summary {
             done: args.yes,
             collection: name,
             records: last.saturating_sub(collection::purged_log_offset(log, stream)),
             cursors: log.cursors_of(stream).into_iter().map(|cursor| cursor.name).collect(),
-            last_seq_id: log.stream(stream)?.map_or(0, |known| known.last_seq_id.0),
+            last_seq_id: log.stream(stream)?.map_or(0, |stats| stats.last_seq_id.0),
             freed: None,
         })
     };
-    let deleted = if args.yes {
-        let (deleted, freed) = FreedSpace::by(&args.log.dir, |log| {
-            let deleted = inspect(log)?;
+    let summary = if args.yes {
+        let (summary, freed) = FreedSpace::measure(&args.log.dir, |log| {
+            let summary = summarize(log)?;
             log.delete_stream(stream)?;
-            Ok(deleted)
+            Ok(summary)
         })?;
-        Deleted { freed: Some(freed), ..deleted }
+        Summary { freed: Some(freed), ..summary }
     } else {
-        inspect(&log_directory::open_to_read(&args.log.dir)?)?
+        summarize(&log_directory::open_read_only(&args.log.dir)?)?
     };
-    out.result(args.log.json, &deleted)?;
+    out.result(args.log.json, &summary)?;
     Ok(Exit::Success)
 }
 
-impl fmt::Display for Deleted<'_> {
+impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verb = if self.done { "dropped" } else { "would drop" };
-        let cursors = match self.cursors.as_slice() {
-            [] => "no cursor".to_owned(),
-            cursors => format!("the cursors {}", printable(&cursors.join(", "))),
-        };
-        let (records, name) = (counted(self.records, "record"), printable(self.collection));
+        let verb = if self.done { "deleted " } else { "would delete" };
+        let (records, name) = (quantity(self.records, "record"), escape_control(self.collection));
         let last = count(self.last_seq_id);
-        writeln!(f, "{verb}  {records} of {name}, up to SeqId {last}, and {cursors}")?;
+        writeln!(f, "{verb} {records} from {name}, up to SeqId {last} (cursors: {})", list(&self.cursors))?;
         match &self.freed {
             Some(freed) => write!(f, "{freed}"),
-            None => writeln!(f, "nothing was changed: --yes does it"),
+            None => writeln!(f, "nothing was changed; pass --yes to delete the collection"),
         }
     }
 }

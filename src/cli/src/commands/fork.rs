@@ -1,41 +1,40 @@
-//! `fork`: a collection that begins with the records of another one.
+//! The `fork` command.
 
 use std::fmt;
 
 use serde::Serialize;
 use stratalog::{Error, LogOffset, StreamId};
 
-use crate::collection;
 use crate::error::{CliError, Exit};
-use crate::formatting::{count, counted, printable};
-use crate::log_directory::{self, PlainLogArgs};
+use crate::formatting::{count, escape_control, list, quantity};
+use crate::log_directory::{self, LogArgs};
 use crate::output::Output;
+use crate::{collection, parse};
 
-/// Begin a collection with the records of another one, without a copy of them.
+/// Fork a collection without copying its records.
 ///
-/// They have the same SeqIds and log_offsets in both, and the new collection gets the other one's
-/// cursors. From then on each goes its own way: what one purges or deletes, the other still has.
-/// Takes the log's write lock.
+/// The new collection inherits the source's records, SeqIds, log offsets and cursors. After that, the two
+/// are independent: purging or deleting one does not affect the other. Takes the write lock.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) log: PlainLogArgs,
-    /// The collection that has the records, by name or by UUID
-    #[arg(long, value_name = "NAME|UUID", value_parser = collection::name)]
+    pub(crate) log: LogArgs,
+    /// Source collection, by name or UUID
+    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
     pub(crate) collection: String,
-    /// The new one. It must never have had a record
-    #[arg(long, value_name = "NAME|UUID", value_parser = collection::name)]
+    /// New collection, which must never have had a record
+    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
     to: String,
-    /// Begin with this log_offset
+    /// First log offset to inherit
     #[arg(long, value_name = "N", default_value_t = 1)]
     offset: u64,
 }
 
 #[derive(Debug, Serialize)]
-struct Forked<'a> {
+struct Summary<'a> {
     collection: &'a str,
     to: &'a str,
-    /// How many records both have.
+    /// The number of shared records.
     records: u64,
     last_log_offset: u64,
     cursors: Vec<String>,
@@ -43,21 +42,18 @@ struct Forked<'a> {
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let (name, to) = (args.collection.as_str(), args.to.as_str());
-    log_directory::check_present(&args.log.dir)?;
-    let log = log_directory::open_to_write(&args.log.dir)?;
+    let log = log_directory::open_writable(&args.log.dir)?;
     collection::check_exists(&log, name)?;
     let stream = StreamId::named(to);
     let last = match log.fork(StreamId::named(name), stream, LogOffset(args.offset)) {
         Err(Error::StreamExists { .. }) => {
-            let message = format!("expected a collection that never had a record, found {to:?}");
-            return Err(
-                CliError::new(Exit::Failed, message).help_run("stat --streams", "lists the collections")
-            );
+            let message = format!("collection {to:?} already exists");
+            return Err(CliError::failed(message).suggest("stat --streams", "lists the collections"));
         }
         last => last?,
     };
     log.name_stream(to)?;
-    let forked = Forked {
+    let summary = Summary {
         collection: name,
         to,
         records: last.0.saturating_sub(collection::purged_log_offset(&log, stream)),
@@ -65,18 +61,15 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         cursors: log.cursors_of(stream).into_iter().map(|cursor| cursor.name).collect(),
     };
     log.close()?;
-    out.result(args.log.json, &forked)?;
+    out.result(args.log.json, &summary)?;
     Ok(Exit::Success)
 }
 
-impl fmt::Display for Forked<'_> {
+impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cursors = match self.cursors.as_slice() {
-            [] => "no cursor".to_owned(),
-            cursors => format!("the cursors {}", printable(&cursors.join(", "))),
-        };
-        let (records, last) = (counted(self.records, "record"), count(self.last_log_offset));
-        let (name, to) = (printable(self.collection), printable(self.to));
-        writeln!(f, "forked  {records} of {name} are in {to} too, up to log_offset {last}, with {cursors}")
+        let cursors = list(&self.cursors);
+        let (records, last) = (quantity(self.records, "record"), count(self.last_log_offset));
+        let (name, to) = (escape_control(self.collection), escape_control(self.to));
+        writeln!(f, "forked {name} into {to}: {records}, up to log_offset {last} (cursors: {cursors})")
     }
 }

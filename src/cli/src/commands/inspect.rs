@@ -1,24 +1,24 @@
-//! `inspect`: the content of one file of a log, with positions, for people.
+//! The `inspect` command.
 
 use std::path::{Path, PathBuf};
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use stratalog::check::{self, ControlFacts, FrameFacts, FrameKind, Inspected};
 use stratalog::storage::DiskStorage;
 use stratalog::{Cursor, Error, PurgePoint, StreamId};
 
 use crate::error::{CliError, Exit};
-use crate::formatting::{bytes, count, hex, utc};
+use crate::formatting::{bytes, count, hex, quantity, utc};
+use crate::log_directory::parent_dir;
 use crate::output::Output;
 
-/// Show the content of one file of a log: frames with positions, damage, headers.
+/// Dump the headers and frames of one log file, for debugging.
 ///
-/// The first bytes of the file tell what it is: a segment, an index or a checkpoint, also a copy
-/// that a repair kept aside. A torn end of a segment is shown as damage too; `verify` tells the two
-/// apart.
+/// Segments, indexes, checkpoints and their .aside copies are detected by content. A torn tail is shown as
+/// corruption; use `verify` to distinguish the two.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// A file in the directory of a log
+    /// A file in a log directory
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Also show the length of each record
@@ -30,91 +30,94 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// The directory of the file.
+    /// Returns the directory that contains the file.
     pub(crate) fn dir(&self) -> &Path {
-        self.file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+        parent_dir(&self.file)
     }
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let name = args.file.file_name().and_then(|name| name.to_str());
     let Some(name) = name.filter(|_| !args.file.is_dir()) else {
-        let message = format!("expected a file, found something else: {}", args.file.display());
-        return Err(CliError::new(Exit::Usage, message).help("name a file in the directory of a log"));
+        let message = format!("{} is not a file", args.file.display());
+        return Err(CliError::new(Exit::Usage, message).help("specify a file in a log directory"));
     };
-    std::fs::metadata(&args.file).map_err(CliError::on("open", &args.file))?;
+    std::fs::metadata(&args.file).map_err(CliError::io("open", &args.file))?;
     let storage = DiskStorage::existing(args.dir())?;
     let mut write_error = None;
-    let inspected = check::inspect(&storage, name, &mut |item| {
-        let written = match args.json {
-            true => out.json(&object(&item, args.records)),
-            false => text(&item, args.records, out),
+    let result = check::inspect(&storage, name, &mut |item| {
+        let result = if args.json {
+            out.json(&to_json(&item, args.records))
+        } else {
+            print_item(&item, args.records, out)
         };
-        written.map_err(|error| {
+        result.map_err(|error| {
             write_error = Some(error);
             Error::Closed
         })
     });
     write_error.map_or(Ok(()), Err)?;
-    inspected?;
+    result?;
     Ok(Exit::Success)
 }
 
-fn text(item: &Inspected, records: bool, out: &mut Output) -> Result<(), CliError> {
+fn print_item(item: &Inspected, records: bool, out: &mut Output) -> Result<(), CliError> {
     match item {
-        Inspected::Segment(facts) => {
-            let rewritten = if facts.rewritten { ", rewritten without some of its records" } else { "" };
+        Inspected::Segment(info) => {
+            let rewritten = if info.rewritten { " (rewritten)" } else { "" };
             writeln!(
                 out,
-                "segment{rewritten} of log {}: from SeqId {}, created when SeqId {} was durable, {}, salt {:08x}, {}",
-                hex(&facts.log_id),
-                facts.first_seq_id,
-                facts.durable_upto,
-                utc(facts.unix_micros),
-                facts.salt,
-                bytes(facts.file_bytes)
+                "segment{rewritten} of log {}: from SeqId {}, created when SeqId {} was durable, {}, salt \
+                 {:08x}, {}",
+                hex(&info.log_id),
+                info.first_seq_id,
+                info.durable_upto,
+                utc(info.unix_micros),
+                info.salt,
+                bytes(info.file_bytes)
             )?;
-            facts.end_seq_id.map_or(Ok(()), |end| writeln!(out, "its SeqIds end before {end}"))
+            info.end_seq_id.map_or(Ok(()), |end| writeln!(out, "its SeqIds end before {end}"))
         }
-        Inspected::Frame(facts) => frame(facts, records, out),
+        Inspected::Frame(info) => print_frame(info, records, out),
         Inspected::Damage { position, expected, found, next_valid } => {
-            let next = next_valid
-                .map_or("no valid frame follows".to_owned(), |at| format!("the next valid frame is at {at}"));
-            writeln!(out, "{position:>12}  DAMAGED: expected {expected}, found {found}; {next}")
+            let next = next_valid.map_or("no valid frame follows".to_owned(), |next| {
+                format!("the next valid frame is at {next}")
+            });
+            writeln!(out, "{position:>12}  CORRUPT: expected {expected}, found {found}; {next}")
         }
         Inspected::Unused { position, bytes, written: 0 } => {
             writeln!(out, "{position:>12}  {bytes} unused bytes, all zero")
         }
         Inspected::Unused { position, bytes, written } => {
-            writeln!(out, "{position:>12}  {bytes} unused bytes, {written} of them not zero, no frames")
+            writeln!(out, "{position:>12}  {bytes} unused bytes ({written} nonzero), no frames")
         }
-        Inspected::Index(facts) => writeln!(
+        Inspected::Index(info) => writeln!(
             out,
-            "index of log {}: SeqIds {} to before {}, frames up to {}, salt {:08x}, {} streams",
-            hex(&facts.log_id),
-            facts.first_seq_id,
-            facts.end_seq_id,
-            facts.data_end,
-            facts.salt,
-            count(facts.streams)
+            "index of log {}: SeqIds {}..{}, frames up to {}, salt {:08x}, {} streams",
+            hex(&info.log_id),
+            info.first_seq_id,
+            info.end_seq_id,
+            info.data_end,
+            info.salt,
+            count(info.streams)
         ),
         Inspected::IndexStream { stream, first_log_offset, frames } => {
             let positions = frames.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
             writeln!(out, "stream {stream} from log_offset {first_log_offset}, frames at {positions}")
         }
-        Inspected::Checkpoint(facts) => writeln!(
+        Inspected::Checkpoint(info) => writeln!(
             out,
-            "checkpoint {} of log {}: next SeqId {}, recovery starts in segment {} at {}, {}, {}, {} streams, \
-             {} cursors, purges, freed ranges and producers",
-            facts.generation,
-            hex(&facts.log_id),
-            facts.next_seq_id,
-            facts.scan_segment,
-            facts.scan_position,
-            if facts.clean { "closed" } else { "not closed" },
-            utc(facts.unix_micros),
-            count(facts.streams),
-            count(facts.controls)
+            "checkpoint {} of log {}: next SeqId {}, recovery starts in segment {} at {}, {}, {}, {} \
+             streams, {} control records",
+            info.generation,
+            hex(&info.log_id),
+            info.next_seq_id,
+            info.scan_segment,
+            info.scan_position,
+            if info.clean { "closed" } else { "not closed" },
+            utc(info.unix_micros),
+            count(info.streams),
+            count(info.controls)
         ),
         Inspected::CheckpointControl(control) => writeln!(out, "{control}"),
         Inspected::CheckpointSegment(base) => writeln!(out, "segment from SeqId {base}"),
@@ -127,88 +130,92 @@ fn text(item: &Inspected, records: bool, out: &mut Output) -> Result<(), CliErro
             stream.last_seq_id
         ),
         Inspected::Other { bytes, written, head } => {
-            write!(out, "no segment, index or checkpoint: {bytes} bytes, {written} of them not zero")?;
-            if head.is_empty() { writeln!(out) } else { writeln!(out, "; the first ones are {}", hex(head)) }
+            write!(out, "not a segment, index or checkpoint: {bytes} bytes ({written} nonzero)")?;
+            if head.is_empty() { writeln!(out) } else { writeln!(out, ", starting with {}", hex(head)) }
         }
         other => writeln!(out, "{other:?}"),
     }
 }
 
-fn frame(facts: &FrameFacts, records: bool, out: &mut Output) -> Result<(), CliError> {
-    let number = facts.record_bytes.len() as u64;
-    let (seq, offset) = (facts.first_seq_id.0, facts.first_log_offset.0);
-    let (position, time) = (facts.position, utc(facts.unix_micros));
-    let committed = if facts.committed_when_written { ", committed when written" } else { "" };
-    let (durable, size) = (facts.durable_upto, facts.bytes);
+fn print_frame(info: &FrameFacts, records: bool, out: &mut Output) -> Result<(), CliError> {
+    let record_count = info.record_bytes.len() as u64;
+    let (seq, offset) = (info.first_seq_id.0, info.first_log_offset.0);
+    let (position, time) = (info.position, utc(info.unix_micros));
+    let committed = if info.committed_when_written { ", committed when written" } else { "" };
+    let (durable, size) = (info.durable_upto, info.bytes);
     let state = format!("durable up to {durable}, {time}, {size} bytes{committed}");
-    let (last, last_offset) = (seq + number.saturating_sub(1), offset + number.saturating_sub(1));
-    match facts.kind {
+    let (last, last_offset) = (seq + record_count.saturating_sub(1), offset + record_count.saturating_sub(1));
+    match info.kind {
         FrameKind::Witness => {
-            writeln!(out, "{position:>12}  witness: all before SeqId {seq} is durable, {time}")?;
+            writeln!(out, "{position:>12}  witness: records before SeqId {seq} are durable, {time}")?;
         }
         FrameKind::Control => {
-            let plural = if number == 1 { "" } else { "s" };
-            writeln!(out, "{position:>12}  control: {number} record{plural} from SeqId {seq} on, {state}")?;
+            writeln!(
+                out,
+                "{position:>12}  control: {} from SeqId {seq}, {state}",
+                quantity(record_count, "record")
+            )?;
         }
         _ => writeln!(
             out,
-            "{position:>12}  batch: SeqIds {seq} to {last}, stream {} log_offsets {offset} to {last_offset}, {state}",
-            facts.stream
+            "{position:>12}  batch: SeqIds {seq} to {last}, stream {} log_offsets {offset} to \
+             {last_offset}, {state}",
+            info.stream
         )?,
     }
-    for (seq_id, control) in &facts.controls {
+    for (seq_id, control) in &info.controls {
         writeln!(out, "{:>12}  SeqId {seq_id}: {control}", "")?;
     }
-    if let Some(note) = &facts.note {
+    if let Some(note) = &info.note {
         writeln!(out, "{:>12}  {note}", "")?;
     }
-    for (seq_id, len) in (seq..).zip(&facts.record_bytes).filter(|_| records) {
+    for (seq_id, len) in (seq..).zip(&info.record_bytes).filter(|_| records) {
         writeln!(out, "{:>12}  record: SeqId {seq_id}, {len} bytes", "")?;
     }
-    for bad in &facts.damaged {
-        let (position, seq_id) = (bad.position, seq + u64::from(bad.number));
-        let (expected, found) = (&bad.expected, &bad.found);
-        writeln!(out, "{position:>12}  DAMAGED record: SeqId {seq_id}, expected {expected}, found {found}")?;
+    for error in &info.damaged {
+        let (position, seq_id) = (error.position, seq + u64::from(error.number));
+        let (expected, found) = (&error.expected, &error.found);
+        writeln!(out, "{position:>12}  CORRUPT record: SeqId {seq_id}, expected {expected}, found {found}")?;
     }
-    if let Some(bad) = &facts.damaged_note {
-        let (position, expected, found) = (bad.position, &bad.expected, &bad.found);
-        writeln!(out, "{position:>12}  DAMAGED producer note: expected {expected}, found {found}")?;
+    if let Some(error) = &info.damaged_note {
+        let (position, expected, found) = (error.position, &error.expected, &error.found);
+        writeln!(out, "{position:>12}  CORRUPT producer sequence: expected {expected}, found {found}")?;
     }
     Ok(())
 }
 
-fn object(item: &Inspected, records: bool) -> Value {
+fn to_json(item: &Inspected, records: bool) -> Value {
     match item {
-        Inspected::Segment(facts) => json!({
-            "type": "segment", "log_id": hex(&facts.log_id), "first_seq_id": facts.first_seq_id.0,
-            "durable_upto": facts.durable_upto.0, "unix_micros": facts.unix_micros, "salt": facts.salt,
-            "rewritten": facts.rewritten, "end_seq_id": facts.end_seq_id.map(|end| end.0),
-            "file_bytes": facts.file_bytes,
+        Inspected::Segment(info) => json!({
+            "type": "segment", "log_id": hex(&info.log_id), "first_seq_id": info.first_seq_id.0,
+            "durable_upto": info.durable_upto.0, "unix_micros": info.unix_micros, "salt": info.salt,
+            "rewritten": info.rewritten, "end_seq_id": info.end_seq_id.map(|end| end.0),
+            "file_bytes": info.file_bytes,
         }),
-        Inspected::Frame(facts) => frame_object(facts, records),
+        Inspected::Frame(info) => frame_to_json(info, records),
         Inspected::Damage { position, expected, found, next_valid } => json!({
-            "type": "damage", "position": position, "expected": expected, "found": found, "next_valid": next_valid,
+            "type": "corruption", "position": position, "expected": expected, "found": found, "next_valid": next_valid,
         }),
         Inspected::Unused { position, bytes, written } => json!({
             "type": "unused", "position": position, "bytes": bytes, "written": written,
         }),
-        Inspected::Index(facts) => json!({
-            "type": "index", "log_id": hex(&facts.log_id), "first_seq_id": facts.first_seq_id.0,
-            "end_seq_id": facts.end_seq_id.0, "data_end": facts.data_end, "salt": facts.salt,
-            "streams": facts.streams,
+        Inspected::Index(info) => json!({
+            "type": "index", "log_id": hex(&info.log_id), "first_seq_id": info.first_seq_id.0,
+            "end_seq_id": info.end_seq_id.0, "data_end": info.data_end, "salt": info.salt,
+            "streams": info.streams,
         }),
         Inspected::IndexStream { stream, first_log_offset, frames } => json!({
             "type": "index_stream", "stream": stream.to_string(), "first_log_offset": first_log_offset.0,
             "frames": frames,
         }),
-        Inspected::Checkpoint(facts) => json!({
-            "type": "checkpoint", "log_id": hex(&facts.log_id), "generation": facts.generation,
-            "next_seq_id": facts.next_seq_id.0, "scan_segment": facts.scan_segment.0,
-            "scan_position": facts.scan_position, "unix_micros": facts.unix_micros, "clean": facts.clean,
-            "streams": facts.streams, "controls": facts.controls,
+        Inspected::Checkpoint(info) => json!({
+            "type": "checkpoint", "log_id": hex(&info.log_id), "generation": info.generation,
+            "next_seq_id": info.next_seq_id.0, "scan_segment": info.scan_segment.0,
+            "scan_position": info.scan_position, "unix_micros": info.unix_micros, "clean": info.clean,
+            "streams": info.streams, "controls": info.controls,
         }),
         Inspected::CheckpointControl(control) => {
-            with(control_object(control), [("type", json!("checkpoint_control"))])
+            with_fields(control_to_json(control), [("type", json!("checkpoint_control"))])
         }
         Inspected::CheckpointSegment(base) => json!({ "type": "checkpoint_segment", "first_seq_id": base.0 }),
         Inspected::CheckpointStream(stream) => json!({
@@ -219,86 +226,90 @@ fn object(item: &Inspected, records: bool) -> Value {
         Inspected::Other { bytes, written, head } => json!({
             "type": "other", "bytes": bytes, "written": written, "head": hex(head),
         }),
-        other => json!({ "type": "other", "shown": format!("{other:?}") }),
+        other => json!({ "type": "other", "debug": format!("{other:?}") }),
     }
 }
 
-fn frame_object(facts: &FrameFacts, records: bool) -> Value {
-    let damaged = facts.damaged.iter().map(|bad| {
+fn frame_to_json(info: &FrameFacts, records: bool) -> Value {
+    let corrupt = info.damaged.iter().map(|error| {
         json!({
-            "seq_id": facts.first_seq_id.0 + u64::from(bad.number), "position": bad.position,
-            "expected": bad.expected, "found": bad.found,
+            "seq_id": info.first_seq_id.0 + u64::from(error.number), "position": error.position,
+            "expected": error.expected, "found": error.found,
         })
     });
-    let kind = match facts.kind {
+    let kind = match info.kind {
         FrameKind::Witness => "witness",
         FrameKind::Control => "control",
         _ => "batch",
     };
-    let batch = facts.kind == FrameKind::Batch;
+    let is_batch = info.kind == FrameKind::Batch;
     let object = json!({
-        "type": kind, "position": facts.position, "bytes": facts.bytes,
-        "stream": batch.then(|| facts.stream.to_string()), "first_seq_id": facts.first_seq_id.0,
-        "records": facts.record_bytes.len(), "first_log_offset": batch.then_some(facts.first_log_offset.0),
-        "durable_upto": facts.durable_upto.0, "committed_when_written": facts.committed_when_written,
-        "unix_micros": facts.unix_micros, "damaged": damaged.collect::<Vec<_>>(),
+        "type": kind, "position": info.position, "bytes": info.bytes,
+        "stream": is_batch.then(|| info.stream.to_string()), "first_seq_id": info.first_seq_id.0,
+        "records": info.record_bytes.len(), "first_log_offset": is_batch.then_some(info.first_log_offset.0),
+        "durable_upto": info.durable_upto.0, "committed_when_written": info.committed_when_written,
+        "unix_micros": info.unix_micros, "corrupt": corrupt.collect::<Vec<_>>(),
     });
-    let controls = facts.controls.iter();
-    let controls = controls.map(|(id, control)| with(control_object(control), [("seq_id", json!(id.0))]));
-    let lengths = records.then(|| ("record_bytes", json!(facts.record_bytes)));
-    let controls = (facts.kind == FrameKind::Control).then(|| ("controls", controls.collect()));
-    let note = facts.note.as_ref();
+    let controls = info.controls.iter();
+    let controls =
+        controls.map(|(id, control)| with_fields(control_to_json(control), [("seq_id", json!(id.0))]));
+    let lengths = records.then(|| ("record_bytes", json!(info.record_bytes)));
+    let controls = (info.kind == FrameKind::Control).then(|| ("controls", controls.collect()));
+    let note = info.note.as_ref();
     let producer = note.map(|note| ("producer", json!(note.producer.to_string())));
     let sequence = note.map(|note| ("sequence", json!(note.sequence)));
-    let damaged_note = facts.damaged_note.as_ref().map(|bad| {
-        ("damaged_note", json!({ "position": bad.position, "expected": bad.expected, "found": bad.found }))
+    let corrupt_sequence = info.damaged_note.as_ref().map(|error| {
+        (
+            "corrupt_producer_sequence",
+            json!({ "position": error.position, "expected": error.expected, "found": error.found }),
+        )
     });
-    with(object, [lengths, controls, producer, sequence, damaged_note].into_iter().flatten())
+    with_fields(object, [lengths, controls, producer, sequence, corrupt_sequence].into_iter().flatten())
 }
 
-/// The object with more fields.
-fn with(object: Value, more: impl IntoIterator<Item = (&'static str, Value)>) -> Value {
+/// Adds fields to a JSON object.
+fn with_fields(object: Value, extra: impl IntoIterator<Item = (&'static str, Value)>) -> Value {
     let Value::Object(mut fields) = object else { return object };
-    fields.extend(more.into_iter().map(|(name, value)| (name.to_owned(), value)).collect::<Map<_, _>>());
+    fields.extend(extra.into_iter().map(|(name, value)| (name.to_owned(), value)));
     Value::Object(fields)
 }
 
-fn control_object(control: &ControlFacts) -> Value {
-    let cursor = |what: &str, cursor: &Cursor| {
+fn control_to_json(control: &ControlFacts) -> Value {
+    let cursor = |action: &str, cursor: &Cursor| {
         json!({
-            "what": what, "stream": cursor.stream.to_string(), "cursor": cursor.name,
+            "action": action, "stream": cursor.stream.to_string(), "cursor": cursor.name,
             "at_seq_id": cursor.seq_id.0, "at_log_offset": cursor.log_offset.0,
         })
     };
-    let purge = |what: &str, stream: &StreamId, upto: &PurgePoint| {
+    let purge = |action: &str, stream: &StreamId, upto: &PurgePoint| {
         json!({
-            "what": what, "stream": stream.to_string(), "upto_seq_id": upto.seq_id.0,
+            "action": action, "stream": stream.to_string(), "upto_seq_id": upto.seq_id.0,
             "upto_log_offset": upto.log_offset.0,
         })
     };
     match control {
-        ControlFacts::Advanced(at) => cursor("advanced", at),
-        ControlFacts::RolledBack(at) => cursor("rolled back", at),
+        ControlFacts::Advanced(target) => cursor("advanced", target),
+        ControlFacts::RolledBack(target) => cursor("rolled back", target),
         ControlFacts::Dropped { stream, name } => {
-            json!({ "what": "dropped", "stream": stream.to_string(), "cursor": name })
+            json!({ "action": "dropped", "stream": stream.to_string(), "cursor": name })
         }
         ControlFacts::Purged { stream, upto } => purge("purged", stream, upto),
         ControlFacts::Deleted { stream, upto } => purge("deleted", stream, upto),
         ControlFacts::Named { stream, name } => {
-            json!({ "what": "named", "stream": stream.to_string(), "name": name })
+            json!({ "action": "named", "stream": stream.to_string(), "name": name })
         }
         ControlFacts::Freed(freed) => {
-            json!({ "what": "freed", "first_seq_id": freed.start().0, "last_seq_id": freed.end().0 })
+            json!({ "action": "freed", "first_seq_id": freed.start().0, "last_seq_id": freed.end().0 })
         }
         ControlFacts::Produced { note, stream, first_seq_id, first_log_offset, records } => json!({
-            "what": "produced", "producer": note.producer.to_string(), "sequence": note.sequence,
+            "action": "produced", "producer": note.producer.to_string(), "sequence": note.sequence,
             "stream": stream.to_string(), "first_seq_id": first_seq_id.0,
             "first_log_offset": first_log_offset.0, "records": records,
         }),
         ControlFacts::Forked { stream, source, seq_id, log_offset } => json!({
-            "what": "forked", "stream": stream.to_string(), "source": source.to_string(),
+            "action": "forked", "stream": stream.to_string(), "source": source.to_string(),
             "upto_seq_id": seq_id.0, "upto_log_offset": log_offset.0,
         }),
-        other => json!({ "what": other.to_string() }),
+        other => json!({ "action": other.to_string() }),
     }
 }

@@ -1,4 +1,4 @@
-//! `repair`: removes the damage from a log, on explicit request only.
+//! The `repair` command.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,45 +10,45 @@ use stratalog::storage::DiskStorage;
 
 use super::verify;
 use crate::error::{CliError, Exit};
-use crate::formatting::{count, counted, printable};
-use crate::log_directory::{self, PlainLogArgs};
+use crate::formatting::{count, escape_control, quantity};
+use crate::log_directory::{self, LogArgs};
 use crate::output::Output;
 
-/// Repair a damaged log, without the records that the damage destroyed.
+/// Repair a corrupt log by removing the records that cannot be read.
 ///
-/// All other records keep their SeqIds and log_offsets. Everything that is replaced or cut is kept
-/// in files that end in `.aside`. Without --yes the command shows what it would do and changes
-/// nothing; the exit code is then 4 if there is anything to do.
+/// All other records keep their SeqIds and log offsets. Replaced or truncated data is saved in .aside
+/// files. Without --yes, this is a dry run that exits with code 4 if a repair is needed.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) log: PlainLogArgs,
-    /// Do it
+    pub(crate) log: LogArgs,
+    /// Repair the log instead of doing a dry run
     #[arg(long)]
     yes: bool,
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
-    log_directory::check_present(&args.log.dir)?;
+    log_directory::check_exists(&args.log.dir)?;
     let storage = Arc::new(DiskStorage::existing(&args.log.dir)?);
     let report = if args.yes { check::repair(storage) } else { check::plan_repair(storage) }?;
-    out.result(args.log.json, &Repaired { report: &report, done: args.yes })?;
-    Ok(if args.yes || report.actions.is_empty() { Exit::Success } else { Exit::Damaged })
+    out.result(args.log.json, &Summary { report: &report, done: args.yes })?;
+    Ok(if args.yes || report.actions.is_empty() { Exit::Success } else { Exit::Corrupt })
 }
 
-struct Repaired<'a> {
+struct Summary<'a> {
     report: &'a RepairReport,
-    /// False: the report is a plan.
+    /// `false` for a dry run.
     done: bool,
 }
 
-impl Serialize for Repaired<'_> {
+impl Serialize for Summary<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let report = self.report;
-        let actions = report.actions.iter().map(|action| json!({ "file": action.file, "what": action.what }));
+        let actions =
+            report.actions.iter().map(|action| json!({ "file": action.file, "action": action.what }));
         let lost = report.lost.iter().map(|ids| [ids.start().0, ids.end().0]);
         let object = json!({
-            "done": self.done, "actions": actions.collect::<Vec<_>>(), "kept_aside": report.copied_aside,
+            "done": self.done, "actions": actions.collect::<Vec<_>>(), "quarantined": report.copied_aside,
             "lost": lost.collect::<Vec<_>>(), "lost_records": report.lost_records,
             "last_seq_id": report.last_seq_id.0, "findings": verify::findings(&report.findings),
         });
@@ -56,27 +56,32 @@ impl Serialize for Repaired<'_> {
     }
 }
 
-impl fmt::Display for Repaired<'_> {
+impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let report = self.report;
         for finding in report.findings.iter().filter(|finding| finding.severity > Severity::Note) {
-            writeln!(f, "{}", printable(&finding.to_string()))?;
+            writeln!(f, "{}", escape_control(&finding.to_string()))?;
         }
         if report.actions.is_empty() {
             return writeln!(f, "nothing to repair; nothing was changed");
         }
-        let (head, lost) = if self.done { ("done:", "lost") } else { ("would be done:", "would be lost") };
-        writeln!(f, "{head}")?;
+        let (heading, lost) =
+            if self.done { ("completed actions:", "lost") } else { ("planned actions:", "would be lost") };
+        writeln!(f, "{heading}")?;
         for action in &report.actions {
             writeln!(f, "  {}: {}", action.file, action.what)?;
         }
         for ids in &report.lost {
             writeln!(f, "{lost}: SeqIds {} to {}", ids.start(), ids.end())?;
         }
-        let (records, last) = (counted(report.lost_records, "record"), count(report.last_seq_id.0));
+        let (records, last) = (quantity(report.lost_records, "record"), count(report.last_seq_id.0));
         match self.done {
-            true => writeln!(f, "lost {records}; the newest SeqId is {last}, and no SeqId is reused"),
-            false => writeln!(f, "{records} would be lost; nothing was changed: --yes does it"),
+            true => {
+                writeln!(f, "lost {records}; the last SeqId is {last}, and lost SeqIds will not be reused")
+            }
+            false => {
+                writeln!(f, "{records} would be lost; nothing was changed; pass --yes to repair the log")
+            }
         }
     }
 }

@@ -1,25 +1,25 @@
-//! `restore`: a log from a snapshot.
+//! The `restore` command.
 
 use std::path::PathBuf;
 
 use stratalog::SnapshotOptions;
 
-use super::snapshot::{Copied, copy};
+use super::snapshot::{CopySummary, copy};
 use crate::error::{CliError, Exit};
 use crate::log_directory;
 use crate::output::Output;
 
-/// Make a log from a snapshot, which stays as it is.
+/// Restore a log from a snapshot.
 ///
-/// The directory must be a new or an empty one: nothing is ever restored over a log. The log has the records, numbers,
-/// cursors and purges of the snapshot, and gets an id of its own when it is first written to. An interrupted run leaves
-/// a directory that is not a log; the next run continues it. A damaged or incomplete snapshot is refused.
+/// The destination must be new or empty, and the snapshot is not modified. The restored log has the same
+/// records, SeqIds, cursors and purge points, and is assigned a new ID when first written to. If the
+/// restore is interrupted, run it again to resume. Corrupt or incomplete snapshots are rejected.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The directory of the snapshot
+    /// Snapshot directory
     #[arg(value_name = "SNAPSHOT")]
     snapshot: PathBuf,
-    /// The directory of the log
+    /// Destination directory
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: PathBuf,
     /// Print one JSON object instead of text
@@ -28,9 +28,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
-    let snapshot = log_directory::open_to_read(&args.snapshot).map_err(|e| e.in_directory(&args.snapshot))?;
+    let snapshot =
+        log_directory::open_read_only(&args.snapshot).map_err(|e| e.in_directory(&args.snapshot))?;
     let report = copy(&snapshot, &args.dir, SnapshotOptions::new().only_new())
         .map_err(|e| e.in_directory(&args.snapshot))?;
-    out.result(args.json, &Copied { directory: &args.dir, report })?;
+    out.result(args.json, &CopySummary { directory: &args.dir, report })?;
     Ok(Exit::Success)
 }

@@ -1,4 +1,4 @@
-//! `stratalog serve`: the log service, which is a program of its own.
+//! The `serve` command, which runs the separate `stratalogd` binary.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -9,9 +9,9 @@ use crate::error::{CliError, Exit};
 
 const PROGRAM: &str = "stratalogd";
 
-/// Serve a log to other processes over gRPC, as Chroma's log service
+/// Serve a log over gRPC, compatible with Chroma's log service.
 ///
-/// Starts `stratalogd` with these arguments; `stratalog serve --help` shows them.
+/// Runs `stratalogd` with the given arguments. See `stratalog serve --help`.
 #[derive(Debug, clap::Args)]
 #[command(disable_help_flag = true)]
 pub(crate) struct Args {
@@ -20,13 +20,12 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<Exit, CliError> {
-    // Beside this program, or wherever programs are.
-    let beside = std::env::current_exe().ok().map(|this| this.with_file_name(PROGRAM));
-    let program = beside.filter(|program| program.is_file()).unwrap_or_else(|| PathBuf::from(PROGRAM));
+    // Prefer the binary installed next to this one, and fall back to PATH.
+    let sibling = std::env::current_exe().ok().map(|exe| exe.with_file_name(PROGRAM));
+    let program = sibling.filter(|program| program.is_file()).unwrap_or_else(|| PathBuf::from(PROGRAM));
     let error = Command::new(&program).args(&args.arguments).exec();
-    Err(CliError::new(
-        Exit::Failed,
-        format!("serve: expected the program {PROGRAM} beside this one or in PATH: {error}"),
-    )
+    Err(CliError::failed(format!(
+        "failed to run {PROGRAM}, which must be next to stratalog or in PATH: {error}"
+    ))
     .help("install it: cargo install --path src/service"))
 }

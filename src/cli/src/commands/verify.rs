@@ -1,4 +1,4 @@
-//! `verify`: reads every byte of every file of a log and lists all damage.
+//! The `verify` command.
 
 use std::fmt;
 
@@ -7,82 +7,85 @@ use serde_json::{Value, json};
 use stratalog::check::{self, Finding, Severity, VerifyReport};
 use stratalog::storage::DiskStorage;
 
-use super::ingest::ingest_state;
+use super::ingest::state;
 use crate::error::{CliError, Exit};
-use crate::formatting::{bytes, count, counted, printable};
-use crate::log_directory::{self, PlainLogArgs};
+use crate::formatting::{bytes, count, escape_control, quantity};
+use crate::log_directory::{self, LogArgs};
 use crate::output::Output;
-use crate::progress::Progress;
+use crate::progress;
 
-/// Read every byte of every file and list all damage, with positions.
+/// Check every file in a log for corruption.
 ///
-/// Writes nothing, takes no lock, and may run while a writer works. A torn last commit is not
-/// damage. The exit code is 4 if anything is damaged.
+/// This command is read-only and can run alongside a writer. An incomplete final write left by a crash is
+/// not corruption. Exits with code 4 if corruption is found.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) log: PlainLogArgs,
+    pub(crate) log: LogArgs,
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
-    log_directory::check_present(&args.log.dir)?;
+    log_directory::check_exists(&args.log.dir)?;
     log_directory::check_readable(&args.log.dir)?;
     let storage = DiskStorage::existing(&args.log.dir)?;
-    let bar = Progress::new("{bar:10} {bytes}/{total_bytes} read, {eta} left", Some(0));
-    let verified = check::verify(&storage, &mut |progress| {
-        bar.set_total(progress.total);
+    let bar = progress::start("{bar:10} {bytes}/{total_bytes} read, {eta} left", Some(0));
+    let result = check::verify(&storage, &mut |progress| {
+        bar.set_length(progress.total);
         bar.set_position(progress.done);
     });
     drop(bar);
-    let mut report = verified?;
-    // A file of this program, not of the log.
-    report.findings.retain(|finding| finding.file != ingest_state::FILE);
-    out.result(args.log.json, &Verified(&report))?;
+    let mut report = result?;
+    // The library does not recognize the CLI's state file.
+    report.findings.retain(|finding| finding.file != state::FILE);
+    out.result(args.log.json, &Summary(&report))?;
     if report.is_clean() {
         return Ok(Exit::Success);
     }
-    let found = |severity| report.findings.iter().filter(|finding| finding.severity == severity).count();
-    let message = match (found(Severity::Damage), found(Severity::Rebuilt)) {
-        (0, files) => format!("{files} files are damaged; no record is lost, a repair rebuilds them"),
-        (damage, files) if damage + files == 1 => "one place is damaged".to_owned(),
-        (damage, files) => format!("{} places are damaged", damage + files),
+    let count_findings =
+        |severity| report.findings.iter().filter(|finding| finding.severity == severity).count();
+    let message = match (count_findings(Severity::Damage), count_findings(Severity::Rebuilt)) {
+        (0, files) => format!("found {}; no records were lost", quantity(files as u64, "corrupt file")),
+        (regions, files) => format!("found corruption in {}", quantity((regions + files) as u64, "location")),
     };
-    Err(CliError::new(Exit::Damaged, message).help_run("repair", "shows what a repair would do"))
+    Err(CliError::new(Exit::Corrupt, message).suggest("repair", "shows what a repair would do"))
 }
 
-struct Verified<'a>(&'a VerifyReport);
+struct Summary<'a>(&'a VerifyReport);
 
-impl Serialize for Verified<'_> {
+impl Serialize for Summary<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let report = self.0;
-        let object = json!({
+        let value = json!({
             "clean": report.is_clean(), "files": report.files, "bytes": report.bytes,
             "segments": report.segments, "frames": report.frames, "records": report.records,
             "last_seq_id": report.last_seq_id.0, "durable": report.durable.0,
             "findings": findings(&report.findings),
         });
-        object.serialize(serializer)
+        value.serialize(serializer)
     }
 }
 
-impl fmt::Display for Verified<'_> {
+impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let report = self.0;
-        let files = counted(report.files, "file");
-        let segments = counted(report.segments, "segment");
-        let (frames, records) = (counted(report.frames, "frame"), counted(report.records, "record"));
-        let (read, last, durable) =
+        let files = quantity(report.files, "file");
+        let segments = quantity(report.segments, "segment");
+        let (frames, records) = (quantity(report.frames, "frame"), quantity(report.records, "record"));
+        let (size, last, durable) =
             (bytes(report.bytes), count(report.last_seq_id.0), count(report.durable.0));
-        writeln!(f, "{read} in {files}: {segments} with {frames} and {records}")?;
-        writeln!(f, "newest SeqId {last}, durable up to SeqId {durable}")?;
-        report.findings.iter().try_for_each(|finding| writeln!(f, "{}", printable(&finding.to_string())))?;
-        if report.is_clean() { writeln!(f, "no damage") } else { Ok(()) }
+        writeln!(f, "{size} in {files}: {segments} with {frames} and {records}")?;
+        writeln!(f, "last SeqId {last}, durable up to SeqId {durable}")?;
+        report
+            .findings
+            .iter()
+            .try_for_each(|finding| writeln!(f, "{}", escape_control(&finding.to_string())))?;
+        if report.is_clean() { writeln!(f, "no corruption found") } else { Ok(()) }
     }
 }
 
-/// The findings as JSON.
+/// Converts findings to JSON.
 pub(super) fn findings(findings: &[Finding]) -> Vec<Value> {
-    let object = |finding: &Finding| {
+    let value = |finding: &Finding| {
         let ids = finding.seq_ids.as_ref();
         json!({
             "severity": finding.severity.as_str(), "file": finding.file, "position": finding.position,
@@ -91,5 +94,5 @@ pub(super) fn findings(findings: &[Finding]) -> Vec<Value> {
             "remedy": finding.remedy,
         })
     };
-    findings.iter().map(object).collect()
+    findings.iter().map(value).collect()
 }

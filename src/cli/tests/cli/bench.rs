@@ -1,16 +1,16 @@
 //! `bench`: its report is whole, and what it worked in is gone afterwards. How fast anything is, is
 //! no matter here.
 
-use crate::program::*;
+use crate::support::*;
 use serde_json::Value;
 
-fn names(place: &Place, dir: &str) -> Vec<String> {
+fn names(place: &TestDir, dir: &str) -> Vec<String> {
     files(&place.path(dir)).into_keys().collect()
 }
 
-fn directory(place: &Place) -> String {
+fn directory(place: &TestDir) -> String {
     std::fs::create_dir(place.path("disk")).unwrap();
-    place.shown("disk")
+    place.arg("disk")
 }
 
 fn number(value: &Value, name: &str) -> f64 {
@@ -45,10 +45,10 @@ fn check_side(side: &Value, timed: bool, durable: bool) {
 
 #[test]
 fn the_report_has_every_figure_and_the_directory_is_left_as_it_was() {
-    let place = Place::new();
+    let place = TestDir::new();
     let dir = directory(&place);
     place.file("disk/mine", b"stays");
-    let html = place.shown("report.html");
+    let html = place.arg("report.html");
     place.file("report.html", &vec![b'x'; 1 << 20]);
     let line = format!("bench --dir {dir} --seconds 1 --producers 4,2,4 --record-bytes 300");
     let report = run(&format!("{line} --json --html {html}")).json();
@@ -138,7 +138,7 @@ fn check_page(page: &str, works: &[&str]) {
 
 #[test]
 fn the_text_says_what_limits_the_log_and_keep_keeps_the_files() {
-    let place = Place::new();
+    let place = TestDir::new();
     let dir = directory(&place);
     let ran = run(&format!("bench --dir {dir} --seconds 1 --producers 2 --keep"));
     assert!(ran.stderr.contains("note: the files are in "), "{}", ran.stderr);
@@ -150,20 +150,20 @@ fn the_text_says_what_limits_the_log_and_keep_keeps_the_files() {
     assert_eq!(kept.len(), 1, "{kept:?}");
     // Whole logs that were closed.
     for log in ["durable", "unsynced", "read", "closed"] {
-        check_whole(&place.shown(&format!("disk/{}/{log}", kept[0])));
+        assert_intact(&place.arg(&format!("disk/{}/{log}", kept[0])));
     }
     // The next one says that they are there, and leaves them.
     let other = start(&format!("bench --dir {dir} --seconds 600"));
     eventually("a directory of its own", || names(&place, "disk").len() == 2);
     signal(&other, "TERM");
-    let said = Ran::from(other.wait_with_output().unwrap()).refused(1);
+    let said = CliOutput::from(other.wait_with_output().unwrap()).failure(1);
     assert!(said.contains(&kept[0]) && said.contains("interrupted"), "{said}");
     assert_eq!(names(&place, "disk"), kept);
 }
 
 #[test]
 fn an_interrupt_leaves_nothing() {
-    let place = Place::new();
+    let place = TestDir::new();
     let dir = directory(&place);
     let html = place.path("report.html");
     let bench = start(&format!("bench --dir {dir} --seconds 600 --html {}", html.display()));
@@ -173,7 +173,7 @@ fn an_interrupt_leaves_nothing() {
     });
     assert!(html.exists());
     signal(&bench, "INT");
-    let said = Ran::from(bench.wait_with_output().unwrap()).refused(1);
+    let said = CliOutput::from(bench.wait_with_output().unwrap()).failure(1);
     assert!(said.contains("interrupted before all was measured"), "{said}");
     assert_eq!(names(&place, "disk"), Vec::<String>::new());
     assert!(!html.exists(), "half a report is none");
@@ -181,7 +181,7 @@ fn an_interrupt_leaves_nothing() {
 
 #[test]
 fn what_can_not_be_measured_is_refused_with_what_was_expected() {
-    let place = Place::new();
+    let place = TestDir::new();
     let dir = directory(&place);
     for (flags, expected) in [
         ("--seconds 0", "from 1 to 3,600"),
@@ -196,13 +196,13 @@ fn what_can_not_be_measured_is_refused_with_what_was_expected() {
         assert_eq!(ran.code, Some(2), "{flags}: {}", ran.stderr);
         assert!(ran.stderr.contains(expected), "{flags}: {}", ran.stderr);
     }
-    let missing = place.shown("missing");
-    let said = run(&format!("bench --dir {missing}")).refused(2);
+    let missing = place.arg("missing");
+    let said = run(&format!("bench --dir {missing}")).failure(2);
     assert!(said.contains("expected a directory, found nothing"), "{said}");
     let file = place.file("file", b"x");
-    let said = run(&format!("bench --dir {file}")).refused(2);
+    let said = run(&format!("bench --dir {file}")).failure(2);
     assert!(said.contains("expected a directory, found a file"), "{said}");
-    let said = run(&format!("bench --dir {dir} --html {missing}/report.html")).refused(1);
+    let said = run(&format!("bench --dir {dir} --html {missing}/report.html")).failure(1);
     assert!(said.contains("report.html"), "{said}");
     assert_eq!(names(&place, "disk"), Vec::<String>::new());
     assert!(!place.path("missing").exists());
@@ -210,10 +210,10 @@ fn what_can_not_be_measured_is_refused_with_what_was_expected() {
 
 #[test]
 fn a_log_is_no_place_for_it() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 30);
+    let place = TestDir::new();
+    let dir = two_collections(&place, 30);
     let before = files(&place.path("log"));
-    let said = run(&format!("bench --dir {dir} --seconds 1")).refused(2);
+    let said = run(&format!("bench --dir {dir} --seconds 1")).failure(2);
     assert!(said.contains("expected a directory without a log"), "{said}");
     assert_eq!(files(&place.path("log")), before);
 }

@@ -1,91 +1,177 @@
-//! `fork`: a collection is branched, and each branch goes its own way.
+//! The `fork` command. Set `KILLS` to run more crash rounds.
 
-use crate::program::*;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Instant;
+
+use stratalog::{Batch, Log, Options, Record, StreamId};
+
+use crate::support::*;
 
 #[test]
-fn a_collection_is_branched_and_outlives_the_one_it_came_from() {
-    let place = Place::new();
-    let dir = place.shown("log");
+fn fork_outlives_its_source() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
     let line =
         |id: &str| format!("{{\"id\":\"{id}\",\"operation\":\"ADD\",\"document\":\"text of {id}\"}}\n");
     let ingest = |collection: &str, id: &str| {
-        run_with(&format!("ingest --dir {dir} --collection {collection}"), line(id).as_bytes()).fine();
+        run_with(&format!("ingest --dir {dir} --collection {collection}"), line(id).as_bytes()).success();
     };
     let cat = |collection: &str| {
-        let text = run(&format!("cat --dir {dir} --collection {collection} --fields id,log_offset")).fine();
+        let text =
+            run(&format!("cat --dir {dir} --collection {collection} --fields id,log_offset")).success();
         String::from_utf8(text).unwrap().lines().map(str::to_owned).collect::<Vec<_>>()
     };
     ["a", "b", "c"].iter().for_each(|id| ingest("draft", id));
-    let forked = run(&format!("fork --dir {dir} --collection draft --to published --offset 2 --json")).json();
-    assert_eq!((forked["records"].as_u64(), forked["last_log_offset"].as_u64()), (Some(2), Some(3)));
-    run(&format!("fork --dir {dir} --collection draft --to published")).refused(1);
+    let summary =
+        run(&format!("fork --dir {dir} --collection draft --to published --offset 2 --json")).json();
+    assert_eq!((summary["records"].as_u64(), summary["last_log_offset"].as_u64()), (Some(2), Some(3)));
+    run(&format!("fork --dir {dir} --collection draft --to published")).failure(1);
     let shared = cat("draft")[1..].to_vec();
     assert_eq!((cat("published"), shared.len()), (shared.clone(), 2));
     ingest("draft", "d");
     ingest("published", "e");
-    run(&format!("delete --dir {dir} --collection draft --yes")).fine();
-    run(&format!("compact --dir {dir}")).fine();
-    let left = cat("published");
-    assert_eq!((&left[..2], left.len()), (&shared[..], 3));
-    run(&format!("verify --dir {dir}")).fine();
-    let stat = run(&format!("stat --dir {dir} --streams")).fine();
+    run(&format!("delete --dir {dir} --collection draft --yes")).success();
+    run(&format!("compact --dir {dir}")).success();
+    let remaining = cat("published");
+    assert_eq!((&remaining[..2], remaining.len()), (&shared[..], 3));
+    run(&format!("verify --dir {dir}")).success();
+    let stat = run(&format!("stat --dir {dir} --streams")).success();
     assert!(String::from_utf8(stat).unwrap().contains("published"));
 }
 
 fn ingest(dir: &str, collection: &str, ids: std::ops::Range<u32>) {
-    run_with(&format!("ingest --dir {dir} --collection {collection}"), &numbered(ids)).fine();
+    run_with(&format!("ingest --dir {dir} --collection {collection}"), &numbered(ids)).success();
 }
 
 #[test]
 fn reads_include_records_inherited_from_a_deleted_collection() {
-    let place = Place::new();
-    let dir = place.shown("log");
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
     ingest(&dir, "a", 0..100);
-    run(&format!("fork --dir {dir} --collection a --to f")).fine();
+    run(&format!("fork --dir {dir} --collection a --to f")).success();
     ingest(&dir, "a", 500..510);
-    run(&format!("delete --dir {dir} --collection a --yes")).fine();
+    run(&format!("delete --dir {dir} --collection a --yes")).success();
     ingest(&dir, "f", 100..105);
 
     for _ in ["before compaction", "after compaction"] {
         for command in [
             "cat --collection f --since 1h",
             "tail --collection f --since 1h",
-            "subscribe --collection f --since 1h --until-idle 200ms",
+            "subscribe --collection f --since 1h --until-idle 1ms",
             "cat",
             "cat --since 1h",
             "tail --since 1h",
             "tail -n 200",
         ] {
             assert_eq!(
-                ids(&run(&format!("{command} --dir {dir}")).fine()),
+                ids(&run(&format!("{command} --dir {dir}")).success()),
                 numbered_ids(0..105),
                 "{command}"
             );
         }
-        run(&format!("compact --dir {dir}")).fine();
+        run(&format!("compact --dir {dir}")).success();
     }
 }
 
 #[test]
 fn piping_cat_into_ingest_reproduces_every_fork() {
-    let place = Place::new();
-    let (dir, copy) = (place.shown("log"), place.shown("copy"));
+    let tmp = TestDir::new();
+    let (dir, copy) = (tmp.arg("log"), tmp.arg("copy"));
     ingest(&dir, "a", 0..10);
-    run(&format!("fork --dir {dir} --collection a --to f --offset 3")).fine();
+    run(&format!("fork --dir {dir} --collection a --to f --offset 3")).success();
     ingest(&dir, "f", 10..15);
-    run(&format!("fork --dir {dir} --collection f --to g --offset 6")).fine();
-    let eighth = seq_ids(&run(&format!("cat --dir {dir} --collection a")).fine())[7];
-    run(&format!("purge --dir {dir} --collection a --to {eighth}")).fine();
+    run(&format!("fork --dir {dir} --collection f --to g --offset 6")).success();
+    let eighth = seq_ids(&run(&format!("cat --dir {dir} --collection a")).success())[7];
+    run(&format!("purge --dir {dir} --collection a --to {eighth}")).success();
 
-    run_with(&format!("ingest --dir {copy}"), &run(&format!("cat --dir {dir}")).fine()).fine();
+    run_with(&format!("ingest --dir {copy}"), &run(&format!("cat --dir {dir}")).success()).success();
     for (name, expected) in [("a", 8..10), ("f", 2..15), ("g", 5..15)] {
         for command in
-            [format!("cat --dir {copy}"), format!("subscribe --dir {dir} --since 1h --until-idle 200ms")]
+            [format!("cat --dir {copy}"), format!("subscribe --dir {dir} --since 1h --until-idle 1ms")]
         {
-            let printed = run(&format!("{command} --collection {name}")).fine();
-            assert_eq!(ids(&printed), numbered_ids(expected.clone()), "{command}, collection {name}");
+            let stdout = run(&format!("{command} --collection {name}")).success();
+            assert_eq!(ids(&stdout), numbered_ids(expected.clone()), "{command}, collection {name}");
         }
     }
     // `f` and `g` share their last records, and each copy counts as a line.
-    assert_eq!(ids(&run(&format!("tail --dir {dir} -n 3")).fine()), ["r13", "r14", "r14"]);
+    assert_eq!(ids(&run(&format!("tail --dir {dir} -n 3")).success()), ["r13", "r14", "r14"]);
+}
+
+const RECORDS: u64 = 200;
+
+/// Returns the records of every non-empty collection.
+fn collections(dir: &Path) -> BTreeMap<String, Vec<Record>> {
+    let log = Log::open_read_only(dir).unwrap();
+    let records = |id| log.stream_reader(id, ..).unwrap().map(Result::unwrap).collect::<Vec<Record>>();
+    let all = log.stream_names().into_iter().map(|(id, name)| (name, records(id)));
+    all.filter(|(_, records)| !records.is_empty()).collect()
+}
+
+fn assert_clean(dir: &Path) {
+    drop(Log::open(dir).unwrap());
+    let names =
+        std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let remaining: Vec<String> =
+        names.filter(|name| name.ends_with(".tmp") || name.ends_with(".aside")).collect();
+    assert!(remaining.is_empty(), "{remaining:?}");
+    assert_intact(dir.to_str().unwrap());
+}
+
+#[test]
+fn killed_fork_is_atomic_and_killed_compaction_loses_no_records() {
+    let kills = env_or("KILLS", 4);
+    let tmp = TestDir::new();
+    let (dir, path) = (tmp.arg("log"), tmp.path("log"));
+    let append = |name: &str, n: u64| {
+        let log = Options::new()
+            .segment_bytes(64 << 10)
+            .durability(stratalog::Durability::Buffered)
+            .open(&path)
+            .unwrap();
+        let stream = log.name_stream(name).unwrap();
+        for k in 0..n {
+            log.append(stream, &Batch::one(&[k as u8; 700])).unwrap();
+        }
+        log.close().unwrap();
+    };
+    append("kept", RECORDS);
+    let mut killed = [0; 2];
+    for round in 0.. {
+        if killed.iter().all(|killed| *killed >= kills) {
+            break;
+        }
+        append("deleted", 50);
+        let mut expected = collections(&path);
+        let fork = format!("fork --dir {dir} --collection kept --to branch{round}");
+        let started = Instant::now();
+        run(&format!("fork --dir {dir} --collection deleted --to other{round}")).success();
+        killed[0] += u32::from(run_and_kill(&fork, started.elapsed()));
+        let branch = StreamId::named(&format!("branch{round}"));
+        if Log::open(&path).unwrap().stream(branch).unwrap().is_none() {
+            run(&fork).success();
+        }
+        let log = Log::open_read_only(&path).unwrap();
+        let forked: Vec<Record> = log.stream_reader(branch, ..).unwrap().map(Result::unwrap).collect();
+        assert!(
+            forked
+                .iter()
+                .map(|record| &record.payload)
+                .eq(expected["kept"].iter().map(|record| &record.payload))
+        );
+        assert_eq!(forked.len() as u64, RECORDS);
+
+        run(&format!("delete --dir {dir} --collection deleted --yes")).success();
+        run(&format!("delete --dir {dir} --collection other{round} --yes")).success();
+        expected.remove("deleted");
+        let started = Instant::now();
+        run(&format!("stat --dir {dir}")).success();
+        let compact = format!("compact --dir {dir}");
+        killed[1] += u32::from(run_and_kill(&compact, 2 * started.elapsed()));
+        let remaining = collections(&path);
+        assert!(expected.iter().all(|(name, records)| remaining.get(name) == Some(records)), "round {round}");
+        assert!(!remaining.contains_key("deleted"));
+        assert_clean(&path);
+    }
+    println!("{} forks and {} compactions killed", killed[0], killed[1]);
 }

@@ -1,53 +1,44 @@
-//! What `ingest` promises: the same log from any form of input, batches in order, bad input named.
+//! The `ingest` command: input formats, ordering and invalid input.
 
 use std::io::Write;
 use std::process::Command;
 
-use crate::program::*;
-
-fn gzip(text: &[u8]) -> Vec<u8> {
-    let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-    packed.write_all(text).unwrap();
-    packed.finish().unwrap()
-}
+use crate::support::*;
 
 fn zstd(text: &[u8]) -> Vec<u8> {
-    ruzstd::encoding::compress_to_vec(text, ruzstd::encoding::CompressionLevel::Fastest)
+    let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
+    encoder.include_checksum(true).unwrap();
+    encoder.write_all(text).unwrap();
+    encoder.finish().unwrap()
 }
 
 #[test]
-fn what_cat_prints_is_ingested_to_the_same_log() {
-    let place = Place::new();
-    let (a, b) = (place.shown("a"), place.shown("b"));
+fn cat_output_round_trips() {
+    let tmp = TestDir::new();
+    let (a, b) = (tmp.arg("a"), tmp.arg("b"));
     let summary = run(&format!("ingest {SAMPLE} --dir {a} --collection papers --json")).json();
     assert_eq!((&summary["records"], &summary["batches"]), (&1000.into(), &10.into()));
     assert!(summary["syncs"].as_u64().unwrap() > 0 && summary["ack_p50_micros"].as_f64().unwrap() > 0.0);
-    let first = run(&format!("cat --dir {a}")).fine();
-    let printed = place.file("printed.jsonl", &first);
-    let ran = run(&format!("ingest {printed} --dir {b} --batch 7"));
-    assert!(
-        ran.stderr.contains("seq_id, log_offset and unix_micros of the input are not kept"),
-        "{}",
-        ran.stderr
-    );
-    ran.fine();
-    let second = run(&format!("cat --dir {b}")).fine();
+    let first = run(&format!("cat --dir {a}")).success();
+    let dump = tmp.file("printed.jsonl", &first);
+    let output = run(&format!("ingest {dump} --dir {b} --batch 7"));
+    assert!(output.stderr.contains("in the input were ignored"), "{}", output.stderr);
+    output.success();
+    let second = run(&format!("cat --dir {b}")).success();
     assert_eq!(first.split(|byte| *byte == b'\n').count(), 1001);
-    assert!(without_times(&first) == without_times(&second), "the second log differs from the first");
+    assert!(strip_timestamps(&first) == strip_timestamps(&second), "the second log differs from the first");
     let line: serde_json::Value =
         serde_json::from_slice(first.split(|byte| *byte == b'\n').next().unwrap()).unwrap();
     assert!(line["unix_micros"].as_i64().unwrap() > 1_600_000_000_000_000, "{line}");
 }
 
 #[test]
-fn plain_gzip_zstd_and_standard_input_make_the_same_log() {
-    let place = Place::new();
+fn all_input_formats_produce_same_log() {
+    let tmp = TestDir::new();
     let text = numbered(0..300);
-    let (head, tail) = text.split_at(text.len() / 2);
-    let split = head.iter().rposition(|byte| *byte == b'\n').unwrap() + 1;
-    let (head, tail) = (&text[..split], &[&text[split..head.len()], tail].concat());
+    let (head, tail) = (&numbered(0..150), &numbered(150..300));
     let empty_skippable = b"\x5a\x2a\x4d\x18\x03\0\0\0abc";
-    let forms: [(&str, Vec<u8>); 6] = [
+    let formats: [(&str, Vec<u8>); 6] = [
         ("plain", text.clone()),
         ("named.txt.gz", text.clone()),
         ("gzip", gzip(&text)),
@@ -56,101 +47,97 @@ fn plain_gzip_zstd_and_standard_input_make_the_same_log() {
         ("zstd.frames", [empty_skippable.as_slice(), &zstd(head), empty_skippable, &zstd(tail)].concat()),
     ];
     let mut logs = Vec::new();
-    for (name, content) in &forms {
-        let file = place.file(name, content);
-        let dir = place.shown(&format!("{name}.log"));
-        run(&format!("ingest {file} --dir {dir}")).fine();
-        logs.push(without_times(&run(&format!("cat --dir {dir}")).fine()));
-        let dir = place.shown(&format!("{name}.piped"));
+    for (name, content) in &formats {
+        let file = tmp.file(name, content);
+        let dir = tmp.arg(&format!("{name}.log"));
+        run(&format!("ingest {file} --dir {dir}")).success();
+        logs.push(strip_timestamps(&run(&format!("cat --dir {dir}")).success()));
+        let dir = tmp.arg(&format!("{name}.piped"));
         let dash = if name.starts_with("gzip") { "-" } else { "" };
-        run_with(&format!("ingest {dash} --dir {dir}"), content).fine();
-        logs.push(without_times(&run(&format!("cat --dir {dir}")).fine()));
+        run_with(&format!("ingest {dash} --dir {dir}"), content).success();
+        logs.push(strip_timestamps(&run(&format!("cat --dir {dir}")).success()));
     }
     assert_eq!(ids(&logs[0]), numbered_ids(0..300));
     assert!(logs.iter().all(|log| *log == logs[0]));
 }
 
 #[test]
-fn several_files_are_read_one_after_the_other() {
-    let place = Place::new();
-    let (one, two, none) = (
-        place.file("one", &numbered(0..5)),
-        place.file("two", &gzip(&numbered(5..9))),
-        place.file("none", b""),
-    );
-    let dir = place.shown("log");
-    run_with(&format!("ingest {one} {none} - {two} --dir {dir}"), &numbered(100..102)).fine();
+fn multiple_inputs_are_read_in_order() {
+    let tmp = TestDir::new();
+    let (plain, gzipped, empty) =
+        (tmp.file("one", &numbered(0..5)), tmp.file("two", &gzip(&numbered(5..9))), tmp.file("none", b""));
+    let dir = tmp.arg("log");
+    run_with(&format!("ingest {plain} {empty} - {gzipped} --dir {dir}"), &numbered(100..102)).success();
     let expected = [numbered_ids(0..5), numbered_ids(100..102), numbered_ids(5..9)].concat();
-    assert_eq!(ids(&run(&format!("cat --dir {dir}")).fine()), expected);
+    assert_eq!(log_ids(&dir), expected);
 }
 
 #[test]
-fn four_producers_keep_the_order_of_the_input() {
-    let place = Place::new();
-    let dir = place.shown("log");
-    let file = place.file("input", &numbered(0..2000));
-    run(&format!("ingest {file} --dir {dir} --producers 4 --batch 3 --durability buffered")).fine();
-    assert_eq!(ids(&run(&format!("cat --dir {dir}")).fine()), numbered_ids(0..2000));
+fn parallel_producers_preserve_input_order() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    let file = tmp.file("input", &numbered(0..2000));
+    run(&format!("ingest {file} --dir {dir} --producers 4 --batch 3 --durability buffered")).success();
+    assert_eq!(log_ids(&dir), numbered_ids(0..2000));
 }
 
 #[test]
 fn collections_may_alternate_from_line_to_line() {
-    let place = Place::new();
-    let dir = place.shown("log");
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
     let names = ["a", "b", "b", "7f000001-0000-4000-8000-00000000002a"];
     let input: String = (0..400u32).map(|n| line(n, names.get(n as usize % 5).copied())).collect();
-    run_with(&format!("ingest --dir {dir} --batch 50"), input.as_bytes()).fine();
-    let all = run(&format!("cat --dir {dir}")).fine();
+    run_with(&format!("ingest --dir {dir} --batch 50"), input.as_bytes()).success();
+    let all = run(&format!("cat --dir {dir}")).success();
     assert_eq!(ids(&all), numbered_ids(0..400));
     for (name, expected) in
         [("a", 80), ("b", 160), ("7f000001-0000-4000-8000-00000000002a", 80), ("default", 80)]
     {
-        let of_one = run(&format!("cat --dir {dir} --collection {name}")).fine();
-        assert_eq!(ids(&of_one).len(), expected, "{name}");
+        let records = run(&format!("cat --dir {dir} --collection {name}")).success();
+        assert_eq!(ids(&records).len(), expected, "{name}");
     }
-    let again = place.shown("again");
-    run_with(&format!("ingest --dir {again}"), &all).fine();
-    assert!(without_times(&run(&format!("cat --dir {again}")).fine()) == without_times(&all));
+    let copy = tmp.arg("again");
+    run_with(&format!("ingest --dir {copy}"), &all).success();
+    assert!(strip_timestamps(&run(&format!("cat --dir {copy}")).success()) == strip_timestamps(&all));
 }
 
 #[test]
-fn a_bad_line_is_named_and_nothing_of_its_batch_is_written() {
-    let place = Place::new();
-    let dir = place.shown("log");
+fn invalid_line_rejects_its_batch() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
     let mut text = numbered(0..34);
     text.extend_from_slice(b"\n{\"id\":\"r34\",\"operation\":\"PUT\"}\n");
     text.extend_from_slice(&numbered(35..100));
-    let file = place.file("input.jsonl", &text);
-    let said = run(&format!("ingest {file} --dir {dir} --batch 10")).refused(3);
-    assert!(said.contains("input.jsonl:36: column 25: operation: expected ADD"), "{said}");
-    assert_eq!(ids(&run(&format!("cat --dir {dir}")).fine()), numbered_ids(0..30));
+    let file = tmp.file("input.jsonl", &text);
+    run(&format!("ingest {file} --dir {dir} --batch 10"))
+        .fails_with(3, "input.jsonl:36: column 25: operation: expected ADD");
+    assert_eq!(log_ids(&dir), numbered_ids(0..30));
 
-    // The line is corrected, and the run goes on as if nothing had happened.
-    let said = run(&format!("ingest {file} --dir {dir}")).refused(2);
-    assert!(said.contains("--resume"), "{said}");
-    place.file("input.jsonl", &numbered(0..100));
-    run(&format!("ingest {file} --dir {dir} --resume")).fine();
-    assert_eq!(ids(&run(&format!("cat --dir {dir}")).fine()), numbered_ids(0..100));
+    // The ingest can be resumed once the line is fixed.
+    run(&format!("ingest {file} --dir {dir}")).fails_with(2, "--resume");
+    tmp.file("input.jsonl", &numbered(0..100));
+    run(&format!("ingest {file} --dir {dir} --resume")).success();
+    assert_eq!(log_ids(&dir), numbered_ids(0..100));
 }
 
 #[test]
-fn after_a_bad_line_in_the_first_batch_nothing_is_left_to_resume() {
-    let place = Place::new();
-    let dir = place.shown("log");
-    run_with(&format!("ingest --dir {dir}"), b"what?\n").refused(3);
-    run_with(&format!("ingest --dir {dir}"), &numbered(0..3)).fine();
-    assert_eq!(ids(&run(&format!("cat --dir {dir}")).fine()), numbered_ids(0..3));
+fn failure_in_first_batch_needs_no_resume() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    run_with(&format!("ingest --dir {dir}"), b"what?\n").failure(3);
+    run_with(&format!("ingest --dir {dir}"), &numbered(0..3)).success();
+    assert_eq!(log_ids(&dir), numbered_ids(0..3));
 }
 
 #[test]
-fn input_that_is_not_what_it_seems_is_refused_by_name() {
-    let place = Place::new();
-    let packed = gzip(&numbered(0..1000));
+fn malformed_input_is_reported_with_location() {
+    let tmp = TestDir::new();
+    let compressed = gzip(&numbered(0..1000));
     let mut flipped = zstd(&numbered(0..1000));
     let middle = flipped.len() / 2;
     flipped[middle] ^= 0x10;
     let inputs: [(&str, Vec<u8>, &str); 6] = [
-        ("cut.gz", packed[..packed.len() / 2].to_vec(), "gzip input"),
+        ("truncated.gz", compressed[..compressed.len() / 2].to_vec(), "gzip input"),
         ("flipped.zst", flipped, "flipped.zst"),
         (
             "latin1",
@@ -166,96 +153,113 @@ fn input_that_is_not_what_it_seems_is_refused_by_name() {
         ("list", b"[{\"id\":\"a\",\"operation\":\"ADD\"}]".to_vec(), "list:1: column 1"),
     ];
     for (name, content, expected) in inputs {
-        let file = place.file(name, &content);
-        let dir = place.shown(&format!("{name}.log"));
-        let said = run(&format!("ingest {file} --dir {dir} --batch 1000000")).refused(3);
-        assert!(said.contains(expected), "{name}: {said}");
-        assert_eq!(run(&format!("cat --dir {dir}")).fine(), b"", "{name}");
+        let file = tmp.file(name, &content);
+        let dir = tmp.arg(&format!("{name}.log"));
+        let stderr = run(&format!("ingest {file} --dir {dir} --batch 1000000")).failure(3);
+        assert!(stderr.contains(expected), "{name}: {stderr}");
+        assert_eq!(run(&format!("cat --dir {dir}")).success(), b"", "{name}");
     }
 }
 
 #[test]
-fn a_line_over_the_limit_is_refused_and_one_below_it_is_taken() {
-    let place = Place::new();
-    let dir = place.shown("log");
+fn truncated_or_corrupt_zstd_is_rejected() {
+    let tmp = TestDir::new();
+    let command = format!("ingest --dir {} --forget-interrupted", tmp.arg("log"));
+    let frame = zstd(&numbered(0..10));
+    for len in [4, frame.len() / 2, frame.len() - 4, frame.len() - 1] {
+        run_with(&command, &frame[..len]).fails_with(3, "zstd input");
+    }
+    // Append a truncated frame, a truncated skippable frame and garbage.
+    for tail in [&frame[..2], &frame[..20], b"\x50\x2a\x4d\x18\x03\0\0\0a", b"garbage"] {
+        run_with(&command, &[&frame, tail].concat()).fails_with(3, "zstd input");
+    }
+    let mut corrupt = frame;
+    *corrupt.last_mut().unwrap() ^= 1;
+    run_with(&command, &corrupt).fails_with(3, "checksum");
+}
+
+#[test]
+fn line_length_limit_is_enforced() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
     let with_document = |bytes: usize| {
         format!("{{\"id\":\"a\",\"operation\":\"ADD\",\"document\":\"{}\"}}\n", "x".repeat(bytes))
             .into_bytes()
     };
     let large = with_document(20 << 20);
-    run_with(&format!("ingest --dir {dir}"), &large).fine();
-    let said = run_with(&format!("ingest --dir {dir}"), &with_document(65 << 20)).refused(3);
-    assert!(said.contains("standard input:1: expected a line of at most 64 MiB"), "{said}");
+    run_with(&format!("ingest --dir {dir}"), &large).success();
+    run_with(&format!("ingest --dir {dir}"), &with_document(65 << 20))
+        .fails_with(3, "standard input:1: line exceeds the limit of 64 MiB");
 }
 
 #[test]
-fn byte_order_mark_carriage_returns_and_blank_lines_do_no_harm() {
-    let place = Place::new();
-    let dir = place.shown("log");
+fn bom_crlf_and_blank_lines_are_ignored() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
     let text = String::from_utf8(numbered(0..3)).unwrap().replace('\n', "\r\n\r\n  \n");
     let text = format!("\u{feff}{}", text.trim_end());
-    run_with(&format!("ingest --dir {dir}"), text.as_bytes()).fine();
-    assert_eq!(ids(&run(&format!("cat --dir {dir}")).fine()), numbered_ids(0..3));
+    run_with(&format!("ingest --dir {dir}"), text.as_bytes()).success();
+    assert_eq!(log_ids(&dir), numbered_ids(0..3));
 }
 
 #[test]
-fn when_a_batch_cannot_be_written_nothing_after_it_is_and_resume_completes_the_log() {
-    let place = Place::new();
+fn write_failure_stops_later_batches_and_can_be_resumed() {
+    let tmp = TestDir::new();
     let large =
         format!("{{\"id\":\"large\",\"operation\":\"ADD\",\"document\":\"{}\"}}\n", "x".repeat(2 << 20));
     let input = [numbered(0..90), large.into_bytes(), numbered(90..600)].concat();
-    let input = place.file("input", &input);
-    let all = place.shown("all");
-    run(&format!("ingest {input} --dir {all}")).fine();
-    let all = run(&format!("cat --dir {all}")).fine();
+    let input = tmp.file("input", &input);
+    let all = tmp.arg("all");
+    run(&format!("ingest {input} --dir {all}")).success();
+    let all = run(&format!("cat --dir {all}")).success();
     for round in 0..5 {
-        let dir = place.shown(&format!("log{round}"));
+        let dir = tmp.arg(&format!("log{round}"));
         let program = env!("CARGO_BIN_EXE_stratalog");
-        // A file can't grow beyond 1 MiB, so there can be no segment for the large record.
+        // With files limited to 1 MiB, no segment can hold the large record.
         let script =
             format!("ulimit -f 1024; exec {program} ingest {input} --dir {dir} --batch 3 --producers 4");
-        let failed: Ran = Command::new("bash").arg("-c").arg(script).output().unwrap().into();
-        let said = failed.refused(1);
+        let output: CliOutput = Command::new("bash").arg("-c").arg(script).output().unwrap().into();
+        let stderr = output.failure(1);
         assert!(
-            said.contains(&format!("input:91 to 93: create {dir}/")) && said.contains("--resume"),
-            "{said}"
+            stderr.contains(&format!("input:91 to 93: create {dir}/")) && stderr.contains("--resume"),
+            "{stderr}"
         );
-        assert_eq!(ids(&run(&format!("cat --dir {dir}")).fine()), numbered_ids(0..90));
-        run(&format!("ingest {input} --dir {dir} --resume")).fine();
-        assert!(without_times(&run(&format!("cat --dir {dir}")).fine()) == without_times(&all));
+        assert_eq!(log_ids(&dir), numbered_ids(0..90));
+        run(&format!("ingest {input} --dir {dir} --resume")).success();
+        assert!(strip_timestamps(&run(&format!("cat --dir {dir}")).success()) == strip_timestamps(&all));
     }
 }
 
 #[test]
-fn gzip_with_zero_bytes_after_it_is_read_to_its_end_and_anything_else_is_told() {
-    let place = Place::new();
-    let dir = place.shown("log");
-    let packed = gzip(&numbered(0..30));
+fn gzip_allows_zero_padding_but_not_trailing_garbage() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    let compressed = gzip(&numbered(0..30));
     for zeros in [1, 511, 700_000] {
         let _ = std::fs::remove_dir_all(&dir);
-        let file = place.file("padded.gz", &[packed.clone(), vec![0; zeros]].concat());
-        run(&format!("ingest {file} --dir {dir}")).fine();
-        assert_eq!(ids(&run(&format!("cat --dir {dir}")).fine()), numbered_ids(0..30));
+        let file = tmp.file("padded.gz", &[compressed.clone(), vec![0; zeros]].concat());
+        run(&format!("ingest {file} --dir {dir}")).success();
+        assert_eq!(log_ids(&dir), numbered_ids(0..30));
     }
     for tail in [&b"abc"[..], b"\0\0\x1f\x8b", b"\x1f\x8b\x08"] {
-        let file = place.file("trailing.gz", &[packed.as_slice(), tail].concat());
-        run(&format!("ingest {file} --dir {dir}")).refused(3);
+        let file = tmp.file("trailing.gz", &[compressed.as_slice(), tail].concat());
+        run(&format!("ingest {file} --dir {dir}")).failure(3);
     }
 }
 
 #[test]
-fn byte_order_marks_of_joined_files_do_no_harm() {
-    let place = Place::new();
-    let dir = place.shown("log");
+fn boms_in_concatenated_files_are_ignored() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
     let part = |range| [b"\xef\xbb\xbf".to_vec(), numbered(range)].concat();
-    run_with(&format!("ingest --dir {dir}"), &[part(0..3), part(3..5)].concat()).fine();
-    assert_eq!(ids(&run(&format!("cat --dir {dir}")).fine()), numbered_ids(0..5));
+    run_with(&format!("ingest --dir {dir}"), &[part(0..3), part(3..5)].concat()).success();
+    assert_eq!(log_ids(&dir), numbered_ids(0..5));
 }
 
 #[test]
-fn input_that_needs_another_program_first_is_told_which() {
-    let place = Place::new();
-    let dir = place.shown("log");
+fn unsupported_formats_suggest_workaround() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
     let inputs: [(&str, &[u8], &str); 4] = [
         ("xz", b"\xfd7zXZ\0\0\x04", "xz -dc"),
         ("bzip2", b"BZh91AY&SY", "bzip2 -dc"),
@@ -263,35 +267,34 @@ fn input_that_needs_another_program_first_is_told_which() {
         ("lz4", b"\x04\x22\x4d\x18\x64", "lz4 -dc"),
     ];
     for (name, content, command) in inputs {
-        let said = run_with(&format!("ingest --dir {dir}"), content).refused(3);
-        assert!(said.contains(&format!("found {name}")) && said.contains(command), "{said}");
+        let stderr = run_with(&format!("ingest --dir {dir}"), content).failure(3);
+        assert!(stderr.contains(&format!("{name} is not supported")) && stderr.contains(command), "{stderr}");
     }
     let line = b"{\"id\":\"a\",\"operation\":\"ADD\",\"embedding\":[1.0,NaN]}\n";
-    let said = run_with(&format!("ingest --dir {dir}"), line).refused(3);
-    assert!(said.contains("f32_bits"), "{said}");
+    run_with(&format!("ingest --dir {dir}"), line).fails_with(3, "f32_bits");
 }
 
 #[test]
-fn a_name_that_is_not_utf8_is_a_name() {
+fn non_utf8_file_name_is_accepted() {
     use std::os::unix::ffi::OsStrExt;
-    let place = Place::new();
-    let dir = place.path("log");
+    let tmp = TestDir::new();
+    let dir = tmp.path("log");
     let name = std::ffi::OsStr::from_bytes(b"caf\xe9.jsonl");
-    let file = place.path("x").with_file_name(name);
+    let file = tmp.path("x").with_file_name(name);
     std::fs::write(&file, numbered(0..5)).unwrap();
-    for more in [&[][..], &["--resume"]] {
-        let mut command = crate::program::stratalog();
-        command.arg("ingest").arg(&file).arg("--dir").arg(&dir).args(more);
-        Ran::from(command.output().unwrap()).fine();
+    for flags in [&[][..], &["--resume"]] {
+        let mut command = stratalog();
+        command.arg("ingest").arg(&file).arg("--dir").arg(&dir).args(flags);
+        CliOutput::from(command.output().unwrap()).success();
     }
-    assert_eq!(ids(&run(&format!("cat --dir {}", dir.display())).fine()), numbered_ids(0..5));
+    assert_eq!(ids(&run(&format!("cat --dir {}", dir.display())).success()), numbered_ids(0..5));
 }
 
-/// A frame of RLE blocks, 128 KiB each, with a window of 64 GiB: a few KiB would expand without bound.
+/// The zstd bomb is a frame of 128 KiB RLE blocks that declares a 64 GiB window.
 #[test]
-fn what_expands_without_bound_is_refused() {
-    let place = Place::new();
-    let dir = place.shown("log");
+fn decompression_bombs_are_rejected() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
     let window_log_36 = (36 - 10) << 3;
     let mut bomb = vec![0x28, 0xb5, 0x2f, 0xfd, 0x00, window_log_36];
     for _ in 0..40_000 {
@@ -299,29 +302,89 @@ fn what_expands_without_bound_is_refused() {
         bomb.extend_from_slice(&block.to_le_bytes()[..3]);
         bomb.push(b' ');
     }
-    let said = run_with(&format!("ingest --dir {dir}"), &bomb).refused(3);
-    assert!(said.contains("expected a window of at most 128 MiB"), "{said}");
-    // With a small window it is a line that is too long, in gzip as in zstd.
-    bomb[5] = (17 - 10) << 3;
-    let packed = gzip(&vec![b'x'; 80 << 20]);
-    for bomb in [bomb, packed] {
-        let said = run_with(&format!("ingest --dir {dir}"), &bomb).refused(3);
-        assert!(said.contains("expected a line of at most 64 MiB"), "{said}");
+    run_with(&format!("ingest --dir {dir}"), &bomb).fails_with(3, "window exceeds 128 MiB");
+    // 144 MiB is the smallest window above the limit.
+    bomb[5] = (27 - 10) << 3 | 1;
+    run_with(&format!("ingest --dir {dir}"), &bomb).fails_with(3, "window exceeds 128 MiB");
+    // With a permitted window, the line length limit applies, as it does for gzip.
+    bomb[5] = (27 - 10) << 3;
+    let compressed = gzip(&vec![b'x'; 1 << 20]).repeat(80);
+    for bomb in [bomb, compressed] {
+        run_with(&format!("ingest --dir {dir}"), &bomb).fails_with(3, "line exceeds the limit of 64 MiB");
     }
 }
 
-/// The streams of every log depend on it.
+/// Existing logs depend on the mapping from names to stream IDs.
 #[test]
-fn the_stream_of_a_collection_never_changes() {
-    let place = Place::new();
-    let dir = place.shown("log");
+fn collection_stream_ids_are_stable() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
     let uuid = "7f000001-0000-4000-8000-00000000002a";
     let lines = [None, Some("papers"), Some("Papers"), Some(uuid)].map(|name| line(0, name));
-    run_with(&format!("ingest --dir {dir}"), lines.concat().as_bytes()).fine();
-    let log = stratalog::Log::open_read_only(place.path("log")).unwrap();
+    run_with(&format!("ingest --dir {dir}"), lines.concat().as_bytes()).success();
+    let log = stratalog::Log::open_read_only(tmp.path("log")).unwrap();
     let streams: Vec<_> = log.streams().unwrap().iter().map(|stream| stream.stream.to_string()).collect();
     assert_eq!(streams.len(), 4, "{streams:?}");
-    for known in ["9eafecb8-3f29-56e4-b3de-24302068de41", uuid] {
-        assert!(streams.contains(&known.to_owned()), "{streams:?}");
+    for expected in ["9eafecb8-3f29-56e4-b3de-24302068de41", uuid] {
+        assert!(streams.contains(&expected.to_owned()), "{streams:?}");
     }
+}
+
+#[test]
+fn partial_batch_from_pipe_commits_after_linger() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    for (compressed, options) in [(false, ""), (false, "--linger 1ms"), (true, "--linger 5ms")] {
+        let _ = std::fs::remove_dir_all(&dir);
+        let mut ingest = start(&format!("ingest --dir {dir} --durability buffered {options}"));
+        let mut stdin = ingest.stdin.take().unwrap();
+        let part = |n: u32| if compressed { gzip(&numbered(n..n + 3)) } else { numbered(n..n + 3) };
+        stdin.write_all(&part(0)).unwrap();
+        if compressed {
+            // Send a second member so that the decoder finishes the first.
+            stdin.write_all(&part(3)).unwrap();
+        }
+        eventually("three records are visible", || {
+            let output = run(&format!("cat --dir {dir}"));
+            output.code == Some(0) && ids(&output.stdout).len() >= 3
+        });
+        drop(stdin);
+        assert!(ingest.wait().unwrap().success());
+    }
+}
+
+#[test]
+fn first_log_offset_preserves_offsets_of_migrated_collection() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    run_with(&format!("ingest --dir {dir} --collection old"), &numbered(0..5)).success();
+    let input = tmp.file("moved", &numbered(0..30));
+    let migrate = |options: &str| {
+        run(&format!("ingest {input} --dir {dir} --collection moved --first-log-offset 5,001 {options}"))
+    };
+    let too_high =
+        format!("ingest {input} --dir {dir} --collection moved --first-log-offset {}", i64::MAX - 1);
+    assert!(run(&too_high).failure(2).contains("4611686018427387904"));
+    migrate("").success();
+    let cat =
+        |offset: u64| ids(&run(&format!("cat --dir {dir} --collection moved --offset {offset}")).success());
+    assert_eq!(cat(5_001), numbered_ids(0..30));
+    assert_eq!(cat(5_030), ["r29"]);
+    // Resuming writes nothing, and a collection that has records cannot be renumbered.
+    migrate("--resume").success();
+    assert_eq!(cat(5_001).len(), 30);
+    migrate("").fails_with(2, "log_offset");
+    assert_eq!(run(&format!("ingest {input} --dir {dir} --first-log-offset 7")).code, Some(2));
+    assert_intact(&dir);
+}
+
+#[test]
+fn collection_name_length_is_limited() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    let long = "x".repeat(256);
+    run_with(&format!("ingest --dir {dir} --collection {}", &long[1..]), &numbered(0..1)).success();
+    assert_eq!(run(&format!("ingest --dir {dir} --collection {long}")).code, Some(2));
+    run_with(&format!("ingest --dir {dir}"), line(0, Some(&long)).as_bytes())
+        .fails_with(3, "expected a name of 1 to 255 bytes");
 }

@@ -1,64 +1,49 @@
-//! `cat`, `tail`, `stat` and `recover`.
+//! The `cat`, `tail`, `stat` and `recover` commands.
 
 use std::io::{BufRead, BufReader, Write};
-use std::process::Stdio;
-use std::sync::mpsc;
 
-use crate::program::*;
-
-/// A log of 300 records: two of every three in "a", the rest in "b".
-fn two_collections(place: &Place) -> String {
-    let dir = place.shown("log");
-    let input: String = (1..=300u32).map(|n| line(n, Some(if n % 3 == 0 { "b" } else { "a" }))).collect();
-    run_with(&format!("ingest --dir {dir} --batch 40"), input.as_bytes()).fine();
-    dir
-}
+use crate::support::*;
 
 #[test]
-fn cat_prints_the_range_that_is_asked_for() {
-    let place = Place::new();
-    let dir = two_collections(&place);
-    let of = |options: &str| ids(&run(&format!("cat --dir {dir} {options}")).fine());
-    assert_eq!(of(""), numbered_ids(1..301));
-    assert_eq!(of("--from 290"), numbered_ids(290..301));
-    assert_eq!(of("--from 10 --to 12"), numbered_ids(10..13));
-    assert_eq!(of("--to 3 --limit 2"), numbered_ids(1..3));
-    assert_eq!(of("--collection b --offset 99"), ["r297", "r300"]);
-    assert_eq!(of("--collection b --offset 2 --limit 1"), ["r6"]);
-    assert_eq!(of("--collection b --from 4 --to 9"), ["r6", "r9"]);
-    assert_eq!(of("--collection a --from 298"), ["r298", "r299"]);
-    for nothing in ["--from 301", "--from 12 --to 10", "--limit 0", "--collection a --offset 201"] {
-        assert!(of(nothing).is_empty(), "{nothing}");
+fn cat_prints_requested_range() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 300);
+    let query = |options: &str| ids(&run(&format!("cat --dir {dir} {options}")).success());
+    assert_eq!(query(""), numbered_ids(1..301));
+    assert_eq!(query("--from 290"), numbered_ids(290..301));
+    assert_eq!(query("--from 10 --to 12"), numbered_ids(10..13));
+    assert_eq!(query("--to 3 --limit 2"), numbered_ids(1..3));
+    assert_eq!(query("--collection b --offset 99"), ["r297", "r300"]);
+    assert_eq!(query("--collection b --offset 2 --limit 1"), ["r6"]);
+    assert_eq!(query("--collection b --from 4 --to 9"), ["r6", "r9"]);
+    assert_eq!(query("--collection a --from 298"), ["r298", "r299"]);
+    for empty_range in ["--from 301", "--from 12 --to 10", "--limit 0", "--collection a --offset 201"] {
+        assert!(query(empty_range).is_empty(), "{empty_range}");
     }
-    assert_eq!(of("--from 0 --to 18446744073709551615").len(), 300);
-    assert_eq!(of("--collection a --offset 18446744073709551615").len(), 0);
+    assert_eq!(query("--from 0 --to 18446744073709551615").len(), 300);
+    assert_eq!(query("--collection a --offset 18446744073709551615").len(), 0);
 }
 
 #[test]
 fn tail_prints_the_last_records() {
-    let place = Place::new();
-    let dir = two_collections(&place);
-    let of = |options: &str| ids(&run(&format!("tail --dir {dir} {options}")).fine());
-    assert_eq!(of(""), numbered_ids(291..301));
-    assert_eq!(of("-n 1"), ["r300"]);
-    assert_eq!(of("-n 2 --collection b"), ["r297", "r300"]);
-    assert_eq!(of("-n 999999999999").len(), 300);
-    assert!(of("-n 0").is_empty());
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 300);
+    let query = |options: &str| ids(&run(&format!("tail --dir {dir} {options}")).success());
+    assert_eq!(query(""), numbered_ids(291..301));
+    assert_eq!(query("-n 1"), ["r300"]);
+    assert_eq!(query("-n 2 --collection b"), ["r297", "r300"]);
+    assert_eq!(query("-n 999999999999").len(), 300);
+    assert!(query("-n 0").is_empty());
 }
 
 #[test]
 fn tail_follows_a_live_ingest() {
-    let place = Place::new();
-    let dir = place.shown("log");
-    run_with(&format!("ingest --dir {dir}"), &numbered(0..10)).fine();
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    run_with(&format!("ingest --dir {dir}"), &numbered(0..10)).success();
     let mut tail = start(&format!("tail --dir {dir} -f -n 2"));
-    let printed = BufReader::new(tail.stdout.take().unwrap());
-    let (send, receive) = mpsc::channel();
-    std::thread::spawn(move || printed.lines().try_for_each(|line| send.send(line.unwrap())));
-    let expect = |id: String| {
-        let line = receive.recv_timeout(LONG).unwrap();
-        assert_eq!(ids(line.as_bytes()), [id]);
-    };
+    let lines = stdout_lines(&mut tail);
+    let expect = |id: String| expect_record(&lines, &id);
     expect("r8".into());
     expect("r9".into());
     let mut ingest = start(&format!("ingest --dir {dir} --batch 1"));
@@ -69,58 +54,56 @@ fn tail_follows_a_live_ingest() {
     }
     drop(stdin);
     assert!(ingest.wait().unwrap().success());
-    run_with(&format!("ingest --dir {dir}"), &numbered(20..40)).fine();
+    run_with(&format!("ingest --dir {dir}"), &numbered(20..40)).success();
     (20..40).for_each(|n| expect(format!("r{n}")));
     tail.kill().unwrap();
     tail.wait().unwrap();
 }
 
 #[test]
-fn a_reader_that_goes_away_ends_the_output_quietly() {
-    let place = Place::new();
-    let dir = place.shown("log");
-    run(&format!("ingest {SAMPLE} --dir {dir}")).fine();
+fn closed_pipe_is_not_an_error() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    run(&format!("ingest {SAMPLE} --dir {dir}")).success();
     for command in ["cat", "cat --raw", "tail -n 1000", "tail -f -n 1000"] {
         let mut child = start(&format!("{command} --dir {dir}"));
-        let mut printed = BufReader::new(child.stdout.take().unwrap());
+        let mut stdout = BufReader::new(child.stdout.take().unwrap());
         let mut first = String::new();
-        printed.read_line(&mut first).unwrap();
-        drop(printed);
-        let ended: Ran = child.wait_with_output().unwrap().into();
-        assert_eq!((ended.code, ended.stderr.as_str()), (Some(0), ""), "{command}");
+        stdout.read_line(&mut first).unwrap();
+        drop(stdout);
+        let output: CliOutput = child.wait_with_output().unwrap().into();
+        assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""), "{command}");
     }
     for command in ["stat", "recover", "stat --json"] {
-        let mut run = stratalog();
-        run.args(command.split(' ')).arg("--dir").arg(&dir).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = run.spawn().unwrap();
+        let mut child = start(&format!("{command} --dir {dir}"));
         drop(child.stdout.take());
-        let ended: Ran = child.wait_with_output().unwrap().into();
-        assert_eq!((ended.code, ended.stderr.as_str()), (Some(0), ""), "{command}");
+        let output: CliOutput = child.wait_with_output().unwrap().into();
+        assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""), "{command}");
     }
 }
 
 #[test]
-fn a_payload_that_is_no_record_is_named_and_shown_raw() {
-    let place = Place::new();
-    let log = stratalog::Log::open(place.path("log")).unwrap();
+fn undecodable_payload_requires_raw() {
+    let tmp = TestDir::new();
+    let log = stratalog::Log::open(tmp.path("log")).unwrap();
     log.append(stratalog::StreamId::from_u128(5), &stratalog::Batch::one(b"\x00hello\xff")).unwrap();
     log.close().unwrap();
-    let dir = place.shown("log");
-    let said = run(&format!("cat --dir {dir}")).refused(1);
-    assert!(said.contains("SeqId 1: operation record:") && said.contains("--raw"), "{said}");
+    let dir = tmp.arg("log");
+    let stderr = run(&format!("cat --dir {dir}")).failure(1);
+    assert!(stderr.contains("SeqId 1: operation record:") && stderr.contains("--raw"), "{stderr}");
     let raw = run(&format!("cat --dir {dir} --raw")).json();
     assert_eq!((&raw["seq_id"], &raw["payload_hex"]), (&1.into(), &"0068656c6c6fff".into()));
 }
 
 #[test]
-fn stat_tells_the_same_beside_a_writer_and_after_it() {
-    let place = Place::new();
-    let dir = two_collections(&place);
+fn stat_is_accurate_with_and_without_writer() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 300);
     let stat = run(&format!("stat --dir {dir} --streams --json")).json();
-    for (figure, expected) in
-        [("committed", 300), ("durable", 300), ("streams", 2), ("unwitnessed_records", 0), ("dead_bytes", 0)]
+    for (field, expected) in
+        [("committed", 300), ("durable", 300), ("streams", 2), ("unconfirmed_records", 0), ("dead_bytes", 0)]
     {
-        assert_eq!(stat[figure], expected, "{figure}");
+        assert_eq!(stat[field], expected, "{field}");
     }
     assert_eq!(stat["checkpoint"]["last_seq_id"], 300);
     assert_eq!(stat["bytes_since_checkpoint"], 0);
@@ -133,14 +116,14 @@ fn stat_tells_the_same_beside_a_writer_and_after_it() {
     records.sort_unstable();
     assert_eq!(records, [100, 200]);
 
-    // What is after the checkpoint is counted too.
-    let log = stratalog::Log::open(place.path("log")).unwrap();
+    // Records after the checkpoint are counted too.
+    let log = stratalog::Log::open(tmp.path("log")).unwrap();
     let mut batch = stratalog::Batch::new();
     batch.push(b"x");
     for n in 0..50 {
         log.append(stratalog::StreamId::from_u128(n % 5), &batch).unwrap();
     }
-    eventually("the writer witnesses its last commit", || {
+    eventually("the last commit becomes visible", || {
         run(&format!("stat --dir {dir} --json")).json()["committed"] == 350
     });
     let stat = run(&format!("stat --dir {dir} --streams --json")).json();
@@ -155,10 +138,10 @@ fn stat_tells_the_same_beside_a_writer_and_after_it() {
 }
 
 #[test]
-fn records_that_nothing_witnesses_show_after_recover_and_a_note_says_so() {
-    let place = Place::new();
-    let dir = place.shown("log");
-    let acks = place.shown("acks");
+fn unconfirmed_records_appear_after_recovery() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    let acks = tmp.arg("acks");
     let mut ingest = start(&format!("ingest --dir {dir} --batch 1 --acks {acks}"));
     let mut stdin = ingest.stdin.take().unwrap();
     stdin.write_all(&numbered(0..50)).unwrap();
@@ -167,20 +150,20 @@ fn records_that_nothing_witnesses_show_after_recover_and_a_note_says_so() {
     ingest.wait().unwrap();
     let acked = std::fs::read_to_string(&acks).unwrap().lines().count();
     let before = run(&format!("cat --dir {dir}"));
-    let shown = ids(&before.stdout).len();
+    let visible = ids(&before.stdout).len();
     let report = run(&format!("recover --dir {dir} --json")).json();
-    let found = ids(&run(&format!("cat --dir {dir}")).fine()).len();
-    assert!(found >= acked && report["last_seq_id"] == found as u64);
-    assert_eq!(before.stderr.contains("stratalog recover"), shown < found, "{}", before.stderr);
-    assert_eq!(report["rewritten_records"], (found - shown) as u64);
-    let again = run(&format!("recover --dir {dir}")).text();
-    assert!(again.contains("closed cleanly"), "{again}");
+    let recovered = log_ids(&dir).len();
+    assert!(recovered >= acked && report["last_seq_id"] == recovered as u64);
+    assert_eq!(before.stderr.contains("stratalog recover"), visible < recovered, "{}", before.stderr);
+    assert_eq!(report["rewritten_records"], (recovered - visible) as u64);
+    let text = run(&format!("recover --dir {dir}")).text();
+    assert!(text.contains("closed cleanly"), "{text}");
 }
 
 #[test]
-fn lines_can_be_cut_to_what_a_person_reads() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 9);
+fn output_fields_can_be_selected() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 9);
     let lines = run(&format!("cat --dir {dir} --fields id,seq_id --limit 2")).text();
     assert_eq!(lines, "{\"id\":\"r1\",\"seq_id\":1}\n{\"id\":\"r2\",\"seq_id\":2}\n");
     let lines = run(&format!("tail --dir {dir} -n 1 --no-embedding")).text();
@@ -192,4 +175,77 @@ fn lines_can_be_cut_to_what_a_person_reads() {
         "{time}, {lines}"
     );
     assert_eq!(run(&format!("cat --dir {dir} --fields id,color")).code, Some(2));
+}
+
+#[test]
+fn output_uses_collection_names() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 9);
+    run(&format!("cursors {dir} --collection b --advance c --to 3")).success();
+    for line in [
+        format!("cat {dir} --limit 1 --collection b"),
+        format!("cat {dir} --from 3 --limit 1 --raw"),
+        format!("tail {dir} -n 1"),
+        format!("subscribe {dir} --collection b --to 3"),
+        format!("cursors {dir} --json"),
+        format!("stat {dir} --streams --json"),
+        format!("stat {dir} --streams"),
+        format!("stat {dir} --segments"),
+        format!("purge {dir} --collection b --to 3 --json"),
+        format!("delete {dir} --collection b --json"),
+    ] {
+        let text = run(&line).text();
+        let has_name =
+            text.contains("\"collection\":\"b\"") || text.contains("\nb ") || text.contains("collection a");
+        assert!(has_name, "{line}: {text}");
+        // Only `stat --json` has the UUIDs too.
+        assert!(!text.contains("-5") || line.starts_with("stat") && line.ends_with("json"), "{line}: {text}");
+    }
+    // Unnamed streams are shown by UUID.
+    let log = stratalog::Log::open(tmp.path("other")).unwrap();
+    log.append(stratalog::StreamId::named("b"), &stratalog::Batch::one(b"x")).unwrap();
+    log.close().unwrap();
+    let uuid = stratalog::StreamId::named("b").to_string();
+    let other = tmp.arg("other");
+    assert!(run(&format!("stat {other} --streams")).text().contains(&uuid));
+    assert_eq!(run(&format!("cat {other} --raw --collection {uuid}")).json()["collection"], uuid.as_str());
+}
+
+#[test]
+fn tail_does_not_count_control_records() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    run_with(&format!("ingest --dir {dir}"), &numbered(0..30)).success();
+    for to in 1..=15 {
+        run(&format!("cursors --dir {dir} --collection default --advance c --to {to}")).success();
+    }
+    let tail = |n: u64| ids(&run(&format!("tail --dir {dir} -n {n}")).success());
+    assert_eq!(tail(10), numbered_ids(20..30));
+    assert_eq!(tail(1), numbered_ids(29..30));
+    assert_eq!(tail(100), numbered_ids(0..30));
+    assert_eq!(tail(u64::MAX), numbered_ids(0..30));
+    assert!(tail(0).is_empty());
+    run(&format!("purge --dir {dir} --collection default --consumed")).success();
+    assert_eq!(tail(100), numbered_ids(15..30));
+}
+
+#[test]
+fn follower_fails_when_log_is_replaced() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    for command in ["tail -f", "subscribe --collection default"] {
+        let _ = std::fs::remove_dir_all(&dir);
+        run_with(&format!("ingest --dir {dir}"), &numbered(0..100)).success();
+        let mut follower = start(&format!("{command} --dir {dir}"));
+        let mut first = [0];
+        std::io::Read::read_exact(follower.stdout.as_mut().unwrap(), &mut first).unwrap();
+        std::fs::remove_dir_all(&dir).unwrap();
+        run_with(&format!("ingest --dir {dir}"), &numbered(0..200)).success();
+        let output: CliOutput = follower.wait_with_output().unwrap().into();
+        // The exit code is 6 if the follower checked while the directory was missing.
+        let code = output.code.filter(|code| [1, 6].contains(code)).unwrap();
+        let stderr = output.failure(code);
+        let is_explained = ["found log", "was removed or replaced"].iter().any(|text| stderr.contains(text));
+        assert!(is_explained, "{command}: {stderr}");
+    }
 }

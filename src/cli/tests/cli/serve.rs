@@ -1,11 +1,11 @@
-//! `serve` starts the log service, which is a program of its own.
+//! The `serve` command.
 
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Runs `serve` of a `stratalog` in a directory of its own, with nothing in PATH.
+/// Runs `serve` from a link to the binary in `directory`, with an empty PATH.
 fn serve(directory: &Path, arguments: &[&str]) -> Output {
     let program = directory.join("stratalog");
     fs::hard_link(env!("CARGO_BIN_EXE_stratalog"), &program).unwrap();
@@ -13,15 +13,15 @@ fn serve(directory: &Path, arguments: &[&str]) -> Output {
 }
 
 #[test]
-fn the_program_beside_it_gets_all_arguments() {
+fn arguments_are_forwarded_to_sibling_binary() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     symlink("/bin/echo", directory.path().join("stratalogd")).unwrap();
-    let output = serve(directory.path(), &["--dir", "there", "--help"]);
-    assert_eq!(String::from_utf8(output.stdout).unwrap(), "--dir there --help\n");
+    let output = serve(directory.path(), &["--dir", "log", "--help"]);
+    assert_eq!(String::from_utf8(output.stdout).unwrap(), "--dir log --help\n");
 }
 
 #[test]
-fn without_that_program_it_says_how_to_get_it() {
+fn missing_binary_suggests_installation() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let output = serve(directory.path(), &[]);
     let error = String::from_utf8(output.stderr).unwrap();

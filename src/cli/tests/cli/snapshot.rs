@@ -1,11 +1,15 @@
-//! `snapshot` and `restore`: a copy beside a writer, a log from it, and what is refused.
+//! The `snapshot` and `restore` commands. Set `KILLS` to run more crash rounds.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
-use crate::program::*;
-use stratalog::{Batch, Log, Options, StreamId};
+use stratalog::storage::DiskStorage;
+use stratalog::{Batch, Error, Log, Options, Record, SeqId, StreamId, check};
 
-fn small() -> Options {
+use crate::support::*;
+
+fn small_segments() -> Options {
     Options::new().segment_bytes(64 << 10)
 }
 
@@ -20,153 +24,277 @@ fn names(directory: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_log_is_copied_beside_its_writer_and_comes_back() {
-    let place = Place::new();
-    let (dir, target, back) = (place.shown("log"), place.shown("backup"), place.shown("back"));
-    let log = small().open(place.path("log")).unwrap();
-    let taken = |upto: u64| {
-        let taken = run(&format!("snapshot --dir {dir} {target} --json")).json();
-        assert_eq!(taken["seq_id"], upto);
-        taken
+fn snapshot_of_live_log_can_be_restored() {
+    let tmp = TestDir::new();
+    let (dir, target, restored) = (tmp.arg("log"), tmp.arg("backup"), tmp.arg("restored"));
+    let log = small_segments().open(tmp.path("log")).unwrap();
+    let snapshot = |upto: u64| {
+        let summary = run(&format!("snapshot --dir {dir} {target} --json")).json();
+        assert_eq!(summary["seq_id"], upto);
+        summary
     };
     fill(&log, 100);
-    taken(100);
+    snapshot(100);
     fill(&log, 30);
-    let second = taken(130);
+    let second = snapshot(130);
     assert!(
         second["written_bytes"].as_u64() < Some(70_000) && second["bytes"].as_u64() > Some(390_000),
         "{second}"
     );
-    let said = run(&format!("snapshot --dir {dir} {target}")).text();
-    assert!(said.contains("up to SeqId 130") && said.contains("shared"), "{said}");
+    let text = run(&format!("snapshot --dir {dir} {target}")).text();
+    assert!(text.contains("up to SeqId 130") && text.contains("shared"), "{text}");
 
-    check_whole(&target);
+    assert_intact(&target);
     log.close().unwrap();
-    let all = run(&format!("cat --dir {dir} --raw")).fine();
-    assert!(run(&format!("cat --dir {target} --raw")).fine() == all);
-    run(&format!("restore {target} --dir {back}")).fine();
-    check_whole(&back);
-    assert!(run(&format!("cat --dir {back} --raw")).fine() == all);
-    let copied = run(&format!("stat --dir {back} --json")).json();
-    assert_eq!(copied["copy_of"]["log"], log.id().unwrap().to_string());
-    assert_eq!(copied["copy_of"]["seq_id"], 130);
+    let all = run(&format!("cat --dir {dir} --raw")).success();
+    assert!(run(&format!("cat --dir {target} --raw")).success() == all);
+    run(&format!("restore {target} --dir {restored}")).success();
+    assert_intact(&restored);
+    assert!(run(&format!("cat --dir {restored} --raw")).success() == all);
+    let stat = run(&format!("stat --dir {restored} --json")).json();
+    assert_eq!(stat["copy_of"]["log"], log.id().unwrap().to_string());
+    assert_eq!(stat["copy_of"]["seq_id"], 130);
 }
 
 #[test]
-fn nothing_is_restored_or_copied_over_what_is_there() {
-    let place = Place::new();
-    let (dir, target) = (place.shown("log"), place.shown("backup"));
-    run_with(&format!("ingest --dir {dir}"), &numbered(0..20)).fine();
-    run(&format!("snapshot --dir {dir} {target}")).fine();
-    std::fs::create_dir(place.path("photos")).unwrap();
-    place.file("photos/holiday.jpg", b"sunshine");
-    let before = [files(&place.path("log")), files(&place.path("photos"))];
+fn occupied_destination_is_rejected() {
+    let tmp = TestDir::new();
+    let (dir, target) = (tmp.arg("log"), tmp.arg("backup"));
+    run_with(&format!("ingest --dir {dir}"), &numbered(0..20)).success();
+    run(&format!("snapshot --dir {dir} {target}")).success();
+    std::fs::create_dir(tmp.path("photos")).unwrap();
+    tmp.file("photos/holiday.jpg", b"sunshine");
+    let before = [files(&tmp.path("log")), files(&tmp.path("photos"))];
     for occupied in ["log", "photos"] {
-        let there = place.shown(occupied);
-        let why = ["a log", "holiday.jpg"][usize::from(occupied == "photos")];
-        for command in [format!("restore {target} --dir {there}"), format!("snapshot --dir {dir} {there}")] {
-            let said = run(&command).refused(2);
-            assert!(said.contains(why) && said.contains(&there), "{said}");
+        let destination = tmp.arg(occupied);
+        let reason = ["a log", "holiday.jpg"][usize::from(occupied == "photos")];
+        for command in
+            [format!("restore {target} --dir {destination}"), format!("snapshot --dir {dir} {destination}")]
+        {
+            let stderr = run(&command).failure(2);
+            assert!(stderr.contains(reason) && stderr.contains(&destination), "{stderr}");
         }
     }
-    let said = run(&format!("restore {target} --dir {target} --json")).refused(2);
-    assert!(said.contains("a copy of a log"), "{said}");
-    run(&format!("restore {} --dir {}", place.shown("none"), place.shown("new"))).refused(6);
-    run(&format!("snapshot --dir {} {}", place.shown("none"), place.shown("new"))).refused(6);
-    assert!(!place.path("new").exists());
-    assert_eq!([files(&place.path("log")), files(&place.path("photos"))], before);
+    run(&format!("restore {target} --dir {target} --json")).fails_with(2, "a copy of a log");
+    run(&format!("restore {} --dir {}", tmp.arg("none"), tmp.arg("new"))).failure(6);
+    run(&format!("snapshot --dir {} {}", tmp.arg("none"), tmp.arg("new"))).failure(6);
+    assert!(!tmp.path("new").exists());
+    assert_eq!([files(&tmp.path("log")), files(&tmp.path("photos"))], before);
 }
 
 #[test]
-fn an_unfinished_snapshot_is_refused_by_every_command_and_continued() {
-    let place = Place::new();
-    let (dir, target) = (place.shown("log"), place.shown("backup"));
-    run_with(&format!("ingest --dir {dir}"), &numbered(0..20)).fine();
-    run(&format!("snapshot --dir {dir} {target}")).fine();
-    let partial = place.shown("backup.partial");
+fn partial_snapshot_is_unusable_until_resumed() {
+    let tmp = TestDir::new();
+    let (dir, target) = (tmp.arg("log"), tmp.arg("backup"));
+    run_with(&format!("ingest --dir {dir}"), &numbered(0..20)).success();
+    run(&format!("snapshot --dir {dir} {target}")).success();
+    let partial = tmp.arg("backup.partial");
     std::fs::rename(&target, &partial).unwrap();
-    std::fs::rename(place.path("backup.partial/ORIGIN"), place.path("backup.partial/ORIGIN.tmp")).unwrap();
-    let before = files(&place.path("backup.partial"));
-    let input = place.file("input", &numbered(0..3));
-    let reading = ["cat", "tail", "stat", "cursors", "verify", "repair", "subscribe --collection default"];
-    let writing = [
+    std::fs::rename(tmp.path("backup.partial/ORIGIN"), tmp.path("backup.partial/ORIGIN.tmp")).unwrap();
+    let before = files(&tmp.path("backup.partial"));
+    let input = tmp.file("input", &numbered(0..3));
+    let read_commands =
+        ["cat", "tail", "stat", "cursors", "verify", "repair", "subscribe --collection default"];
+    let write_commands = [
         "recover".to_owned(),
         "repair --yes".to_owned(),
         "purge --collection default --to 3".to_owned(),
         "delete --collection default --yes".to_owned(),
         format!("ingest {input}"),
-        format!("snapshot {}", place.shown("another")),
+        format!("snapshot {}", tmp.arg("another")),
     ];
-    for command in reading.iter().map(|command| (*command).to_owned()).chain(writing) {
-        let said = run(&format!("{command} --dir {partial}")).refused(6);
-        assert!(said.contains("backup.partial") && said.contains("unfinished"), "{command}: {said}");
+    for command in read_commands.iter().map(|command| (*command).to_owned()).chain(write_commands) {
+        let stderr = run(&format!("{command} --dir {partial}")).failure(6);
+        assert!(stderr.contains("backup.partial") && stderr.contains("unfinished"), "{command}: {stderr}");
     }
-    let said = run(&format!("restore {partial} --dir {}", place.shown("another"))).refused(6);
-    assert!(said.contains("backup.partial") && said.contains("unfinished"), "{said}");
-    assert_eq!(files(&place.path("backup.partial")), before);
-    run(&format!("snapshot --dir {dir} {target}")).fine();
-    assert!(!place.path("backup.partial").exists() && !place.path("another").exists());
-    check_whole(&target);
+    let stderr = run(&format!("restore {partial} --dir {}", tmp.arg("another"))).failure(6);
+    assert!(stderr.contains("backup.partial") && stderr.contains("unfinished"), "{stderr}");
+    assert_eq!(files(&tmp.path("backup.partial")), before);
+    run(&format!("snapshot --dir {dir} {target}")).success();
+    assert!(!tmp.path("backup.partial").exists() && !tmp.path("another").exists());
+    assert_intact(&target);
 }
 
 #[test]
-fn an_output_goes_on_from_a_restored_log_as_far_as_both_are_the_same() {
-    let place = Place::new();
-    let [dir, target, back, old, new] = ["log", "backup", "back", "old", "new"].map(|name| place.shown(name));
-    run_with(&format!("ingest --dir {dir}"), &numbered(0..20)).fine();
-    run(&format!("snapshot --dir {dir} {target}")).fine();
+fn output_resumes_from_restored_log_unless_diverged() {
+    let tmp = TestDir::new();
+    let [dir, target, restored, old, new] =
+        ["log", "backup", "restored", "old", "new"].map(|name| tmp.arg(name));
+    run_with(&format!("ingest --dir {dir}"), &numbered(0..20)).success();
+    run(&format!("snapshot --dir {dir} {target}")).success();
     let subscribe = |dir: &str, output: &str| {
         run(&format!("subscribe --dir {dir} --collection default --output {output} --until-idle 1ms"))
     };
-    subscribe(&dir, &old).fine();
-    run_with(&format!("ingest --dir {dir}"), &numbered(20..30)).fine();
-    subscribe(&dir, &new).fine();
+    subscribe(&dir, &old).success();
+    run_with(&format!("ingest --dir {dir}"), &numbered(20..30)).success();
+    subscribe(&dir, &new).success();
 
-    run(&format!("restore {target} --dir {back}")).fine();
-    run_with(&format!("ingest --dir {back}"), &numbered(40..50)).fine();
-    subscribe(&back, &old).fine();
-    let lines = std::fs::read(place.path("old")).unwrap();
+    run(&format!("restore {target} --dir {restored}")).success();
+    run_with(&format!("ingest --dir {restored}"), &numbered(40..50)).success();
+    subscribe(&restored, &old).success();
+    let lines = std::fs::read(tmp.path("old")).unwrap();
     assert_eq!(ids(&lines), [numbered_ids(0..20), numbered_ids(40..50)].concat());
-    // It is bound to the restored log now.
-    run_with(&format!("ingest --dir {back}"), &numbered(50..52)).fine();
-    subscribe(&back, &old).fine();
-    subscribe(&dir, &old).refused(1);
-    let said = subscribe(&back, &new).refused(1);
-    assert!(said.contains("went its own way after SeqId 20"), "{said}");
+    // The output now belongs to the restored log.
+    run_with(&format!("ingest --dir {restored}"), &numbered(50..52)).success();
+    subscribe(&restored, &old).success();
+    subscribe(&dir, &old).failure(1);
+    subscribe(&restored, &new).fails_with(1, "diverged after SeqId 20");
 }
 
 #[test]
-fn an_interrupted_ingest_is_resumed_in_a_restored_log() {
-    let place = Place::new();
-    let [dir, target, back] = ["log", "backup", "back"].map(|name| place.shown(name));
-    let input = place.file("input", &[numbered(0..20), b"?".to_vec()].concat());
-    run(&format!("ingest {input} --dir {dir} --batch 5")).refused(3);
-    run(&format!("snapshot --dir {dir} {target}")).fine();
-    place.file("input", &numbered(0..50));
-    run(&format!("ingest {input} --dir {dir} --resume")).fine();
+fn interrupted_ingest_resumes_in_restored_log() {
+    let tmp = TestDir::new();
+    let [dir, target, restored] = ["log", "backup", "restored"].map(|name| tmp.arg(name));
+    let input = tmp.file("input", &[numbered(0..20), b"?".to_vec()].concat());
+    run(&format!("ingest {input} --dir {dir} --batch 5")).failure(3);
+    run(&format!("snapshot --dir {dir} {target}")).success();
+    tmp.file("input", &numbered(0..50));
+    run(&format!("ingest {input} --dir {dir} --resume")).success();
 
-    run(&format!("restore {target} --dir {back}")).fine();
-    let said = run(&format!("ingest {input} --dir {back}")).refused(2);
-    assert!(said.contains("was interrupted"), "{said}");
-    let summary = run(&format!("ingest {input} --dir {back} --resume --json")).json();
+    run(&format!("restore {target} --dir {restored}")).success();
+    run(&format!("ingest {input} --dir {restored}")).fails_with(2, "was interrupted");
+    let summary = run(&format!("ingest {input} --dir {restored} --resume --json")).json();
     assert_eq!((&summary["skipped_records"], &summary["records"]), (&20.into(), &30.into()));
-    run(&format!("ingest {input} --dir {back} --resume")).fine();
-    assert_eq!(ids(&run(&format!("cat --dir {back}")).fine()), numbered_ids(0..50));
-    assert!(names(&place.path("back")).contains(&"ingest.resume".to_owned()));
+    run(&format!("ingest {input} --dir {restored} --resume")).success();
+    assert_eq!(log_ids(&restored), numbered_ids(0..50));
+    assert!(names(&tmp.path("restored")).contains(&"ingest.resume".to_owned()));
 }
 
 #[test]
-fn a_damaged_source_fails_with_the_command_that_verifies_it() {
-    let place = Place::new();
-    let [dir, target] = ["log", "copy"].map(|name| place.shown(name));
-    let log = small().open(&dir).unwrap();
+fn corrupt_source_suggests_verify() {
+    let tmp = TestDir::new();
+    let [dir, target] = ["log", "copy"].map(|name| tmp.arg(name));
+    let log = small_segments().open(&dir).unwrap();
     fill(&log, 60);
     log.close().unwrap();
-    let segment = std::fs::File::options().write(true).open(place.path("log/00000000000000000001.segment"));
+    let segment = std::fs::File::options().write(true).open(tmp.path("log/00000000000000000001.segment"));
     segment.unwrap().set_len(10_000).unwrap();
     for command in [format!("snapshot --dir {dir} {target}"), format!("restore {dir} --dir {target}")] {
-        let error = run(&command).refused(4);
+        let error = run(&command).failure(4);
         assert!(error.contains(&format!("verify --dir {dir}")), "{error}");
-        assert_eq!(names(&place.path("")), ["log"]);
+        assert_eq!(names(&tmp.path("")), ["log"]);
     }
+}
+
+/// Reads a consistent set of records, retrying if a concurrent purge removed some during the read.
+fn records(log: &Log) -> Vec<Record> {
+    loop {
+        let records: Vec<Record> = log.reader(..).unwrap().collect::<Result<_, _>>().unwrap();
+        let first = log.reader(..).unwrap().next_record().unwrap();
+        if first.as_ref().map(|record| record.seq_id) == records.first().map(|record| record.seq_id) {
+            return records;
+        }
+    }
+}
+
+/// Stops the writer thread, even if the test panics.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Verifies a copy against `records` and returns its last SeqId, or `None` if it is missing or partial.
+#[track_caller]
+fn check_copy(directory: &Path, records: &[Record]) -> Option<SeqId> {
+    if !directory.exists() || std::fs::read_dir(directory).unwrap().next().is_none() {
+        return None;
+    }
+    let copy = match Log::open_read_only(directory) {
+        Err(Error::NotALog { found, .. }) => {
+            assert!(found.contains("unfinished"), "{}: {found}", directory.display());
+            return None;
+        }
+        copy => copy.unwrap(),
+    };
+    let report = check::verify(&DiskStorage::existing(directory).unwrap(), &mut |_| {}).unwrap();
+    assert!(report.is_clean(), "{}: {:#?}", directory.display(), report.findings);
+    let upto = copy.committed();
+    // The source may have purged records that the copy still has.
+    let oldest = records.first().map_or(SeqId(0), |record| record.seq_id);
+    let expected = records.iter().take_while(|record| record.seq_id <= upto);
+    let copied = self::records(&copy);
+    let actual = copied.iter().skip_while(|record| record.seq_id < oldest);
+    assert!(actual.eq(expected), "{} up to {upto}", directory.display());
+    Some(upto)
+}
+
+/// Returns a directory on the log's file system, where files are shared, and one on another if possible.
+fn destinations() -> Vec<tempfile::TempDir> {
+    let same_fs = tempfile::tempdir().unwrap();
+    let other_fs = Path::new("/dev/shm").is_dir().then(|| tempfile::tempdir_in("/dev/shm").ok()).flatten();
+    std::iter::once(same_fs).chain(other_fs).collect()
+}
+
+#[test]
+fn killed_snapshot_and_restore_are_atomic() {
+    let kills = env_or("KILLS", 6);
+    let (dir, destinations) = (tempfile::tempdir().unwrap(), destinations());
+    let source = dir.path().join("log");
+    let log = Options::new().segment_bytes(64 << 10).open(&source).unwrap();
+    let append =
+        |n: u64| log.append(StreamId::from_u128(1), &Batch::one(&n.to_le_bytes().repeat(250))).unwrap();
+    for n in 0..1_000 {
+        append(n);
+    }
+    let done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for n in 0_u64.. {
+                let seq_id = append(n).first_seq_id;
+                if n.is_multiple_of(100) {
+                    log.purge(StreamId::from_u128(1), SeqId(seq_id.0 - 900)).unwrap();
+                }
+                if done.load(Ordering::Relaxed) {
+                    return;
+                }
+                std::thread::sleep(Duration::from_millis(5));
+            }
+        });
+        let _guard = StopOnDrop(&done);
+        for destination in &destinations {
+            let (target, restored) = (destination.path().join("copy"), destination.path().join("restored"));
+            let partial = |path: &PathBuf| path.with_extension("partial");
+            let snapshot = format!("snapshot --dir {} {}", source.display(), target.display());
+            let restore = format!("restore {} --dir {}", target.display(), restored.display());
+            let durations = [&snapshot, &restore].map(|line| {
+                let started = Instant::now();
+                run(line).success();
+                started.elapsed()
+            });
+            std::fs::remove_dir_all(&restored).unwrap();
+            let (mut killed, mut previous) = ([0; 2], check_copy(&target, &records(&log)));
+            while killed.iter().any(|killed| *killed < kills) {
+                killed[0] += u32::from(run_and_kill(&snapshot, durations[0]));
+                let records = records(&log);
+                let current = check_copy(&target, &records);
+                assert!(current.is_some() && current >= previous, "{current:?} after {previous:?}");
+                previous = current;
+                check_copy(&partial(&target), &records);
+
+                killed[1] += u32::from(run_and_kill(&restore, durations[1]));
+                check_copy(&partial(&restored), &records);
+                if check_copy(&restored, &records).is_none() {
+                    run(&restore).success();
+                }
+                assert_eq!(check_copy(&restored, &records), previous);
+                assert!(!partial(&restored).exists());
+                std::fs::remove_dir_all(&restored).unwrap();
+            }
+            run(&snapshot).success();
+            assert!(check_copy(&target, &records(&log)) >= previous);
+            assert!(!partial(&target).exists());
+            println!(
+                "{}: {} snapshots and {} restores killed",
+                destination.path().display(),
+                killed[0],
+                killed[1]
+            );
+        }
+    });
+    let before = records(&log);
+    log.close().unwrap();
+    assert!(records(&Log::open(&source).unwrap()) == before);
 }

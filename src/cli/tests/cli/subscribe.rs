@@ -1,85 +1,70 @@
-//! `subscribe`: what is there and then what comes, handed over before the cursor says so.
+//! The `subscribe` command.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::process::Child;
-use std::sync::mpsc;
 use std::time::Duration;
 
-use crate::program::*;
-
-/// What comes out of a running command, line by line.
-fn lines_of(child: &mut Child) -> mpsc::Receiver<String> {
-    let printed = BufReader::new(child.stdout.take().unwrap());
-    let (send, receive) = mpsc::channel();
-    std::thread::spawn(move || printed.lines().map_while(Result::ok).try_for_each(|line| send.send(line)));
-    receive
-}
-
-fn expect(lines: &mpsc::Receiver<String>, id: &str) {
-    let line = lines.recv_timeout(LONG).unwrap();
-    assert_eq!(ids(line.as_bytes()), [id]);
-}
+use crate::support::*;
 
 #[test]
-fn a_subscriber_beside_a_writer_gets_what_is_there_and_then_what_comes() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 90);
+fn delivers_backlog_then_live_records() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 90);
     let mut subscriber = start(&format!("subscribe --dir {dir} --collection b --batch 7"));
-    let lines = lines_of(&mut subscriber);
-    (1..=30).for_each(|n| expect(&lines, &format!("r{}", 3 * n)));
+    let lines = stdout_lines(&mut subscriber);
+    (1..=30).for_each(|n| expect_record(&lines, &format!("r{}", 3 * n)));
     let mut ingest = start(&format!("ingest --dir {dir} --batch 1"));
     let mut stdin = ingest.stdin.take().unwrap();
     for n in 91..=120u32 {
         let collection = if n % 3 == 0 { "b" } else { "a" };
         stdin.write_all(line(n, Some(collection)).as_bytes()).unwrap();
         if n % 3 == 0 {
-            expect(&lines, &format!("r{n}"));
+            expect_record(&lines, &format!("r{n}"));
         }
     }
     drop(stdin);
     assert!(ingest.wait().unwrap().success());
-    // And what another writer appends later.
-    run_with(&format!("ingest --dir {dir} --collection b"), &numbered(121..130)).fine();
-    (121..130).for_each(|n| expect(&lines, &format!("r{n}")));
+    // Records from a later writer are delivered too.
+    run_with(&format!("ingest --dir {dir} --collection b"), &numbered(121..130)).success();
+    (121..130).for_each(|n| expect_record(&lines, &format!("r{n}")));
     signal(&subscriber, "TERM");
     assert_eq!(subscriber.wait().unwrap().code(), Some(0));
-    assert!(lines.recv().is_err(), "nothing comes twice");
+    assert!(lines.recv().is_err(), "unexpected extra record");
 }
 
 #[test]
-fn what_is_printed_is_what_cat_prints() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 90);
+fn output_matches_cat() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 90);
     for options in ["", "--raw", "--from 5 --to 60"] {
-        let cat = run(&format!("cat --dir {dir} --collection a {options}")).fine();
-        let idle = if options.contains("--to") { "" } else { "--until-idle 10ms" };
-        let subscribed = run(&format!("subscribe --dir {dir} --collection a {options} {idle}")).fine();
-        assert!(!cat.is_empty() && cat == subscribed, "{options}");
+        let cat = run(&format!("cat --dir {dir} --collection a {options}")).success();
+        let idle = if options.contains("--to") { "" } else { "--until-idle 1ms" };
+        let actual = run(&format!("subscribe --dir {dir} --collection a {options} {idle}")).success();
+        assert!(!cat.is_empty() && cat == actual, "{options}");
     }
 }
 
 #[test]
-fn it_ends_when_the_end_is_reached_also_if_that_is_another_collections_record() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 90);
-    // 88 and 89 are of "a"; nothing of "b" comes after them to say that they were passed.
-    let printed = run(&format!("subscribe --dir {dir} --collection b --from 80 --to 89")).fine();
-    assert_eq!(ids(&printed), ["r81", "r84", "r87"]);
+fn stops_at_seq_id_in_another_collection() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 90);
+    // SeqIds 88 and 89 belong to "a", so no record of "b" marks the end of the range.
+    let stdout = run(&format!("subscribe --dir {dir} --collection b --from 80 --to 89")).success();
+    assert_eq!(ids(&stdout), ["r81", "r84", "r87"]);
     let mut subscriber = start(&format!("subscribe --dir {dir} --collection b --from 90 --to 92"));
-    let lines = lines_of(&mut subscriber);
-    expect(&lines, "r90");
+    let lines = stdout_lines(&mut subscriber);
+    expect_record(&lines, "r90");
     assert!(subscriber.try_wait().unwrap().is_none());
-    run_with(&format!("ingest --dir {dir} --collection a"), &numbered(91..93)).fine();
+    run_with(&format!("ingest --dir {dir} --collection a"), &numbered(91..93)).success();
     assert_eq!(subscriber.wait().unwrap().code(), Some(0));
     assert!(lines.recv().is_err());
 }
 
 #[test]
-fn a_cursor_carries_on_where_the_last_run_ended() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 90);
-    let subscribe = |more: &str| {
-        ids(&run(&format!("subscribe --dir {dir} --collection b --cursor indexer {more}")).fine())
+fn cursor_resumes_across_runs() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 90);
+    let subscribe = |flags: &str| {
+        ids(&run(&format!("subscribe --dir {dir} --collection b --cursor indexer {flags}")).success())
     };
     assert_eq!(subscribe("--to 6"), ["r3", "r6"]);
     assert_eq!(cursor(&dir, "indexer"), (6, 2, 28));
@@ -87,90 +72,91 @@ fn a_cursor_carries_on_where_the_last_run_ended() {
     assert_eq!(subscribe("").len(), 26);
     assert_eq!(cursor(&dir, "indexer"), (90, 30, 0));
     assert!(subscribe("").is_empty());
-    run_with(&format!("ingest --dir {dir} --collection b"), &numbered(200..203)).fine();
+    run_with(&format!("ingest --dir {dir} --collection b"), &numbered(200..203)).success();
     assert_eq!(subscribe(""), numbered_ids(200..203));
-    run(&format!("cursors --dir {dir} --collection b --rollback indexer --to 90")).fine();
+    run(&format!("cursors --dir {dir} --collection b --rollback indexer --to 90")).success();
     assert_eq!(subscribe(""), numbered_ids(200..203));
 }
 
 #[test]
-fn a_cursor_never_passes_what_its_reader_did_not_get() {
-    let place = Place::new();
-    let dir = place.shown("log");
-    run(&format!("ingest {SAMPLE} --dir {dir} --collection demo")).fine();
+fn cursor_does_not_pass_undelivered_records() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    run(&format!("ingest {SAMPLE} --dir {dir} --collection demo")).success();
     let mut child = start(&format!("subscribe --dir {dir} --collection demo --cursor slow --batch 10"));
-    let mut printed = BufReader::new(child.stdout.take().unwrap());
+    let mut stdout = BufReader::new(child.stdout.take().unwrap());
     let mut text = String::new();
-    (0..25).for_each(|_| assert!(printed.read_line(&mut text).unwrap() > 0));
-    // What is in the pipe now, nobody reads.
-    let in_buffer = String::from_utf8_lossy(printed.buffer()).matches('\n').count() as u64;
-    drop(printed);
-    let ended: Ran = child.wait_with_output().unwrap().into();
-    assert_eq!((ended.code, ended.stderr.as_str()), (Some(0), ""));
-    let (at, ..) = cursor(&dir, "slow");
+    (0..25).for_each(|_| assert!(stdout.read_line(&mut text).unwrap() > 0));
+    // Closing the pipe discards the buffered records.
+    let in_buffer = String::from_utf8_lossy(stdout.buffer()).matches('\n').count() as u64;
+    drop(stdout);
+    let output: CliOutput = child.wait_with_output().unwrap().into();
+    assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""));
+    let (position, ..) = cursor(&dir, "slow");
     // The pipe itself may have held 64 KiB more: about 14 records, so 2 batches.
-    assert!(at.is_multiple_of(10) && at <= 25 + in_buffer + 30, "{at}");
-    let next = run(&format!("subscribe --dir {dir} --collection demo --cursor slow --to {}", at + 1)).fine();
-    let all = run(&format!("cat --dir {dir} --collection demo --from {} --limit 1", at + 1)).fine();
+    assert!(position.is_multiple_of(10) && position <= 25 + in_buffer + 30, "{position}");
+    let next = run(&format!("subscribe --dir {dir} --collection demo --cursor slow --to {}", position + 1))
+        .success();
+    let all = run(&format!("cat --dir {dir} --collection demo --from {} --limit 1", position + 1)).success();
     assert!(next == all);
 }
 
 #[test]
-fn a_reader_that_goes_away_ends_a_subscriber_that_waits() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 30);
+fn idle_subscriber_exits_when_pipe_closes() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 30);
     let mut child = start(&format!("subscribe --dir {dir} --collection b"));
-    let mut printed = BufReader::new(child.stdout.take().unwrap());
-    (0..10).for_each(|_| assert!(printed.read_line(&mut String::new()).unwrap() > 0));
-    drop(printed);
-    let ended: Ran = child.wait_with_output().unwrap().into();
-    assert_eq!((ended.code, ended.stderr.as_str()), (Some(0), ""));
+    let mut stdout = BufReader::new(child.stdout.take().unwrap());
+    (0..10).for_each(|_| assert!(stdout.read_line(&mut String::new()).unwrap() > 0));
+    drop(stdout);
+    let output: CliOutput = child.wait_with_output().unwrap().into();
+    assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""));
 }
 
 #[test]
-fn an_interrupt_ends_it_with_all_it_took_written() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 90);
-    let file = place.shown("out");
+fn signal_exits_cleanly_with_output_flushed() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 90);
+    let file = tmp.arg("out");
     for name in ["INT", "TERM"] {
         let _ = std::fs::remove_file(&file);
         let mut child = start(&format!("subscribe --dir {dir} --collection b --output {file}"));
-        eventually("all is written", || std::fs::read(&file).is_ok_and(|text| ids_if_whole(&text) == 30));
+        eventually("all records are written", || {
+            std::fs::read(&file).is_ok_and(|text| text.ends_with(b"\n") && ids(&text).len() == 30)
+        });
         signal(&child, name);
-        let mut said = String::new();
-        child.stderr.take().unwrap().read_to_string(&mut said).unwrap();
-        assert_eq!((child.wait().unwrap().code(), said.as_str()), (Some(0), ""), "{name}");
+        let mut stderr = String::new();
+        child.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
+        assert_eq!((child.wait().unwrap().code(), stderr.as_str()), (Some(0), ""), "{name}");
     }
 }
 
-fn ids_if_whole(text: &[u8]) -> usize {
-    if text.ends_with(b"\n") { ids(text).len() } else { 0 }
-}
-
 #[test]
-fn a_killed_subscriber_with_a_file_of_its_own_has_each_record_exactly_once() {
-    let place = Place::new();
-    let dir = place.shown("log");
-    run(&format!("ingest {SAMPLE} --dir {dir} --collection demo")).fine();
-    let all = run(&format!("cat --dir {dir} --collection demo")).fine();
-    let mut random = Random::new();
-    for options in ["--cursor one --batch 8", "--batch 8 --until-idle 10ms"] {
-        let file = place.shown(&format!("out{}", options.len()));
+fn output_file_is_exactly_once_across_kills() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    run(&format!("ingest {SAMPLE} --dir {dir} --collection demo")).success();
+    let all = run(&format!("cat --dir {dir} --collection demo")).success();
+    for options in ["--cursor one --batch 8", "--batch 8 --until-idle 1ms"] {
+        let file = tmp.arg(&format!("out{}", options.len()));
         let command = format!("subscribe --dir {dir} --collection demo --output {file} {options}");
         for round in 0.. {
             let mut child = start(&command);
-            std::thread::sleep(Duration::from_micros(random.below(30_000 + 3_000 * round)));
+            std::thread::sleep(Duration::from_micros(fastrand::u64(..30_000 + 3_000 * round)));
             let _ = child.kill();
-            let ended = child.wait().unwrap();
+            let status = child.wait().unwrap();
             let written = std::fs::read(&file).unwrap_or_default();
             assert!(all.starts_with(&written), "round {round}: {} bytes", written.len());
             if options.contains("--cursor") && run(&format!("recover --dir {dir}")).code == Some(0) {
-                let (at, ..) = cursor_or_none(&dir, "one").unwrap_or_default();
-                let whole = written.iter().filter(|byte| **byte == b'\n').count() as u64;
-                assert!(at <= whole, "round {round}: the cursor at {at}, {whole} records in the file");
+                let (position, ..) = cursor_or_none(&dir, "one").unwrap_or_default();
+                let lines = line_count(&written) as u64;
+                assert!(
+                    position <= lines,
+                    "round {round}: cursor at {position}, but only {lines} records in the file"
+                );
             }
-            // A kill may come too late.
-            if ended.success() {
+            // The subscriber eventually finishes before it is killed.
+            if status.success() {
                 break;
             }
         }
@@ -179,202 +165,302 @@ fn a_killed_subscriber_with_a_file_of_its_own_has_each_record_exactly_once() {
 }
 
 #[test]
-fn a_killed_subscriber_prints_each_record_at_least_once_and_in_order() {
-    let place = Place::new();
-    let dir = place.shown("log");
-    run(&format!("ingest {SAMPLE} --dir {dir} --collection demo")).fine();
-    let mut random = Random::new();
+fn stdout_is_ordered_and_at_least_once_across_kills() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    run(&format!("ingest {SAMPLE} --dir {dir} --collection demo")).success();
     let mut next = 1;
     for round in 0.. {
-        let out = place.path(&format!("printed{round}"));
+        let out = tmp.path(&format!("printed{round}"));
         let mut command = stratalog();
         command.args(["subscribe", "--collection", "demo", "--cursor", "c", "--batch", "8", "--dir", &dir]);
         let mut child = command.stdout(std::fs::File::create(&out).unwrap()).spawn().unwrap();
-        std::thread::sleep(Duration::from_micros(random.below(30_000 + 3_000 * round)));
+        std::thread::sleep(Duration::from_micros(fastrand::u64(..30_000 + 3_000 * round)));
         let _ = child.kill();
-        let ended = child.wait().unwrap();
-        let mut printed = std::fs::read(&out).unwrap();
-        printed.truncate(printed.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1));
-        let seqs = seq_ids(&printed);
+        let status = child.wait().unwrap();
+        let mut stdout = std::fs::read(&out).unwrap();
+        stdout.truncate(stdout.iter().rposition(|byte| *byte == b'\n').map_or(0, |position| position + 1));
+        let seqs = seq_ids(&stdout);
         if let (Some(first), Some(last)) = (seqs.first(), seqs.last()) {
-            assert!(*first <= next, "round {round}: {first} after {next} was due");
+            assert!(*first <= next, "round {round}: gap between {next} and {first}");
             assert!(seqs.windows(2).all(|pair| pair[0] + 1 == pair[1]), "round {round}: {seqs:?}");
             next = next.max(last + 1);
         }
-        if ended.success() {
+        if status.success() {
             break;
         }
-        run(&format!("recover --dir {dir}")).fine();
-        let (at, ..) = cursor_or_none(&dir, "c").unwrap_or_default();
-        assert!(at < next, "round {round}: the cursor at {at}, printed up to {}", next - 1);
+        run(&format!("recover --dir {dir}")).success();
+        let (position, ..) = cursor_or_none(&dir, "c").unwrap_or_default();
+        assert!(position < next, "round {round}: the cursor at {position}, printed up to {}", next - 1);
     }
     assert_eq!(next, 1001);
 }
 
 #[test]
-fn what_is_unfinished_at_the_end_of_the_file_is_cut_and_nothing_else() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 90);
-    let file = place.shown("out");
-    let command = format!("subscribe --dir {dir} --collection b --output {file} --until-idle 10ms");
-    run(&command).fine();
-    let whole = std::fs::read(&file).unwrap();
-    for tail in [&b"{"[..], b"{\"collection\":\"x", b"\0\0\0\0", b"\0\0\n\0", b"{}\n", &whole[..40]] {
-        for keep in [0, whole.len() / 2, whole.len()] {
-            let keep = whole[..keep].iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+fn torn_tail_of_output_is_truncated() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 90);
+    let file = tmp.arg("out");
+    let command = format!("subscribe --dir {dir} --collection b --output {file} --until-idle 1ms");
+    run(&command).success();
+    let expected = std::fs::read(&file).unwrap();
+    for tail in [&b"{"[..], b"{\"collection\":\"x", b"\0\0\0\0", b"\0\0\n\0", b"{}\n", &expected[..40]] {
+        for keep in [0, expected.len() / 2, expected.len()] {
+            let keep =
+                expected[..keep].iter().rposition(|byte| *byte == b'\n').map_or(0, |position| position + 1);
             if keep == 0 && tail.contains(&b'\n') {
                 continue;
             }
-            std::fs::write(&file, [&whole[..keep], tail].concat()).unwrap();
-            let ran = run(&command);
-            assert!(ran.stderr.contains("unfinished write"), "{}", ran.stderr);
-            ran.fine();
-            assert!(std::fs::read(&file).unwrap() == whole, "{keep} bytes and {tail:?}");
+            std::fs::write(&file, [&expected[..keep], tail].concat()).unwrap();
+            let output = run(&command);
+            assert!(output.stderr.contains("incomplete write"), "{}", output.stderr);
+            output.success();
+            assert!(std::fs::read(&file).unwrap() == expected, "{keep} bytes and {tail:?}");
         }
     }
 }
 
 #[test]
-fn a_file_larger_than_one_look_is_gone_on_with() {
-    let place = Place::new();
-    let dir = place.shown("log");
-    run(&format!("ingest {SAMPLE} --dir {dir} --collection demo")).fine();
-    let file = place.shown("out");
-    let all = run(&format!("cat --dir {dir}")).fine();
+fn output_larger_than_scan_window_is_resumed() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    run(&format!("ingest {SAMPLE} --dir {dir} --collection demo")).success();
+    let file = tmp.arg("out");
+    let all = run(&format!("cat --dir {dir}")).success();
     assert!(all.len() > 4 << 20);
     for (cursor, to) in [("--cursor far", 400), ("--cursor far", 990), ("--cursor far", 1000)] {
-        run(&format!("subscribe --dir {dir} --collection demo --output {file} {cursor} --to {to}")).fine();
+        run(&format!("subscribe --dir {dir} --collection demo --output {file} {cursor} --to {to}")).success();
         assert_eq!(seq_ids(&std::fs::read(&file).unwrap()).len(), to);
     }
-    // The cursor is far behind the file: a power cut may have taken its last moves.
-    run(&format!("cursors --dir {dir} --collection demo --rollback far --to 10")).fine();
+    // Simulate a power loss that left the cursor far behind the file.
+    run(&format!("cursors --dir {dir} --collection demo --rollback far --to 10")).success();
     std::fs::write(&file, [&all[..], b"{\"torn"].concat()).unwrap();
-    run(&format!("subscribe --dir {dir} --collection demo --output {file} --cursor far")).fine();
+    run(&format!("subscribe --dir {dir} --collection demo --output {file} --cursor far")).success();
     assert!(std::fs::read(&file).unwrap() == all);
 }
 
 #[test]
-fn a_file_that_is_not_this_consumers_is_left_alone() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 90);
-    run(&format!("subscribe --dir {dir} --collection a --output {} --to 10", place.shown("a"))).fine();
-    place.file("notes", b"buy milk\n");
-    place.file("word", b"milk");
-    let other = run_with(&format!("ingest --dir {}", place.shown("far")), &numbered(0..500));
-    other.fine();
-    let far = place.shown("far");
-    run(&format!("subscribe --dir {far} --collection default --output {} --to 400", place.shown("longer")))
-        .fine();
-    for (file, collection, says) in [
+fn unrelated_output_file_is_not_modified() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 90);
+    run(&format!("subscribe --dir {dir} --collection a --output {} --to 10", tmp.arg("a"))).success();
+    tmp.file("notes", b"buy milk\n");
+    tmp.file("word", b"milk");
+    let other = run_with(&format!("ingest --dir {}", tmp.arg("other")), &numbered(0..500));
+    other.success();
+    let other_dir = tmp.arg("other");
+    run(&format!("subscribe --dir {other_dir} --collection default --output {} --to 400", tmp.arg("longer")))
+        .success();
+    for (file, collection, message) in [
         ("a", "b", "a record of collection"),
-        ("notes", "b", "something else at position 0"),
-        ("word", "b", "something else at position 0"),
-        ("longer", "default", "continues log"),
+        ("notes", "b", "unrecognized data at position 0"),
+        ("word", "b", "unrecognized data at position 0"),
+        ("longer", "default", "came from log"),
     ] {
-        let before = std::fs::read(place.path(file)).unwrap();
-        run_with(&format!("ingest --dir {dir} --collection default"), &numbered(0..1)).fine();
-        let file = place.shown(file);
-        let ran = run(&format!(
-            "subscribe --dir {dir} --collection {collection} --output {file} --until-idle 10ms"
-        ));
-        let said = ran.refused(1);
-        assert!(said.contains(says), "{said}");
+        let before = std::fs::read(tmp.path(file)).unwrap();
+        run_with(&format!("ingest --dir {dir} --collection default"), &numbered(0..1)).success();
+        let file = tmp.arg(file);
+        let output =
+            run(&format!("subscribe --dir {dir} --collection {collection} --output {file} --until-idle 1ms"));
+        output.fails_with(1, message);
         assert_eq!(std::fs::read(&file).unwrap(), before);
     }
-    run(&format!("subscribe --dir {dir} --collection a --output {} --to 10", place.shown("log"))).refused(1);
+    run(&format!("subscribe --dir {dir} --collection a --output {} --to 10", tmp.arg("log"))).failure(1);
 }
 
 #[test]
 fn two_subscribers_do_not_share_a_file() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 90);
-    let file = place.shown("out");
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 90);
+    let file = tmp.arg("out");
     let mut first = start(&format!("subscribe --dir {dir} --collection b --output {file}"));
-    eventually("the first has it", || std::fs::read(&file).is_ok_and(|text| !text.is_empty()));
-    let said = run(&format!("subscribe --dir {dir} --collection b --output {file}")).refused(1);
-    assert!(said.contains("another process"), "{said}");
+    eventually("the first subscriber writes", || std::fs::read(&file).is_ok_and(|text| !text.is_empty()));
+    run(&format!("subscribe --dir {dir} --collection b --output {file}")).fails_with(1, "another process");
     first.kill().unwrap();
     first.wait().unwrap();
 }
 
 #[test]
-fn a_cursor_that_is_ahead_of_its_file_is_told_and_the_way_out_works() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 90);
-    let file = place.shown("out");
+fn cursor_ahead_of_output_suggests_working_rollback() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 90);
+    let file = tmp.arg("out");
     let command = format!("subscribe --dir {dir} --collection b --cursor c --output {file}");
-    run(&format!("{command} --to 30")).fine();
-    run(&format!("cursors --dir {dir} --collection b --advance c --to 60")).fine();
-    let said = run(&command).refused(1);
-    let remedy = said.split('`').nth(1).unwrap().strip_prefix("stratalog ").unwrap();
-    run(remedy).fine();
-    run(&command).fine();
-    assert!(std::fs::read(&file).unwrap() == run(&format!("cat --dir {dir} --collection b")).fine());
+    run(&format!("{command} --to 30")).success();
+    run(&format!("cursors --dir {dir} --collection b --advance c --to 60")).success();
+    let stderr = run(&command).failure(1);
+    let suggestion = stderr.split('`').nth(1).unwrap().strip_prefix("stratalog ").unwrap();
+    run(suggestion).success();
+    run(&command).success();
+    assert!(std::fs::read(&file).unwrap() == run(&format!("cat --dir {dir} --collection b")).success());
     // A new file begins after the cursor.
-    run_with(&format!("ingest --dir {dir} --collection b"), &numbered(200..203)).fine();
+    run_with(&format!("ingest --dir {dir} --collection b"), &numbered(200..203)).success();
     std::fs::remove_file(&file).unwrap();
-    run(&command).fine();
+    run(&command).success();
     assert_eq!(ids(&std::fs::read(&file).unwrap()), numbered_ids(200..203));
 }
 
 #[test]
-fn what_was_purged_is_no_silent_gap() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 90);
-    let file = place.shown("out");
-    run(&format!("subscribe --dir {dir} --collection b --output {file} --to 30")).fine();
-    run(&format!("purge --dir {dir} --collection b --to 60")).fine();
-    let command = format!("subscribe --dir {dir} --collection b --until-idle 10ms");
-    for wanted in ["--from 60", "--from 1", &format!("--output {file}")] {
-        let said = run(&format!("{command} {wanted}")).refused(1);
-        assert!(said.contains("was purged up to SeqId 60") && said.contains("--from 61"), "{said}");
+fn purged_records_cause_error_instead_of_gap() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 90);
+    let file = tmp.arg("out");
+    run(&format!("subscribe --dir {dir} --collection b --output {file} --to 30")).success();
+    run(&format!("purge --dir {dir} --collection b --to 60")).success();
+    let command = format!("subscribe --dir {dir} --collection b --until-idle 1ms");
+    for flags in ["--from 60", "--from 1", &format!("--output {file}")] {
+        let stderr = run(&format!("{command} {flags}")).failure(1);
+        assert!(stderr.contains("was purged up to SeqId 60") && stderr.contains("--from 61"), "{stderr}");
     }
-    let left: Vec<String> = (21..=30).map(|n| format!("r{}", 3 * n)).collect();
-    assert_eq!(ids(&run(&command).fine()), left);
-    assert_eq!(ids(&run(&format!("{command} --from 61")).fine()), left);
-    assert_eq!(ids(&run(&format!("subscribe --dir {dir} --collection b --cursor new")).fine()), left);
-    run(&format!("{command} --output {file} --from 61")).fine();
+    let remaining: Vec<String> = (21..=30).map(|n| format!("r{}", 3 * n)).collect();
+    assert_eq!(ids(&run(&command).success()), remaining);
+    assert_eq!(ids(&run(&format!("{command} --from 61")).success()), remaining);
+    assert_eq!(ids(&run(&format!("subscribe --dir {dir} --collection b --cursor new")).success()), remaining);
+    run(&format!("{command} --output {file} --from 61")).success();
     assert_eq!(ids(&std::fs::read(&file).unwrap()).len(), 20);
 }
 
 #[test]
-fn misuse_of_subscribe_is_told() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 90);
-    for wrong in
+fn invalid_arguments_are_rejected() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 90);
+    for invalid in
         ["--from 9 --to 8", "--from 92", "--until-idle 5", "--batch 0", "--from 0", "--cursor c --from 3"]
     {
-        let ran = run(&format!("subscribe --dir {dir} --collection b {wrong}"));
-        assert_eq!(ran.code, Some(2), "{wrong}: {}", ran.stderr);
+        let output = run(&format!("subscribe --dir {dir} --collection b {invalid}"));
+        assert_eq!(output.code, Some(2), "{invalid}: {}", output.stderr);
     }
-    run(&format!("subscribe --dir {} --collection b", place.shown("nothing"))).refused(6);
-    let log = stratalog::Log::open(place.path("log")).unwrap();
-    run(&format!("subscribe --dir {dir} --collection b --cursor c")).refused(5);
+    run(&format!("subscribe --dir {} --collection b", tmp.arg("nothing"))).failure(6);
+    let log = stratalog::Log::open(tmp.path("log")).unwrap();
+    run(&format!("subscribe --dir {dir} --collection b --cursor c")).failure(5);
     assert!(log.cursors().is_empty());
     log.close().unwrap();
-    let ran = run(&format!("subscribe --dir {dir} --collection nobody --until-idle 10ms"));
-    assert!(ran.stderr.contains("there is no collection \"nobody\""), "{}", ran.stderr);
-    assert!(ran.fine().is_empty());
+    let output = run(&format!("subscribe --dir {dir} --collection unknown --until-idle 1ms"));
+    assert!(output.stderr.contains("there is no collection \"unknown\""), "{}", output.stderr);
+    assert!(output.success().is_empty());
 }
 
 #[test]
-fn a_subscriber_may_wait_for_a_collection_that_is_not_there_yet() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 9);
+fn waits_for_collection_to_be_created() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 9);
     let mut child = start(&format!("subscribe --dir {dir} --collection late"));
-    let mut said = BufReader::new(child.stderr.take().unwrap());
-    said.read_line(&mut String::new()).unwrap();
-    let lines = lines_of(&mut child);
-    run_with(&format!("ingest --dir {dir} --collection late"), &numbered(0..3)).fine();
-    (0..3).for_each(|n| expect(&lines, &format!("r{n}")));
+    let mut stderr = BufReader::new(child.stderr.take().unwrap());
+    stderr.read_line(&mut String::new()).unwrap();
+    let lines = stdout_lines(&mut child);
+    run_with(&format!("ingest --dir {dir} --collection late"), &numbered(0..3)).success();
+    (0..3).for_each(|n| expect_record(&lines, &format!("r{n}")));
     child.kill().unwrap();
     child.wait().unwrap();
 }
 
 #[test]
-fn an_output_that_keeps_nothing_is_refused() {
-    let place = Place::new();
-    let dir = three_to_one(&place, 9);
-    let said = run(&format!("subscribe --dir {dir} --collection b --output /dev/null")).refused(2);
-    assert!(said.contains("expected a regular file"), "{said}");
+fn output_must_be_regular_file() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 9);
+    run(&format!("subscribe --dir {dir} --collection b --output /dev/null"))
+        .fails_with(2, "not a regular file");
+}
+
+#[test]
+fn rejected_subscriber_creates_no_cursor() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 90);
+    let notes = tmp.file("notes", b"buy milk\n");
+    run(&format!("subscribe --dir {dir} --collection b --cursor c --output {notes}")).failure(1);
+    assert_eq!(cursor_or_none(&dir, "c"), None);
+}
+
+#[test]
+fn lagging_cursor_catches_up_with_output_file() {
+    let tmp = TestDir::new();
+    let dir = two_collections(&tmp, 90);
+    let command = format!("subscribe --dir {dir} --collection b --cursor c --output {}", tmp.arg("out"));
+    run(&command).success();
+    run(&format!("cursors --dir {dir} --collection b --rollback c --to 60")).success();
+    run(&command).success();
+    assert_eq!(cursor(&dir, "c"), (90, 30, 0));
+}
+
+#[test]
+fn output_from_recreated_log_is_rejected() {
+    let tmp = TestDir::new();
+    let (dir, out) = (tmp.arg("log"), tmp.arg("out"));
+    let subscribe = |flags: &str| {
+        run(&format!("subscribe --dir {dir} --collection default --until-idle 1ms --output {out} {flags}"))
+    };
+    run_with(&format!("ingest --dir {dir}"), &numbered(0..100)).success();
+    subscribe("").success();
+    let before = std::fs::read(&out).unwrap();
+    std::fs::remove_dir_all(&dir).unwrap();
+    run_with(&format!("ingest --dir {dir}"), &numbered(1000..1300)).success();
+    for flags in ["", "--cursor c", "--from 50"] {
+        subscribe(flags).fails_with(1, "came from log");
+    }
+    // Without the source file, the last record reveals the mismatch.
+    std::fs::remove_file(tmp.path("out.source")).unwrap();
+    subscribe("").fails_with(1, "differs from the log");
+    assert_eq!(std::fs::read(&out).unwrap(), before);
+    // A new output file receives every record.
+    std::fs::remove_file(&out).unwrap();
+    subscribe("").success();
+    assert_eq!(ids(&std::fs::read(&out).unwrap()), numbered_ids(1000..1300));
+}
+
+#[test]
+fn output_from_diverged_copy_is_rejected() {
+    let tmp = TestDir::new();
+    let (dir, out) = (tmp.arg("log"), tmp.arg("out"));
+    let subscribe =
+        || run(&format!("subscribe --dir {dir} --collection default --until-idle 1ms --output {out}"));
+    run_with(&format!("ingest --dir {dir}"), &numbered(0..100)).success();
+    copy_dir(&tmp.path("log"), &tmp.path("copy"));
+    run_with(&format!("ingest --dir {dir}"), &numbered(100..200)).success();
+    subscribe().success();
+    copy_dir(&tmp.path("copy"), &tmp.path("log"));
+    subscribe().fails_with(1, "the output ends at SeqId 200, but the log ends at SeqId 100");
+    run_with(&format!("ingest --dir {dir}"), &numbered(500..800)).success();
+    subscribe().fails_with(1, "differs from the log");
+}
+
+#[test]
+fn output_ending_in_purged_record_requires_source_file() {
+    let tmp = TestDir::new();
+    let (dir, out) = (tmp.arg("log"), tmp.arg("out"));
+    let subscribe = || run(&format!("subscribe --dir {dir} --collection default --cursor c --output {out}"));
+    run_with(&format!("ingest --dir {dir}"), &numbered(0..100)).success();
+    subscribe().success();
+    run(&format!("purge --dir {dir} --collection default --consumed")).success();
+    run_with(&format!("ingest --dir {dir}"), &numbered(100..120)).success();
+    subscribe().success();
+    assert_eq!(ids(&std::fs::read(&out).unwrap()), numbered_ids(0..120));
+    run(&format!("purge --dir {dir} --collection default --consumed")).success();
+    std::fs::remove_file(tmp.path("out.source")).unwrap();
+    subscribe().fails_with(1, "out.source is missing");
+}
+
+#[test]
+fn undelivered_deleted_records_require_skip_purged() {
+    let tmp = TestDir::new();
+    let (dir, out) = (tmp.arg("log"), tmp.arg("out"));
+    let subscribe =
+        |flags: &str| run(&format!("subscribe --dir {dir} --collection default --output {out} {flags}"));
+    for cursor in ["--cursor c", "--until-idle 1ms"] {
+        for name in ["out", "out.source"] {
+            let _ = std::fs::remove_file(tmp.path(name));
+        }
+        let _ = std::fs::remove_dir_all(&dir);
+        run_with(&format!("ingest --dir {dir}"), &numbered(0..100)).success();
+        subscribe(&format!("{cursor} --to 40")).success();
+        run(&format!("delete --dir {dir} --collection default --yes")).success();
+        run_with(&format!("ingest --dir {dir}"), &numbered(100..110)).success();
+        subscribe(cursor).fails_with(1, "--skip-purged");
+        let output = subscribe(&format!("{cursor} --skip-purged"));
+        assert!(output.stderr.contains("purged"), "{}", output.stderr);
+        output.success();
+        let expected = [numbered_ids(0..40), numbered_ids(100..110)].concat();
+        assert_eq!(ids(&std::fs::read(&out).unwrap()), expected);
+        subscribe(cursor).success();
+        assert_eq!(ids(&std::fs::read(&out).unwrap()), expected);
+    }
 }

@@ -4,8 +4,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
-use crate::program::*;
 use testkit::unprivileged::{Sandbox, mode, set_mode};
+
+use crate::support::*;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_stratalog");
 
@@ -17,7 +18,7 @@ fn sandbox(parent_mode: u32) -> Sandbox {
     sandbox
 }
 
-fn run_in(sandbox: &Sandbox, arguments: &str) -> Ran {
+fn run_in(sandbox: &Sandbox, arguments: &str) -> CliOutput {
     sandbox.command(arguments).output().unwrap().into()
 }
 
@@ -37,29 +38,29 @@ fn commands_need_neither_write_nor_read_access_to_the_parent() {
             "compact --dir restored",
             "verify --dir restored",
         ] {
-            run_in(&sandbox, arguments).fine();
+            run_in(&sandbox, arguments).success();
         }
         assert_eq!(ids(&fs::read(sandbox.path("work/output")).unwrap()), numbered_ids(0..100));
-        assert_eq!(ids(&run_in(&sandbox, "cat --dir restored").fine()), numbered_ids(10..100));
+        assert_eq!(ids(&run_in(&sandbox, "cat --dir restored").success()), numbered_ids(10..100));
     }
 }
 
 #[test]
 fn verify_reports_an_unreadable_segment_as_a_permission_error() {
     let (sandbox, segment) = (sandbox(0o555), "log/00000000000000000001.segment");
-    run_in(&sandbox, "ingest work/input --dir log").fine();
+    run_in(&sandbox, "ingest work/input --dir log").success();
     set_mode(sandbox.path(segment), 0o000);
-    let error = run_in(&sandbox, "verify --dir log").refused(1);
+    let error = run_in(&sandbox, "verify --dir log").failure(1);
     assert!(error.contains(segment) && error.contains("check the permissions"), "{error}");
 }
 
 #[test]
 fn a_snapshot_that_cannot_be_replaced_atomically_is_kept() {
     let sandbox = sandbox(0o555);
-    run_in(&sandbox, "ingest work/input --dir work/log").fine();
-    run_in(&sandbox, "snapshot --dir work/log backup").fine();
+    run_in(&sandbox, "ingest work/input --dir work/log").success();
+    run_in(&sandbox, "snapshot --dir work/log backup").success();
     let before = files(&sandbox.path("backup"));
-    let error = run_in(&sandbox, "snapshot --dir work/log backup").refused(2);
+    let error = run_in(&sandbox, "snapshot --dir work/log backup").failure(2);
     assert!(error.contains("parent directory") && error.contains("subdirectory"), "{error}");
     assert!(files(&sandbox.path("backup")) == before);
 }
@@ -68,11 +69,11 @@ fn a_snapshot_that_cannot_be_replaced_atomically_is_kept() {
 fn a_write_protected_snapshot_stays_protected_and_restores_to_a_writable_log() {
     let sandbox = sandbox(0o555);
     let backup = sandbox.path("work/nightly");
-    run_in(&sandbox, "ingest work/input --dir log").fine();
-    run_in(&sandbox, "snapshot --dir log work/nightly").fine();
+    run_in(&sandbox, "ingest work/input --dir log").success();
+    run_in(&sandbox, "snapshot --dir log work/nightly").success();
     set_mode(&backup, 0o500);
-    run_in(&sandbox, "snapshot --dir log work/nightly").fine();
-    run_in(&sandbox, "restore work/nightly --dir work/restored").fine();
+    run_in(&sandbox, "snapshot --dir log work/nightly").success();
+    run_in(&sandbox, "restore work/nightly --dir work/restored").success();
     assert_eq!((mode(&backup), mode(sandbox.path("work/restored"))), (0o500, 0o700));
     assert!(!backup.with_extension("partial").exists());
     set_mode(&backup, 0o700);
@@ -82,17 +83,18 @@ fn a_write_protected_snapshot_stays_protected_and_restores_to_a_writable_log() {
 fn the_demo_runs_in_the_root_of_an_empty_volume() {
     let sandbox = sandbox(0o111);
     fs::create_dir(sandbox.path("log/lost+found")).unwrap();
-    run_in(&sandbox, "demo --dir log --records work/input").fine();
+    run_in(&sandbox, "demo --dir log --records work/input").success();
 }
 
 #[test]
-fn the_service_user_can_use_what_an_administrator_backed_up_and_restored() {
+fn service_user_can_use_administrator_backups() {
     let sandbox = sandbox(0o555);
     let as_administrator = |arguments: &str| {
         let mut command = stratalog();
-        Ran::from(command.args(arguments.split(' ')).current_dir(sandbox.path("")).output().unwrap()).fine();
+        CliOutput::from(command.args(arguments.split(' ')).current_dir(sandbox.path("")).output().unwrap())
+            .success();
     };
-    run_in(&sandbox, "ingest work/input --dir work/log").fine();
+    run_in(&sandbox, "ingest work/input --dir work/log").success();
     as_administrator("snapshot --dir work/log work/nightly");
     as_administrator("snapshot --dir work/log work/nightly");
     as_administrator("restore work/nightly --dir work/restored");
@@ -106,7 +108,7 @@ fn the_service_user_can_use_what_an_administrator_backed_up_and_restored() {
         for name in files(&sandbox.path(directory)).keys() {
             assert_eq!(owner(&format!("{directory}/{name}")), owner("work"), "{directory}/{name}");
         }
-        run_in(&sandbox, &format!("purge --dir {directory} --collection default --to 10")).fine();
+        run_in(&sandbox, &format!("purge --dir {directory} --collection default --to 10")).success();
     }
     assert_eq!(owner("work/other/00000000000000000001.segment"), owner(""));
 }
@@ -114,8 +116,8 @@ fn the_service_user_can_use_what_an_administrator_backed_up_and_restored() {
 #[test]
 fn maintenance_by_an_administrator_does_not_lock_out_the_service_user() {
     let sandbox = sandbox(0o555);
-    run_in(&sandbox, "ingest work/input --dir log").fine();
-    run_in(&sandbox, "restore log --dir restored").fine();
+    run_in(&sandbox, "ingest work/input --dir log").success();
+    run_in(&sandbox, "restore log --dir restored").success();
     let owner = |name: &str| sandbox.path(name).metadata().map(|file| (file.uid(), file.gid())).unwrap();
     // A log in use, one that was never opened for writing, and an empty directory.
     for directory in ["log", "restored", "backup"] {
@@ -123,25 +125,25 @@ fn maintenance_by_an_administrator_does_not_lock_out_the_service_user() {
             ["ingest work/input", "purge --collection default --to 10", "compact", "repair --yes"]
         {
             if arguments.starts_with("repair") {
-                fs::write(sandbox.path(directory).join("checkpoint-0"), "damaged").unwrap();
+                fs::write(sandbox.path(directory).join("checkpoint-0"), "corrupt").unwrap();
             }
             let script = format!(r#"umask 077; "$0" {arguments} --dir {directory}"#);
             let output =
                 Command::new("sh").args(["-c", &script, PROGRAM]).current_dir(sandbox.path("")).output();
-            Ran::from(output.unwrap()).fine();
+            CliOutput::from(output.unwrap()).success();
             for name in files(&sandbox.path(directory)).keys() {
                 assert_eq!(owner(&format!("{directory}/{name}")), owner("work"), "{script}: {name}");
             }
         }
-        run_in(&sandbox, &format!("delete --dir {directory} --collection default --yes")).fine();
+        run_in(&sandbox, &format!("delete --dir {directory} --collection default --yes")).success();
     }
 }
 
 /// systemd's `ProtectSystem=strict` with `StateDirectory=` makes a writable bind mount in a read-only tree.
 #[test]
 fn a_log_can_be_a_mount_point_under_a_read_only_parent() {
-    let place = Place::new();
-    place.file("input", &numbered(0..20));
+    let tmp = TestDir::new();
+    tmp.file("input", &numbered(0..20));
     let with_mounts = |script: &str| {
         let mounts = "mkdir -p state/bound state/volume backup
             mount --bind backup backup
@@ -154,19 +156,19 @@ fn a_log_can_be_a_mount_point_under_a_read_only_parent() {
             command.arg("--map-root-user");
         }
         command.args(["--mount", "sh", "-ec", &format!("{mounts}\n{script}"), PROGRAM]);
-        command.current_dir(place.path("")).output().map(Ran::from)
+        command.current_dir(tmp.path("")).output().map(CliOutput::from)
     };
-    if !with_mounts("true").is_ok_and(|ran| ran.code == Some(0)) {
+    if !with_mounts("true").is_ok_and(|output| output.code == Some(0)) {
         eprintln!("skipped: mount namespaces are not available");
         return;
     }
     for dir in ["state/bound", "state/volume"] {
         let script = format!(r#""$0" ingest input --dir {dir} >&2; "$0" cat --dir {dir}"#);
-        assert_eq!(ids(&with_mounts(&script).unwrap().fine()), numbered_ids(0..20));
+        assert_eq!(ids(&with_mounts(&script).unwrap().success()), numbered_ids(0..20));
     }
     let snapshot = r#""$0" snapshot --dir state/bound backup"#;
-    with_mounts(snapshot).unwrap().fine();
-    let error = with_mounts(snapshot).unwrap().refused(2);
+    with_mounts(snapshot).unwrap().success();
+    let error = with_mounts(snapshot).unwrap().failure(2);
     assert!(error.contains("mount point"), "{error}");
-    assert!(!place.path("backup.partial").exists());
+    assert!(!tmp.path("backup.partial").exists());
 }

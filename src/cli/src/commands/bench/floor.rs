@@ -186,7 +186,7 @@ impl<'a> Floor<'a> {
 }
 
 fn failed(operation: &str) -> impl Fn(std::io::Error) -> CliError {
-    CliError::on(operation, Path::new(NAME))
+    CliError::io(operation, Path::new(NAME))
 }
 
 impl ZeroFile {

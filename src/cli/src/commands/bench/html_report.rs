@@ -6,9 +6,9 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use super::report::Report;
+use super::tables::Table;
 use super::{plots, tables};
 use crate::error::CliError;
-use crate::formatting::Table;
 
 const STYLE: &str = "\
 :root{--ink:#1b1f24;--soft:#66707c;--line:#d8dde3;--back:#fff;--log:#0b63c4;--floor:#8a939d}\
@@ -41,7 +41,7 @@ impl HtmlFile {
             }
             created => (created, true),
         };
-        let file = opened.map_err(CliError::on("open for --html", &path))?;
+        let file = opened.map_err(CliError::io("open for --html", &path))?;
         Ok(HtmlFile { path, file, new })
     }
 
@@ -51,7 +51,7 @@ impl HtmlFile {
         let truncated = if regular { self.file.set_len(0) } else { Ok(()) };
         truncated
             .and_then(|()| self.file.write_all(page.as_bytes()))
-            .map_err(CliError::on("write", &self.path))?;
+            .map_err(CliError::io("write", &self.path))?;
         self.new = false;
         Ok(())
     }

@@ -19,9 +19,8 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use crate::error::{CliError, Exit};
-use crate::number;
 use crate::output::{self, Output};
-use crate::progress::Progress;
+use crate::parse;
 use crate::stop_signal::StopSignal;
 use floor::Floor;
 use html_report::HtmlFile;
@@ -45,15 +44,15 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// The approximate duration; below 20 the results are rough
-    #[arg(long, value_name = "N", default_value_t = 60, value_parser = number::within(1..=3600), allow_negative_numbers = true)]
+    #[arg(long, value_name = "N", default_value_t = 60, value_parser = parse::number_in(1..=3600), allow_negative_numbers = true)]
     seconds: u32,
     /// Bytes of each record
-    #[arg(long, value_name = "N", default_value_t = 2048, value_parser = number::within(1..=262_144), allow_negative_numbers = true)]
+    #[arg(long, value_name = "N", default_value_t = 2048, value_parser = parse::number_in(1..=262_144), allow_negative_numbers = true)]
     record_bytes: u32,
     /// How many threads append at the same time, 2 to 256; several numbers with commas, each
     /// measured on its own
     #[arg(long, value_name = "N,…", default_value = "4,16,64", value_delimiter = ',',
-          value_parser = number::within(2..=256), allow_negative_numbers = true)]
+          value_parser = parse::number_in(2..=256), allow_negative_numbers = true)]
     producers: Vec<u32>,
     /// Do not remove the files
     #[arg(long)]
@@ -106,7 +105,7 @@ fn measure(
     stop: &StopSignal,
 ) -> Result<Vec<WorkloadRounds>, CliError> {
     let steps = u64::from(schedule.rounds()) * workloads.len() as u64;
-    let progress = Progress::new("{bar:10} {percent}% {elapsed}, {wide_msg}", Some(steps));
+    let progress = crate::progress::start("{bar:10} {percent}% {elapsed}, {wide_msg}", Some(steps));
     progress.set_message("preparing files".to_owned());
     let mut log = LogUnderTest::prepare(dir, record_bytes, stop)?;
     let mut floor = Floor::prepare(dir, record_bytes, log.mapped_records()?, stop)?;

@@ -7,7 +7,6 @@ use super::log_under_test::LogUnderTest;
 use super::timed_run::Measurement;
 use super::workload::{Kind, Workload};
 use crate::error::CliError;
-use crate::progress::Progress;
 
 /// In a shorter turn the clock and the first calls dominate.
 const MIN_TURN: Duration = Duration::from_millis(10);
@@ -63,7 +62,7 @@ pub(super) fn run(
     schedule: &Schedule,
     floor: &mut Floor<'_>,
     log: &mut LogUnderTest<'_>,
-    progress: &Progress,
+    progress: &indicatif::ProgressBar,
 ) -> Result<Vec<WorkloadRounds>, CliError> {
     let empty = |workload: &Workload| WorkloadRounds {
         workload: *workload,
@@ -95,7 +94,7 @@ pub(super) fn run(
             if workload.kind() == Kind::Unsynced {
                 row.memory.push(floor.in_memory(duration)?);
             }
-            progress.step();
+            progress.inc(1);
         }
         overhead = started.elapsed().saturating_sub(duration * turns);
         if round + 1 >= MIN_ROUNDS && schedule.is_over() {

@@ -1,7 +1,7 @@
 //! The tables of a report, for text and for HTML.
 
 use super::report::{Figure, Latency, Report, Side, percent, shown_micros, shown_rate};
-use crate::formatting::{Table, count};
+use crate::formatting::count;
 
 /// Rates and ratios. The columns that text shows too come first.
 pub(super) fn rates(report: &Report) -> Table {
@@ -68,4 +68,16 @@ pub(super) fn workloads(report: &Report) -> Table {
 
 fn or_dash(cell: Option<String>) -> String {
     cell.unwrap_or_else(|| "-".to_owned())
+}
+
+pub(super) struct Table {
+    pub(super) head: Vec<&'static str>,
+    pub(super) text: &'static [usize],
+    pub(super) rows: Vec<Vec<String>>,
+}
+
+impl std::fmt::Display for Table {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        writeln!(f, "{}", crate::formatting::table(&self.head, self.text, self.rows.iter().cloned()))
+    }
 }

@@ -28,10 +28,10 @@ pub(super) fn check(dir: &Path) -> Result<(), CliError> {
         Ok(metadata) if metadata.is_dir() => {}
         Ok(_) => return Err(expected("a file")),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Err(expected("nothing")),
-        Err(error) => return Err(CliError::io("open directory", dir, &error)),
+        Err(error) => return Err(CliError::io("open directory", dir)(error)),
     }
-    for entry in fs::read_dir(dir).map_err(CliError::on("open directory", dir))? {
-        let entry = entry.map_err(CliError::on("list", dir))?;
+    for entry in fs::read_dir(dir).map_err(CliError::io("open directory", dir))? {
+        let entry = entry.map_err(CliError::io("list", dir))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.ends_with(".segment") || name == "LOCK" {
             return Err(usage(format!(
@@ -48,7 +48,7 @@ pub(super) fn check(dir: &Path) -> Result<(), CliError> {
     }
     let free = rustix::fs::statvfs(dir)
         .map(|facts| facts.f_bavail.saturating_mul(facts.f_frsize))
-        .map_err(|error| CliError::io("read the free space of", dir, &error.into()))?;
+        .map_err(|error| CliError::io("read the free space of", dir)(error.into()))?;
     if free < NEEDED_BYTES {
         let (needed, free) = (bytes(NEEDED_BYTES), bytes(free));
         let found = format!("expected {needed} of free space in {}, found {free}", dir.display());
@@ -61,7 +61,7 @@ pub(super) fn check(dir: &Path) -> Result<(), CliError> {
 
 impl WorkDirectory {
     pub(super) fn create(dir: &Path, keep: bool) -> Result<WorkDirectory, CliError> {
-        let failed = |path: &Path, error: std::io::Error| CliError::io("create directory", path, &error);
+        let failed = |path: &Path, error: std::io::Error| CliError::io("create directory", path)(error);
         for number in 0u32.. {
             let path = dir.join(format!("{PREFIX}{}-{number}", std::process::id()));
             match fs::create_dir(&path) {

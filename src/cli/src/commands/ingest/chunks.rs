@@ -1,5 +1,7 @@
-//! Lines in chunks of a batch each. A thread reads them, so that a slow pipe holds up nothing else: what it
-//! has sent is a chunk after a while, and at once when the signal to stop comes.
+//! Groups input lines into batch-sized chunks.
+//!
+//! A dedicated thread reads the input, so a partial chunk can be flushed after the linger time or a stop
+//! signal even while a read from a pipe is blocked.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -10,90 +12,90 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use super::input::ReadControl;
-use super::lines::{InputLine, Lines};
-use crate::error::{CliError, Exit};
+use super::input::{Lines, Location};
+use crate::error::CliError;
 
-/// A chunk ends before it grows beyond this, unless a single line does.
-const CHUNK_BYTES: usize = 16 << 20;
-/// The time between two looks for the signal to stop.
-const STOP_CHECK: Duration = Duration::from_millis(20);
+/// The maximum size of a chunk, unless it consists of a single line.
+const MAX_CHUNK_BYTES: usize = 16 << 20;
+/// Interval between checks for a stop signal.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Consecutive lines of one input.
 #[derive(Debug, Default)]
 pub(super) struct Chunk {
     text: Vec<u8>,
     /// The end of each line in `text`.
-    ends: Vec<(usize, InputLine)>,
+    ends: Vec<(usize, Location)>,
 }
 
 impl Chunk {
-    pub(super) fn lines(&self) -> impl Iterator<Item = (&[u8], &InputLine)> {
+    pub(super) fn lines(&self) -> impl Iterator<Item = (&[u8], &Location)> {
         let mut start = 0;
-        self.ends.iter().map(move |(end, place)| {
+        self.ends.iter().map(move |(end, location)| {
             let line = self.text.get(start..*end).unwrap_or_default();
             start = *end;
-            (line, place)
+            (line, location)
         })
     }
 
-    /// Splits off what comes after `count` lines.
-    pub(super) fn after(&self, count: usize) -> Chunk {
+    /// Returns a copy without the first `count` lines.
+    pub(super) fn skip(&self, count: usize) -> Chunk {
         let mut rest = Chunk::default();
-        self.lines().skip(count).for_each(|(line, at)| rest.push(line, at.clone()));
+        self.lines().skip(count).for_each(|(line, location)| rest.push(line, location.clone()));
         rest
     }
 
-    fn push(&mut self, line: &[u8], at: InputLine) {
+    fn push(&mut self, line: &[u8], location: Location) {
         self.text.extend_from_slice(line);
-        self.ends.push((self.text.len(), at));
+        self.ends.push((self.text.len(), location));
     }
 
-    /// Whether the line may be in this chunk.
-    fn takes(&self, line: &[u8], at: &InputLine, batch: usize) -> bool {
+    /// Returns whether the line fits in this chunk and comes from the same input.
+    fn accepts(&self, line: &[u8], location: &Location, batch: usize) -> bool {
         match self.ends.last() {
             None => true,
             Some((_, last)) => {
                 self.ends.len() < batch
-                    && self.text.len() + line.len() <= CHUNK_BYTES
-                    && Arc::ptr_eq(&last.file, &at.file)
+                    && self.text.len() + line.len() <= MAX_CHUNK_BYTES
+                    && Arc::ptr_eq(&last.file, &location.file)
             }
         }
     }
 }
 
-/// Chunks in the order of the input.
+/// Yields chunks in input order.
 pub(super) struct Chunks {
     shared: Arc<Shared>,
-    /// Given back, to be the next ones again.
+    /// Chunks that were pushed back and will be returned first.
     unread: VecDeque<Chunk>,
     linger: Option<Duration>,
-    /// The input was read to its end.
-    ended: bool,
+    /// Whether the input was read to its end.
+    at_eof: bool,
 }
 
 struct Shared {
     control: Arc<ReadControl>,
     batch: usize,
-    building: Mutex<Building>,
+    pending: Mutex<PendingChunk>,
     changed: Condvar,
 }
 
-/// The chunk to which the thread adds lines.
+/// The chunk being filled by the reader thread.
 #[derive(Default)]
-struct Building {
+struct PendingChunk {
     chunk: Chunk,
-    /// When its first line came.
-    since: Option<Instant>,
-    /// The next line does not belong to it.
+    /// The arrival time of the first line.
+    started: Option<Instant>,
+    /// Whether the next line must start a new chunk.
     full: bool,
-    /// The input has ended, or could not be read further.
+    /// Set when the reader reaches the end of the input or fails.
     end: Option<Result<(), CliError>>,
-    /// Nobody takes chunks any more.
-    abandoned: bool,
+    /// Whether the receiving side has been dropped.
+    closed: bool,
 }
 
 impl Chunks {
-    /// Starts to read. A chunk has at most `batch` lines, and waits for more at most `linger`.
+    /// Starts the reader thread. Chunks hold up to `batch` lines and wait up to `linger` to fill.
     pub(super) fn start(
         names: &[OsString],
         control: Arc<ReadControl>,
@@ -101,65 +103,65 @@ impl Chunks {
         linger: Option<Duration>,
     ) -> Result<Chunks, CliError> {
         let lines = Lines::new(names, Arc::clone(&control));
-        let shared = Arc::new(Shared { control, batch, building: Mutex::default(), changed: Condvar::new() });
-        let reading = Arc::clone(&shared);
-        // It may wait for a pipe for ever, so nobody waits for it.
-        let spawned = thread::Builder::new().name("read".to_owned()).spawn(move || reading.read(lines));
-        spawned.map_err(|error| CliError::new(Exit::Failed, format!("start the reading thread: {error}")))?;
-        Ok(Chunks { shared, unread: VecDeque::new(), linger, ended: false })
+        let shared = Arc::new(Shared { control, batch, pending: Mutex::default(), changed: Condvar::new() });
+        let reader = Arc::clone(&shared);
+        // The thread is detached because it may block on a pipe indefinitely.
+        let handle = thread::Builder::new().name("read".to_owned()).spawn(move || reader.read(lines));
+        handle.map_err(|error| CliError::failed(format!("failed to start the reader thread: {error}")))?;
+        Ok(Chunks { shared, unread: VecDeque::new(), linger, at_eof: false })
     }
 
-    /// The next chunk; `None` at the end of the last input, or of what was read when the signal to stop came.
+    /// Returns the next chunk, or `None` once the input has ended or was interrupted by a signal.
     ///
     /// # Errors
-    /// As [`Lines::next_line`]. The lines already read for this chunk are lost.
+    /// Propagates errors from [`Lines::next_line`], discarding the partial chunk.
     pub(super) fn next_chunk(&mut self) -> Result<Option<Chunk>, CliError> {
         if let Some(chunk) = self.unread.pop_front() {
             return Ok(Some(chunk));
         }
         let shared = &self.shared;
-        let mut building = shared.building.lock();
+        let mut pending = shared.pending.lock();
         loop {
             let stopped = shared.control.stopped();
-            if building.end.as_ref().is_some_and(Result::is_err) && !shared.control.is_cut() {
-                return building.end.take().unwrap_or(Ok(())).map(|()| None);
+            if pending.end.as_ref().is_some_and(Result::is_err) && !shared.control.is_interrupted() {
+                return pending.end.take().unwrap_or(Ok(())).map(|()| None);
             }
-            let lingered =
-                self.linger.zip(building.since).is_some_and(|(most, since)| since.elapsed() >= most);
-            let rest = building.end.is_some() || stopped && shared.control.is_waiting();
-            if building.full || rest || lingered {
+            let expired =
+                self.linger.zip(pending.started).is_some_and(|(linger, started)| started.elapsed() >= linger);
+            let drained = pending.end.is_some() || stopped && shared.control.is_waiting();
+            if pending.full || drained || expired {
                 break;
             }
-            shared.changed.wait_for(&mut building, STOP_CHECK);
+            shared.changed.wait_for(&mut pending, POLL_INTERVAL);
         }
-        let chunk = std::mem::take(&mut building.chunk);
-        (building.since, building.full) = (None, false);
-        self.ended |= building.end.is_some() && chunk.ends.is_empty() && !shared.control.is_cut();
+        let chunk = std::mem::take(&mut pending.chunk);
+        (pending.started, pending.full) = (None, false);
+        self.at_eof |= pending.end.is_some() && chunk.ends.is_empty() && !shared.control.is_interrupted();
         shared.changed.notify_all();
         Ok(Some(chunk).filter(|chunk| !chunk.ends.is_empty()))
     }
 
-    /// The bytes that were read, before they were decompressed.
+    /// Returns the number of bytes read, before decompression.
     pub(super) fn read_bytes(&self) -> u64 {
         self.shared.control.read_bytes()
     }
 
-    /// Makes a chunk the next one again.
+    /// Pushes a chunk back so that it is returned next.
     pub(super) fn unread(&mut self, chunk: Chunk) {
         if !chunk.ends.is_empty() {
             self.unread.push_front(chunk);
         }
     }
 
-    /// Whether the signal to stop came before the end of the input.
-    pub(super) fn is_cut(&self) -> bool {
-        !self.ended && self.shared.control.stopped()
+    /// Returns whether a stop signal arrived before the end of the input.
+    pub(super) fn is_interrupted(&self) -> bool {
+        !self.at_eof && self.shared.control.stopped()
     }
 }
 
 impl Drop for Chunks {
     fn drop(&mut self) {
-        self.shared.building.lock().abandoned = true;
+        self.shared.pending.lock().closed = true;
         self.shared.changed.notify_all();
     }
 }
@@ -169,28 +171,28 @@ impl Shared {
         let mut line = Vec::new();
         loop {
             line.clear();
-            let read = lines.next_line(&mut line);
-            let mut building = self.building.lock();
-            let at = match read {
-                Ok(Some(at)) => at,
-                ended => {
-                    building.end = Some(ended.map(drop));
+            let result = lines.next_line(&mut line);
+            let mut pending = self.pending.lock();
+            let location = match result {
+                Ok(Some(location)) => location,
+                result => {
+                    pending.end = Some(result.map(drop));
                     self.changed.notify_all();
                     return;
                 }
             };
-            while !building.abandoned && !building.chunk.takes(&line, &at, self.batch) {
-                building.full = true;
+            while !pending.closed && !pending.chunk.accepts(&line, &location, self.batch) {
+                pending.full = true;
                 self.changed.notify_all();
-                self.changed.wait(&mut building);
+                self.changed.wait(&mut pending);
             }
-            if building.abandoned {
+            if pending.closed {
                 return;
             }
-            building.chunk.push(&line, at);
-            building.since.get_or_insert_with(Instant::now);
-            if building.chunk.ends.len() == self.batch {
-                building.full = true;
+            pending.chunk.push(&line, location);
+            pending.started.get_or_insert_with(Instant::now);
+            if pending.chunk.ends.len() == self.batch {
+                pending.full = true;
                 self.changed.notify_all();
             }
         }

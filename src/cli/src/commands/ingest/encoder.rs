@@ -1,4 +1,4 @@
-//! Lines to records, records to batches.
+//! Encodes input lines as record batches.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,10 +7,10 @@ use stratalog::ingest::parse_line;
 use stratalog::{Batch, StreamId};
 
 use super::chunks::Chunk;
-use super::lines::InputLine;
-use super::place::RecordsChecksum;
-use crate::collection;
+use super::input::Location;
+use super::position::RecordsChecksum;
 use crate::error::{CliError, Exit};
+use crate::{collection, parse};
 
 /// The largest record that `ingest` appends.
 pub(crate) const MAX_RECORD_BYTES: usize = 64 << 20;
@@ -25,88 +25,88 @@ pub(super) struct StreamBatch {
     pub(super) checksum: RecordsChecksum,
     /// The checksum of the first record.
     pub(super) first_checksum: u32,
-    pub(super) first: InputLine,
-    pub(super) last: InputLine,
+    pub(super) first: Location,
+    pub(super) last: Location,
 }
 
-/// Turns lines into payloads as the log stores them.
+/// Converts JSON lines to the payloads stored in the log.
 #[derive(Debug, Clone)]
 pub(crate) struct Encoder {
-    /// All records are of one collection. Otherwise each line may name one.
-    is_fixed: bool,
-    /// The last collection, and its stream.
+    /// Whether `--collection` overrides the collection named by each line.
+    fixed_collection: bool,
+    /// The most recent collection name and its stream ID.
     last: (String, StreamId),
-    /// A line said where in a log its record was, or when.
-    has_numbers: Arc<AtomicBool>,
+    /// Whether any line had a field that the log assigns. Shared by all clones.
+    saw_assigned_fields: Arc<AtomicBool>,
 }
 
 impl Encoder {
     pub(crate) fn new(collection: Option<&str>) -> Self {
         let first = collection.unwrap_or(collection::DEFAULT);
         let last = (first.to_owned(), StreamId::named(first));
-        Encoder { is_fixed: collection.is_some(), last, has_numbers: Arc::default() }
+        Encoder { fixed_collection: collection.is_some(), last, saw_assigned_fields: Arc::default() }
     }
 
-    /// Whether a line had a SeqId, a log_offset or a time, which are given again.
-    pub(super) fn has_seen_numbers(&self) -> bool {
-        self.has_numbers.load(Ordering::Relaxed)
+    /// Returns whether any line had a SeqId, log offset or timestamp. The log assigns new ones.
+    pub(super) fn saw_assigned_fields(&self) -> bool {
+        self.saw_assigned_fields.load(Ordering::Relaxed)
     }
 
-    /// Appends the payload of one line to `payload`. Returns the stream of the record.
-    ///
-    /// # Errors
-    /// Names the line that is not a record.
-    pub(crate) fn line(
+    /// Appends the encoded record to `payload` and returns its stream. Fails if the line is invalid.
+    pub(crate) fn encode_line(
         &mut self,
         line: &[u8],
-        at: &InputLine,
+        location: &Location,
         payload: &mut Vec<u8>,
     ) -> Result<StreamId, CliError> {
-        let bad = |why: String| {
-            CliError::new(Exit::BadInput, format!("{at}: {why}"))
-                .help("nothing of its batch was written; correct the line")
+        let invalid = |reason: String| {
+            CliError::new(Exit::BadInput, format!("{location}: {reason}"))
+                .help("fix this line; its batch was not written")
         };
-        let parsed = parse_line(line).map_err(|error| bad(error.to_string()))?;
+        let parsed = parse_line(line).map_err(|error| invalid(error.to_string()))?;
         if parsed.seq_id.is_some() || parsed.log_offset.is_some() || parsed.unix_micros.is_some() {
-            self.has_numbers.store(true, Ordering::Relaxed);
+            self.saw_assigned_fields.store(true, Ordering::Relaxed);
         }
         let start = payload.len();
-        parsed.record.encode_into(payload).map_err(|error| bad(error.to_string()))?;
+        parsed.record.encode_into(payload).map_err(|error| invalid(error.to_string()))?;
         let size = payload.len() - start;
         if size > MAX_RECORD_BYTES {
-            return Err(bad(format!("expected a record of at most {MAX_RECORD_BYTES} bytes, found {size}")));
+            return Err(invalid(format!(
+                "expected a record of at most {MAX_RECORD_BYTES} bytes, found {size}"
+            )));
         }
-        if !self.is_fixed {
-            let named = parsed.collection.as_deref().unwrap_or(collection::DEFAULT);
-            if self.last.0 != named {
-                let name = collection::name(named).map_err(|why| bad(format!("collection: {why}")))?;
-                self.last = (name, StreamId::named(named));
+        if !self.fixed_collection {
+            let name = parsed.collection.as_deref().unwrap_or(collection::DEFAULT);
+            if self.last.0 != name {
+                let validated =
+                    parse::name(name).map_err(|reason| invalid(format!("collection: {reason}")))?;
+                self.last = (validated, StreamId::named(name));
             }
         }
         Ok(self.last.1)
     }
 
-    /// The batches of a chunk, in its order: a new one begins where the collection changes.
+    /// Encodes a chunk, starting a new batch whenever the collection changes.
     ///
     /// # Errors
-    /// Names the first line that is not a record. Nothing of the chunk may be written then.
-    pub(super) fn chunk(&mut self, chunk: &Chunk) -> Result<Vec<StreamBatch>, CliError> {
+    /// Fails on the first invalid line, in which case no part of the chunk may be written.
+    pub(super) fn encode_chunk(&mut self, chunk: &Chunk) -> Result<Vec<StreamBatch>, CliError> {
         let mut batches: Vec<StreamBatch> = Vec::new();
         let mut payload = Vec::new();
-        for (line, at) in chunk.lines() {
+        for (line, location) in chunk.lines() {
             payload.clear();
-            let stream = self.line(line, at, &mut payload)?;
+            let stream = self.encode_line(line, location, &mut payload)?;
             match batches.last_mut() {
-                Some(open) if open.stream == stream => {
-                    open.batch.push(&payload);
-                    open.checksum.add(stream, &payload);
-                    open.last = at.clone();
+                Some(current) if current.stream == stream => {
+                    current.batch.push(&payload);
+                    current.checksum.add(stream, &payload);
+                    current.last = location.clone();
                 }
                 _ => {
                     let mut checksum = RecordsChecksum::default();
                     checksum.add(stream, &payload);
-                    let first_checksum = RecordsChecksum::of(stream, &payload);
-                    let (batch, first, last) = (Batch::one(&payload), at.clone(), at.clone());
+                    let first_checksum = RecordsChecksum::single(stream, &payload);
+                    let (batch, first, last) = (Batch::one(&payload), location.clone(), location.clone());
                     let collection = self.last.0.clone();
                     batches.push(StreamBatch {
                         stream,

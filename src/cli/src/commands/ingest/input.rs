@@ -1,14 +1,15 @@
-//! Inputs: files and standard input. Their first bytes tell plain, gzip and zstd apart.
+//! Reads lines from files or standard input, detecting gzip and zstd compression by magic number.
 
-use std::ffi::OsStr;
+use std::collections::VecDeque;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Chain, Cursor, Read};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::gzip::Gzip;
-use super::zstd::Zstd;
+use flate2::bufread::GzDecoder;
+
 use crate::error::{CliError, Exit};
 use crate::stop_signal::StopSignal;
 
@@ -16,12 +17,18 @@ use crate::stop_signal::StopSignal;
 pub(super) const STDIN: &str = "-";
 
 const BUFFER_BYTES: usize = 256 << 10;
-const GZIP: [u8; 2] = [0x1f, 0x8b];
-const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
-/// Follows the first byte, `0x50` to `0x5f`, of a zstd frame without data.
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+/// The magic number of a skippable zstd frame, after a first byte of `0x50` to `0x5f` (RFC 8878).
 const ZSTD_SKIPPABLE: [u8; 3] = [0x2a, 0x4d, 0x18];
-/// The first bytes of other forms, and what turns them into plain text.
-const OTHER_FORMS: [(&[u8], &str, &str); 5] = [
+/// Limits the zstd window, which is held in memory, to 128 MiB. `zstd -d` has the same limit.
+const MAX_ZSTD_WINDOW_LOG: u32 = 27;
+/// The maximum length of a line after decompression.
+const MAX_LINE_BYTES: u64 = 64 << 20;
+/// Allowed at the start of any line, because concatenated files may each have one.
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+/// The magic number, name and decompression command of each recognized but unsupported format.
+const UNSUPPORTED_FORMATS: [(&[u8], &str, &str); 5] = [
     (b"\xfd7zX", "xz", "xz -dc"),
     (b"BZh", "bzip2", "bzip2 -dc"),
     (b"PK\x03\x04", "zip", "unzip -p"),
@@ -29,25 +36,16 @@ const OTHER_FORMS: [(&[u8], &str, &str); 5] = [
     (b"7z\xbc\xaf", "7z", "7z x -so"),
 ];
 
-/// An open input. It reads decompressed bytes.
-pub(super) struct Input {
-    /// For errors.
-    pub(super) name: Arc<str>,
-    /// `plain`, `gzip` or `zstd`.
-    pub(super) form: &'static str,
-    pub(super) reader: Box<dyn BufRead + Send>,
-}
-
-/// What the thread that reads the inputs shares with the others.
+/// State shared between the reader thread and the rest of the ingest.
 #[derive(Debug, Default)]
 pub(crate) struct ReadControl {
-    /// Before they are decompressed.
+    /// Bytes read so far, before decompression.
     read_bytes: AtomicU64,
-    /// A call of the operating system may wait for bytes. All lines before them were handed out.
+    /// Set during a read that may block. All earlier lines have been delivered by then.
     waiting: AtomicBool,
     stop: Option<StopSignal>,
-    /// The signal came, so that inputs end where nothing more is read.
-    cut: AtomicBool,
+    /// Set once a stop signal has caused a read to report end of file.
+    interrupted: AtomicBool,
 }
 
 impl ReadControl {
@@ -67,109 +65,242 @@ impl ReadControl {
         self.waiting.load(Ordering::SeqCst)
     }
 
-    pub(super) fn is_cut(&self) -> bool {
-        self.cut.load(Ordering::SeqCst)
+    pub(super) fn is_interrupted(&self) -> bool {
+        self.interrupted.load(Ordering::SeqCst)
     }
 }
 
-/// The name of an input in errors and in the state file.
-pub(super) fn shown(name: &OsStr) -> String {
+/// Returns the name used for an input in messages and in the state file.
+pub(super) fn display_name(name: &OsStr) -> String {
     match name.to_str() {
         Some(name) => name.to_owned(),
         None => name.as_encoded_bytes().escape_ascii().to_string(),
     }
 }
 
-/// Checks that an input can be opened, before anything is created or changed. Returns the bytes of
-/// a regular file.
+/// Checks that an input can be opened. Returns its size if it is a regular file.
 pub(super) fn check(name: &OsStr) -> Result<Option<u64>, CliError> {
     if name == STDIN {
         return Ok(None);
     }
     let path = Path::new(name);
-    let metadata = std::fs::metadata(path).map_err(CliError::on("open", path))?;
+    let metadata = std::fs::metadata(path).map_err(CliError::io("open", path))?;
     if metadata.is_dir() {
-        let message = format!("expected a file, {} is a directory", path.display());
-        return Err(CliError::new(Exit::Failed, message).help("name the files in it; `-` is standard input"));
+        let message = format!("{} is a directory", path.display());
+        return Err(CliError::failed(message).help("list the files in it, or use `-` for standard input"));
     }
     if !metadata.is_file() {
         return Ok(None);
     }
-    // Not for a pipe, which can be opened only once.
-    File::open(path).map_err(CliError::on("open", path))?;
+    // Pipes are excluded from this check because they can be opened only once.
+    File::open(path).map_err(CliError::io("open", path))?;
     Ok(Some(metadata.len()))
 }
 
+/// An open input that yields decompressed bytes.
+struct Input {
+    name: Arc<str>,
+    /// `plain`, `gzip` or `zstd`.
+    format: &'static str,
+    reader: Box<dyn BufRead + Send>,
+    lines_read: u64,
+}
+
 impl Input {
-    pub(super) fn open(name: &OsStr, control: Arc<ReadControl>) -> Result<Input, CliError> {
+    fn open(name: &OsStr, control: Arc<ReadControl>) -> Result<Input, CliError> {
         let is_stdin = name == STDIN;
         let raw: Box<dyn Read + Send> = match is_stdin {
             true => Box::new(io::stdin()),
-            false => Box::new(File::open(name).map_err(CliError::on("open", Path::new(name)))?),
+            false => Box::new(File::open(name).map_err(CliError::io("open", Path::new(name)))?),
         };
-        let name = if is_stdin { "standard input".to_owned() } else { shown(name) };
-        let (form, reader) = decompressed(Controlled { raw, control })
-            .map_err(|error| failed(&error, format!("read {name}: {error}")))?;
-        Ok(Input { name: name.into(), form, reader })
+        let name = if is_stdin { "standard input".to_owned() } else { display_name(name) };
+        let (format, reader) = decompress(InterruptibleReader { raw, control })
+            .map_err(|error| read_error(&error, format!("failed to read {name}")))?;
+        Ok(Input { name: name.into(), format, reader, lines_read: 0 })
+    }
+
+    fn error(&self, error: &io::Error) -> CliError {
+        let Input { name, format, lines_read, .. } = self;
+        read_error(error, format!("failed to read {name} ({format} input) at line {}", lines_read + 1))
     }
 }
 
-/// The operating system reports an error, or the content is not what it should be.
-pub(super) fn failed(error: &io::Error, message: String) -> CliError {
-    match error.raw_os_error() {
-        Some(_) => CliError::new(Exit::Failed, message).help("fix the cause and run the command again"),
-        None => CliError::new(Exit::BadInput, message)
-            .help("the input is damaged or cut short, or not JSON Lines: plain, gzip or zstd"),
-    }
+/// Classifies a read error as an operating system failure or invalid input.
+fn read_error(error: &io::Error, context: String) -> CliError {
+    let reason = error.to_string();
+    let (exit, help) = match error.raw_os_error() {
+        Some(_) => (Exit::Failed, "fix the cause and run the command again"),
+        // The zstd crate exposes its errors only as text.
+        None if reason.contains("too much memory") => (
+            Exit::BadInput,
+            "the zstd window exceeds 128 MiB; use `zstd -dc --long=31 FILE | stratalog ingest -`",
+        ),
+        None => (Exit::BadInput, "the input is corrupt, truncated or in an unsupported format"),
+    };
+    CliError::new(exit, reason).context(context).help(help)
 }
 
-/// The form of `raw`, and a reader of its decompressed bytes.
-fn decompressed(mut raw: impl Read + Send + 'static) -> io::Result<(&'static str, Box<dyn BufRead + Send>)> {
+/// Detects the format of `raw`. Returns the format's name and a decompressing reader.
+fn decompress(mut raw: impl Read + Send + 'static) -> io::Result<(&'static str, Box<dyn BufRead + Send>)> {
     let mut magic = Vec::with_capacity(4);
     raw.by_ref().take(4).read_to_end(&mut magic)?;
-    for (first, form, command) in OTHER_FORMS {
-        if magic.starts_with(first) {
+    for (prefix, format, command) in UNSUPPORTED_FORMATS {
+        if magic.starts_with(prefix) {
             return Err(invalid(format!(
-                "expected plain, gzip or zstd, found {form}; pipe it in: `{command} FILE | stratalog ingest -`"
+                "{format} is not supported; use `{command} FILE | stratalog ingest -`"
             )));
         }
     }
     let skippable =
         magic.get(1..) == Some(&ZSTD_SKIPPABLE) && magic.first().is_some_and(|b| b & 0xf0 == 0x50);
-    let is_gzip = magic.starts_with(&GZIP);
-    let is_zstd = magic.starts_with(&ZSTD) || skippable;
-    let whole: Whole<_> = BufReader::with_capacity(BUFFER_BYTES, Cursor::new(magic).chain(raw));
-    Ok(match (is_gzip, is_zstd) {
-        (true, _) => ("gzip", Box::new(BufReader::with_capacity(BUFFER_BYTES, Gzip::new(whole)))),
-        (_, true) => ("zstd", Box::new(BufReader::with_capacity(BUFFER_BYTES, Zstd::new(whole)))),
-        _ => ("plain", Box::new(whole)),
-    })
+    let is_gzip = magic.starts_with(&GZIP_MAGIC);
+    let is_zstd = magic.starts_with(&ZSTD_MAGIC) || skippable;
+    let source = BufReader::with_capacity(BUFFER_BYTES, Cursor::new(magic).chain(raw));
+    if is_gzip {
+        let decoder = Gzip { member: Some(GzDecoder::new(source)) };
+        Ok(("gzip", Box::new(BufReader::with_capacity(BUFFER_BYTES, decoder))))
+    } else if is_zstd {
+        let mut decoder = zstd::Decoder::with_buffer(source)?;
+        decoder.window_log_max(MAX_ZSTD_WINDOW_LOG)?;
+        Ok(("zstd", Box::new(BufReader::with_capacity(BUFFER_BYTES, decoder))))
+    } else {
+        Ok(("plain", Box::new(source)))
+    }
 }
 
-type Whole<R> = BufReader<Chain<Cursor<Vec<u8>>, R>>;
-
-pub(super) fn invalid(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+fn invalid(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
-/// Reads, counts, and ends once the signal to stop came.
-struct Controlled<R> {
+/// A reader that counts bytes and reports end of file after a stop signal.
+struct InterruptibleReader<R> {
     raw: R,
     control: Arc<ReadControl>,
 }
 
-impl<R: Read> Read for Controlled<R> {
+impl<R: Read> Read for InterruptibleReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.control.waiting.store(true, Ordering::SeqCst);
         if self.control.stopped() {
-            self.control.cut.store(true, Ordering::SeqCst);
+            self.control.interrupted.store(true, Ordering::SeqCst);
             return Ok(0);
         }
-        let read = self.raw.read(buffer);
+        let result = self.raw.read(buffer);
         self.control.waiting.store(false, Ordering::SeqCst);
-        if let Ok(n) = &read {
+        if let Ok(n) = &result {
             self.control.read_bytes.fetch_add(*n as u64, Ordering::Relaxed);
         }
-        read
+        result
+    }
+}
+
+/// Reads the lines of several inputs in sequence.
+pub(crate) struct Lines {
+    names: VecDeque<OsString>,
+    control: Arc<ReadControl>,
+    current: Option<Input>,
+}
+
+/// The location of an input line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Location {
+    pub(super) file: Arc<str>,
+    /// The line number, starting at 1.
+    pub(super) line: u64,
+}
+
+impl std::fmt::Display for Location {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}:{}", self.file, self.line)
+    }
+}
+
+impl Lines {
+    pub(crate) fn new(names: &[OsString], control: Arc<ReadControl>) -> Self {
+        Lines { names: names.iter().cloned().collect(), control, current: None }
+    }
+
+    /// Appends the next non-blank line to `text` and returns its location. Returns `None` at the end of the
+    /// last input or after a stop signal.
+    ///
+    /// # Errors
+    /// Fails if an input cannot be read or decompressed, or if the line is too long.
+    pub(crate) fn next_line(&mut self, text: &mut Vec<u8>) -> Result<Option<Location>, CliError> {
+        let start = text.len();
+        loop {
+            let input = match &mut self.current {
+                Some(input) => input,
+                None if self.control.is_interrupted() => return Ok(None),
+                None => match self.names.pop_front() {
+                    None => return Ok(None),
+                    Some(name) => self.current.insert(Input::open(&name, Arc::clone(&self.control))?),
+                },
+            };
+            let result = input.reader.by_ref().take(MAX_LINE_BYTES + 1).read_until(b'\n', text);
+            let line = text.get(start..).unwrap_or_default();
+            if self.control.is_interrupted() && !line.ends_with(b"\n") {
+                text.truncate(start);
+                return Ok(None);
+            }
+            if result.map_err(|error| input.error(&error))? == 0 {
+                self.current = None;
+                continue;
+            }
+            input.lines_read += 1;
+            let location = Location { file: Arc::clone(&input.name), line: input.lines_read };
+            if line.len() as u64 > MAX_LINE_BYTES {
+                let mib = MAX_LINE_BYTES >> 20;
+                let message = format!("{location}: line exceeds the limit of {mib} MiB");
+                return Err(CliError::new(Exit::BadInput, message)
+                    .help("the input must be JSON Lines, with one record per line"));
+            }
+            if line.starts_with(BYTE_ORDER_MARK) {
+                text.drain(start..start + BYTE_ORDER_MARK.len());
+            }
+            if text.get(start..).is_some_and(|line| !line.trim_ascii().is_empty()) {
+                return Ok(Some(location));
+            }
+            text.truncate(start);
+        }
+    }
+}
+
+/// Decodes concatenated gzip members. Unlike flate2's `MultiGzDecoder`, it accepts the trailing zero
+/// padding that tapes and block devices add.
+struct Gzip<R> {
+    /// The current member, or `None` at the end of the input.
+    member: Option<GzDecoder<R>>,
+}
+
+impl<R: BufRead> Read for Gzip<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let Some(member) = &mut self.member else { return Ok(0) };
+            let n = member.read(buffer)?;
+            if n > 0 || buffer.is_empty() {
+                return Ok(n);
+            }
+            if let Some(member) = self.member.take() {
+                self.member = next_member(member.into_inner())?;
+            }
+        }
+    }
+}
+
+/// Starts decoding the next member, or returns `None` if only zero padding remains.
+fn next_member<R: BufRead>(mut source: R) -> io::Result<Option<GzDecoder<R>>> {
+    let mut padded = false;
+    loop {
+        let zeros = source.fill_buf()?.iter().take_while(|byte| **byte == 0).count();
+        if zeros == 0 {
+            break;
+        }
+        padded = true;
+        source.consume(zeros);
+    }
+    match source.fill_buf()?.first() {
+        None => Ok(None),
+        Some(0x1f) if !padded => Ok(Some(GzDecoder::new(source))),
+        Some(byte) => Err(invalid(format!("unexpected byte {byte:#04x} after the last gzip member"))),
     }
 }

@@ -1,8 +1,7 @@
-//! Producers: they parse and encode in parallel, submit in the order of the input, and wait for
-//! the acknowledgement of their own batches.
+//! Producer threads that encode chunks in parallel and submit them in input order.
 //!
-//! At any moment the log holds a prefix of the input. Chunks are submitted in the order of their
-//! tickets. Each batch names the one before it, so nothing is written after a batch that failed.
+//! The log always holds a prefix of the input. Chunks are submitted in ticket order, and each batch is
+//! conditional on its predecessor's sequence number, so nothing is written after a failed batch.
 
 use std::fs::File;
 use std::io::Write;
@@ -11,113 +10,109 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;
 use std::time::Instant;
 
+use hdrhistogram::Histogram;
+use indicatif::ProgressBar;
 use parking_lot::{Condvar, Mutex};
 use stratalog::{AppendOptions, Appended, Log, PendingAppend, ProducerId, SeqId};
 
 use super::chunks::{Chunk, Chunks};
 use super::encoder::{Encoder, StreamBatch};
-use super::input::ReadControl;
-use super::place::Place;
-use super::recorder::Recorder;
-use super::resume::Beginning;
-use crate::error::{CliError, Exit};
+use super::position::InputPosition;
+use super::resume::StartPoint;
+use super::state::Recorder;
+use crate::error::CliError;
 use crate::formatting;
-use crate::latency_histogram::LatencyHistogram;
-use crate::progress::Progress;
 
-/// What the producers share.
+/// State shared by the producer threads.
 pub(super) struct Pipeline<'a> {
     log: &'a Log,
-    progress: &'a Progress,
-    control: &'a ReadControl,
+    progress: &'a ProgressBar,
     producer: ProducerId,
     recorder: &'a Mutex<Recorder>,
     order: Mutex<SubmitOrder>,
     order_changed: Condvar,
-    acknowledged: Mutex<Acknowledged>,
+    stats: Mutex<AckStats>,
 }
 
-/// The chunk that may submit next.
+/// Tracks which chunk may be submitted next.
 struct SubmitOrder {
     next_ticket: u64,
-    submitted: Submitted,
-    /// The first chunk, in the order of the input, that could not be written, and the error.
+    submitted: SubmitPosition,
+    /// The ticket and error of the earliest chunk that failed.
     failure: Option<(u64, CliError)>,
 }
 
-/// How much of the input was submitted.
+/// The end of the input submitted so far.
 #[derive(Debug, Clone)]
-struct Submitted {
-    place: Place,
+struct SubmitPosition {
+    position: InputPosition,
     /// The sequence number of the newest batch.
     last_sequence: Option<u64>,
 }
 
-/// The batches that were acknowledged.
+/// Stats for acknowledged batches.
 #[derive(Debug, Default)]
-pub(super) struct Acknowledged {
-    pub(super) latencies: LatencyHistogram,
+pub(super) struct AckStats {
+    /// Latencies in nanoseconds, or `None` if the histogram could not be created.
+    pub(super) latencies: Option<Histogram<u64>>,
     pub(super) batches: u64,
     pub(super) records: u64,
     pub(super) first_seq_id: Option<SeqId>,
     pub(super) last_seq_id: Option<SeqId>,
-    /// The file of `--acks`: the last SeqId of each acknowledged batch.
+    /// The `--acks` file.
     acks: Option<File>,
 }
 
 impl<'a> Pipeline<'a> {
     pub(super) fn new(
         log: &'a Log,
-        beginning: &Beginning,
+        start: &StartPoint,
         recorder: &'a Mutex<Recorder>,
-        (progress, control): (&'a Progress, &'a ReadControl),
+        progress: &'a ProgressBar,
         acks: Option<File>,
     ) -> Self {
-        let Beginning { run, place, last_sequence } = beginning;
-        let submitted = Submitted { place: place.clone(), last_sequence: *last_sequence };
+        let StartPoint { run, position, last_sequence } = start;
+        let submitted = SubmitPosition { position: position.clone(), last_sequence: *last_sequence };
         let order = SubmitOrder { next_ticket: 0, submitted, failure: None };
-        let acknowledged = Acknowledged { acks, ..Acknowledged::default() };
+        let stats = AckStats { acks, latencies: Histogram::new(2).ok(), ..AckStats::default() };
         Pipeline {
             log,
             progress,
-            control,
             producer: run.producer(),
             recorder,
             order: Mutex::new(order),
             order_changed: Condvar::new(),
-            acknowledged: Mutex::new(acknowledged),
+            stats: Mutex::new(stats),
         }
     }
 
-    /// Writes all chunks. Returns what was acknowledged, and the error if the end was not reached.
+    /// Writes all chunks. The stats are returned even if the ingest fails partway through.
     pub(super) fn run(
         self,
         chunks: &mut Chunks,
         encoder: &Encoder,
         producers: usize,
-    ) -> (Acknowledged, Result<(), CliError>) {
-        let (send, receive) = sync_channel::<(u64, Chunk)>(producers);
-        let receive = Arc::new(Mutex::new(receive));
+    ) -> (AckStats, Result<(), CliError>) {
+        let (tx, rx) = sync_channel::<(u64, Chunk)>(producers);
+        let rx = Arc::new(Mutex::new(rx));
         thread::scope(|scope| {
             for _ in 0..producers {
-                let (receive, encoder) = (Arc::clone(&receive), encoder.clone());
-                let spawned = thread::Builder::new().spawn_scoped(scope, || self.produce(receive, encoder));
-                if let Err(error) = spawned {
-                    let failed = CliError::new(Exit::Failed, format!("start a producer: {error}"));
-                    self.fail(0, failed.help("use fewer --producers"));
+                let (rx, encoder) = (Arc::clone(&rx), encoder.clone());
+                let handle = thread::Builder::new().spawn_scoped(scope, || self.produce(rx, encoder));
+                if let Err(error) = handle {
+                    let error = CliError::failed(format!("failed to start a producer thread: {error}"));
+                    self.fail(0, error.help("use fewer --producers"));
                     break;
                 }
             }
-            // Only the producers receive: once they have stopped, sending fails.
-            drop(receive);
-            let mut ticket = 0;
-            loop {
+            // Drop this handle so that sending fails once all producers have exited.
+            drop(rx);
+            for ticket in 0.. {
                 match chunks.next_chunk() {
                     Ok(Some(chunk)) => {
-                        if send.send((ticket, chunk)).is_err() {
+                        if tx.send((ticket, chunk)).is_err() {
                             break;
                         }
-                        ticket += 1;
                     }
                     Ok(None) => break,
                     Err(error) => {
@@ -125,25 +120,25 @@ impl<'a> Pipeline<'a> {
                         break;
                     }
                 }
-                self.progress.set_position(self.control.read_bytes());
+                self.progress.set_position(chunks.read_bytes());
             }
-            drop(send);
+            drop(tx);
         });
         let failure = self.order.into_inner().failure;
-        (self.acknowledged.into_inner(), failure.map_or(Ok(()), |(_, error)| Err(error)))
+        (self.stats.into_inner(), failure.map_or(Ok(()), |(_, error)| Err(error)))
     }
 
-    fn produce(&self, receive: Arc<Mutex<Receiver<(u64, Chunk)>>>, mut encoder: Encoder) {
+    fn produce(&self, rx: Arc<Mutex<Receiver<(u64, Chunk)>>>, mut encoder: Encoder) {
         loop {
-            let received = receive.lock().recv();
-            let Ok((ticket, chunk)) = received else { return };
+            let message = rx.lock().recv();
+            let Ok((ticket, chunk)) = message else { return };
             let guard = PanicGuard { pipeline: self, ticket };
-            let written = encoder.chunk(&chunk).and_then(|batches| {
+            let result = encoder.encode_chunk(&chunk).and_then(|batches| {
                 drop(chunk);
                 self.write(ticket, &batches)
             });
             std::mem::forget(guard);
-            match written {
+            match result {
                 Ok(true) => {}
                 Ok(false) => return,
                 Err(error) => return self.fail(ticket, error),
@@ -151,19 +146,18 @@ impl<'a> Pipeline<'a> {
         }
     }
 
-    /// Submits a chunk in its order and waits until it is committed. False if a chunk before it
-    /// failed.
+    /// Submits a chunk in order and waits for it to commit. Returns `false` if an earlier chunk failed.
     fn write(&self, ticket: u64, batches: &[StreamBatch]) -> Result<bool, CliError> {
-        let Some(Submitted { mut place, mut last_sequence }) = self.wait_for_turn(ticket) else {
+        let Some(SubmitPosition { mut position, mut last_sequence }) = self.wait_for_turn(ticket) else {
             return Ok(false);
         };
-        let known = (ticket == 0).then(|| self.log.stream_names().len());
+        let name_count = (ticket == 0).then(|| self.log.stream_names().len());
         for batch in batches {
-            self.log.name_stream(&batch.collection).map_err(|error| batch.not_written(error))?;
+            self.log.name_stream(&batch.collection).map_err(|error| batch_error(batch, error))?;
         }
-        if let (Some(known), Some(first)) = (known, batches.first()) {
-            if self.log.stream_names().len() > known {
-                // So that a reader knows the names with the first records.
+        if let (Some(name_count), Some(first)) = (name_count, batches.first()) {
+            if self.log.stream_names().len() > name_count {
+                // Persist new names now so that readers can resolve them from the first record.
                 self.log.checkpoint()?;
             }
             self.recorder.lock().begin(self.log.committed(), first.first_checksum)?;
@@ -171,45 +165,47 @@ impl<'a> Pipeline<'a> {
         let mut pending: Vec<(PendingAppend, Instant)> = Vec::with_capacity(batches.len());
         for batch in batches {
             let started = Instant::now();
-            place.pass_batch(batch.batch.len() as u64, &batch.checksum)?;
-            let options = AppendOptions::new().producer(self.producer, place.sequence());
+            position.advance_batch(batch.batch.len() as u64, &batch.checksum)?;
+            let options = AppendOptions::new().producer(self.producer, position.sequence());
             let options = options.last_sequence(last_sequence);
             let submitted = self.log.submit_with(batch.stream, &batch.batch, &options);
-            pending.push((submitted.map_err(|error| batch.not_written(error))?, started));
-            last_sequence = Some(place.sequence());
+            pending.push((submitted.map_err(|error| batch_error(batch, error))?, started));
+            last_sequence = Some(position.sequence());
         }
-        self.pass_turn(ticket, Submitted { place, last_sequence });
+        self.pass_turn(ticket, SubmitPosition { position, last_sequence });
         for (batch, (pending, started)) in batches.iter().zip(pending) {
-            let appended = pending.wait().map_err(|error| batch.not_written(error))?;
+            let appended = pending.wait().map_err(|error| batch_error(batch, error))?;
             self.record_ack(appended, started)?;
         }
-        self.recorder.lock().acknowledged(self.log)?;
+        self.recorder.lock().record_ack(self.log)?;
         Ok(true)
     }
 
     fn record_ack(&self, appended: Appended, started: Instant) -> Result<(), CliError> {
-        let mut acknowledged = self.acknowledged.lock();
-        acknowledged.latencies.add(started.elapsed());
-        acknowledged.batches += 1;
-        acknowledged.records += u64::from(appended.count);
-        // Producers do not come in the order of their batches.
-        let first = acknowledged.first_seq_id.unwrap_or(appended.first_seq_id);
-        acknowledged.first_seq_id = Some(first.min(appended.first_seq_id));
-        acknowledged.last_seq_id = acknowledged.last_seq_id.max(appended.last_seq_id());
-        let records = acknowledged.records;
-        if let (Some(acks), Some(last)) = (&mut acknowledged.acks, appended.last_seq_id()) {
-            // One write for the line: a partial line may claim too little, but never too much.
-            acks.write_all(format!("{last}\n").as_bytes()).map_err(|error| {
-                CliError::new(Exit::Failed, format!("write to the file of --acks: {error}"))
-            })?;
+        let mut stats = self.stats.lock();
+        if let Some(latencies) = &mut stats.latencies {
+            // The histogram resizes itself, so every value is in range.
+            let _ = latencies.record(started.elapsed().as_nanos() as u64);
         }
-        drop(acknowledged);
-        self.progress.set_message(formatting::counted(records, "record"));
+        stats.batches += 1;
+        stats.records += u64::from(appended.count);
+        // Producers may report their batches out of order.
+        let first = stats.first_seq_id.unwrap_or(appended.first_seq_id);
+        stats.first_seq_id = Some(first.min(appended.first_seq_id));
+        stats.last_seq_id = stats.last_seq_id.max(appended.last_seq_id());
+        let records = stats.records;
+        if let (Some(acks), Some(last)) = (&mut stats.acks, appended.last_seq_id()) {
+            // A torn line is a smaller number, so it never overstates what was acknowledged.
+            acks.write_all(format!("{last}\n").as_bytes())
+                .map_err(|error| CliError::failed(format!("failed to write to the --acks file: {error}")))?;
+        }
+        drop(stats);
+        self.progress.set_message(formatting::quantity(records, "record"));
         Ok(())
     }
 
-    /// Waits until the chunk may submit. Returns what was submitted before; `None` if a chunk before it failed.
-    fn wait_for_turn(&self, ticket: u64) -> Option<Submitted> {
+    /// Blocks until it is this ticket's turn. Returns `None` if an earlier chunk failed.
+    fn wait_for_turn(&self, ticket: u64) -> Option<SubmitPosition> {
         let mut order = self.order.lock();
         loop {
             if order.failure.as_ref().is_some_and(|(failed, _)| *failed <= ticket) {
@@ -222,14 +218,14 @@ impl<'a> Pipeline<'a> {
         }
     }
 
-    fn pass_turn(&self, ticket: u64, submitted: Submitted) {
+    fn pass_turn(&self, ticket: u64, submitted: SubmitPosition) {
         let mut order = self.order.lock();
         (order.next_ticket, order.submitted) = (ticket + 1, submitted);
         drop(order);
         self.order_changed.notify_all();
     }
 
-    /// Of several failures, the first in the order of the input is reported.
+    /// Records a failure, keeping the earliest one in input order.
     fn fail(&self, ticket: u64, error: CliError) {
         let mut order = self.order.lock();
         if order.failure.as_ref().is_none_or(|(failed, _)| ticket < *failed) {
@@ -240,13 +236,12 @@ impl<'a> Pipeline<'a> {
     }
 }
 
-impl StreamBatch {
-    fn not_written(&self, error: stratalog::Error) -> CliError {
-        CliError::from(error).about(format!("{} to {}", self.first, self.last.line))
-    }
+/// Adds the batch's line range to an error.
+fn batch_error(batch: &StreamBatch, error: stratalog::Error) -> CliError {
+    CliError::from(error).context(format!("{} to {}", batch.first, batch.last.line))
 }
 
-/// If a producer panics, the others must not wait for it.
+/// Fails the pipeline if a producer panics, so that the others do not wait forever.
 struct PanicGuard<'a, 'b> {
     pipeline: &'a Pipeline<'b>,
     ticket: u64,
@@ -254,6 +249,6 @@ struct PanicGuard<'a, 'b> {
 
 impl Drop for PanicGuard<'_, '_> {
     fn drop(&mut self) {
-        self.pipeline.fail(self.ticket, CliError::new(Exit::Failed, "a producer stopped unexpectedly"));
+        self.pipeline.fail(self.ticket, CliError::failed("a producer stopped unexpectedly"));
     }
 }

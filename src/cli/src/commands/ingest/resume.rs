@@ -1,280 +1,271 @@
-//! Where an ingest begins: at the start of its input, or after what the log has of it.
+//! Determines where an ingest starts, and validates the records that `--resume` skips.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, RandomState};
 
+use indicatif::ProgressBar;
 use stratalog::{Error, Log, ProducerId, Reader, Record, SeqId, StreamId};
+use uuid::Uuid;
 
 use super::Args;
 use super::chunks::Chunks;
 use super::encoder::Encoder;
-use super::ingest_state::{IngestState, InputFile, Run, START_AGAIN, Session};
-use super::input::STDIN;
-use super::lines::InputLine;
-use super::place::{Place, RecordsChecksum};
+use super::input::{Location, STDIN};
+use super::position::{InputPosition, RecordsChecksum};
+use super::state::{IngestState, InputFile, RESTART_HINT, Run, Session};
 use crate::collection::Names;
 use crate::error::{CliError, Exit};
-use crate::formatting::{bytes, count, counted};
+use crate::formatting::{bytes, count, quantity};
 use crate::output;
-use crate::progress::Progress;
 
-/// Where to begin.
-pub(super) struct Beginning {
+/// The point at which an ingest starts writing.
+pub(super) struct StartPoint {
     pub(super) run: Run,
-    /// After the records that are in the log already.
-    pub(super) place: Place,
-    /// The sequence number of that place; `None` at the start.
+    /// The position after the records that are already in the log.
+    pub(super) position: InputPosition,
+    /// The sequence number of `position`, or `None` for a new run.
     pub(super) last_sequence: Option<u64>,
 }
 
-impl Beginning {
-    fn at_start(run: Run) -> Beginning {
-        Beginning { run, place: Place::default(), last_sequence: None }
+impl StartPoint {
+    fn new(run: Run) -> StartPoint {
+        StartPoint { run, position: InputPosition::default(), last_sequence: None }
     }
 
     pub(super) fn skipped_records(&self) -> u64 {
-        self.place.records()
+        self.position.records()
     }
 }
 
-/// Finds out what is left to write. `chunks` continue after what is in the log.
+/// Finds the start point and advances `chunks` to it.
 ///
 /// # Errors
-/// An ingest of these inputs was interrupted and is not resumed, or the input is not what was ingested.
-pub(super) fn beginning(
+/// Fails if these inputs have an interrupted run that is not being resumed, or if they have changed.
+pub(super) fn find_start(
     args: &Args,
     log: &Log,
     state: &mut IngestState,
     inputs: Vec<InputFile>,
     chunks: &mut Chunks,
     encoder: &mut Encoder,
-    progress: &Progress,
-) -> Result<Beginning, CliError> {
-    let now = Run::new(new_producer(), inputs, args.collection.clone());
+    progress: &ProgressBar,
+) -> Result<StartPoint, CliError> {
+    let current = Run::new(ProducerId::from_u128(Uuid::new_v4().as_u128()), inputs, args.collection.clone());
     if args.forget_interrupted {
-        state.forget(&now);
+        state.forget(&current);
     }
-    let Some(known) = state.find(&now).cloned() else {
+    let Some(previous) = state.find(&current).cloned() else {
         if args.resume {
-            if let Some(other) = state.runs().iter().rfind(|run| may_be_meant(log, run, &now)) {
-                return Err(other.refuse_other(&now));
+            if let Some(other) = state.runs().iter().rfind(|run| is_near_match(log, run, &current)) {
+                return Err(other.mismatch_error(&current));
             }
-            output::note("no ingest of these inputs was interrupted here: this is a new one");
+            output::note("nothing to resume for these inputs; starting a new ingest");
         }
-        return Ok(Beginning::at_start(now));
+        return Ok(StartPoint::new(current));
     };
     if !args.resume {
-        return match is_interrupted(log, &known) {
-            true => Err(known.refuse(&args.dir)),
-            false => Ok(Beginning::at_start(now)),
+        return match is_interrupted(log, &previous) {
+            true => Err(previous.interrupted_error(&args.dir)),
+            false => Ok(StartPoint::new(current)),
         };
     }
-    if let Some(other) = state.runs().iter().rfind(|run| has_added(log, run, &known, &now)) {
-        return Err(other.refuse_other(&now));
+    if let Some(other) = state.runs().iter().rfind(|run| overlaps_added_inputs(log, run, &previous, &current))
+    {
+        return Err(other.mismatch_error(&current));
     }
-    let Some(sequence) = log.last_sequence(known.producer()) else {
-        return match known.acknowledged {
-            0 => Ok(Beginning::at_start(now)),
-            acknowledged => Err(unknown_to_the_log(&known, acknowledged)),
+    let Some(sequence) = log.last_sequence(previous.producer()) else {
+        return match previous.acknowledged {
+            0 => Ok(StartPoint::new(current)),
+            acknowledged => Err(missing_run_error(&previous, acknowledged)),
         };
     };
-    let in_log = Place::records_of(sequence);
-    if in_log < known.acknowledged {
+    let ingested = InputPosition::record_count(sequence);
+    if ingested < previous.acknowledged {
         output::note(format_args!(
-            "{} records of this ingest were acknowledged, the log holds the first {}: it was restored from an older \
-             copy, or lost what was not synced; the ingest continues after them",
-            count(known.acknowledged),
-            count(in_log)
+            "{} records were acknowledged but the log has only {}, because it was restored from an older \
+             copy or lost unsynced writes; resuming from there",
+            count(previous.acknowledged),
+            count(ingested)
         ));
     }
-    if !known.complete {
-        note_sizes(&known, &now);
+    if !previous.complete {
+        note_size_changes(&previous, &current);
     }
-    match skip(log, &known, sequence, chunks, encoder, progress)? {
-        Skipped::All(place) => {
-            Ok(Beginning { run: Run { inputs: now.inputs, ..known }, place, last_sequence: Some(sequence) })
-        }
-        Skipped::OtherInput => {
-            output::note(
-                "the last ingest of these inputs was complete, and this is another input: a new ingest",
-            );
-            Ok(Beginning::at_start(now))
+    match skip(log, &previous, sequence, chunks, encoder, progress)? {
+        Some(position) => Ok(StartPoint {
+            run: Run { inputs: current.inputs, ..previous },
+            position,
+            last_sequence: Some(sequence),
+        }),
+        None => {
+            output::note("the input was replaced since the last completed ingest; starting a new one");
+            Ok(StartPoint::new(current))
         }
     }
 }
 
-/// Whether the log has records of a run, and not all of them.
+/// Returns whether a run wrote some records but did not finish.
 fn is_interrupted(log: &Log, run: &Run) -> bool {
     !run.complete && (run.acknowledged > 0 || log.last_sequence(run.producer()).is_some())
 }
 
-/// Whether a run may be the one to be resumed, although its inputs are others. What standard input is, only the
-/// caller knows.
-fn may_be_meant(log: &Log, known: &Run, now: &Run) -> bool {
-    let shares = known.has_any(now.names());
-    match is_interrupted(log, known) {
-        true => shares || [known, now].iter().any(|run| run.names().any(|name| name == STDIN)),
-        false => shares && known.complete && known.collection == now.collection,
+/// Returns whether the user may have meant to resume `previous` despite giving different inputs. Standard
+/// input could contain anything, so it matches any interrupted run.
+fn is_near_match(log: &Log, previous: &Run, current: &Run) -> bool {
+    let shares_input = previous.has_any(current.names());
+    match is_interrupted(log, previous) {
+        true => shares_input || [previous, current].iter().any(|run| run.names().any(|name| name == STDIN)),
+        false => shares_input && previous.complete && previous.collection == current.collection,
     }
 }
 
-/// Whether another ingest than `known` wrote inputs that were added to those: they would be written twice. What a
-/// complete one read from a pipe is gone, and the pipe is another one now.
-fn has_added(log: &Log, other: &Run, known: &Run, now: &Run) -> bool {
-    let added = now.inputs.iter().skip(known.inputs.len());
+/// Returns whether `other` already wrote an input that `current` adds to `previous`, which would duplicate
+/// records. Pipes read by a completed run do not count, because they now carry new data.
+fn overlaps_added_inputs(log: &Log, other: &Run, previous: &Run, current: &Run) -> bool {
+    let added = current.inputs.iter().skip(previous.inputs.len());
     let added = added.filter(|input| !other.complete || input.bytes.is_some());
-    other.producer != known.producer
-        && other.collection == now.collection
+    other.producer != previous.producer
+        && other.collection == current.collection
         && (other.complete || is_interrupted(log, other))
         && other.has_any(added.map(|input| input.name.as_str()))
 }
 
-fn new_producer() -> ProducerId {
-    // The keys of each state are random.
-    let [high, low] =
-        [RandomState::new(), RandomState::new()].map(|state| u128::from(state.hash_one("ingest")));
-    ProducerId::from_u128(high << 64 | low)
-}
-
-fn unknown_to_the_log(run: &Run, acknowledged: u64) -> CliError {
+fn missing_run_error(run: &Run, acknowledged: u64) -> CliError {
     let message = format!(
-        "expected a log with at least {} records of {}, found one that knows none of them: it was restored from a \
-         copy that was made before, or has forgotten the ingest",
+        "at least {} records of {} were acknowledged, but the log has no trace of that ingest; it was \
+         restored from an older copy or its producers were removed",
         count(acknowledged),
-        run.shown_inputs()
+        run.input_list()
     );
-    CliError::new(Exit::Failed, message)
-        .help_run("cat", "shows what is there")
-        .help("--forget-interrupted then ingests all of the input again")
+    CliError::failed(message)
+        .suggest("cat", "shows the records in the log")
+        .help("--forget-interrupted ingests the entire input again")
 }
 
-fn note_sizes(last: &Run, now: &Run) {
-    let shown = |size: Option<u64>| size.map_or("no known size".to_owned(), bytes);
-    for (was, is) in last.inputs.iter().zip(&now.inputs).filter(|(was, is)| was.bytes != is.bytes) {
-        let (name, was, is) = (&is.name, shown(was.bytes), shown(is.bytes));
-        output::note(format_args!(
-            "{name} had {was} when the ingest was interrupted and has {is} now; its lines are compared"
-        ));
+fn note_size_changes(previous: &Run, current: &Run) {
+    let format_size = |size: Option<u64>| size.map_or("an unknown size".to_owned(), bytes);
+    for (old, new) in previous.inputs.iter().zip(&current.inputs).filter(|(old, new)| old.bytes != new.bytes)
+    {
+        let (name, old, new) = (&new.name, format_size(old.bytes), format_size(new.bytes));
+        output::note(format_args!("{name} changed from {old} to {new}; comparing it with the log"));
     }
 }
 
-enum Skipped {
-    /// The input begins with all records that the log has of it.
-    All(Place),
-    /// Its first record is another one than that of a complete ingest.
-    OtherInput,
-}
-
-/// Reads over the records that are in the log. All of them are compared: by their checksum, and one by one
-/// where the log still has them.
+/// Skips the records that are already in the log and returns the position after them.
+///
+/// All skipped records are verified by checksum, and unpurged ones are also compared individually. Returns
+/// `None` if the run completed and the first record differs, which indicates a new input.
 fn skip(
     log: &Log,
     run: &Run,
     sequence: u64,
     chunks: &mut Chunks,
     encoder: &mut Encoder,
-    progress: &Progress,
-) -> Result<Skipped, CliError> {
-    let in_log = Place::records_of(sequence);
-    let mut written = Written::new(log, &run.sessions);
-    let (mut place, mut payload) = (Place::default(), Vec::new());
-    while place.records() < in_log {
+    progress: &ProgressBar,
+) -> Result<Option<InputPosition>, CliError> {
+    let ingested = InputPosition::record_count(sequence);
+    let mut reader = RunReader::new(log, &run.sessions);
+    let (mut position, mut payload) = (InputPosition::default(), Vec::new());
+    while position.records() < ingested {
         let Some(chunk) = chunks.next_chunk()? else {
-            return Err(match chunks.is_cut() {
-                true => CliError::new(Exit::Interrupted, "stopped while it compared the input with the log")
+            return Err(match chunks.is_interrupted() {
+                true => CliError::new(Exit::Interrupted, "stopped while comparing the input with the log")
                     .help("nothing was written; run the same command again"),
-                false => changed(format!(
-                    "the input ends after {} records, but the log has {} of it",
-                    count(place.records()),
-                    count(in_log)
+                false => input_changed_error(format!(
+                    "the input ends after {} records, but {} were already ingested",
+                    count(position.records()),
+                    count(ingested)
                 )),
             });
         };
-        let mut passed = 0;
-        for (line, at) in chunk.lines() {
-            if place.records() == in_log {
+        let mut skipped = 0;
+        for (line, location) in chunk.lines() {
+            if position.records() == ingested {
                 break;
             }
             payload.clear();
-            let stream = encoder.line(line, at, &mut payload)?;
-            let is_other =
-                place.records() == 0 && RecordsChecksum::of(stream, &payload) != run.first_checksum;
-            if is_other && run.complete {
-                chunks.unread(chunk.after(0));
-                return Ok(Skipped::OtherInput);
+            let stream = encoder.encode_line(line, location, &mut payload)?;
+            let first_differs =
+                position.records() == 0 && RecordsChecksum::single(stream, &payload) != run.first_checksum;
+            if first_differs && run.complete {
+                chunks.unread(chunk.skip(0));
+                return Ok(None);
             }
-            if let Some(record) = written.next(place.records(), stream)?
+            if let Some(record) = reader.next(position.records(), stream)?
                 && (record.stream != stream || record.payload != payload)
             {
-                return Err(changed(difference(&record, at, stream, &Names::of(log, None))));
-            }
-            if is_other {
-                return Err(changed(format!(
-                    "{at}: expected the record that was ingested first, found another one"
+                return Err(input_changed_error(describe_mismatch(
+                    &record,
+                    location,
+                    stream,
+                    &Names::load(log, None),
                 )));
             }
-            place.pass(stream, &payload);
-            passed += 1;
+            if first_differs {
+                return Err(input_changed_error(format!(
+                    "{location}: record differs from the first one ingested"
+                )));
+            }
+            position.advance(stream, &payload);
+            skipped += 1;
         }
-        chunks.unread(chunk.after(passed));
+        chunks.unread(chunk.skip(skipped));
         progress.set_position(chunks.read_bytes());
-        progress.set_message(format!("comparing {}", counted(place.records(), "record")));
+        progress.set_message(format!("comparing {}", quantity(position.records(), "record")));
     }
-    match place.sequence() == sequence {
-        true => Ok(Skipped::All(place)),
-        false => Err(changed(format!(
-            "expected the {} records that were ingested, found others by their checksum; those that differ are purged",
-            count(in_log)
+    match position.sequence() == sequence {
+        true => Ok(Some(position)),
+        false => Err(input_changed_error(format!(
+            "checksum mismatch in the first {} records; a purged record differs from the input",
+            count(ingested)
         ))),
     }
 }
 
-fn changed(message: String) -> CliError {
+fn input_changed_error(message: String) -> CliError {
     CliError::new(Exit::BadInput, message)
-        .help(format!("the input changed: resume with the unchanged input, {START_AGAIN}"))
+        .help(format!("the input has changed: resume with the original input, {RESTART_HINT}"))
 }
 
-fn difference(record: &Record, line: &InputLine, stream: StreamId, names: &Names) -> String {
-    let (seq_id, expected) = (record.seq_id, names.shown(record.stream));
+fn describe_mismatch(record: &Record, line: &Location, stream: StreamId, names: &Names) -> String {
+    let (seq_id, expected) = (record.seq_id, names.get(record.stream));
     if stream == record.stream {
-        format!("{line}: expected the record that the log has at SeqId {seq_id}, found another one")
+        format!("{line}: record differs from SeqId {seq_id} in the log")
     } else {
         format!(
-            "{line}: expected a record of collection {expected}, which the log has at SeqId {seq_id}, found one of {}",
-            names.shown(stream)
+            "{line}: expected a record of collection {expected} (SeqId {seq_id}), found collection {}",
+            names.get(stream)
         )
     }
 }
 
-/// The records of an ingest that the log still has.
+/// Reads back the records that a run wrote.
 ///
-/// In a session nobody else appends, so its records follow one another. A stream that was purged since is left
-/// out.
-struct Written<'a> {
+/// A session holds the write lock, so its records are consecutive. Streams purged since then are skipped.
+struct RunReader<'a> {
     log: &'a Log,
     sessions: VecDeque<Session>,
     current: Option<(Session, Reader)>,
 }
 
-impl<'a> Written<'a> {
+impl<'a> RunReader<'a> {
     fn new(log: &'a Log, sessions: &[Session]) -> Self {
-        Written { log, sessions: sessions.iter().copied().collect(), current: None }
+        RunReader { log, sessions: sessions.iter().copied().collect(), current: None }
     }
 
-    /// The record that was written after `records` others; `None` if it can't be found any more.
+    /// Returns the stored record that follows `records` input records, or `None` if it is unavailable.
     fn next(&mut self, records: u64, stream: StreamId) -> Result<Option<Record>, CliError> {
         while let Some(session) = self.sessions.pop_front_if(|session| session.records <= records) {
             self.current = Some((session, self.log.reader(SeqId(session.after_seq_id + 1)..)?));
         }
         let Some((session, reader)) = &mut self.current else { return Ok(None) };
         let after = session.after_seq_id;
-        let purged = |stream| self.log.purge_point(stream).is_some_and(|point| point.seq_id.0 > after);
-        if purged(stream) {
+        let is_purged = |stream| self.log.purge_point(stream).is_some_and(|point| point.seq_id.0 > after);
+        if is_purged(stream) {
             return Ok(None);
         }
         loop {
             match reader.next_record() {
-                Ok(Some(record)) if purged(record.stream) => {}
+                Ok(Some(record)) if is_purged(record.stream) => {}
                 Ok(record) => return Ok(record),
                 Err(Error::Gone { .. } | Error::Purged { .. }) => {
                     self.current = None;

@@ -1,4 +1,4 @@
-//! A file of records that is the whole state of its consumer: its last line is the progress.
+//! The `--output` file. Its last line records the consumer's progress, which makes delivery exactly-once.
 
 use std::fs::{File, TryLockError};
 use std::io::{BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
@@ -10,25 +10,25 @@ use stratalog::{LogOffset, SeqId, StreamId};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::bytes;
+use crate::log_directory::parent_dir;
 use crate::output;
 
-/// The bytes at the end of the file that are read first.
+/// The initial size of the tail that is scanned when the file is opened.
 const WINDOW_BYTES: u64 = 1 << 20;
-/// More is not written between two syncs, but for a longer line: a power cut may leave a hole anywhere in it, and the
-/// next run must look that far.
+/// The maximum written between syncs, except for a single longer line. Power loss can leave a hole anywhere
+/// in unsynced data, so that data must fit in the scanned tail.
 const MAX_UNSYNCED_BYTES: u64 = WINDOW_BYTES / 2;
 
-/// No line is longer: a byte of a record takes at most ten, for a NaN in an embedding.
+/// An upper bound on line length. The worst case is a NaN embedding, at ten bytes per payload byte.
 const MAX_LINE_BYTES: u64 = 10 * MAX_PAYLOAD_BYTES as u64;
-/// So begins each line.
-const BEGINNING: &[u8] = b"{\"collection\":";
+/// The prefix of every line.
+const LINE_PREFIX: &[u8] = b"{\"collection\":";
 
 /// An output file, appended to in batches.
 pub(super) struct ConsumerFile {
     path: PathBuf,
-    /// Locked while it is open.
+    /// The file, exclusively locked while open.
     file: BufWriter<File>,
-    /// Written since the last sync.
     unsynced_bytes: u64,
 }
 
@@ -37,11 +37,10 @@ pub(super) struct ConsumerFile {
 pub(super) struct LastRecord {
     pub(super) seq_id: SeqId,
     pub(super) log_offset: LogOffset,
-    /// Its line.
     pub(super) line: Vec<u8>,
 }
 
-/// The fields of a line that are needed here.
+/// The fields that identify a record.
 #[derive(Deserialize)]
 struct Line {
     collection: String,
@@ -49,59 +48,58 @@ struct Line {
     log_offset: u64,
 }
 
-/// The end of a file.
+/// The end of the valid data in a file.
 #[derive(Debug, PartialEq, Eq)]
 struct FileEnd {
     last: Option<LastRecord>,
-    /// The end of the last whole record.
+    /// The byte position after the last complete record.
     position: u64,
 }
 
 impl ConsumerFile {
-    /// Opens or creates the file, and cuts an unfinished line at its end. An earlier run has synced
-    /// all records up to `synced`. If a later line is not a record, a crash interrupted its write.
+    /// Opens or creates the file and truncates any torn tail.
+    ///
+    /// Records up to `synced` are known to be durable. An invalid line after them is a torn write.
     ///
     /// # Errors
-    /// Returns the I/O error reported by the operating system. Fails if another process has the file
-    /// open, or if the file holds anything but records of `stream`.
+    /// Fails on an I/O error, if the file is locked, or if it contains anything but records of `stream`.
     pub(super) fn open(
         path: &Path,
         stream: StreamId,
         synced: Option<SeqId>,
     ) -> Result<(Self, Option<LastRecord>), CliError> {
-        let failed = |operation| CliError::on(operation, path);
-        let refused = |exit, message: &str| CliError::new(exit, format!("{}: {message}", path.display()));
+        let io_error = |operation| CliError::io(operation, path);
+        let file_error = |exit, message: &str| CliError::new(exit, format!("{}: {message}", path.display()));
         let file = File::options().read(true).write(true).create(true).truncate(false).open(path);
-        let mut file = file.map_err(failed("open"))?;
-        if !file.metadata().map_err(failed("stat"))?.is_file() {
-            return Err(refused(Exit::Usage, "expected a regular file, found another kind of file")
-                .help("without --output the command writes to standard output, a pipe or a terminal"));
+        let mut file = file.map_err(io_error("open"))?;
+        if !file.metadata().map_err(io_error("stat"))?.is_file() {
+            return Err(file_error(Exit::Usage, "not a regular file")
+                .help("omit --output to write to a pipe or terminal"));
         }
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(refused(Exit::Failed, "another process writes to this file")
-                    .help("give each subscriber a file of its own"));
+                return Err(file_error(Exit::Failed, "the file is locked by another process")
+                    .help("use a separate file for each subscriber"));
             }
-            Err(TryLockError::Error(error)) => return Err(failed("lock")(error)),
+            Err(TryLockError::Error(error)) => return Err(io_error("lock")(error)),
         }
-        let size = file.metadata().map_err(failed("stat"))?.len();
-        let end = read_end(&mut file, size, stream, synced.unwrap_or_default()).map_err(failed("read"))?;
-        let end = end.map_err(|found| {
-            let message = format!("expected records of collection {stream} from `subscribe`, found {found}");
-            refused(Exit::Failed, &message).help("nothing was changed; name another file with --output")
+        let size = file.metadata().map_err(io_error("stat"))?.len();
+        let end = read_end(&mut file, size, stream, synced.unwrap_or_default()).map_err(io_error("read"))?;
+        let end = end.map_err(|content| {
+            let message = format!("not a `subscribe` output file for stream {stream}: found {content}");
+            file_error(Exit::Failed, &message).help("nothing was changed; choose a different --output file")
         })?;
         if end.position < size {
-            let cut = bytes(size - end.position);
-            output::note(format_args!("{cut} of an unfinished write were cut from {}", path.display()));
-            file.set_len(end.position).map_err(failed("truncate"))?;
+            let torn_size = bytes(size - end.position);
+            output::note(format_args!("truncated an incomplete write ({torn_size}) from {}", path.display()));
+            file.set_len(end.position).map_err(io_error("truncate"))?;
         }
-        file.seek(SeekFrom::Start(end.position)).map_err(failed("seek"))?;
+        file.seek(SeekFrom::Start(end.position)).map_err(io_error("seek"))?;
         // The file and its name must be durable before a cursor passes its records.
-        file.sync_all().map_err(failed("sync"))?;
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let parent = File::open(parent.unwrap_or(Path::new(".")));
-        parent.and_then(|parent| parent.sync_all()).map_err(failed("sync the directory of"))?;
+        file.sync_all().map_err(io_error("sync"))?;
+        let parent = File::open(parent_dir(path));
+        parent.and_then(|parent| parent.sync_all()).map_err(io_error("sync the directory of"))?;
         let file = BufWriter::with_capacity(64 << 10, file);
         Ok((ConsumerFile { path: path.to_owned(), file, unsynced_bytes: 0 }, end.last))
     }
@@ -116,51 +114,51 @@ impl ConsumerFile {
             self.commit()?;
         }
         self.unsynced_bytes += bytes;
-        self.file.write_all(line).map_err(CliError::on("write", &self.path))
+        self.file.write_all(line).map_err(CliError::io("write", &self.path))
     }
 
-    /// Makes what was written durable.
+    /// Flushes and syncs the file.
     pub(super) fn commit(&mut self) -> Result<(), CliError> {
-        let flushed = self.file.flush().and_then(|()| self.file.get_ref().sync_data());
-        flushed.map_err(CliError::on("write", &self.path))?;
+        let result = self.file.flush().and_then(|()| self.file.get_ref().sync_data());
+        result.map_err(CliError::io("write", &self.path))?;
         self.unsynced_bytes = 0;
         Ok(())
     }
 }
 
-/// Finds the last whole record. The inner error says what was found instead.
+/// Finds the last complete record. The inner error describes unexpected content.
 fn read_end(
     file: &mut (impl Read + Seek),
     size: u64,
     stream: StreamId,
     synced: SeqId,
 ) -> std::io::Result<Result<FileEnd, String>> {
-    let mut beginning = Vec::new();
+    let mut prefix = Vec::new();
     file.seek(SeekFrom::Start(0))?;
-    file.by_ref().take(BEGINNING.len() as u64).read_to_end(&mut beginning)?;
-    if !unfinished(&beginning) {
-        return Ok(Err(something_else(0)));
+    file.by_ref().take(LINE_PREFIX.len() as u64).read_to_end(&mut prefix)?;
+    if !is_torn_line(&prefix) {
+        return Ok(Err(unrecognized_data(0)));
     }
     let mut window = WINDOW_BYTES;
     loop {
         let from = size.saturating_sub(window);
         file.seek(SeekFrom::Start(from))?;
         let lines = BufReader::new(file.by_ref().take(size - from));
-        let enough = |first: &Line| from == 0 || first.seq_id <= synced.0 || synced.0 == 0;
-        match read_lines(lines, from, stream, synced, enough)? {
-            Some(found) => return Ok(found),
+        let covers_unsynced = |first: &Line| from == 0 || first.seq_id <= synced.0 || synced.0 == 0;
+        match read_lines(lines, from, stream, synced, covers_unsynced)? {
+            Some(result) => return Ok(result),
             None => window = window.saturating_mul(4),
         }
     }
 }
 
-/// Reads the lines of the file from position `from` on. `None` if an earlier position is needed.
+/// Scans lines from byte position `from`. Returns `None` if the scan must start earlier.
 fn read_lines(
     mut lines: impl BufRead,
     from: u64,
     stream: StreamId,
     synced: SeqId,
-    enough: impl Fn(&Line) -> bool,
+    covers_unsynced: impl Fn(&Line) -> bool,
 ) -> std::io::Result<Option<Result<FileEnd, String>>> {
     let mut end = FileEnd { last: None, position: from };
     if from > 0 {
@@ -173,32 +171,36 @@ fn read_lines(
             (Some(line), _) if StreamId::named(&line.collection) != stream => {
                 return Ok(Some(Err(format!("a record of collection {}", line.collection))));
             }
-            (Some(line), None) if !enough(&line) => return Ok(None),
+            (Some(line), None) if !covers_unsynced(&line) => return Ok(None),
             (Some(line), last) if last.is_none_or(|last| last.seq_id.0 < line.seq_id) => {
                 let (seq_id, log_offset) = (SeqId(line.seq_id), LogOffset(line.log_offset));
                 end.position += text.len() as u64;
                 end.last = Some(LastRecord { seq_id, log_offset, line: std::mem::take(&mut text) });
             }
-            _ if text.len() as u64 == MAX_LINE_BYTES => return Ok(Some(Err(something_else(end.position)))),
-            // A line that is not a record was never synced.
+            _ if text.len() as u64 == MAX_LINE_BYTES => {
+                return Ok(Some(Err(unrecognized_data(end.position))));
+            }
+            // The invalid line was never synced, so it is a torn write.
             (_, Some(last)) if last.seq_id >= synced || !text.ends_with(b"\n") => return Ok(Some(Ok(end))),
             (_, None) if from > 0 => return Ok(None),
-            (_, None) if unfinished(&text) => return Ok(Some(Ok(end))),
-            _ => return Ok(Some(Err(something_else(end.position)))),
+            (_, None) if is_torn_line(&text) => return Ok(Some(Ok(end))),
+            _ => return Ok(Some(Err(unrecognized_data(end.position)))),
         }
     }
-    let is_found = from == 0 || end.last.is_some();
-    Ok(is_found.then_some(Ok(end)))
+    let is_conclusive = from == 0 || end.last.is_some();
+    Ok(is_conclusive.then_some(Ok(end)))
 }
 
-fn something_else(position: u64) -> String {
-    format!("something else at position {position}")
+fn unrecognized_data(position: u64) -> String {
+    format!("unrecognized data at position {position}")
 }
 
-/// The beginning of a first line, or the zeros that a file system shows for a lost write.
-fn unfinished(text: &[u8]) -> bool {
+/// Returns whether `text` is a partial line, or the zeros that a lost write leaves behind.
+fn is_torn_line(text: &[u8]) -> bool {
     !text.ends_with(b"\n")
-        && (text.starts_with(BEGINNING) || BEGINNING.starts_with(text) || text.iter().all(|byte| *byte == 0))
+        && (text.starts_with(LINE_PREFIX)
+            || LINE_PREFIX.starts_with(text)
+            || text.iter().all(|byte| *byte == 0))
 }
 
 #[cfg(test)]
@@ -208,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hole_that_a_power_cut_left_is_found_however_many_records_came_at_once() {
+    fn open_detects_hole_in_large_batch() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("out");
         let open = || ConsumerFile::open(&path, StreamId::named("a"), None).unwrap();

@@ -1,4 +1,4 @@
-//! `subscribe`: a collection's records from the first on, then new ones as they are committed.
+//! The `subscribe` command.
 
 mod consumer_file;
 mod source;
@@ -10,69 +10,65 @@ use std::time::{Duration, Instant};
 
 use stratalog::{Error, Log, Reader, Record, SeqId, StreamId};
 
-use super::cursors;
 use crate::collection::Names;
 use crate::error::{CliError, Exit};
 use crate::log_directory::{DirectoryArg, ReplacementCheck};
 use crate::output::{self, Output};
-use crate::record_lines::RecordLines;
+use crate::records::RecordFormatter;
 use crate::stop_signal::StopSignal;
-use crate::{collection, duration, instant, log_directory, number};
+use crate::{collection, log_directory, parse};
 use consumer_file::ConsumerFile;
 
-/// The time between two checks for a stop signal.
-const STOP_CHECK: Duration = Duration::from_millis(50);
+/// Interval between checks for a stop signal.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Print a collection's records as JSON Lines: the backlog, then new records, until stopped.
+/// Stream a collection's existing and new records as JSON Lines.
 ///
-/// Without --cursor it reads while a writer works, and changes nothing in the log.
+/// Without --cursor, this command is read-only and can run alongside a writer.
 ///
-/// With --cursor it starts after that cursor, which is created if it does not exist, and advances it
-/// after each batch. A new start continues where the last one stopped. A record may then be printed
-/// twice, but none is left out. The command holds the log's write lock, so nothing can be appended
-/// meanwhile. It ends at the end of the backlog.
+/// With --cursor, it starts after that cursor, creating it if necessary, and advances it after each batch.
+/// Delivery is at-least-once across restarts. The command holds the write lock, so it exits once it has
+/// delivered the existing records.
 ///
-/// With --output each record is in the file exactly once, however often the command is killed and
-/// started again, with a cursor or without: the file itself records the progress. A small file beside it,
-/// FILE.source, names the log that it came from: the output of another log is never continued.
+/// With --output, each record is written to the file exactly once, even across crashes and without a
+/// cursor. FILE.source identifies the log, so that the file is never resumed from a different one.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) dir: DirectoryArg,
-    /// The collection, by name or by UUID
-    #[arg(long, value_name = "NAME|UUID", value_parser = collection::name)]
+    /// The collection, by name or UUID
+    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
     pub(crate) collection: String,
     /// Start after this durable cursor, and advance it
-    #[arg(long, value_name = "NAME", conflicts_with = "from", value_parser = cursors::name)]
+    #[arg(long, value_name = "NAME", conflicts_with = "from", value_parser = parse::name)]
     cursor: Option<String>,
-    /// The first SeqId; by default the first one in the collection
-    #[arg(long, value_name = "SEQ", value_parser = number::parse_positive, allow_negative_numbers = true)]
+    /// First SeqId to deliver; defaults to the start of the collection
+    #[arg(long, value_name = "SEQ", value_parser = parse::positive, allow_negative_numbers = true)]
     from: Option<u64>,
-    /// Start with the first record of this time or later: so long ago, such as 2h, or a time, such as
-    /// 2026-11-30T12:00:00Z
-    #[arg(long, value_name = "TIME", conflicts_with_all = ["from", "cursor"], value_parser = instant::parse, allow_hyphen_values = true)]
+    /// Start at this time: an age such as 2h, or a timestamp such as 2026-11-30T12:00:00Z
+    #[arg(long, value_name = "TIME", conflicts_with_all = ["from", "cursor"])]
+    #[arg(value_parser = parse::timestamp, allow_hyphen_values = true)]
     since: Option<i64>,
-    /// The last SeqId: the command ends there
-    #[arg(long, value_name = "SEQ", value_parser = number::parse, allow_negative_numbers = true)]
+    /// Exit after this SeqId
+    #[arg(long, value_name = "SEQ", value_parser = parse::number, allow_negative_numbers = true)]
     to: Option<u64>,
-    /// Append to this file instead of standard output, and continue after the records in it; an
-    /// unfinished line at its end is cut. Each subscriber needs a file of its own
+    /// Append to this file, resuming after its last complete record; each subscriber needs its own file
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// The most records in a batch: they are written and flushed, and only then the cursor advances
-    #[arg(long, value_name = "N", default_value_t = 1024, value_parser = number::within(1..=1_048_576), allow_negative_numbers = true)]
+    /// Maximum number of records to write before flushing and advancing the cursor
+    #[arg(long, value_name = "N", default_value_t = 1024)]
+    #[arg(value_parser = parse::number_in(1..=1_048_576), allow_negative_numbers = true)]
     batch: u32,
-    /// End when no record came for this time, such as 500ms
-    #[arg(long, value_name = "TIME", value_parser = duration::parse, allow_hyphen_values = true)]
+    /// Exit after receiving no records for this long, such as 500ms
+    #[arg(long, value_name = "TIME", value_parser = parse::duration, allow_hyphen_values = true)]
     until_idle: Option<Duration>,
-    /// Continue after records that were purged, or deleted with the collection, before they were
-    /// delivered; without it the command stops there
+    /// Skip records that were purged or deleted before delivery, instead of failing
     #[arg(long)]
     skip_purged: bool,
-    /// Print payloads in hexadecimal and do not decode them
+    /// Print payloads in hexadecimal instead of decoding them
     #[arg(long)]
     raw: bool,
-    /// Accepted for uniformity: the output is JSON Lines in any case
+    /// Print errors as JSON; records are always JSON
     #[arg(long)]
     json: bool,
 }
@@ -81,20 +77,20 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     if let (Some(from), Some(to)) = (args.from, args.to)
         && from > to
     {
-        return Err(CliError::new(Exit::Usage, format!("expected --to {from} or higher, found {to}"))
-            .help("--from is the first SeqId, --to the last one"));
+        return Err(CliError::new(Exit::Usage, format!("--to {to} is before --from {from}"))
+            .help("--from is the first SeqId and --to is the last"));
     }
     let stop = StopSignal::install()?;
     if args.cursor.is_none() {
-        let log = log_directory::open_to_read(&args.dir)?;
+        let log = log_directory::open_read_only(&args.dir)?;
         subscribe(args, &log, &stop, out)?;
-        log_directory::note_unwitnessed(&log, &args.dir)?;
+        log_directory::note_unconfirmed(&log, &args.dir)?;
     } else {
-        let log = log_directory::open_to_write(&args.dir)?;
-        let subscribed = subscribe(args, &log, &stop, out);
-        let closed = log.close();
-        subscribed?;
-        closed?;
+        let log = log_directory::open_writable(&args.dir)?;
+        let result = subscribe(args, &log, &stop, out);
+        let close_result = log.close();
+        result?;
+        close_result?;
     }
     Ok(Exit::Success)
 }
@@ -102,11 +98,11 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 fn subscribe(args: &Args, log: &Log, stop: &StopSignal, out: &mut Output) -> Result<(), CliError> {
     let stream = StreamId::named(&args.collection);
     match args.cursor {
-        // It holds the write lock, so the collection cannot come meanwhile.
+        // This process holds the write lock, so a missing collection cannot appear later.
         Some(_) => collection::check_exists(log, &args.collection)?,
-        None => drop(collection::note_if_unknown(log, &args.collection, &args.dir)?),
+        None => collection::note_if_unknown(log, &args.collection, &args.dir)?,
     }
-    let cursor = args.cursor.as_deref().map(|name| start::cursor(log, stream, name));
+    let cursor = args.cursor.as_deref().map(|name| start::load_cursor(log, stream, name));
     let (sink, last) = match &args.output {
         None => (Sink::Stdout(out), None),
         Some(path) => {
@@ -118,16 +114,28 @@ fn subscribe(args: &Args, log: &Log, stop: &StopSignal, out: &mut Output) -> Res
     if let (Some(last), Some(path)) = (&last, &args.output) {
         source::check(log, stream, path, last)?;
     }
-    let start = start::place(args, log, cursor.as_ref(), last.as_ref())?;
+    let start = start::resolve(args, log, cursor.as_ref(), last.as_ref())?;
     let end = args.to.map_or(Bound::Unbounded, |to| Bound::Included(SeqId(to)));
     let reader = log.stream_reader_by_seq_id(stream, (start, end))?;
-    // Only now: a cursor of a refused consumer would hold up purges.
+    // Create the cursor only after validation, or a rejected consumer would block purges.
     if let Some(cursor) = &cursor {
-        start::hold(log, cursor, last.as_ref())?;
+        start::persist_cursor(log, cursor, last.as_ref())?;
     }
-    let lines = RecordLines::new(args.raw, Names::of(log, Some(&args.collection)));
-    let is_new = last.is_none();
-    Subscriber { args, log, stream, stop, reader, lines, sink, is_new, last_written: None, in_batch: 0 }.run()
+    let formatter = RecordFormatter::new(args.raw, Names::load(log, Some(&args.collection)));
+    let file_is_empty = last.is_none();
+    Subscriber {
+        args,
+        log,
+        stream,
+        stop,
+        reader,
+        formatter,
+        sink,
+        file_is_empty,
+        last_written: None,
+        batch_len: 0,
+    }
+    .run()
 }
 
 enum Sink<'a> {
@@ -141,84 +149,83 @@ struct Subscriber<'a> {
     stream: StreamId,
     stop: &'a StopSignal,
     reader: Reader,
-    lines: RecordLines,
+    formatter: RecordFormatter,
     sink: Sink<'a>,
-    /// The output file holds no record yet.
-    is_new: bool,
+    /// Whether the output file is still empty.
+    file_is_empty: bool,
     last_written: Option<SeqId>,
-    in_batch: u32,
+    batch_len: u32,
 }
 
 impl Subscriber<'_> {
     fn run(mut self) -> Result<(), CliError> {
         let mut last_record = Instant::now();
-        let mut replaced = ReplacementCheck::new();
+        let mut replacement = ReplacementCheck::new();
         while !self.stop.received() {
-            // Taken before the read, so the read has seen all that was committed by now.
+            // Load this first, so that the read below covers at least this SeqId.
             let committed = self.log.committed().0;
-            let read = self.read_batch();
-            let any = self.in_batch > 0;
-            // Even if the read failed: the records before the failure are delivered.
+            let result = self.read_batch();
+            let has_records = self.batch_len > 0;
+            // Deliver the records read so far, even if the read then failed.
             self.deliver()?;
-            read?;
-            if any {
+            result?;
+            if has_records {
                 last_record = Instant::now();
                 continue;
             }
-            let ended = self.reader.is_finished() || self.args.to.is_some_and(|to| committed >= to);
-            if ended || self.args.cursor.is_some() {
+            let at_end = self.reader.is_finished() || self.args.to.is_some_and(|to| committed >= to);
+            if at_end || self.args.cursor.is_some() {
                 break;
             }
             if matches!(self.sink, Sink::Stdout(_)) && output::is_closed() {
                 return Err(CliError::OutputClosed);
             }
-            if self.args.until_idle.is_some_and(|time| last_record.elapsed() >= time) {
+            if self.args.until_idle.is_some_and(|timeout| last_record.elapsed() >= timeout) {
                 break;
             }
-            match self.reader.wait_record(Some(STOP_CHECK)) {
+            match self.reader.wait_record(Some(POLL_INTERVAL)) {
                 Ok(Some(record)) => self.write(&record)?,
-                Ok(None) => replaced.check(self.log, &self.args.dir)?,
+                Ok(None) => replacement.check(self.log, &self.args.dir)?,
                 Err(error) => {
                     let explain = |error| ReplacementCheck::explain(error, self.log, &self.args.dir);
-                    self.skip_gone(error).map_err(explain)?;
+                    self.skip_missing(error).map_err(explain)?;
                 }
             }
         }
         self.deliver()
     }
 
-    /// Writes the records that are committed, at most a batch.
+    /// Writes up to one batch of committed records.
     fn read_batch(&mut self) -> Result<(), CliError> {
-        while self.in_batch < self.args.batch && !self.stop.received() {
+        while self.batch_len < self.args.batch && !self.stop.received() {
             match self.reader.next_record() {
                 Ok(Some(record)) => self.write(&record)?,
                 Ok(None) => break,
-                Err(error) => self.skip_gone(error)?,
+                Err(error) => self.skip_missing(error)?,
             }
         }
         Ok(())
     }
 
     fn write(&mut self, record: &Record) -> Result<(), CliError> {
-        let line = self.lines.line(record)?;
+        let line = self.formatter.line(record)?;
         match &mut self.sink {
             Sink::Stdout(out) => out.bytes(line)?,
             Sink::File(file) => {
-                if std::mem::take(&mut self.is_new) {
+                if std::mem::take(&mut self.file_is_empty) {
                     source::write(self.log, self.stream, file.path())?;
                 }
                 file.write(line)?;
             }
         }
         self.last_written = Some(record.seq_id);
-        self.in_batch += 1;
+        self.batch_len += 1;
         Ok(())
     }
 
-    /// Flushes the batch first, then advances the cursor. After a crash between the two the batch
-    /// comes again.
+    /// Flushes the batch and then advances the cursor, so a crash in between causes a redelivery.
     fn deliver(&mut self) -> Result<(), CliError> {
-        if std::mem::take(&mut self.in_batch) == 0 {
+        if std::mem::take(&mut self.batch_len) == 0 {
             return Ok(());
         }
         match &mut self.sink {
@@ -231,16 +238,16 @@ impl Subscriber<'_> {
         Ok(())
     }
 
-    /// Continues after records that a repair removed, or that were purged if the caller allows it. Any other
-    /// error would be a silent gap.
-    fn skip_gone(&self, error: Error) -> Result<(), CliError> {
+    /// Skips records removed by a repair, and purged records if requested. Ignoring any other error would
+    /// leave a silent gap.
+    fn skip_missing(&self, error: Error) -> Result<(), CliError> {
         match &error {
             Error::Gone { .. } => output::note(error),
             Error::Purged { .. } if self.args.skip_purged => output::note(error),
             Error::Purged { seq_id, .. } => {
                 let help = format!(
-                    "--skip-purged continues after the purged records, --from {} starts there; \
-                     a cursor keeps a purge from passing its consumer",
+                    "pass --skip-purged or --from {} to continue; use a cursor to protect unread records \
+                     from purges",
                     seq_id.next()
                 );
                 return Err(CliError::from(error).help(help));

@@ -1,5 +1,6 @@
-//! Whether an output file continues this log: a place in it is good only for the log, by its id, and for the
-//! record at that place, by its content.
+//! Checks that an output file came from this log before resuming it.
+//!
+//! Both the log ID stored in `FILE.source` and the contents of the last record must match.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -10,23 +11,23 @@ use stratalog::ingest::parse_line;
 use stratalog::{Error, Log, Record, StreamId};
 
 use super::consumer_file::LastRecord;
-use crate::error::{CliError, Exit};
+use crate::error::CliError;
 use crate::formatting::hex;
-use crate::log_directory::has_place_of;
+use crate::log_directory::{parent_dir, shares_history};
 
 const VERSION: u32 = 1;
+const NEW_FILE_HINT: &str = "nothing was changed; use a new --output file to read this log from the start";
 
-/// The content of the file beside the output.
+/// The contents of `FILE.source`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Source {
     version: u32,
-    /// The id of the log.
+    /// The log ID.
     log: String,
     collection: String,
 }
 
-/// `FILE.source`.
-fn path_of(output: &Path) -> PathBuf {
+fn source_path(output: &Path) -> PathBuf {
     let mut path = output.as_os_str().to_owned();
     path.push(".source");
     path.into()
@@ -36,89 +37,84 @@ fn id(log: &Log) -> String {
     log.id().map(|id| id.to_string()).unwrap_or_default()
 }
 
-/// Names the log of an output file durably, before its first record.
+/// Durably records which log an output file belongs to. Must precede the file's first record.
 pub(super) fn write(log: &Log, stream: StreamId, output: &Path) -> Result<(), CliError> {
-    let path = path_of(output);
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".tmp");
+    let path = source_path(output);
+    let temp_path = path.with_added_extension("tmp");
     let source = Source { version: VERSION, log: id(log), collection: stream.to_string() };
-    let written = (|| {
+    let result = (|| {
         let mut text = serde_json::to_vec(&source)?;
         text.push(b'\n');
-        let mut file = File::create(&temporary)?;
+        let mut file = File::create(&temp_path)?;
         file.write_all(&text)?;
         file.sync_all()?;
-        fs::rename(&temporary, &path)?;
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
+        fs::rename(&temp_path, &path)?;
+        File::open(parent_dir(&path))?.sync_all()
     })();
-    written.map_err(|error| CliError::io("write", &path, &error))
+    result.map_err(CliError::io("write", &path))
 }
 
-/// Checks that the output, which ends with `last`, came from this log as it is now.
+/// Checks that an output file ending with `last` is consistent with this log.
 pub(super) fn check(log: &Log, stream: StreamId, output: &Path, last: &LastRecord) -> Result<(), CliError> {
-    let named = named_log(output)?;
-    let is_here = |named: &str| named == id(log) || has_place_of(log, named, last.seq_id);
-    if let Some(named) = named.as_ref().filter(|named| !is_here(named)) {
-        let found = match log.origin().filter(|origin| origin.log_id.to_string() == **named) {
-            Some(origin) => format!("a copy of it that went its own way after SeqId {}", origin.seq_id),
-            None => "another one, or made again".to_owned(),
+    let source_id = read_source_id(output)?;
+    let is_same_log = |source_id: &str| source_id == id(log) || shares_history(log, source_id, last.seq_id);
+    if let Some(source_id) = source_id.as_ref().filter(|source_id| !is_same_log(source_id)) {
+        let relation = match log.origin().filter(|origin| origin.log_id.to_string() == **source_id) {
+            Some(origin) => format!("a copy that diverged after SeqId {}", origin.seq_id),
+            None => "an unrelated or recreated log".to_owned(),
         };
         let message = format!(
-            "{} continues log {named} after SeqId {}, found log {} in this directory: {found}",
+            "{} came from log {source_id} (up to SeqId {}), but this is log {}, {relation}",
             output.display(),
             last.seq_id,
             id(log)
         );
-        return Err(CliError::new(Exit::Failed, message)
-            .help("nothing was changed; name a new file with --output, which gets all records of this log"));
+        return Err(CliError::failed(message).help(NEW_FILE_HINT));
     }
     if last.seq_id > log.committed() {
-        // The caller says what that means.
+        // `start::resolve` reports this case.
         return Ok(());
     }
     match log.record_at(stream, last.log_offset) {
-        Ok(Some(record)) if is_of(&last.line, &record) => {}
-        Ok(Some(_) | None) => return Err(other_record(output, last)),
+        Ok(Some(record)) if matches_record(&last.line, &record) => {}
+        Ok(Some(_) | None) => return Err(mismatch_error(output, last)),
         Err(Error::Purged { log_offset, seq_id, .. }) => {
             if log_offset == last.log_offset && seq_id != last.seq_id {
-                return Err(other_record(output, last));
+                return Err(mismatch_error(output, last));
             }
-            if named.is_none() {
-                return Err(unknown(output, last));
+            if source_id.is_none() {
+                return Err(unknown_source_error(output, last));
             }
         }
-        Err(Error::Gone { .. }) if named.is_some() => {}
-        Err(Error::Gone { .. }) => return Err(unknown(output, last)),
+        Err(Error::Gone { .. }) if source_id.is_some() => {}
+        Err(Error::Gone { .. }) => return Err(unknown_source_error(output, last)),
         Err(error) => return Err(error.into()),
     }
-    match named {
-        Some(named) if named == id(log) => Ok(()),
-        // Written by an earlier version, or from the log of which this is a copy.
+    match source_id {
+        Some(source_id) if source_id == id(log) => Ok(()),
+        // The output predates source files, or this log is a copy of the original.
         _ => write(log, stream, output),
     }
 }
 
-/// The log that the file beside the output names, if it is there.
-fn named_log(output: &Path) -> Result<Option<String>, CliError> {
-    let path = path_of(output);
+/// Returns the log ID in `FILE.source`, or `None` if the file does not exist.
+fn read_source_id(output: &Path) -> Result<Option<String>, CliError> {
+    let path = source_path(output);
     let text = match fs::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(CliError::on("read", &path))?,
+        result => result.map_err(CliError::io("read", &path))?,
     };
     match serde_json::from_slice::<Source>(&text) {
         Ok(source) if source.version == VERSION => Ok(Some(source.log)),
         _ => {
-            let message = format!("{}: expected the source of an output, version {VERSION}", path.display());
-            Err(CliError::new(Exit::Failed, format!("{message}, found something else")).help(
-                "name another file with --output; or remove this one: then the last record is compared",
-            ))
+            Err(CliError::failed(format!("{} is not a valid version {VERSION} source file", path.display()))
+                .help("remove it to validate the output by its last record, or use a new --output file"))
         }
     }
 }
 
-/// Whether a line of `subscribe` is of this record.
-fn is_of(line: &[u8], record: &Record) -> bool {
+/// Returns whether an output line represents `record`.
+fn matches_record(line: &[u8], record: &Record) -> bool {
     #[derive(Deserialize)]
     struct Raw {
         seq_id: u64,
@@ -139,24 +135,21 @@ fn is_of(line: &[u8], record: &Record) -> bool {
         && record.payload == payload
 }
 
-fn other_record(output: &Path, last: &LastRecord) -> CliError {
+fn mismatch_error(output: &Path, last: &LastRecord) -> CliError {
     let (file, seq_id, log_offset) = (output.display(), last.seq_id, last.log_offset);
     let message = format!(
-        "{file} ends with the record at SeqId {seq_id} (log_offset {log_offset}), found another one there in the log: \
-         it was restored from an older copy, or is another log"
+        "the last record in {file} differs from the log at SeqId {seq_id} (log_offset {log_offset}); the \
+         log was replaced or restored from an older copy"
     );
-    CliError::new(Exit::Failed, message)
-        .help("nothing was changed; name a new file with --output, which gets all records of this log")
+    CliError::failed(message).help(NEW_FILE_HINT)
 }
 
-fn unknown(output: &Path, last: &LastRecord) -> CliError {
-    let (file, source, seq_id) = (output.display(), path_of(output), last.seq_id);
+fn unknown_source_error(output: &Path, last: &LastRecord) -> CliError {
+    let (file, source, seq_id) = (output.display(), source_path(output), last.seq_id);
     let message = format!(
-        "{file} ends at SeqId {seq_id}, which the log no longer has, and expected {} to say from which log it came: \
-         found no file",
+        "cannot verify that {file} came from this log: SeqId {seq_id} is no longer stored and {} is missing",
         source.display()
     );
-    CliError::new(Exit::Failed, message).help(
-        "bring that file back, or name a new file with --output: with --cursor it continues after the cursor",
-    )
+    CliError::failed(message)
+        .help("restore that file, or use a new --output file with --cursor to resume from the cursor")
 }

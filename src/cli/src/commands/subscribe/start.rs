@@ -1,4 +1,4 @@
-//! Where a subscription starts, so that nothing is left out.
+//! Chooses a start position that leaves no gap in a subscription.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -10,8 +10,8 @@ use super::consumer_file::LastRecord;
 use crate::error::{CliError, Exit};
 use crate::{log_directory, output};
 
-/// The consumer's cursor. One that does not exist yet stands where [`hold`] makes it.
-pub(super) fn cursor(log: &Log, stream: StreamId, name: &str) -> Cursor {
+/// Returns the named cursor, or an unsaved one at the purge point if it does not exist.
+pub(super) fn load_cursor(log: &Log, stream: StreamId, name: &str) -> Cursor {
     let new = || {
         let (seq_id, log_offset) = log
             .purge_point(stream)
@@ -21,19 +21,19 @@ pub(super) fn cursor(log: &Log, stream: StreamId, name: &str) -> Cursor {
     log.cursor(stream, name).unwrap_or_else(new)
 }
 
-/// Makes the cursor if it does not exist, so that no purge passes the consumer from here on. A kill may have left it
-/// short of its output, which ends with `last`: then it is moved there.
-pub(super) fn hold(log: &Log, cursor: &Cursor, last: Option<&LastRecord>) -> stratalog::Result<()> {
-    let reached = last.map_or(cursor.seq_id, |last| last.seq_id.max(cursor.seq_id));
-    match log.advance_cursor(cursor.stream, &cursor.name, reached) {
-        // Retention passed it: the reader says so, or may skip that.
+/// Creates the cursor if necessary, so that purges cannot pass the consumer. Also advances it to `last`,
+/// because a crash can leave it behind the output file.
+pub(super) fn persist_cursor(log: &Log, cursor: &Cursor, last: Option<&LastRecord>) -> stratalog::Result<()> {
+    let target = last.map_or(cursor.seq_id, |last| last.seq_id.max(cursor.seq_id));
+    match log.advance_cursor(cursor.stream, &cursor.name, target) {
+        // Retention has passed the cursor. The reader reports or skips the gap.
         Err(Error::Purged { .. }) => Ok(()),
-        advanced => advanced.map(drop),
+        result => result.map(drop),
     }
 }
 
-/// The start of the subscription: after the cursor, the output file, and --from or --since, whichever is highest.
-pub(super) fn place(
+/// Returns the latest of the positions given by the cursor, the output file, `--from` and `--since`.
+pub(super) fn resolve(
     args: &Args,
     log: &Log,
     cursor: Option<&Cursor>,
@@ -41,16 +41,16 @@ pub(super) fn place(
 ) -> Result<Bound<SeqId>, CliError> {
     let newest = log.committed();
     if let Some(last) = last.filter(|last| last.seq_id > newest) {
-        let message = format!("the output ends at SeqId {}, the log at SeqId {newest}", last.seq_id);
-        return Err(CliError::new(Exit::Failed, message).help(
-            "the log was restored from an older copy: name a new file; or the writer crashed, and \
-             `stratalog recover` restores the rest",
+        let message = format!("the output ends at SeqId {}, but the log ends at SeqId {newest}", last.seq_id);
+        return Err(CliError::failed(message).help(
+            "if the writer crashed, run `stratalog recover`; if the log was restored from an older copy, \
+             use a new --output file",
         ));
     }
     if let (Some(cursor), Some(last), Some(path)) = (cursor, last, &args.output)
         && cursor.log_offset > last.log_offset
     {
-        check_nothing_is_missing(args, log, cursor, last, path)?;
+        check_gap(args, log, cursor, last, path)?;
     }
     if let Some(from) = args.from.filter(|from| *from > newest.0 + 1)
         && (!log_directory::wait_for_witness(log)? || from > log.committed().0 + 1)
@@ -59,46 +59,47 @@ pub(super) fn place(
         return Err(CliError::new(Exit::Usage, message)
             .help("a subscription starts at a committed record, or at the next one"));
     }
-    let passed = cursor.map(|cursor| cursor.seq_id).max(last.map(|last| last.seq_id));
+    let position = cursor.map(|cursor| cursor.seq_id).max(last.map(|last| last.seq_id));
     let since = args.since.map(|since| log.first_seq_id_since(since)).transpose()?;
-    // The first record since that time may belong to another collection and precede this one's purge point. That is
-    // a loss only for a consumer that has a position of its own.
-    let purged = log.purge_point(StreamId::named(&args.collection)).filter(|_| passed.is_none());
+    // The first record since that time may belong to another collection and precede this one's purge point.
+    // That is a gap only for a consumer with a saved position.
+    let purged = log.purge_point(StreamId::named(&args.collection)).filter(|_| position.is_none());
     let since = since.map(|first| purged.map_or(first, |purged| first.max(purged.seq_id.next())));
-    let asked = args.from.map(SeqId).or(since).map(|first| SeqId(first.0 - 1));
-    Ok(passed.max(asked).map_or(Bound::Unbounded, Bound::Excluded))
+    let requested = args.from.map(SeqId).or(since).map(|first| SeqId(first.0 - 1));
+    Ok(position.max(requested).map_or(Bound::Unbounded, Bound::Excluded))
 }
 
-/// The cursor is after the end of the file. With --skip-purged, that is fine if all records between are purged.
-fn check_nothing_is_missing(
+/// Rejects a cursor that is ahead of the file, unless the gap is purged and `--skip-purged` is set.
+fn check_gap(
     args: &Args,
     log: &Log,
     cursor: &Cursor,
     last: &LastRecord,
     path: &Path,
 ) -> Result<(), CliError> {
-    let purged =
-        log.purge_point(cursor.stream).map_or((SeqId(0), LogOffset(0)), |p| (p.seq_id, p.log_offset));
-    if args.skip_purged && purged.1 >= cursor.log_offset {
+    let (purged_seq_id, purged_offset) = log
+        .purge_point(cursor.stream)
+        .map_or((SeqId(0), LogOffset(0)), |point| (point.seq_id, point.log_offset));
+    if args.skip_purged && purged_offset >= cursor.log_offset {
         output::note(format_args!(
             "records after SeqId {} were purged before they were delivered",
             last.seq_id
         ));
         return Ok(());
     }
-    let (file, name, passed, end) = (path.display(), &cursor.name, cursor.seq_id, last.seq_id);
+    let (file, name, position, end) = (path.display(), &cursor.name, cursor.seq_id, last.seq_id);
     let message = format!(
-        "{file} ends at SeqId {end}, but cursor {name:?} is at SeqId {passed}: the records between would be missing"
+        "{file} ends at SeqId {end}, but cursor {name:?} is at SeqId {position}; resuming would skip records"
     );
-    let mut failed = CliError::new(Exit::Failed, message);
-    if purged.1 < cursor.log_offset {
-        let to = end.max(purged.0);
+    let mut error = CliError::failed(message);
+    if purged_offset < cursor.log_offset {
+        let to = end.max(purged_seq_id);
         let rollback = format!("cursors --collection {} --rollback {name} --to {to}", args.collection);
-        failed = failed.help_run(rollback, "delivers them again");
+        error = error.suggest(rollback, "delivers them again");
     }
-    if purged.1 > last.log_offset {
-        failed = failed
-            .help(format!("those up to SeqId {} are purged: --skip-purged continues after them", purged.0));
+    if purged_offset > last.log_offset {
+        error =
+            error.help(format!("records up to SeqId {} are purged; --skip-purged skips them", purged_seq_id));
     }
-    Err(failed.help("or name a new file"))
+    Err(error.help("or use a new --output file"))
 }

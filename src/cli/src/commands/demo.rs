@@ -1,0 +1,382 @@
+//! The `demo` command, which kills a writer and a consumer to show that both resume without data loss.
+
+use std::fs;
+use std::io::Write;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::mpsc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use stratalog::storage::DiskStorage;
+use stratalog::{Log, SeqId, StreamId, check};
+
+use super::ingest::encoder::Encoder;
+use super::ingest::input::Lines;
+use super::recover::RecoverySummary;
+use crate::error::{CliError, Exit};
+use crate::formatting::{bytes, count};
+use crate::log_directory::{self, FreedSpace};
+use crate::output::Output;
+use crate::stop_signal::StopSignal;
+
+/// Sample records, embedded so that the demo needs no other files.
+const SAMPLE: &[u8] = include_bytes!(concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../tests/data/debian-packages-minilm-1000.jsonl.gz"
+));
+const COLLECTION: &str = "demo";
+const CURSOR: &str = "demo-consumer";
+/// On a busy machine, the consumer may finish before it can be killed and has to be rerun.
+const MAX_ATTEMPTS: u32 = 10;
+const BATCH: u64 = 10;
+const MIN_RECORDS: usize = 100;
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Demonstrate that acknowledged records survive kill -9.
+///
+/// Ingests sample records, kills the writer, recovers the log and resumes. Then does the same with a
+/// consumer, and finally purges and verifies the log.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// JSON Lines file to use instead of the built-in sample
+    #[arg(long, value_name = "FILE")]
+    records: Option<PathBuf>,
+    /// Keep the log in this directory instead of a temporary one
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+}
+
+pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
+    let stop = StopSignal::install()?;
+    // Validate the input first so that an invalid file leaves no directory behind.
+    let custom_input = args.records.as_deref().map(read_lines).transpose()?;
+    let dir = args.dir.clone().map_or_else(temporary_directory, Ok)?;
+    check_empty(&dir)?;
+    let [log, acks, output_file, sample] =
+        ["log", "acks", "consumed", "sample.jsonl.gz"].map(|name| dir.join(name));
+    let result = (|| {
+        let (records, input) = match (&args.records, custom_input) {
+            (Some(records), Some(input)) => (records.clone(), input),
+            _ => {
+                fs::write(&sample, SAMPLE).map_err(CliError::io("write", &sample))?;
+                let input = read_lines(&sample)?;
+                (sample, input)
+            }
+        };
+        let demo = Demo { log: log.clone(), acks, output_file, records, input, stop: stop.clone() };
+        demo.run(out).map_err(|error| error.in_directory(&demo.log))
+    })();
+    let stopped = stop.received();
+    match (&result, &args.dir) {
+        (Ok(()) | Err(CliError::OutputClosed), None) => drop(fs::remove_dir_all(&dir)),
+        (_, None) if stopped => drop(fs::remove_dir_all(&dir)),
+        _ => writeln!(out, "the log is in {}", log.display())?,
+    }
+    result.map(|()| Exit::Success)
+}
+
+struct Demo {
+    log: PathBuf,
+    acks: PathBuf,
+    output_file: PathBuf,
+    /// The input file.
+    records: PathBuf,
+    /// The lines of the input file.
+    input: Vec<Vec<u8>>,
+    stop: StopSignal,
+}
+
+fn read_lines(file: &Path) -> Result<Vec<Vec<u8>>, CliError> {
+    let mut input = Vec::new();
+    let mut lines = Lines::new(&[file.into()], Default::default());
+    loop {
+        let mut line = Vec::new();
+        if lines.next_line(&mut line)?.is_none() {
+            break;
+        }
+        if !line.ends_with(b"\n") {
+            line.push(b'\n');
+        }
+        input.push(line);
+    }
+    if input.len() < MIN_RECORDS {
+        let message =
+            format!("expected at least {MIN_RECORDS} records in {}, found {}", file.display(), input.len());
+        return Err(CliError::new(Exit::BadInput, message)
+            .help("use a larger file so that the writer is still running when it is killed"));
+    }
+    Ok(input)
+}
+
+impl Demo {
+    fn run(&self, out: &mut Output) -> Result<(), CliError> {
+        let total = self.input.len() as u64;
+        let total_text = count(total);
+        writeln!(
+            out,
+            "ingest   writing {total_text} records in batches of {BATCH}, syncing each batch before \
+             acknowledging it"
+        )?;
+        out.flush()?;
+        let acked = self.ingest_and_kill()?;
+        writeln!(out, "kill -9  killed the writer after {} records were acknowledged", count(acked))?;
+
+        let log = log_directory::open_writable(&self.log)?;
+        for (index, line) in RecoverySummary(log.recovery()).to_string().lines().enumerate() {
+            writeln!(out, "{:<9}{line}", if index == 0 { "recover" } else { "" })?;
+        }
+        let recovered = self.compare(&log)?;
+        ensure(
+            recovered >= acked,
+            format!("only {recovered} of {acked} acknowledged records were recovered"),
+        )?;
+        ensure(
+            recovered.is_multiple_of(BATCH) || recovered == total,
+            format!("partial batch at record {recovered}"),
+        )?;
+        let extra = match recovered - acked {
+            0 => String::new(),
+            extra => format!(", plus {} that were in flight", count(extra)),
+        };
+        writeln!(out, "         all {} acknowledged records are intact{extra}", count(acked))?;
+        log.close()?;
+        out.flush()?;
+
+        self.resume_ingest()?;
+        let log = log_directory::open_read_only(&self.log)?;
+        let stored = self.compare(&log)?;
+        ensure(stored == total, format!("expected {total} records after resuming, found {stored}"))?;
+        drop(log);
+        let (skipped, appended) = (count(recovered), count(total - recovered));
+        writeln!(
+            out,
+            "resume   skipped {skipped} records already in the log and appended the other {appended}"
+        )?;
+        writeln!(out, "         all {total_text} records match the input")?;
+        check_stop(&self.stop)?;
+        self.consume(out)?;
+        self.purge(out)?;
+        writeln!(out, "verify   {}", self.verify()?)
+    }
+
+    /// Starts an ingest and kills it partway through. Returns the number of acknowledged records.
+    fn ingest_and_kill(&self) -> Result<u64, CliError> {
+        let total = self.input.len() as u64;
+        let mut child = self.start_ingest(false)?;
+        // Withhold the last quarter of the input so that the writer cannot finish before it is killed.
+        let stop_at = (total * 3 / 4) as usize;
+        let target = fastrand::u64(total / 4..total / 2);
+        let stdin = child.stdin.take();
+        let (tx, rx) = mpsc::channel::<()>();
+        let status = thread::scope(|scope| {
+            scope.spawn(move || {
+                if let Some(mut stdin) = stdin {
+                    // The write fails once the child is killed.
+                    let _ = self.input.iter().take(stop_at).try_for_each(|line| stdin.write_all(line));
+                    let _ = rx.recv();
+                }
+            });
+            let status = kill_when(child, || {
+                check_stop(&self.stop)?;
+                Ok(self.acknowledged()? >= target)
+            });
+            drop(tx);
+            status
+        })?;
+        ensure(status.signal() == Some(9), format!("the writer exited before it was killed ({status})"))?;
+        self.acknowledged()
+    }
+
+    /// Returns the highest acknowledged SeqId.
+    fn acknowledged(&self) -> Result<u64, CliError> {
+        let text = match fs::read_to_string(&self.acks) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(0),
+            result => result.map_err(CliError::io("read", &self.acks))?,
+        };
+        let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+        Ok(lines.filter_map(|line| line.parse().ok()).max().unwrap_or(0))
+    }
+
+    fn resume_ingest(&self) -> Result<(), CliError> {
+        let mut child = self.start_ingest(true)?;
+        let write_result = child
+            .stdin
+            .take()
+            .map_or(Ok(()), |mut stdin| self.input.iter().try_for_each(|line| stdin.write_all(line)));
+        let status = child.wait().map_err(command_failed)?;
+        check_stop(&self.stop)?;
+        ensure(status.success() && write_result.is_ok(), format!("the writer failed to resume ({status})"))
+    }
+
+    fn start_ingest(&self, resume: bool) -> Result<Child, CliError> {
+        let mut command = subcommand("ingest", &self.log)?;
+        command.args(["-", "--collection", COLLECTION, "--batch", &BATCH.to_string()]);
+        command.arg("--acks").arg(&self.acks).args(resume.then_some("--resume"));
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().map_err(command_failed)
+    }
+
+    /// Kills and restarts a consumer, then checks that it wrote each record exactly once.
+    fn consume(&self, out: &mut Output) -> Result<(), CliError> {
+        writeln!(out, "consume  copying the records to a file, tracking progress with a durable cursor")?;
+        out.flush()?;
+        self.consume_and_kill()?;
+        let written = self.read_output()?.iter().filter(|byte| **byte == b'\n').count() as u64;
+        let log = log_directory::open_writable(&self.log)?;
+        let offset = log.cursor(StreamId::named(COLLECTION), CURSOR).map_or(0, |cursor| cursor.log_offset.0);
+        log.close()?;
+        ensure(offset <= written, format!("the cursor is at {offset}, but the file ends at {written}"))?;
+        let (written, offset) = (count(written), count(offset));
+        writeln!(
+            out,
+            "kill -9  killed the consumer with {written} records in the file and the cursor at {offset}"
+        )?;
+        out.flush()?;
+
+        let status = self.start_consumer()?.wait().map_err(command_failed)?;
+        check_stop(&self.stop)?;
+        ensure(status.success(), format!("the consumer failed to resume ({status})"))?;
+        ensure(self.cat()? == self.read_output()?, "the consumer's file differs from the log".to_owned())?;
+        let total = count(self.input.len() as u64);
+        writeln!(out, "restart  all {total} records are in the file, with no gaps or duplicates")
+    }
+
+    /// Starts the consumer and kills it when it has written a third of the records.
+    fn consume_and_kill(&self) -> Result<(), CliError> {
+        let target = self.cat()?.len() as u64 / 3;
+        for _ in 0..MAX_ATTEMPTS {
+            let written = || fs::metadata(&self.output_file).map_or(0, |metadata| metadata.len());
+            let status = kill_when(self.start_consumer()?, || {
+                check_stop(&self.stop)?;
+                Ok(written() >= target)
+            })?;
+            if status.signal() == Some(9) {
+                return Ok(());
+            }
+            ensure(status.success(), format!("the consumer failed ({status})"))?;
+            self.reset_consumer()?;
+        }
+        Err(CliError::failed(format!(
+            "the consumer finished before it could be killed, {MAX_ATTEMPTS} times"
+        )))
+    }
+
+    fn reset_consumer(&self) -> Result<(), CliError> {
+        let log = log_directory::open_writable(&self.log)?;
+        log.rollback_cursor(StreamId::named(COLLECTION), CURSOR, SeqId(0))?;
+        log.close()?;
+        fs::remove_file(&self.output_file).map_err(CliError::io("remove", &self.output_file))
+    }
+
+    fn start_consumer(&self) -> Result<Child, CliError> {
+        let mut command = subcommand("subscribe", &self.log)?;
+        command.args(["--collection", COLLECTION, "--cursor", CURSOR, "--batch", &BATCH.to_string()]);
+        command.arg("--output").arg(&self.output_file);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().map_err(command_failed)
+    }
+
+    fn purge(&self, out: &mut Output) -> Result<(), CliError> {
+        let stream = StreamId::named(COLLECTION);
+        let (point, freed) = FreedSpace::measure(&self.log, |log| Ok(log.purge_passed(stream)?))?;
+        let purged = point.map_or(0, |point| point.log_offset.0);
+        ensure(purged == self.input.len() as u64, format!("only {purged} records were purged"))?;
+        ensure(freed.bytes_after < freed.bytes_before, "the purge did not free any space".to_owned())?;
+        writeln!(out, "purge    removed the consumed records; {}", freed.usage_change())
+    }
+
+    fn cat(&self) -> Result<Vec<u8>, CliError> {
+        Ok(subcommand("cat", &self.log)?.output().map_err(command_failed)?.stdout)
+    }
+
+    fn read_output(&self) -> Result<Vec<u8>, CliError> {
+        fs::read(&self.output_file).map_err(CliError::io("read", &self.output_file))
+    }
+
+    /// Verifies the log and returns a summary.
+    fn verify(&self) -> Result<String, CliError> {
+        let report = check::verify(&DiskStorage::existing(&self.log)?, &mut |_| {})?;
+        let first = report.findings.first().map_or_else(String::new, |finding| format!(": {finding}"));
+        ensure(report.is_clean(), format!("the log is corrupt{first}"))?;
+        Ok(format!("checked {} files ({}), no corruption found", report.files, bytes(report.bytes)))
+    }
+
+    /// Checks that the log is a prefix of the input, and returns its number of records.
+    fn compare(&self, log: &Log) -> Result<u64, CliError> {
+        let mut lines = Lines::new(&[self.records.clone().into()], Default::default());
+        let mut encoder = Encoder::new(Some(COLLECTION));
+        let mut records = 0;
+        for record in log.reader(..)? {
+            let (record, mut text, mut payload) = (record?, Vec::new(), Vec::new());
+            let Some(location) = lines.next_line(&mut text)? else {
+                return Err(CliError::failed("the log has more records than the input"));
+            };
+            let stream = encoder.encode_line(&text, &location, &mut payload)?;
+            let is_equal = stream == record.stream && payload == record.payload;
+            ensure(is_equal, format!("{location}: record differs from SeqId {}", record.seq_id))?;
+            records += 1;
+        }
+        Ok(records)
+    }
+}
+
+/// Builds a command that runs this executable on `log`.
+fn subcommand(command: &str, log: &Path) -> Result<Command, CliError> {
+    let mut process = Command::new(std::env::current_exe().map_err(command_failed)?);
+    process.arg(command).arg("--dir").arg(log);
+    Ok(process)
+}
+
+/// Kills `child` once `condition` holds, unless it exits first. Returns its exit status.
+fn kill_when(
+    mut child: Child,
+    condition: impl Fn() -> Result<bool, CliError>,
+) -> Result<ExitStatus, CliError> {
+    let started = Instant::now();
+    let result = loop {
+        match (child.try_wait().map_err(command_failed), condition()) {
+            (Ok(None), Ok(false)) if started.elapsed() < TIMEOUT => thread::sleep(Duration::from_micros(100)),
+            (Ok(None), Ok(false)) => break Err(CliError::failed("timed out waiting for a child process")),
+            (status, is_met) => break status.and(is_met),
+        }
+    };
+    let _ = child.kill();
+    let status = child.wait().map_err(command_failed);
+    result.and(status)
+}
+
+/// Fails if a stop signal has been received.
+fn check_stop(stop: &StopSignal) -> Result<(), CliError> {
+    match stop.received() {
+        false => Ok(()),
+        true => Err(CliError::new(Exit::Interrupted, "the demo was stopped by a signal")
+            .help("its child processes and temporary files were cleaned up")),
+    }
+}
+
+fn command_failed(error: std::io::Error) -> CliError {
+    CliError::failed(format!("failed to run a child process: {error}"))
+}
+
+fn ensure(condition: bool, message: String) -> Result<(), CliError> {
+    if condition { Ok(()) } else { Err(CliError::failed(message)) }
+}
+
+fn temporary_directory() -> Result<PathBuf, CliError> {
+    let dir = std::env::temp_dir().join(format!("stratalog-demo-{:016x}", fastrand::u64(..)));
+    fs::create_dir(&dir).map_err(CliError::io("create directory", &dir))?;
+    Ok(dir)
+}
+
+/// Creates `dir` if necessary and checks that it is empty, so that the demo cannot touch existing data.
+fn check_empty(dir: &Path) -> Result<(), CliError> {
+    fs::create_dir_all(dir).map_err(CliError::io("create directory", dir))?;
+    let entries = fs::read_dir(dir).map_err(CliError::io("open directory", dir))?;
+    match entries.flatten().find(|entry| entry.file_name() != "lost+found") {
+        None => Ok(()),
+        Some(_) => {
+            let message = format!("{} is not empty", dir.display());
+            Err(CliError::new(Exit::Usage, message).help("choose a new directory, or omit --dir"))
+        }
+    }
+}

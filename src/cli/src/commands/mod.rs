@@ -1,0 +1,80 @@
+//! The subcommands. Each module defines its `Args` and a `run` function.
+
+mod bench;
+mod cat;
+mod compact;
+mod cursors;
+mod delete;
+mod demo;
+mod fork;
+mod ingest;
+mod inspect;
+mod purge;
+mod recover;
+mod repair;
+mod restore;
+mod serve;
+mod snapshot;
+mod stat;
+mod subscribe;
+mod tail;
+mod verify;
+
+use std::path::Path;
+
+use crate::error::{CliError, Exit};
+use crate::output::Output;
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    Ingest(ingest::Args),
+    Cat(cat::Args),
+    Tail(tail::Args),
+    Subscribe(subscribe::Args),
+    Cursors(cursors::Args),
+    Purge(purge::Args),
+    Delete(delete::Args),
+    Fork(fork::Args),
+    Compact(compact::Args),
+    Stat(stat::Args),
+    Inspect(inspect::Args),
+    Verify(verify::Args),
+    Recover(recover::Args),
+    Repair(repair::Args),
+    Snapshot(snapshot::Args),
+    Restore(restore::Args),
+    Serve(serve::Args),
+    Bench(bench::Args),
+    Demo(demo::Args),
+}
+
+impl Command {
+    /// Runs the command, adding the log directory and collection name to any error.
+    pub(crate) fn run(&self, out: &mut Output) -> Result<Exit, CliError> {
+        let (result, dir, collection): (_, &Path, _) = match self {
+            Self::Ingest(args) => (ingest::run(args, out), &args.dir, args.collection.as_ref()),
+            Self::Cat(args) => (cat::run(args, out), &args.read.dir, args.read.collection.as_ref()),
+            Self::Tail(args) => (tail::run(args, out), &args.read.dir, args.read.collection.as_ref()),
+            Self::Subscribe(args) => (subscribe::run(args, out), &args.dir, Some(&args.collection)),
+            Self::Cursors(args) => (cursors::run(args, out), &args.log.dir, args.collection.as_ref()),
+            Self::Purge(args) => (purge::run(args, out), &args.log.dir, args.collection.as_ref()),
+            Self::Delete(args) => (delete::run(args, out), &args.log.dir, Some(&args.collection)),
+            Self::Fork(args) => (fork::run(args, out), &args.log.dir, Some(&args.collection)),
+            Self::Compact(args) => (compact::run(args, out), &args.log.dir, None),
+            Self::Stat(args) => (stat::run(args, out), &args.log.dir, None),
+            Self::Inspect(args) => (inspect::run(args, out), args.dir(), None),
+            Self::Verify(args) => (verify::run(args, out), &args.log.dir, None),
+            Self::Recover(args) => (recover::run(args, out), &args.log.dir, None),
+            Self::Repair(args) => (repair::run(args, out), &args.log.dir, None),
+            Self::Snapshot(args) => (snapshot::run(args, out), &args.dir, None),
+            Self::Restore(args) => (restore::run(args, out), &args.dir, None),
+            Self::Serve(args) => return serve::run(args),
+            Self::Bench(args) => return bench::run(args, out),
+            Self::Demo(args) => return demo::run(args, out),
+        };
+        result.map_err(|error| match collection {
+            Some(name) => error.in_collection(name).in_directory(dir),
+            None => error.in_directory(dir),
+        })
+    }
+}

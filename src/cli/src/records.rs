@@ -1,0 +1,275 @@
+//! Prints records as JSON Lines for `cat`, `tail` and `subscribe`, in the format that `ingest` reads.
+
+use std::collections::HashMap;
+
+use serde_json::value::{RawValue, to_raw_value};
+use stratalog::ingest::{Envelope, RecordView, write_line};
+use stratalog::{Error, Log, Reader, Record, SeqId, StreamId, WithForks};
+
+use crate::collection::{self, Names};
+use crate::error::CliError;
+use crate::formatting::{hex, utc};
+use crate::log_directory::DirectoryArg;
+use crate::output::{self, Output};
+use crate::parse;
+
+/// The human-readable form of the `unix_micros` field. `ingest` does not read it.
+const TIME: &str = "time";
+
+/// Formats records as JSON, reusing one line buffer.
+#[derive(Debug)]
+pub(crate) struct RecordFormatter {
+    raw: bool,
+    /// The fields to print, in order. An empty list selects all fields.
+    fields: Vec<String>,
+    names: Names,
+    /// The most recent stream and its name, cached to avoid a lookup per record.
+    stream: (StreamId, String),
+    line: Vec<u8>,
+}
+
+impl RecordFormatter {
+    /// Creates a formatter. If `raw` is set, payloads are printed as hexadecimal instead of decoded.
+    pub(crate) fn new(raw: bool, names: Names) -> Self {
+        let nil = StreamId::default();
+        RecordFormatter { raw, fields: Vec::new(), stream: (nil, names.get(nil)), names, line: Vec::new() }
+    }
+
+    fn select_fields(&mut self, unix_micros: i64) -> serde_json::Result<()> {
+        let mut values: HashMap<String, Box<RawValue>> = serde_json::from_slice(&self.line)?;
+        values.insert(TIME.to_owned(), to_raw_value(&utc(unix_micros))?);
+        let mut line = Vec::with_capacity(self.line.len());
+        for (name, value) in self.fields.iter().filter_map(|name| Some((name, values.get(name)?))) {
+            line.extend_from_slice(if line.is_empty() { b"{\"" } else { b",\"" });
+            line.extend_from_slice(format!("{name}\":{}", value.get()).as_bytes());
+        }
+        line.extend_from_slice(if line.is_empty() { b"{}\n" } else { b"}\n" });
+        self.line = line;
+        Ok(())
+    }
+
+    /// Returns a record as a newline-terminated line. Fails if the payload cannot be decoded.
+    pub(crate) fn line(&mut self, record: &Record) -> Result<&[u8], CliError> {
+        if self.stream.0 != record.stream {
+            self.stream = (record.stream, self.names.get(record.stream));
+        }
+        let collection = &self.stream.1;
+        let (seq_id, log_offset) = (record.seq_id.0, record.log_offset.0);
+        let decode_error = |reason: String| {
+            CliError::failed(format!("SeqId {seq_id}: {reason}"))
+                .help("--raw prints payloads that are not operation records")
+        };
+        self.line.clear();
+        if self.raw {
+            let (unix_micros, payload) = (record.unix_micros, hex(&record.payload));
+            let collection = serde_json::Value::from(collection.as_str());
+            self.line.extend_from_slice(
+                format!(
+                    "{{\"collection\":{collection},\"seq_id\":{seq_id},\"log_offset\":{log_offset},\
+                     \"unix_micros\":{unix_micros},\"payload_hex\":\"{payload}\"}}\n"
+                )
+                .as_bytes(),
+            );
+        } else {
+            let view = RecordView::decode(record.payload.clone())
+                .map_err(|error| decode_error(error.to_string()))?;
+            let (seq_id, log_offset) = (Some(seq_id), Some(log_offset));
+            let unix_micros = Some(record.unix_micros);
+            let envelope = Envelope { collection: Some(collection), seq_id, log_offset, unix_micros };
+            write_line(&mut self.line, envelope, &view.to_record())
+                .map_err(|error| decode_error(error.to_string()))?;
+            if !self.fields.is_empty() {
+                self.select_fields(record.unix_micros).map_err(|error| decode_error(error.to_string()))?;
+            }
+        }
+        Ok(&self.line)
+    }
+}
+
+/// The fields accepted by `--fields`.
+const FIELDS: [&str; 12] = [
+    "collection",
+    "seq_id",
+    "log_offset",
+    "unix_micros",
+    TIME,
+    "id",
+    "operation",
+    "encoding",
+    "embedding",
+    "document",
+    "uri",
+    "metadata",
+];
+
+/// Arguments shared by `cat` and `tail`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ReadArgs {
+    #[command(flatten)]
+    pub(crate) dir: DirectoryArg,
+    /// Only this collection, by name or UUID
+    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
+    pub(crate) collection: Option<String>,
+    /// Start at this time: an age such as 2h, or a timestamp such as 2026-11-30T12:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = parse::timestamp, allow_hyphen_values = true)]
+    pub(crate) since: Option<i64>,
+    /// Stop before the first record appended at or after this time
+    #[arg(long, value_name = "TIME", value_parser = parse::timestamp, allow_hyphen_values = true)]
+    pub(crate) until: Option<i64>,
+    /// Print payloads in hexadecimal instead of decoding them
+    #[arg(long)]
+    pub(crate) raw: bool,
+    /// Print only these fields, in this order
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', conflicts_with = "raw",
+        value_parser = clap::builder::PossibleValuesParser::new(FIELDS))]
+    fields: Vec<String>,
+    /// Omit embeddings and print human-readable timestamps
+    #[arg(long, conflicts_with_all = ["raw", "fields"])]
+    no_embedding: bool,
+    /// Print errors as JSON; records are always JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl ReadArgs {
+    fn formatter(&self, log: &Log) -> RecordFormatter {
+        let fields = match self.no_embedding {
+            true => {
+                let visible = FIELDS.iter().filter(|field| !["embedding", "unix_micros"].contains(field));
+                visible.map(ToString::to_string).collect()
+            }
+            false => self.fields.clone(),
+        };
+        RecordFormatter {
+            fields,
+            ..RecordFormatter::new(self.raw, Names::load(log, self.collection.as_deref()))
+        }
+    }
+
+    pub(crate) fn stream(&self) -> Option<StreamId> {
+        self.collection.as_deref().map(StreamId::named)
+    }
+
+    /// Returns the first SeqId selected by `--since`.
+    pub(crate) fn first_seq_id(&self, log: &Log) -> stratalog::Result<Option<SeqId>> {
+        self.since.map(|since| log.first_seq_id_since(since)).transpose()
+    }
+}
+
+/// Prints the records of a reader.
+pub(crate) struct RecordPrinter<'a> {
+    args: &'a ReadArgs,
+    pub(crate) reader: WithForks,
+    formatter: RecordFormatter,
+    printed: u64,
+    /// The number of leading records to omit.
+    pub(crate) omit: u64,
+    /// Whether a record at or after `--until` has been read.
+    reached_until: bool,
+    /// Whether the user chose the first record, in which case it must not have been purged.
+    pub(crate) explicit_start: bool,
+    pub(crate) skip_corrupt: bool,
+    pub(crate) found_corruption: bool,
+    /// The last error that was skipped.
+    last_error: String,
+}
+
+impl<'a> RecordPrinter<'a> {
+    pub(crate) fn new(args: &'a ReadArgs, log: &Log, reader: Reader) -> Self {
+        RecordPrinter {
+            args,
+            reader: reader.with_forks(),
+            formatter: args.formatter(log),
+            printed: 0,
+            omit: 0,
+            reached_until: false,
+            explicit_start: false,
+            skip_corrupt: false,
+            found_corruption: false,
+            last_error: String::new(),
+        }
+    }
+
+    /// Returns whether the end of the requested range has been reached.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.reached_until || self.reader.is_finished()
+    }
+
+    /// Returns whether the `--until` time has passed.
+    pub(crate) fn deadline_passed(&self) -> bool {
+        self.args.until.is_some_and(|until| jiff::Timestamp::now().as_microsecond() >= until)
+    }
+
+    /// Prints the next record. Returns `false` if none is available.
+    pub(crate) fn next(&mut self, out: &mut Output) -> Result<bool, CliError> {
+        loop {
+            match self.reader.next_record() {
+                Ok(Some(record)) => return self.print(out, &record).map(|()| !self.reached_until),
+                Ok(None) => return Ok(false),
+                Err(error) => self.skip(out, error)?,
+            }
+        }
+    }
+
+    /// Skips purged or lost records, and corrupt ones if requested. Returns any other error.
+    pub(crate) fn skip(&mut self, out: &mut Output, error: Error) -> Result<(), CliError> {
+        if let Error::Purged { seq_id, log_offset, .. } = &error {
+            if self.printed > 0 {
+                output::note(&error);
+            } else if self.explicit_start {
+                let (seq_id, log_offset) = (seq_id.next(), log_offset.0 + 1);
+                return Err(CliError::from(error).help(format!(
+                    "use `--from {seq_id}` or `--offset {log_offset}`, or omit both to print all remaining \
+                     records"
+                )));
+            }
+            return Ok(());
+        }
+        let is_lost = matches!(error, Error::Gone { .. });
+        let is_corrupt = error.is_corruption();
+        let text = error.to_string();
+        // A repeated error means that the reader cannot advance.
+        let stuck = std::mem::replace(&mut self.last_error, text.clone()) == text;
+        if stuck || !(is_lost || is_corrupt && self.skip_corrupt) {
+            let error = CliError::from(error);
+            return Err(match is_corrupt && !self.skip_corrupt {
+                true => error.help("`cat --skip-corrupt` prints the remaining records"),
+                false => error,
+            });
+        }
+        out.flush()?;
+        self.found_corruption |= is_corrupt;
+        output::note(text);
+        Ok(())
+    }
+
+    pub(crate) fn print(&mut self, out: &mut Output, record: &Record) -> Result<(), CliError> {
+        self.reached_until |= self.args.until.is_some_and(|until| record.unix_micros >= until);
+        if self.reached_until {
+            return Ok(());
+        }
+        if self.omit > 0 {
+            self.omit -= 1;
+            return Ok(());
+        }
+        self.printed += 1;
+        out.bytes(self.formatter.line(record)?)
+    }
+
+    /// Explains empty output caused by a purged or missing collection. A missing collection is an error
+    /// unless `follow` is set.
+    pub(crate) fn explain_empty(&self, log: &Log, follow: bool) -> Result<(), CliError> {
+        let (Some(name), Some(stream), 0) = (&self.args.collection, self.args.stream(), self.printed) else {
+            return Ok(());
+        };
+        match follow {
+            true => collection::note_if_unknown(log, name, &self.args.dir)?,
+            false => collection::check_exists(log, name)?,
+        }
+        let has_range = self.explicit_start || self.args.since.or(self.args.until).is_some();
+        if let Some(point) = log.purge_point(stream).filter(|_| !has_range) {
+            output::note(format_args!("collection {name} was purged up to SeqId {}", point.seq_id));
+        }
+        Ok(())
+    }
+}
