@@ -1,63 +1,64 @@
-//! Subscriptions over a log: backfill, then live tail.
+//! Subscriptions that replay a stream's history and then follow new commits.
 //!
-//! The log is the queue. A subscription is a SeqId, a callback and a state. It holds no records between two
-//! calls, so a slow one costs no memory and delays no other.
+//! The log itself serves as the queue. A subscription stores a position but buffers no records between
+//! callbacks, so a slow subscriber uses no extra memory and does not delay the others.
 //!
-//! A commit reaches the [`dispatcher`], which finds the [`interested`] subscriptions; the [`scheduler`]
-//! queues them and wakes a worker; a worker [`run`]s them, or the thread that appends does ([`inline`]).
+//! After a commit, the dispatcher in [`state`] looks up the stream's subscribers, and the [`scheduler`]
+//! queues them. A worker from [`threads`] then runs the [`delivery`] loop. For inline subscriptions, the
+//! appending thread runs that loop instead.
 
-mod callback;
-mod cursor;
-mod dispatcher;
+mod delivery;
 mod feed;
-mod id;
-mod inline;
-mod interested;
-mod lock_order;
 mod options;
-mod pending;
 mod pull;
-mod reader_cache;
-mod reentrancy;
-mod remove;
-mod run;
+mod reader;
 mod scheduler;
-mod slot;
-mod source;
 mod state;
-mod status;
-mod subscribe;
 mod subscription;
 mod subscriptions;
-mod timer;
-mod waker;
+mod threads;
 
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
-pub(crate) use callback::Consume;
-pub use callback::{ConsumeError, PermanentError};
 pub use feed::{Feed, FeedReader};
-pub use id::SubscriptionId;
 pub use options::{Delivery, HubOptions, PullOptions, Start, SubscribeOptions};
-pub use pending::PendingDelivery;
 pub use pull::Pull;
-pub use status::{SubscriptionState, SubscriptionStatus};
+pub(crate) use subscription::Consume;
+pub use subscription::{ConsumeError, PermanentError, SubscriptionId, SubscriptionState, SubscriptionStatus};
 pub use subscriptions::Subscriptions;
 
 use crate::batch::Batch;
 use crate::error::Result;
 use crate::ids::{SeqId, StreamId};
-use crate::log::{AppendOptions, Appended, Log, Record};
+use crate::log::{AppendOptions, Appended, Log, PendingAppend, Record};
 use state::HubState;
 
-/// Serves subscriptions over a [`Log`].
+/// Ranks of the hub's locks, outermost first. All of them are acquired before any lock of the log.
 ///
-/// Clones are handles on the same hub; it is closed when [`close`](Hub::close) is called or the last
-/// handle goes. A callback that holds a handle keeps it from going. The log may be appended to
-/// through the hub or past it; subscribers see the same.
+/// User code (callbacks, wakers and destructors) never runs under these locks.
+mod lock_order {
+    use crate::sync::{Layer, Rank};
+
+    /// No other lock is acquired while this one is held.
+    pub(super) const SUBSCRIBERS: Rank = Rank::new(Layer::Hub, 0, "hub: subscribers");
+    /// The holder may read the log's watermarks but must not otherwise call into the log.
+    pub(super) const SCHEDULER: Rank = Rank::new(Layer::Hub, 1, "hub: scheduler");
+    pub(super) const TASK: Rank = Rank::new(Layer::Hub, 2, "hub: task");
+    pub(super) const READER_CACHE: Rank = Rank::new(Layer::Hub, 3, "hub: reader cache");
+    pub(super) const PROGRESS: Rank = Rank::new(Layer::Hub, 4, "hub: progress");
+    pub(super) const WAKER: Rank = Rank::new(Layer::Hub, 5, "hub: waker");
+}
+
+/// Delivers the records of a [`Log`] to subscribers.
 ///
-/// Threads are started when they are needed, and none for what is delivered inline.
+/// Clones share the same hub, which closes on [`close`](Hub::close) or when the last clone is dropped. A
+/// callback that captures a clone therefore keeps the hub open. Subscribers receive every committed record,
+/// whether it was appended through the hub or directly to the log. Threads are started on demand.
+///
+/// # Examples
 ///
 /// ```
 /// use std::sync::mpsc;
@@ -67,18 +68,18 @@ use state::HubState;
 /// let stream = StreamId::from_u128(1);
 /// hub.append(stream, &Batch::one(b"before"))?;
 ///
-/// let (seen, records) = mpsc::channel();
+/// let (tx, rx) = mpsc::channel();
 /// let options = SubscribeOptions::new().start(SeqId(0));
 /// let id = hub.subscribe(stream, options, move |batch| {
 ///     for record in batch {
-///         seen.send(record.payload.clone())?;
+///         tx.send(record.payload.clone())?;
 ///     }
 ///     Ok(())
 /// })?;
 ///
 /// hub.append(stream, &Batch::one(b"after"))?;
-/// assert_eq!(records.recv()?, &b"before"[..]);
-/// assert_eq!(records.recv()?, &b"after"[..]);
+/// assert_eq!(rx.recv()?, &b"before"[..]);
+/// assert_eq!(rx.recv()?, &b"after"[..]);
 /// hub.unsubscribe(&id);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -89,62 +90,59 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// A hub over `log`, which stays open for as long as the hub does, unless it is closed.
+    /// Creates a hub for `log`. The hub keeps the log open unless the log is closed explicitly.
     ///
     /// # Errors
-    /// [`Error::OutOfRange`](crate::Error::OutOfRange) for an option.
+    /// Returns [`Error::OutOfRange`](crate::Error::OutOfRange) if an option is invalid.
     pub fn new(log: Log, options: HubOptions) -> Result<Hub> {
         let subscriptions = Subscriptions::new(Arc::new(log.clone()), &options)?;
         Ok(Hub { log, subscriptions })
     }
 
-    /// The log below.
+    /// Returns the underlying log.
     #[must_use]
     pub fn log(&self) -> &Log {
         &self.log
     }
 
-    /// Calls `consume` with the records of a stream: those after the start and up to the end, in
-    /// order, each at least once, in batches, one call at a time. What is committed while earlier
-    /// records are delivered follows them without a gap. It sees only committed records.
+    /// Registers `consume` to receive the committed records of `stream` in the range `(start, end]`.
     ///
-    /// An error or a panic of `consume` counts as a failure: the same records are offered again after
-    /// a pause, and others are not held up. A subscription that fails too often, gives up ([`PermanentError`]),
-    /// or meets damaged or missing records, stops with its error kept in its [`status`](Hub::status);
-    /// it never skips any. Callbacks that block delay no other one,
-    /// unless they are [inline](Delivery::Inline): see [`max_threads`](HubOptions::max_threads).
+    /// Records are delivered in order, without gaps and at least once, one batch at a time. The callback may
+    /// call any method of the hub or the log, and is dropped when the subscription terminates. A callback
+    /// that blocks does not delay other subscriptions, unless it is [inline](Delivery::Inline) or the hub has
+    /// reached [`max_threads`](HubOptions::max_threads).
     ///
-    /// A call that is refused changes nothing: it makes no cursor, and drops `consume`.
-    ///
-    /// `consume` may call anything of hub and log. It is dropped when the subscription is over.
+    /// If the callback fails or panics, the same batch is retried with exponential backoff. Records are never
+    /// skipped: the subscription stops if it runs out of attempts, the callback returns [`PermanentError`],
+    /// or a record is corrupt or missing. [`status`](Hub::status) then reports the error.
     ///
     /// # Errors
-    /// [`Error::OutOfRange`](crate::Error::OutOfRange) for an option, or an end that is not after the start;
-    /// [`Error::Invalid`](crate::Error::Invalid) for options that contradict each other;
-    /// [`Error::NotCommitted`](crate::Error::NotCommitted) for a start after the newest SeqId;
-    /// [`Error::NameInUse`](crate::Error::NameInUse);
-    /// [`Error::CursorInUse`](crate::Error::CursorInUse);
-    /// [`Error::ReadOnly`](crate::Error::ReadOnly) for a cursor
-    /// to advance in a log opened for reading only;
-    /// [`Error::Purged`](crate::Error::Purged) for a start before the stream's purge point;
-    /// [`Error::NoCursor`](crate::Error::NoCursor) for a cursor that is not there, where none can be made;
-    /// [`Error::Closed`](crate::Error::Closed); [`Error::Io`](crate::Error::Io) if no thread can be
-    /// started.
+    /// On error, `consume` is dropped and no cursor is created.
+    ///
+    /// * [`OutOfRange`](crate::Error::OutOfRange): an option is invalid, or the end is not after the start.
+    /// * [`Invalid`](crate::Error::Invalid): two options conflict.
+    /// * [`NotCommitted`](crate::Error::NotCommitted): the start is beyond the last committed SeqId.
+    /// * [`Purged`](crate::Error::Purged): the start is before the stream's purge point.
+    /// * [`NameInUse`](crate::Error::NameInUse): an active subscription has the same ID.
+    /// * [`CursorInUse`](crate::Error::CursorInUse): an active subscription advances the same cursor.
+    /// * [`ReadOnly`](crate::Error::ReadOnly): `advance_cursor` is set and the log is read-only.
+    /// * [`NoCursor`](crate::Error::NoCursor): the cursor does not exist and the log is read-only.
+    /// * [`Closed`](crate::Error::Closed): the hub or the log is closed.
+    /// * [`Io`](crate::Error::Io): a thread could not be spawned.
     pub fn subscribe<F>(
         &self,
         stream: StreamId,
         options: SubscribeOptions,
-        consume: F,
+        mut consume: F,
     ) -> Result<SubscriptionId>
     where
         F: FnMut(&[Record]) -> Result<(), ConsumeError> + Send + 'static,
     {
-        let mut consume = consume;
-        let all_or_none = move |records: &[Record]| consume(records).map(|()| records.len());
-        self.subscribe_partial(stream, &options, Box::new(all_or_none))
+        let consume_all = move |records: &[Record]| consume(records).map(|()| records.len());
+        self.subscribe_partial(stream, &options, Box::new(consume_all))
     }
 
-    /// As [`subscribe`](Hub::subscribe), for a callback that may take the first of its records only.
+    /// Subscribes with a callback that may consume only a prefix of each batch.
     pub(crate) fn subscribe_partial(
         &self,
         stream: StreamId,
@@ -154,55 +152,51 @@ impl Hub {
         self.subscriptions.subscribe_partial(stream, options, consume)
     }
 
-    /// Ends a subscription. When this returns its callback does not run, will not run again and was
-    /// dropped; its name is free. An unknown id is no error.
+    /// Removes a subscription. Does nothing if the ID is unknown.
     ///
-    /// From inside that very callback, or from a waker, it returns at once, and no further call follows.
-    /// The same holds where waiting would never end, because the callback in turn waits, through
-    /// `unsubscribe`, for one that the caller is inside of.
+    /// Blocks until the callback has returned and been dropped, after which the ID can be reused. If waiting
+    /// could deadlock, this method only prevents further callbacks and returns immediately. That applies in
+    /// the subscription's own callback, in a waker, and when callbacks unsubscribe each other in a cycle.
     ///
-    /// A hub does not know what callbacks of other hubs wait for. Two callbacks of different hubs that
-    /// unsubscribe each other wait for ever: let another thread do it.
+    /// # Deadlocks
+    /// Cycles are only detected within one hub. Callbacks of different hubs must not unsubscribe each other;
+    /// use a separate thread instead.
     pub fn unsubscribe(&self, id: &SubscriptionId) {
         self.state().unsubscribe(id);
     }
 
-    /// Appends as [`Log::append`] does, and returns after the [`Delivery::Inline`] subscriptions of the
-    /// stream were called with the batch. A subscription whose callback fails has been called, and
-    /// costs the append neither its success nor time.
+    /// Appends a batch, then delivers it to the stream's [inline](Delivery::Inline) subscriptions.
     ///
-    /// From inside a callback or a waker it does not wait for subscriptions that are being called on
-    /// other threads, or whose callback it was called from: they get the batch next.
+    /// A failed callback does not fail the append, and is retried in the background. When called from a
+    /// callback or a waker, this method does not wait for subscriptions that are already running. They
+    /// receive the batch after their current callback returns.
     ///
     /// # Errors
-    /// As [`Log::append`], and [`Error::Closed`](crate::Error::Closed) once the hub is closed.
+    /// Fails if the hub is closed or [`Log::append`] fails.
     pub fn append(&self, stream: StreamId, batch: &Batch) -> Result<Appended> {
-        let state = self.state();
-        state.append(stream, || self.log.append(stream, batch))
+        self.state().append(stream, || self.log.append(stream, batch))
     }
 
-    /// As [`append`](Hub::append), under conditions: see [`AppendOptions`].
+    /// Like [`append`](Hub::append), but with [`AppendOptions`].
     ///
     /// # Errors
-    /// As [`Log::append_with`], and [`Error::Closed`](crate::Error::Closed) once the hub is closed.
+    /// Fails if the hub is closed or [`Log::append_with`] fails.
     pub fn append_with(&self, stream: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
-        let state = self.state();
-        state.append(stream, || self.log.append_with(stream, batch, options))
+        self.state().append(stream, || self.log.append_with(stream, batch, options))
     }
 
-    /// As [`append`](Hub::append) without the wait: wait for what is returned later, or await it. Blocks
-    /// only while the log's queue is full.
+    /// Queues a batch without waiting for it to commit. Blocks only while the log's queue is full.
     ///
     /// # Errors
-    /// As [`Log::submit`], and [`Error::Closed`](crate::Error::Closed) once the hub is closed.
+    /// Fails if the hub is closed or [`Log::submit`] fails.
     pub fn submit(&self, stream: StreamId, batch: &Batch) -> Result<PendingDelivery> {
         self.submit_with(stream, batch, &AppendOptions::default())
     }
 
-    /// As [`submit`](Hub::submit), under conditions: see [`AppendOptions`].
+    /// Like [`submit`](Hub::submit), but with [`AppendOptions`].
     ///
     /// # Errors
-    /// As [`Log::submit_with`], and [`Error::Closed`](crate::Error::Closed) once the hub is closed.
+    /// Fails if the hub is closed or [`Log::submit_with`] fails.
     pub fn submit_with(
         &self,
         stream: StreamId,
@@ -214,56 +208,47 @@ impl Hub {
         Ok(PendingDelivery { pending, hub: self.clone(), stream })
     }
 
-    /// The inline part of [`append`](Hub::append), for a batch that was not appended through the hub:
-    /// returns after the inline subscriptions of the stream were called with what is committed up to
-    /// `upto`.
-    pub fn deliver(&self, stream: StreamId, upto: SeqId) {
-        self.subscriptions.deliver(stream, upto);
+    /// Delivers the committed records through `up_to` to the stream's inline subscriptions.
+    ///
+    /// Call this after appending directly to the log to get the same guarantee as [`append`](Hub::append).
+    pub fn deliver(&self, stream: StreamId, up_to: SeqId) {
+        self.subscriptions.deliver(stream, up_to);
     }
 
-    /// How a subscription stands; `None` if no subscription has that name. Those that ended, stopped
-    /// or were closed can be asked for until their name is used again, the last
-    /// [`max_terminated`](HubOptions::max_terminated) of them. Costs a few look-ups in the log, however
-    /// large the lag is; in a log opened for reading only, as [`Log::stream`].
+    /// Returns the status of a subscription, or `None` if the ID is unknown.
+    ///
+    /// The status of a terminated subscription remains available until its ID is reused or it is evicted
+    /// (see [`HubOptions::max_terminated`]). The cost does not depend on the lag, but includes a call to
+    /// [`Log::stream`], which is slower on a read-only log.
     #[must_use]
     pub fn status(&self, id: &SubscriptionId) -> Option<SubscriptionStatus> {
         self.state().status(id)
     }
 
-    /// How all subscriptions stand, sorted by name.
+    /// Returns the status of every subscription, sorted by ID.
     #[must_use]
     pub fn statuses(&self) -> Vec<SubscriptionStatus> {
         self.state().statuses()
     }
 
-    /// How many subscriptions that were over are forgotten, because they were more than
-    /// [`max_terminated`](HubOptions::max_terminated).
+    /// Returns the number of statuses evicted because of [`HubOptions::max_terminated`].
     #[must_use]
     pub fn evicted_statuses(&self) -> u64 {
         self.subscriptions.evicted_statuses()
     }
 
-    /// Bytes of payload that a subscription has not taken yet; `None` if no subscription has that name.
-    /// Reads all of them from the log.
+    /// Creates a [`Pull`] consumer for `stream`.
     ///
     /// # Errors
-    /// As reading.
-    pub fn lag_bytes(&self, id: &SubscriptionId) -> Result<Option<u64>> {
-        self.state().lag_bytes(id)
-    }
-
-    /// A stream's records for a caller that asks for them.
-    ///
-    /// # Errors
-    /// As [`subscribe`](Hub::subscribe), as far as it applies.
+    /// Fails if the hub is closed, or if the options or range are invalid. See [`subscribe`](Hub::subscribe).
     pub fn pull(&self, stream: StreamId, options: PullOptions) -> Result<Pull> {
         self.subscriptions.pull(stream, &options)
     }
 
-    /// Ends all subscriptions and lets the threads go. When this returns no callback runs, and none
-    /// will; from inside a callback or a waker it returns at once, and no further calls follow.
-    /// The log stays open. Every later call that needs the hub fails with [`Error::Closed`](crate::Error::Closed).
-    /// Closing twice is no error.
+    /// Terminates all subscriptions and stops the hub's threads, leaving the log open. This is idempotent.
+    ///
+    /// Blocks until running callbacks have returned, unless called from a callback or a waker. Afterwards,
+    /// appending, subscribing and pulling fail with [`Error::Closed`](crate::Error::Closed).
     pub fn close(&self) {
         self.state().close();
     }
@@ -276,5 +261,56 @@ impl Hub {
 impl fmt::Debug for Hub {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Hub").field("log", self.log()).finish_non_exhaustive()
+    }
+}
+
+/// An in-flight batch, returned by [`Hub::submit`].
+///
+/// Call [`wait`](Self::wait) or use `.await` to wait for the commit. Both then run the stream's inline
+/// subscriptions on the calling thread. This value keeps the hub open. Dropping it does not cancel the batch.
+#[must_use = "call `wait` or use `.await` to find out whether the batch was committed"]
+pub struct PendingDelivery {
+    pending: PendingAppend,
+    hub: Hub,
+    stream: StreamId,
+}
+
+impl PendingDelivery {
+    /// Blocks until the batch is committed and delivered inline.
+    ///
+    /// # Errors
+    /// See [`PendingAppend::wait`].
+    pub fn wait(self) -> Result<Appended> {
+        self.pending.wait().inspect(|appended| deliver(&self.hub, self.stream, appended))
+    }
+
+    /// Returns the SeqIds and log offsets that the batch will have if it commits.
+    #[must_use]
+    pub fn tentative(&self) -> Appended {
+        self.pending.tentative()
+    }
+}
+
+impl Future for PendingDelivery {
+    type Output = Result<Appended>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let outcome = Pin::new(&mut self.pending).poll(context);
+        if let Poll::Ready(Ok(appended)) = &outcome {
+            deliver(&self.hub, self.stream, appended);
+        }
+        outcome
+    }
+}
+
+fn deliver(hub: &Hub, stream: StreamId, appended: &Appended) {
+    if let Some(last) = appended.last_seq_id() {
+        hub.deliver(stream, last);
+    }
+}
+
+impl fmt::Debug for PendingDelivery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.pending.fmt(f)
     }
 }

@@ -1,27 +1,26 @@
-//! A stream's records for a caller that asks for them: blocking, or as a future.
+//! Pull-based consumption of a stream, blocking or async.
 
 use std::fmt;
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use super::lock_order;
 use super::options::{BatchLimits, PullOptions};
-use super::reader_cache::ReaderCache;
-use super::source::Source;
+use super::reader::{BatchReader, ReaderCache};
 use super::state::HubState;
-use super::waker::PullWaker;
 use crate::error::Result;
 use crate::ids::{SeqId, StreamId};
 use crate::log::Record;
-use crate::sync::Instant;
+use crate::log::append::outcome::wake;
+use crate::sync::{Condvar, Instant, OrderedMutex};
 
-/// Reads a stream batch by batch, backfill and live tail alike, and waits only for its own stream.
-/// Made by [`Hub::pull`](super::Hub::pull).
+/// A consumer that fetches batches from a stream on demand, created by [`Hub::pull`](super::Hub::pull).
 ///
-/// It holds a SeqId and no records. What [`next_batch`](Pull::next_batch) returned is taken; what a dropped
-/// future did not return is not. It does not keep its hub from being closed.
+/// It returns the existing records first and then waits for new ones. A `Pull` does not keep its hub open.
+///
+/// # Examples
 ///
 /// ```
 /// # use stratalog::{Batch, Hub, HubOptions, Log, PullOptions, SeqId, StreamId};
@@ -38,106 +37,109 @@ pub struct Pull {
     stream: StreamId,
     end: Option<SeqId>,
     limits: BatchLimits,
-    /// Everything up to here was returned.
-    returned: SeqId,
+    position: SeqId,
     finished: bool,
-    source: Source,
+    reader: BatchReader,
     cache: Arc<ReaderCache>,
     waker: Arc<PullWaker>,
 }
 
 impl Pull {
     pub(super) fn new(state: &Arc<HubState>, stream: StreamId, options: &PullOptions) -> Result<Self> {
-        options.validate()?;
-        let (start, end) = (state.begin_range(stream, &options.start, options.end)?, options.end);
+        options.limits.validate()?;
+        let (start, end) = (state.prepare_start(stream, &options.start, options.end)?, options.end);
         let pull = Pull {
             state: Arc::clone(state),
             stream,
             end,
             limits: options.limits,
-            returned: start,
+            position: start,
             finished: false,
-            source: Source::new(stream, start, end),
+            reader: BatchReader::new(stream, start, end),
             cache: Arc::default(),
-            waker: Arc::new(PullWaker::new(state.new_key())),
+            waker: Arc::new(PullWaker::new(state.next_key())),
         };
-        state.dispatcher.interest.add_pull(stream, &pull.waker);
+        state.dispatcher.add_pull(stream, &pull.waker);
         Ok(pull)
     }
 
-    /// The next records. Waits for them up to `timeout`, or without a limit. An empty list means that the
-    /// time is over, or the end of the range is reached: see [`is_finished`](Pull::is_finished).
+    /// Returns the next batch, waiting up to `timeout` for records, or indefinitely if it is `None`.
+    ///
+    /// The batch is empty if the timeout elapsed or the range is exhausted. Use
+    /// [`is_finished`](Pull::is_finished) to distinguish the two.
     ///
     /// # Errors
-    /// [`Error::Closed`](crate::Error::Closed) once the hub or the log is closed. Errors of reading, such as damage: an earlier
-    /// call returned the records before it, and the next call continues after it.
+    /// Returns [`Error::Closed`](crate::Error::Closed) if the hub or the log is closed. A read error, such as
+    /// corruption, is reported after the records that precede it, and the next call continues past it.
     pub fn next_batch(&mut self, timeout: Option<Duration>) -> Result<Vec<Record>> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
             self.waker.reset();
-            if let Some(batch) = self.take()? {
+            if let Some(batch) = self.try_next_batch()? {
                 return Ok(batch);
             }
             if timeout == Some(Duration::ZERO) {
                 return Ok(Vec::new());
             }
-            if self.rest() && !self.waker.wait(deadline) {
+            if self.prepare_wait() && !self.waker.wait(deadline) {
                 return Ok(Vec::new());
             }
         }
     }
 
-    /// As [`next_batch`](Pull::next_batch) without a timeout, for any executor. The future may be
-    /// dropped at any time: what it did not return comes with the next call.
+    /// Async version of [`next_batch`](Pull::next_batch), without a timeout. Works with any executor.
+    ///
+    /// # Cancel safety
+    /// Dropping the future before it completes loses no records.
     pub fn next_batch_async(&mut self) -> impl Future<Output = Result<Vec<Record>>> + Send + '_ {
         NextBatch { pull: self }
     }
 
-    /// Everything of the stream up to this SeqId was returned.
+    /// Returns the SeqId of the last record returned, or the start position before the first batch.
     #[must_use]
     pub fn seq_id(&self) -> SeqId {
-        self.returned
+        self.position
     }
 
-    /// True once everything up to the end of the range was returned.
+    /// Returns `true` once every record in the range has been returned.
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.finished
     }
 
-    /// What there is now; an empty list at the end of the range, `None` if nothing is there yet.
-    fn take(&mut self) -> Result<Option<Vec<Record>>> {
+    /// Reads a batch without waiting. Returns `None` if caught up, and an empty batch at the end of the range.
+    fn try_next_batch(&mut self) -> Result<Option<Vec<Record>>> {
         if self.finished {
             return Ok(Some(Vec::new()));
         }
         self.state.check_open()?;
-        self.source.resume(&self.cache);
+        self.reader.resume(&self.cache);
         let feed = self.state.feed.as_ref();
-        let mut visible = feed.committed(self.stream);
+        let mut committed = feed.committed(self.stream);
         let mut records = Vec::new();
-        self.source.fill(feed, self.limits, None, &mut records)?;
+        self.reader.read_batch(feed, self.limits, None, &mut records)?;
         if records.is_empty() && feed.is_read_only() {
             feed.refresh()?;
-            visible = feed.committed(self.stream);
-            self.source.fill(feed, self.limits, None, &mut records)?;
+            committed = feed.committed(self.stream);
+            self.reader.read_batch(feed, self.limits, None, &mut records)?;
         }
         if let Some(last) = records.last() {
-            self.returned = last.seq_id;
-            self.source.advance(last.seq_id);
+            self.position = last.seq_id;
+            self.reader.advance(last.seq_id);
             self.finished = self.end == Some(last.seq_id);
             return Ok(Some(records));
         }
-        if self.end.is_some_and(|end| visible >= end) {
+        if self.end.is_some_and(|end| committed >= end) {
             self.finished = true;
             return Ok(Some(records));
         }
         Ok(None)
     }
 
-    /// Before a wait. False if there is something to look at already.
-    fn rest(&mut self) -> bool {
-        let (state, source) = (&self.state, &mut self.source);
-        state.scheduler().rest_pull(state.feed.as_ref(), self.end, &self.waker, source, &self.cache)
+    /// Prepares to wait for a commit. Returns `false` if the caller should read again instead.
+    fn prepare_wait(&mut self) -> bool {
+        let feed = self.state.feed.as_ref();
+        self.state.scheduler().suspend_pull(feed, self.end, &self.waker, &mut self.reader, &self.cache)
     }
 }
 
@@ -146,9 +148,9 @@ impl Drop for Pull {
         if self.state.feed.check_process().is_err() {
             return;
         }
-        self.state.dispatcher.interest.remove_pull(self.stream, &self.waker);
+        self.state.dispatcher.remove_pull(self.stream, &self.waker);
         if let Some(end) = self.end {
-            self.state.scheduler().forget_end(end, self.waker.key());
+            self.state.scheduler().remove_end_waiter(end, self.waker.key);
         }
     }
 }
@@ -157,7 +159,7 @@ impl fmt::Debug for Pull {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Pull")
             .field("stream", &self.stream)
-            .field("seq_id", &self.returned)
+            .field("seq_id", &self.position)
             .finish_non_exhaustive()
     }
 }
@@ -173,12 +175,12 @@ impl Future for NextBatch<'_> {
         let pull = &mut *self.pull;
         loop {
             pull.waker.reset();
-            match pull.take() {
+            match pull.try_next_batch() {
                 Ok(Some(batch)) => return Poll::Ready(Ok(batch)),
                 Err(error) => return Poll::Ready(Err(error)),
                 Ok(None) => {}
             }
-            if pull.rest() && pull.waker.register(context.waker()) {
+            if pull.prepare_wait() && pull.waker.register(context.waker()) {
                 return Poll::Pending;
             }
         }
@@ -188,5 +190,92 @@ impl Future for NextBatch<'_> {
 impl Drop for NextBatch<'_> {
     fn drop(&mut self) {
         self.pull.waker.unregister();
+    }
+}
+
+/// Wakes the thread or async task that is waiting on a [`Pull`].
+pub(super) struct PullWaker {
+    pub(super) key: u64,
+    state: OrderedMutex<WakerState>,
+    woken: Condvar,
+}
+
+#[derive(Default)]
+struct WakerState {
+    woken: bool,
+    task: Option<Waker>,
+}
+
+impl PullWaker {
+    fn new(key: u64) -> Self {
+        let state = OrderedMutex::new(lock_order::WAKER, WakerState::default());
+        PullWaker { key, state, woken: Condvar::new() }
+    }
+
+    pub(super) fn wake(&self) {
+        let task = {
+            let mut state = self.state.lock();
+            state.woken = true;
+            state.task.take()
+        };
+        self.woken.notify_all();
+        task.into_iter().for_each(wake);
+    }
+
+    /// Clears the wakeup flag. Must be called before reading, so that a concurrent commit is not missed.
+    fn reset(&self) {
+        self.state.lock().woken = false;
+    }
+
+    /// Blocks until woken. Returns `false` on timeout.
+    fn wait(&self, deadline: Option<Instant>) -> bool {
+        let mut state = self.state.lock();
+        while !state.woken {
+            match deadline {
+                None => state.wait(&self.woken),
+                Some(deadline) => {
+                    if state.wait_until(&self.woken, deadline) {
+                        return state.woken;
+                    }
+                }
+            }
+        }
+        true
+    }
+
+    /// Registers `task` for the next wakeup. Returns `false` if there was a wakeup since the last reset.
+    fn register(&self, task: &Waker) -> bool {
+        // Cloning and dropping a waker run executor code, so both happen outside the lock.
+        let task = task.clone();
+        let mut state = self.state.lock();
+        if state.woken {
+            return false;
+        }
+        let old = state.task.replace(task);
+        drop(state);
+        drop(old);
+        true
+    }
+
+    fn unregister(&self) {
+        let task = self.state.lock().task.take();
+        drop(task);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wakeup_before_wait_is_not_lost() {
+        let waker = PullWaker::new(1);
+        waker.reset();
+        waker.wake();
+        assert!(!waker.register(Waker::noop()));
+        assert!(waker.wait(Some(Instant::now())));
+        waker.reset();
+        assert!(waker.register(Waker::noop()));
+        assert!(!waker.wait(Some(Instant::now())));
     }
 }

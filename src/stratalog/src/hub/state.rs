@@ -1,49 +1,52 @@
-//! What handles, pulls and the hub's threads share.
+//! The state shared by a hub's handles and threads, and the routing of commits to subscribers.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use super::dispatcher::Dispatcher;
-use super::feed::Feed;
-use super::options::HubOptions;
-use super::reentrancy::Entered;
-use super::scheduler::{Role, Scheduler};
+use super::delivery::{self, ScopeGuard};
+use super::options::{HubOptions, Start, SubscribeOptions};
+use super::pull::PullWaker;
+use super::scheduler::{Cancellation, Phase, Scheduler, Suspend, Termination, Yield};
+use super::subscription::{Consume, Subscription, SubscriptionId, SubscriptionStatus, Task};
+use super::{Feed, lock_order, threads};
 use crate::error::{Error, Result};
-use crate::log::CommitObserver;
+use crate::ids::{SeqId, StreamId};
+use crate::log::append::outcome::in_a_waker;
+use crate::log::calls::discard;
+use crate::log::{Appended, CommitObserver};
+use crate::sync::OrderedRwLock;
 use crate::sync::atomic::{AtomicU64, Ordering};
 
-/// A hub. Its lock order is in [`lock_order`](super::lock_order).
+static NEXT_HUB_ID: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
+
+/// The implementation of a hub.
 ///
-/// What waits for what: `unsubscribe` and `close` for the end of a run; `append` for the position of inline
-/// subscriptions, but never from inside a callback. A wait inside a callback that would close a circle is
-/// not begun. In a waker none of them waits.
+/// `unsubscribe` and `close` wait for running callbacks, and `append` waits for inline subscriptions. To
+/// avoid deadlock, none of them waits in a waker. In a callback only `unsubscribe` waits, and only if that
+/// would not create a cycle.
 pub(super) struct HubState {
-    /// Tells this hub from others of the process.
-    pub(super) number: u64,
+    /// Unique within the process.
+    id: u64,
     pub(super) feed: Arc<dyn Feed>,
     pub(super) dispatcher: Arc<Dispatcher>,
     next_key: AtomicU64,
 }
 
 impl HubState {
-    /// `thread_body` is what the hub's threads run.
-    pub(super) fn new(
-        number: u64,
-        feed: Arc<dyn Feed>,
-        options: &HubOptions,
-        thread_body: fn(&HubState, Role),
-    ) -> Arc<Self> {
+    pub(super) fn new(feed: Arc<dyn Feed>, options: &HubOptions) -> Arc<Self> {
+        let id = NEXT_HUB_ID.fetch_add(1, Ordering::Relaxed);
         let state = Arc::new_cyclic(|this: &Weak<Self>| {
             let this = Weak::clone(this);
-            // The thread takes the hub's state itself: the thread that starts it may be the one that
-            // commits, and must not become the last to hold the log.
+            // The new thread upgrades the reference itself. The spawning thread may be in a commit, and must
+            // not end up holding the last reference to the log.
             let run = move |role| {
-                let _entered = Entered::thread(number);
+                let _scope = ScopeGuard::thread(id);
                 if let Some(state) = this.upgrade() {
-                    thread_body(&state, role);
+                    threads::run(&state, role);
                 }
             };
             let dispatcher = Arc::new(Dispatcher::new(Scheduler::new(options, Box::new(run))));
-            HubState { number, feed, dispatcher, next_key: AtomicU64::new(1) }
+            HubState { id, feed, dispatcher, next_key: AtomicU64::new(1) }
         });
         let observer = Arc::clone(&state.dispatcher) as Arc<dyn CommitObserver>;
         state.feed.observe(Arc::downgrade(&observer));
@@ -54,14 +57,367 @@ impl HubState {
         &self.dispatcher.scheduler
     }
 
-    /// Refuses a call once the hub is closed, and in a forked child: threads of its parent may have had the hub's locks.
+    /// Fails if the hub is closed, or in a forked child, where its locks may never be released.
     pub(super) fn check_open(&self) -> Result<()> {
         self.feed.check_process()?;
-        if self.is_closed() { Err(Error::Closed) } else { Ok(()) }
+        if self.scheduler().is_closed() { Err(Error::Closed) } else { Ok(()) }
     }
 
-    /// A number that no other subscription or pull of the hub has.
-    pub(super) fn new_key(&self) -> u64 {
+    /// Assigns a unique key to a subscription or pull consumer.
+    pub(super) fn next_key(&self) -> u64 {
         self.next_key.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Validates the range and returns the SeqId after which delivery starts. Has no side effects.
+    fn resolve_start(&self, stream: StreamId, start: &Start, end: Option<SeqId>) -> Result<SeqId> {
+        self.check_open()?;
+        let start = match start {
+            Start::Now => self.feed.committed(stream),
+            Start::After(seq_id) => check_start(self.feed.as_ref(), stream, *seq_id)?,
+            Start::Cursor(name) => cursor_start(self.feed.as_ref(), stream, name)?,
+        };
+        match end {
+            Some(end) if start >= end => {
+                Err(Error::out_of_range("end", format_args!("a SeqId after the start, {start}"), end))
+            }
+            _ => Ok(start),
+        }
+    }
+
+    /// Resolves the start position and creates its cursor if necessary.
+    ///
+    /// This must be the caller's last fallible step, because a leaked cursor would block purges.
+    pub(super) fn prepare_start(&self, stream: StreamId, start: &Start, end: Option<SeqId>) -> Result<SeqId> {
+        loop {
+            let after = self.resolve_start(stream, start, end)?;
+            let Start::Cursor(name) = start else { return Ok(after) };
+            if self.feed.cursor(stream, name)?.is_some() {
+                return Ok(after);
+            }
+            match self.feed.advance_cursor(stream, name, after) {
+                // Retry if another thread concurrently purged the stream, or created and advanced the cursor.
+                Err(Error::Purged { .. }) => {}
+                Err(_) if self.feed.cursor(stream, name)?.is_some() => {}
+                result => return result.map(|cursor| cursor.seq_id),
+            }
+        }
+    }
+
+    pub(super) fn subscribe(
+        &self,
+        stream: StreamId,
+        options: &SubscribeOptions,
+        consume: Consume,
+    ) -> Result<SubscriptionId> {
+        options.validate()?;
+        if options.advance_cursor && self.feed.is_read_only() {
+            return Err(Error::ReadOnly);
+        }
+        let start = self.resolve_start(stream, &options.start, options.end)?;
+        let key = self.next_key();
+        let id = options.id.clone().unwrap_or_else(|| self.generate_id());
+        let subscription = Arc::new(Subscription::new(key, id, stream, start, options, consume));
+        let needs_timer = !subscription.is_inline() || self.feed.is_read_only();
+        // Registering marks the subscription as running here, so no other thread can run or retire it.
+        if let Err(error) = self.scheduler().register(&subscription, needs_timer) {
+            discard(subscription.take_task());
+            return Err(error);
+        }
+        // Creating the cursor can run user code that closes the hub, which must not wait for this thread.
+        let _scope = ScopeGuard::callback();
+        match self.prepare_start(stream, &options.start, options.end) {
+            Ok(start) => self.activate(&subscription, start),
+            Err(error) => {
+                self.retire(&subscription, subscription.take_task(), Termination::Unsubscribed);
+                return Err(error);
+            }
+        }
+        Ok(subscription.id.clone())
+    }
+
+    /// Returns an unused ID. It is random so that it also differs from the IDs of earlier processes.
+    fn generate_id(&self) -> SubscriptionId {
+        loop {
+            let name = SubscriptionId::from(format!("subscription-{:016x}", self.feed.random()));
+            if self.scheduler().find(&name).is_none() {
+                return name;
+            }
+        }
+    }
+
+    /// Starts delivery for a newly registered subscription.
+    fn activate(&self, subscription: &Arc<Subscription>, start: SeqId) {
+        subscription.set_start(start);
+        // Listen for commits before checking for a backlog, so that no commit is missed in between.
+        self.dispatcher.add(subscription);
+        let committed = self.feed.committed(subscription.stream);
+        let (newest, last) = self.feed.newest(subscription.stream).unwrap_or_default();
+        let mut next = Yield::Queued;
+        if newest <= start && subscription.options.end.is_none() && !self.feed.is_read_only() {
+            subscription.start_at_tail(last, committed);
+            next = Yield::Idle;
+        } else if subscription.is_inline() {
+            return delivery::run(self, subscription, Some(committed));
+        }
+        let Some(mut task) = subscription.take_task() else { return };
+        loop {
+            match self.scheduler().suspend(self.feed.as_ref(), subscription, task, next) {
+                Suspend::Done => return,
+                Suspend::Notified(resumed) => (task, next) = (resumed, Yield::Queued),
+                Suspend::Cancelled(task) => {
+                    return self.retire(subscription, Some(task), Termination::Closed);
+                }
+            }
+        }
+    }
+
+    pub(super) fn unsubscribe(&self, id: &SubscriptionId) {
+        // A forked child has no hub threads, so it would wait forever.
+        if self.feed.check_process().is_err() {
+            return;
+        }
+        let Some((subscription, _)) = self.scheduler().find(id) else { return };
+        if !self.remove(&subscription, Termination::Unsubscribed) && !in_a_waker() {
+            self.scheduler().wait_until_stopped(&subscription);
+        }
+    }
+
+    /// Cancels and retires a subscription. Returns `false` if it is running, in which case its thread retires
+    /// it after the current callback.
+    pub(super) fn remove(&self, subscription: &Subscription, reason: Termination) -> bool {
+        match self.scheduler().cancel(subscription, reason) {
+            Cancellation::Deferred => false,
+            Cancellation::Immediate(task) => {
+                self.retire(subscription, task, reason);
+                true
+            }
+        }
+    }
+
+    /// Releases the resources of a subscription that no other thread is running, and marks it terminated.
+    ///
+    /// The callback is dropped before waiters are notified. No lock is held while dropping, because the
+    /// callback's destructor is user code and the reader may unmap a segment.
+    pub(super) fn retire(&self, subscription: &Subscription, task: Option<Box<Task>>, reason: Termination) {
+        let scope = ScopeGuard::callback();
+        discard(task);
+        drop(scope);
+        self.scheduler().retire(subscription, reason, || self.dispatcher.remove(subscription));
+        discard(subscription.cache.take());
+    }
+
+    pub(super) fn close(&self) {
+        if self.feed.check_process().is_err() {
+            return;
+        }
+        self.dispatcher.close();
+        self.dispatcher.clear();
+        for (subscription, phase) in self.scheduler().all() {
+            if phase.is_terminated() && subscription.task.lock().is_some() {
+                self.remove(&subscription, Termination::Closed);
+            }
+        }
+        if !delivery::in_callback() && !delivery::on_hub_thread(self.id) {
+            self.scheduler().join();
+        }
+    }
+
+    /// Calls `append`, then delivers the new records to the stream's inline subscriptions.
+    pub(super) fn append<E: From<Error>>(
+        &self,
+        stream: StreamId,
+        append: impl FnOnce() -> Result<Appended, E>,
+    ) -> Result<Appended, E> {
+        self.check_open()?;
+        let _guard = InlineAppendGuard::new(self, stream);
+        let appended = append()?;
+        if let Some(last) = appended.last_seq_id() {
+            self.deliver(stream, last);
+        }
+        Ok(appended)
+    }
+
+    /// Runs or waits for each inline subscription of `stream` until it reaches `up_to`, fails or terminates.
+    ///
+    /// In a callback, subscriptions that are already running are skipped.
+    pub(super) fn deliver(&self, stream: StreamId, up_to: SeqId) {
+        let Some(subscribers) = self.dispatcher.subscribers(stream) else { return };
+        for subscription in &subscribers.inline {
+            if self.scheduler().claim_or_wait(subscription, up_to) {
+                delivery::run(self, subscription, Some(up_to));
+            }
+        }
+    }
+
+    pub(super) fn status(&self, id: &SubscriptionId) -> Option<SubscriptionStatus> {
+        let (subscription, phase) = self.scheduler().find(id)?;
+        Some(self.status_of(&subscription, phase))
+    }
+
+    pub(super) fn statuses(&self) -> Vec<SubscriptionStatus> {
+        let mut all = self.scheduler().all();
+        all.sort_unstable_by(|(a, _), (b, _)| a.id.cmp(&b.id));
+        all.iter().map(|(subscription, phase)| self.status_of(subscription, *phase)).collect()
+    }
+
+    fn status_of(&self, subscription: &Subscription, phase: Phase) -> SubscriptionStatus {
+        let waiting_for_worker = phase == Phase::Queued && self.scheduler().is_saturated();
+        subscription.status(self.feed.as_ref(), phase, waiting_for_worker)
+    }
+}
+
+fn check_start(feed: &dyn Feed, stream: StreamId, start: SeqId) -> Result<SeqId> {
+    let committed = feed.committed(stream);
+    if start > committed {
+        return Err(Error::NotCommitted { what: "start", seq_id: start, committed });
+    }
+    feed.check_unpurged(stream, start).map(|()| start)
+}
+
+/// Returns the cursor's position, or the purge point for a new cursor. Fails if retention has overtaken it.
+fn cursor_start(feed: &dyn Feed, stream: StreamId, name: &str) -> Result<SeqId> {
+    match feed.cursor(stream, name)? {
+        Some(cursor) => feed.check_unpurged(stream, cursor.seq_id).map(|()| cursor.seq_id),
+        None if feed.is_read_only() => Err(Error::NoCursor { stream, name: name.to_owned() }),
+        None => Ok(feed.purge_point(stream)?.map_or(SeqId(0), |point| point.seq_id)),
+    }
+}
+
+/// Suppresses worker wakeups for inline subscriptions that the appending thread is about to run.
+struct InlineAppendGuard<'a> {
+    scheduler: &'a Scheduler,
+    subscribers: Arc<Subscribers>,
+}
+
+impl<'a> InlineAppendGuard<'a> {
+    fn new(state: &'a HubState, stream: StreamId) -> Option<Self> {
+        let subscribers = state.dispatcher.subscribers(stream).filter(|entry| !entry.inline.is_empty())?;
+        state.scheduler().begin_inline_append(&subscribers.inline);
+        Some(InlineAppendGuard { scheduler: state.scheduler(), subscribers })
+    }
+}
+
+impl Drop for InlineAppendGuard<'_> {
+    fn drop(&mut self) {
+        self.scheduler.end_inline_append(&self.subscribers.inline);
+    }
+}
+
+/// The subscriptions and pull consumers of one stream.
+#[derive(Clone, Default)]
+struct Subscribers {
+    threaded: Vec<Arc<Subscription>>,
+    inline: Vec<Arc<Subscription>>,
+    pulls: Vec<Arc<PullWaker>>,
+}
+
+impl Subscribers {
+    fn is_empty(&self) -> bool {
+        self.threaded.is_empty() && self.inline.is_empty() && self.pulls.is_empty()
+    }
+
+    fn list_for(&mut self, subscription: &Subscription) -> &mut Vec<Arc<Subscription>> {
+        if subscription.is_inline() { &mut self.inline } else { &mut self.threaded }
+    }
+}
+
+/// Forwards commit notifications to each stream's subscribers.
+///
+/// The dispatcher does not keep the log or any callback alive, so a committing thread can safely drop it.
+pub(super) struct Dispatcher {
+    /// Entries are copy-on-write, so they can be iterated without holding the lock.
+    by_stream: OrderedRwLock<HashMap<StreamId, Arc<Subscribers>>>,
+    scheduler: Arc<Scheduler>,
+}
+
+impl Dispatcher {
+    fn new(scheduler: Arc<Scheduler>) -> Self {
+        Dispatcher { by_stream: OrderedRwLock::new(lock_order::SUBSCRIBERS, HashMap::new()), scheduler }
+    }
+
+    fn subscribers(&self, stream: StreamId) -> Option<Arc<Subscribers>> {
+        self.by_stream.read().get(&stream).cloned()
+    }
+
+    fn all(&self) -> Vec<Arc<Subscribers>> {
+        self.by_stream.read().values().cloned().collect()
+    }
+
+    pub(super) fn streams(&self) -> Vec<StreamId> {
+        self.by_stream.read().keys().copied().collect()
+    }
+
+    fn add(&self, subscription: &Arc<Subscription>) {
+        self.update(subscription.stream, |subscribers| {
+            subscribers.list_for(subscription).push(Arc::clone(subscription));
+        });
+    }
+
+    fn remove(&self, subscription: &Subscription) {
+        self.update(subscription.stream, |subscribers| {
+            subscribers.list_for(subscription).retain(|other| other.key != subscription.key);
+        });
+    }
+
+    pub(super) fn add_pull(&self, stream: StreamId, waker: &Arc<PullWaker>) {
+        self.update(stream, |subscribers| subscribers.pulls.push(Arc::clone(waker)));
+    }
+
+    pub(super) fn remove_pull(&self, stream: StreamId, waker: &Arc<PullWaker>) {
+        self.update(stream, |subscribers| subscribers.pulls.retain(|other| !Arc::ptr_eq(other, waker)));
+    }
+
+    fn clear(&self) {
+        let all = std::mem::take(&mut *self.by_stream.write());
+        drop(all);
+    }
+
+    fn update(&self, stream: StreamId, update: impl FnOnce(&mut Subscribers)) {
+        let mut by_stream = self.by_stream.write();
+        let subscribers = by_stream.entry(stream).or_default();
+        update(Arc::make_mut(subscribers));
+        if subscribers.is_empty() {
+            by_stream.remove(&stream);
+        }
+    }
+
+    fn notify(&self, subscribers: &Subscribers) {
+        // The delivery loop also swaps this flag, so it sees either the notification or the new records. Only
+        // the first notification after each read reaches the scheduler.
+        let all = subscribers.threaded.iter().chain(&subscribers.inline);
+        self.scheduler.wake(all.filter(|subscription| !subscription.notified.swap(true, Ordering::AcqRel)));
+        subscribers.pulls.iter().for_each(|pull| pull.wake());
+    }
+
+    /// Notifies every subscriber. Used for read-only logs, which do not report which streams changed.
+    pub(super) fn notify_all(&self) {
+        self.all().iter().for_each(|subscribers| self.notify(subscribers));
+        self.scheduler.log_advanced();
+    }
+
+    pub(super) fn wake_pulls(&self) {
+        let all = self.all();
+        all.iter().flat_map(|subscribers| &subscribers.pulls).for_each(|pull| pull.wake());
+    }
+
+    fn close(&self) {
+        self.scheduler.close();
+        self.wake_pulls();
+    }
+}
+
+impl CommitObserver for Dispatcher {
+    fn committed(&self, stream: StreamId) {
+        if let Some(subscribers) = self.subscribers(stream) {
+            self.notify(&subscribers);
+        }
+    }
+
+    fn moved(&self) {
+        self.scheduler.log_advanced();
+    }
+
+    fn closed(&self) {
+        self.close();
     }
 }

@@ -1,70 +1,158 @@
-//! One subscription: what it delivers, how far it is, and its callback.
+//! A subscription's identity, callback, progress and status.
 
 use std::fmt;
 use std::sync::Arc;
 
-use super::callback::Consume;
-use super::id::SubscriptionId;
-use super::lock_order;
-use super::options::{BatchLimits, Delivery, RetryPolicy, Start, SubscribeOptions};
-use super::reader_cache::ReaderCache;
-use super::source::Source;
-use crate::error::Error;
+use super::options::{Delivery, Start, SubscribeOptions};
+use super::reader::{BatchReader, ReaderCache};
+use super::scheduler::{Phase, Termination};
+use super::{Feed, lock_order};
+use crate::error::Result;
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Record;
 use crate::sync::OrderedMutex;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Shared by dispatcher, scheduler and status. The callback is taken out before the hub drops its
-/// references: the committing thread may drop the last one, and must not run a user's destructor.
+/// Identifies a subscription within its hub.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SubscriptionId(Arc<str>);
+
+impl SubscriptionId {
+    /// Returns the ID as a string slice.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for SubscriptionId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl From<&str> for SubscriptionId {
+    fn from(name: &str) -> Self {
+        SubscriptionId(name.into())
+    }
+}
+
+impl From<String> for SubscriptionId {
+    fn from(name: String) -> Self {
+        SubscriptionId(name.into())
+    }
+}
+
+impl AsRef<str> for SubscriptionId {
+    fn as_ref(&self) -> &str {
+        &self.0
+    }
+}
+
+/// The error type returned by subscription callbacks.
+pub type ConsumeError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A callback that returns how many leading records it consumed. The remainder is delivered again.
+pub(crate) type Consume = Box<dyn FnMut(&[Record]) -> Result<usize, ConsumeError> + Send>;
+
+/// A callback error that stops the subscription immediately instead of being retried.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct PermanentError(ConsumeError);
+
+impl PermanentError {
+    /// Marks `error` as permanent.
+    pub fn new(error: impl Into<ConsumeError>) -> Self {
+        PermanentError(error.into())
+    }
+}
+
+/// The lifecycle state of a subscription.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SubscriptionState {
+    /// The subscription is catching up with the end of its stream.
+    Backfilling,
+    /// The subscription has caught up and receives records as they are committed.
+    Tailing,
+    /// The last attempt failed and will be retried after a backoff.
+    Retrying,
+    /// The whole range has been delivered.
+    Ended,
+    /// The callback failed permanently or too often, or a record is corrupt or missing.
+    Stopped,
+    /// The hub or the log was closed.
+    Closed,
+}
+
+/// A snapshot of a subscription's state and progress.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct SubscriptionStatus {
+    /// The subscription's ID.
+    pub id: SubscriptionId,
+    /// The stream being delivered.
+    pub stream: StreamId,
+    /// The lifecycle state.
+    pub state: SubscriptionState,
+    /// The SeqId through which the stream has been consumed.
+    pub seq_id: SeqId,
+    /// The log offset that corresponds to `seq_id`. It is 0 at the start of the stream, or if the log was
+    /// closed before any record was consumed.
+    pub log_offset: LogOffset,
+    /// The number of committed records in the range that remain to be consumed, computed from log offsets.
+    pub lag_records: u64,
+    /// The total number of records consumed.
+    pub delivered: u64,
+    /// The total number of failed callbacks, reads, cursor updates and purges.
+    pub failures: u64,
+    /// The message of the most recent failure.
+    pub last_error: Option<String>,
+    /// Whether delivery is delayed because all workers are busy and no more can be started. See
+    /// [`HubOptions::max_threads`](crate::HubOptions::max_threads).
+    pub waiting_for_worker: bool,
+}
+
+/// The state of a subscription that is shared between threads.
+///
+/// A committing thread may drop the last reference, and it must not run user destructors. The hub therefore
+/// removes the [`Task`] before it releases its own references.
 pub(super) struct Subscription {
     pub(super) key: u64,
     pub(super) id: SubscriptionId,
     pub(super) stream: StreamId,
-    pub(super) config: Config,
-    /// Something was committed since the last look into the log began.
+    pub(super) options: SubscribeOptions,
+    /// Set by each commit to the stream and cleared before each read.
     pub(super) notified: AtomicBool,
-    /// No further call may follow.
-    pub(super) leaving: AtomicBool,
-    /// Everything of the stream up to this SeqId was taken.
+    /// Once set, the callback must not be called again.
+    cancelled: AtomicBool,
+    /// The SeqId through which the stream has been consumed.
     position: AtomicU64,
     progress: OrderedMutex<Progress>,
-    /// `None` while it runs and when it is over. Only the thread that made it run takes it.
-    pub(super) work: OrderedMutex<Option<Box<Work>>>,
+    /// `None` during delivery and after termination. Only the thread in [`Phase::Running`] may take it.
+    pub(super) task: OrderedMutex<Option<Box<Task>>>,
     pub(super) cache: Arc<ReaderCache>,
 }
 
-/// What its options say, as far as they matter to a run.
-#[derive(Debug)]
-pub(super) struct Config {
-    pub(super) end: Option<SeqId>,
-    pub(super) limits: BatchLimits,
-    pub(super) retry: RetryPolicy,
-    /// The cursor that is advanced, and whether to purge up to it.
-    pub(super) cursor: Option<(String, bool)>,
-    inline: bool,
-}
-
-/// What only the thread has that runs it.
-pub(super) struct Work {
+/// The state owned by the thread that is running a subscription.
+pub(super) struct Task {
     pub(super) consume: Consume,
-    pub(super) source: Source,
-    /// The last record that was refused: what is offered again ends there.
-    pub(super) refused: Option<SeqId>,
-    /// What was taken and is not in the cursor yet.
-    pub(super) owed: Option<SeqId>,
+    pub(super) reader: BatchReader,
+    /// The last SeqId of the batch that failed, so that the retry delivers the same batch.
+    pub(super) retry_end: Option<SeqId>,
+    /// A consumed position that has not been stored in the cursor yet.
+    pub(super) pending_cursor: Option<SeqId>,
 }
 
-/// Figures for the status, and the count of failures in a row.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Progress {
-    /// The log_offset up to which everything was taken, if it is known: it is from the first record on.
-    pub(super) log_offset: Option<LogOffset>,
-    pub(super) delivered: u64,
-    pub(super) failures: u64,
-    pub(super) in_a_row: u32,
-    pub(super) tailing: bool,
-    pub(super) last_error: Option<String>,
+struct Progress {
+    /// The log offset of the position. May be unknown until the first record is consumed.
+    log_offset: Option<LogOffset>,
+    delivered: u64,
+    failures: u64,
+    consecutive_failures: u32,
+    tailing: bool,
+    last_error: Option<String>,
 }
 
 impl Subscription {
@@ -76,28 +164,18 @@ impl Subscription {
         options: &SubscribeOptions,
         consume: Consume,
     ) -> Self {
-        let source = Source::new(stream, start, options.end);
-        let work = Box::new(Work { consume, source, refused: None, owed: None });
-        let cursor = match &options.start {
-            Start::Cursor(name) if options.advance_cursor => Some((name.clone(), options.purge)),
-            _ => None,
-        };
+        let reader = BatchReader::new(stream, start, options.end);
+        let task = Box::new(Task { consume, reader, retry_end: None, pending_cursor: None });
         Subscription {
             key,
             id,
             stream,
-            config: Config {
-                end: options.end,
-                limits: options.limits,
-                retry: options.retry,
-                cursor,
-                inline: options.delivery == Some(Delivery::Inline),
-            },
+            options: options.clone(),
             notified: AtomicBool::new(false),
-            leaving: AtomicBool::new(false),
+            cancelled: AtomicBool::new(false),
             position: AtomicU64::new(start.0),
             progress: OrderedMutex::new(lock_order::PROGRESS, Progress::default()),
-            work: OrderedMutex::new(lock_order::WORK, Some(work)),
+            task: OrderedMutex::new(lock_order::TASK, Some(task)),
             cache: Arc::default(),
         }
     }
@@ -106,109 +184,152 @@ impl Subscription {
         SeqId(self.position.load(Ordering::SeqCst))
     }
 
-    /// The cursor that it advances, with its stream.
-    pub(super) fn advanced_cursor(&self) -> Option<(StreamId, String)> {
-        self.config.cursor.as_ref().map(|(name, _)| (self.stream, name.clone()))
-    }
-
-    /// The error of this subscription where `holder` advances its cursor.
-    pub(super) fn cursor_in_use(&self, holder: &Subscription) -> Error {
-        let cursor = self.config.cursor.as_ref().map_or_else(String::new, |(name, _)| name.clone());
-        let subscription = holder.id.as_str().to_owned();
-        Error::CursorInUse { stream: self.stream, cursor, subscription }
-    }
-
-    pub(super) fn is_inline(&self) -> bool {
-        self.config.inline
-    }
-
-    pub(super) fn is_leaving(&self) -> bool {
-        self.leaving.load(Ordering::SeqCst)
-    }
-
-    /// False while it runs and once it is over.
-    pub(super) fn has_callback(&self) -> bool {
-        self.work.lock().is_some()
-    }
-
-    /// The figures, and the position that belongs to them.
-    pub(super) fn progress(&self) -> (Progress, SeqId) {
-        let progress = self.progress.lock();
-        (progress.clone(), self.position())
-    }
-
-    /// Records up to `last` were taken; `full` if more may follow them.
-    pub(super) fn took(&self, records: usize, last: &Record, full: bool) {
-        let mut progress = self.progress.lock();
-        progress.delivered += records as u64;
-        progress.log_offset = Some(last.log_offset);
-        progress.in_a_row = 0;
-        progress.tailing &= !full;
-        // Last: a thread that waits for the position finds all of the figures.
-        self.position.fetch_max(last.seq_id.0, Ordering::SeqCst);
-    }
-
-    /// Nothing of its stream is left up to `upto`, where the log was when it looked.
-    pub(super) fn caught_up(&self, upto: SeqId) {
-        let mut progress = self.progress.lock();
-        progress.tailing = true;
-        self.position.fetch_max(upto.0, Ordering::SeqCst);
-    }
-
-    /// The stream was forked from another one: it now has records that are older than what was passed.
-    pub(super) fn steps_back_to(&self, passed: SeqId) {
-        if passed < self.position() {
-            let mut progress = self.progress.lock();
-            progress.tailing = false;
-            self.position.store(passed.0, Ordering::SeqCst);
+    /// Returns the name of the cursor that this subscription advances, if any.
+    pub(super) fn cursor(&self) -> Option<&str> {
+        match &self.options.start {
+            Start::Cursor(name) if self.options.advance_cursor => Some(name),
+            _ => None,
         }
     }
 
-    /// Where it starts. Only for the thread that it runs on, before its first look.
-    pub(super) fn starts_after(&self, start: SeqId) {
-        if let Some(work) = self.work.lock().as_mut() {
-            work.source = Source::new(self.stream, start, self.config.end);
+    pub(super) fn is_inline(&self) -> bool {
+        self.options.delivery == Some(Delivery::Inline)
+    }
+
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.cancelled.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn cancel(&self) {
+        self.cancelled.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn take_task(&self) -> Option<Box<Task>> {
+        self.task.lock().take()
+    }
+
+    /// Sets the initial position. Must be called by the subscribing thread before the first read.
+    pub(super) fn set_start(&self, start: SeqId) {
+        if let Some(task) = self.task.lock().as_mut() {
+            task.reader = BatchReader::new(self.stream, start, self.options.end);
         }
         self.position.store(start.0, Ordering::SeqCst);
     }
 
-    /// It starts at the end of its stream, whose last log_offset is `last`, while the log is at `committed`.
-    /// Only for the thread that it runs on, before its first look.
-    pub(super) fn starts_caught_up(&self, last: LogOffset, committed: SeqId) {
-        if let Some(work) = self.work.lock().as_mut() {
-            work.source.advance(committed);
+    /// Skips to `committed` when there is no backlog. `last` is the stream's last log offset.
+    ///
+    /// Must be called by the subscribing thread before the first read.
+    pub(super) fn start_at_tail(&self, last: LogOffset, committed: SeqId) {
+        if let Some(task) = self.task.lock().as_mut() {
+            task.reader.advance(committed);
         }
-        self.caught_up(committed);
+        self.mark_caught_up(committed);
         self.progress.lock().log_offset = Some(last);
     }
 
-    pub(super) fn cursor_advanced(&self) {
-        self.progress.lock().in_a_row = 0;
+    /// Records that the callback consumed a batch ending at `last`.
+    pub(super) fn record_delivery(&self, records: usize, last: &Record, has_more: bool) {
+        let mut progress = self.progress.lock();
+        progress.delivered += records as u64;
+        progress.log_offset = Some(last.log_offset);
+        progress.consecutive_failures = 0;
+        progress.tailing &= !has_more;
+        // Publish the position last, so that a thread waiting for it sees the updated counters.
+        self.position.fetch_max(last.seq_id.0, Ordering::SeqCst);
     }
 
-    /// A failure that is no reason to stop.
-    pub(super) fn note_failure(&self, why: String) {
+    /// Records that the stream has no unconsumed records through `up_to`.
+    pub(super) fn mark_caught_up(&self, up_to: SeqId) {
         let mut progress = self.progress.lock();
-        progress.failures += 1;
-        progress.last_error = Some(why);
+        progress.tailing = true;
+        self.position.fetch_max(up_to.0, Ordering::SeqCst);
     }
 
-    /// A failure of a call or of a look into the log. Returns how many there were in a row.
-    pub(super) fn failed(&self, why: String) -> u32 {
+    /// Moves the position back. This is needed when the stream becomes a fork and inherits older records.
+    pub(super) fn rewind_to(&self, position: SeqId) {
+        if position < self.position() {
+            let mut progress = self.progress.lock();
+            progress.tailing = false;
+            self.position.store(position.0, Ordering::SeqCst);
+        }
+    }
+
+    pub(super) fn reset_attempts(&self) {
+        self.progress.lock().consecutive_failures = 0;
+    }
+
+    /// Records an error that does not count towards the retry limit.
+    pub(super) fn record_error(&self, message: String) {
         let mut progress = self.progress.lock();
         progress.failures += 1;
-        progress.in_a_row = progress.in_a_row.saturating_add(1);
-        progress.last_error = Some(why);
-        progress.in_a_row
+        progress.last_error = Some(message);
+    }
+
+    /// Records an error that counts towards the retry limit. Returns the number of consecutive failures.
+    pub(super) fn record_failed_attempt(&self, message: String) -> u32 {
+        let mut progress = self.progress.lock();
+        progress.failures += 1;
+        progress.consecutive_failures = progress.consecutive_failures.saturating_add(1);
+        progress.last_error = Some(message);
+        progress.consecutive_failures
+    }
+
+    pub(super) fn status(
+        &self,
+        feed: &dyn Feed,
+        phase: Phase,
+        waiting_for_worker: bool,
+    ) -> SubscriptionStatus {
+        // Read the position under the lock so that it is consistent with the counters.
+        let (progress, seq_id) = {
+            let progress = self.progress.lock();
+            (progress.clone(), self.position())
+        };
+        let (log_offset, lag_records) = self.lag(feed, progress.log_offset, seq_id);
+        let state = match phase {
+            Phase::Terminated(Termination::Ended) => SubscriptionState::Ended,
+            Phase::Terminated(Termination::Stopped) => SubscriptionState::Stopped,
+            Phase::Terminated(Termination::Closed | Termination::Unsubscribed) => SubscriptionState::Closed,
+            Phase::Backoff(_) => SubscriptionState::Retrying,
+            _ if progress.consecutive_failures > 0 => SubscriptionState::Retrying,
+            // A full batch clears `tailing` until the next read, even if no records remain.
+            _ if progress.tailing || lag_records == 0 => SubscriptionState::Tailing,
+            _ => SubscriptionState::Backfilling,
+        };
+        SubscriptionStatus {
+            id: self.id.clone(),
+            stream: self.stream,
+            state,
+            seq_id,
+            log_offset,
+            lag_records,
+            delivered: progress.delivered,
+            failures: progress.failures,
+            last_error: progress.last_error,
+            waiting_for_worker,
+        }
+    }
+
+    /// Returns the log offset at `seq_id` and the number of records that remain in the range.
+    fn lag(&self, feed: &dyn Feed, offset: Option<LogOffset>, seq_id: SeqId) -> (LogOffset, u64) {
+        let (stream, end) = (self.stream, self.options.end);
+        let (last_seq_id, last) = feed.look_for_newest(stream).ok().flatten().unwrap_or_default();
+        if last_seq_id <= seq_id || end.is_some_and(|end| end <= seq_id) {
+            return (offset.unwrap_or(last), 0);
+        }
+        let offset = offset.unwrap_or_else(|| {
+            offset_at(feed, stream, seq_id).map_or(LogOffset(0), |offset| offset.unwrap_or(last))
+        });
+        let last = match end {
+            Some(end) if end < last_seq_id => offset_at(feed, stream, end).ok().flatten().unwrap_or(last),
+            _ => last,
+        };
+        (offset, last.0.saturating_sub(offset.0))
     }
 }
 
-impl fmt::Debug for Subscription {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Subscription")
-            .field("id", &self.id)
-            .field("stream", &self.stream)
-            .field("position", &self.position())
-            .finish_non_exhaustive()
-    }
+/// Derives the stream's log offset at `seq_id` from the next record. Returns `None` if there is none.
+fn offset_at(feed: &dyn Feed, stream: StreamId, seq_id: SeqId) -> Result<Option<LogOffset>> {
+    let next = feed.read(stream, seq_id, None)?.next_record()?;
+    Ok(next.map(|record| record.log_offset.previous()))
 }

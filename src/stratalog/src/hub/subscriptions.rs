@@ -1,23 +1,16 @@
 //! Subscriptions over any feed.
 
 use std::fmt;
-use std::sync::{self, Arc};
+use std::sync::Arc;
 
-use super::callback::Consume;
 use super::feed::Feed;
-use super::id::SubscriptionId;
 use super::options::{HubOptions, PullOptions, SubscribeOptions};
 use super::pull::Pull;
 use super::state::HubState;
-use super::status::SubscriptionStatus;
-use super::timer;
+use super::subscription::{Consume, SubscriptionId, SubscriptionStatus};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
 use crate::log::Appended;
-use crate::sync::atomic::Ordering;
-
-/// Each of this process has a number.
-static NUMBERS: sync::atomic::AtomicU64 = sync::atomic::AtomicU64::new(1);
 
 /// Subscriptions over a [`Feed`], with all that a [`Hub`](crate::Hub) does for a log: order, retries, pauses, inline
 /// delivery, cursors, status. For a backend that you write.
@@ -40,7 +33,7 @@ impl Subscriptions {
     /// [`Error::OutOfRange`] for an option.
     pub fn new(feed: Arc<dyn Feed>, options: &HubOptions) -> Result<Self> {
         options.validate()?;
-        let state = HubState::new(NUMBERS.fetch_add(1, Ordering::Relaxed), feed, options, timer::run);
+        let state = HubState::new(feed, options);
         Ok(Subscriptions { handle: Arc::new(Handle { state }) })
     }
 
@@ -106,7 +99,7 @@ impl Subscriptions {
     /// The streams of the subscriptions that are not over, and of pulls.
     #[must_use]
     pub fn streams(&self) -> Vec<StreamId> {
-        self.state().dispatcher.interest.streams()
+        self.state().dispatcher.streams()
     }
 
     /// As [`Hub::close`](crate::Hub::close).

@@ -1,0 +1,280 @@
+//! The delivery loop: reads a batch, invokes the callback and advances the cursor.
+
+use std::any::Any;
+use std::cell::RefCell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use super::scheduler::{Suspend, Termination, Yield};
+use super::state::HubState;
+use super::subscription::{ConsumeError, PermanentError, Subscription, Task};
+use crate::error::{Error, ErrorKind};
+use crate::ids::SeqId;
+use crate::log::Record;
+use crate::log::append::outcome::in_a_waker;
+use crate::log::calls::discard;
+use crate::sync::atomic::Ordering;
+use crate::sync::{Instant, thread_local};
+
+/// How long a subscription may run before it yields its thread.
+const TIME_SLICE: Duration = Duration::from_millis(10);
+
+/// Delay before retrying an unreachable backend.
+const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The reason why the delivery loop returned.
+enum Outcome {
+    CaughtUp,
+    /// The time slice expired, and more records may be available.
+    Preempted,
+    Failed(String),
+    /// The backend is unreachable. This is retried indefinitely and does not count as a failed attempt.
+    Unreachable(String),
+    Terminated(Termination),
+}
+
+/// Delivers records until the subscription catches up, fails, terminates or uses up its time slice.
+///
+/// The time slice does not expire before `target` has been consumed. The scheduler must already have marked
+/// the subscription as running on this thread.
+pub(super) fn run(state: &HubState, subscription: &Subscription, target: Option<SeqId>) {
+    let _scope = ScopeGuard::callback();
+    let Some(mut task) = subscription.take_task() else {
+        return state.retire(subscription, None, Termination::Closed);
+    };
+    task.reader.resume(&subscription.cache);
+    let started = Instant::now();
+    let mut records = Vec::new();
+    loop {
+        let deliver = || deliver_batches(state, subscription, &mut task, &mut records, target, started);
+        let outcome = catch_unwind(AssertUnwindSafe(deliver)).unwrap_or_else(|payload| {
+            subscription.record_failed_attempt(describe_panic("the hub", payload));
+            Outcome::Terminated(Termination::Stopped)
+        });
+        // Records pin their segment's memory map, so release them before going idle.
+        records.clear();
+        match finish(state, subscription, task, outcome) {
+            Some(resumed) => task = resumed,
+            None => return,
+        }
+    }
+}
+
+fn deliver_batches(
+    state: &HubState,
+    subscription: &Subscription,
+    task: &mut Task,
+    records: &mut Vec<Record>,
+    target: Option<SeqId>,
+    started: Instant,
+) -> Outcome {
+    loop {
+        if subscription.is_cancelled() {
+            return Outcome::Terminated(Termination::Closed);
+        }
+        if let Err(outcome) = advance_cursor(state, subscription, task) {
+            return outcome;
+        }
+        // Clear the flag before reading, so that a concurrent commit triggers another read.
+        subscription.notified.swap(false, Ordering::AcqRel);
+        let result =
+            task.reader.read_batch(state.feed.as_ref(), subscription.options.limits, task.retry_end, records);
+        subscription.rewind_to(task.reader.position());
+        let batch_end = match result {
+            Ok(seq_id) => seq_id,
+            Err(error) => return handle_read_error(subscription, task, error),
+        };
+        if records.is_empty() {
+            subscription.mark_caught_up(batch_end);
+            if subscription.is_inline() {
+                state.scheduler().notify_position_waiters();
+            }
+            let ended = subscription.options.end.is_some_and(|end| batch_end >= end);
+            return if ended { Outcome::Terminated(Termination::Ended) } else { Outcome::CaughtUp };
+        }
+        let (count, last) = match invoke_callback(subscription, task, records) {
+            Ok(consumed) => consumed,
+            Err(outcome) => {
+                task.retry_end = Some(batch_end);
+                task.reader.rewind();
+                return outcome;
+            }
+        };
+        task.retry_end = None;
+        task.reader.advance(last.seq_id);
+        let is_partial = count < records.len();
+        if is_partial {
+            task.reader.rewind();
+        }
+        let has_more = is_partial || count >= subscription.options.limits.records;
+        subscription.record_delivery(count, last, has_more);
+        task.pending_cursor = subscription.cursor().map(|_| last.seq_id);
+        if subscription.is_inline() {
+            state.scheduler().notify_position_waiters();
+        }
+        // The batch has been consumed, so store the cursor even if the subscription was just cancelled.
+        if let Err(outcome) = advance_cursor(state, subscription, task) {
+            return outcome;
+        }
+        if target.is_none_or(|target| subscription.position() >= target) && started.elapsed() > TIME_SLICE {
+            return Outcome::Preempted;
+        }
+    }
+}
+
+/// Invokes the callback. Returns the number of records it consumed and the last of them.
+fn invoke_callback<'a>(
+    subscription: &Subscription,
+    task: &mut Task,
+    records: &'a [Record],
+) -> Result<(usize, &'a Record), Outcome> {
+    let consume = &mut task.consume;
+    let classify = |error: ConsumeError| {
+        let message = error.to_string();
+        if error.is::<PermanentError>() {
+            subscription.record_failed_attempt(message);
+            return Outcome::Terminated(Termination::Stopped);
+        }
+        Outcome::Failed(message)
+    };
+    // Formatting and dropping the error also run user code, so they happen inside `catch_unwind`.
+    let count = catch_unwind(AssertUnwindSafe(|| consume(records).map_err(classify)))
+        .unwrap_or_else(|payload| Err(Outcome::Failed(describe_panic("the callback", payload))))?
+        .min(records.len());
+    let last = count.checked_sub(1).and_then(|last| records.get(last));
+    last.map(|last| (count, last))
+        .ok_or_else(|| Outcome::Failed("the callback consumed no records".to_owned()))
+}
+
+fn describe_panic(origin: &str, payload: Box<dyn Any + Send>) -> String {
+    let text = payload.downcast_ref::<&str>().copied();
+    let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
+    let message = format!("{origin} panicked: {}", text.unwrap_or("(no message)"));
+    discard(payload);
+    message
+}
+
+fn handle_read_error(subscription: &Subscription, task: &mut Task, error: Error) -> Outcome {
+    task.reader.rewind();
+    match error {
+        Error::Closed => Outcome::Terminated(Termination::Closed),
+        Error::Unreachable { .. } => Outcome::Unreachable(error.to_string()),
+        error if error.kind() == ErrorKind::Retry => Outcome::Failed(error.to_string()),
+        // Retrying cannot restore corrupt or purged records, and continuing would silently skip them.
+        error => {
+            subscription.record_failed_attempt(error.to_string());
+            Outcome::Terminated(Termination::Stopped)
+        }
+    }
+}
+
+/// Stores the consumed position in the subscription's cursor, if an update is pending.
+fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task) -> Result<(), Outcome> {
+    let (Some(seq_id), Some(name)) = (task.pending_cursor, subscription.cursor()) else { return Ok(()) };
+    let (feed, stream) = (&state.feed, subscription.stream);
+    let is_ahead = || matches!(feed.cursor(stream, name), Ok(Some(cursor)) if cursor.seq_id >= seq_id);
+    let describe = |error| format!("failed to advance cursor {name:?}: {error}");
+    match feed.advance_cursor(stream, name, seq_id) {
+        Ok(_) => {}
+        Err(Error::CursorDirection { .. }) if is_ahead() => {}
+        Err(Error::Closed) => return Err(Outcome::Terminated(Termination::Closed)),
+        // The update may have been applied, but it is idempotent and so safe to retry.
+        Err(error @ (Error::Unreachable { .. } | Error::OutcomeUnknown { .. })) => {
+            return Err(Outcome::Unreachable(describe(error)));
+        }
+        Err(error) => return Err(Outcome::Failed(describe(error))),
+    }
+    task.pending_cursor = None;
+    subscription.reset_attempts();
+    if subscription.options.purge
+        && let Err(error) = feed.purge_passed(stream)
+    {
+        subscription.record_error(format!("failed to purge up to cursor {name:?}: {error}"));
+    }
+    Ok(())
+}
+
+/// Suspends or retires the subscription. Returns the task if delivery must continue instead.
+fn finish(
+    state: &HubState,
+    subscription: &Subscription,
+    task: Box<Task>,
+    outcome: Outcome,
+) -> Option<Box<Task>> {
+    let next = match outcome {
+        Outcome::CaughtUp => Ok(Yield::Idle),
+        Outcome::Preempted => Ok(Yield::Queued),
+        Outcome::Terminated(reason) => Err(reason),
+        Outcome::Unreachable(message) => {
+            subscription.record_error(message);
+            Ok(Yield::Backoff(UNREACHABLE_BACKOFF))
+        }
+        Outcome::Failed(message) => {
+            let backoff = subscription.options.retry.backoff(subscription.record_failed_attempt(message));
+            // Retrying a cursor update cannot succeed once the stream has lost records.
+            let backoff = backoff.filter(|_| state.feed.check_history(subscription.stream).is_ok());
+            backoff.map(Yield::Backoff).ok_or(Termination::Stopped)
+        }
+    };
+    let (task, reason) = match next {
+        Err(reason) => (task, reason),
+        Ok(next) => match state.scheduler().suspend(state.feed.as_ref(), subscription, task, next) {
+            Suspend::Done => return None,
+            Suspend::Notified(task) => return Some(task),
+            Suspend::Cancelled(task) => (task, Termination::Closed),
+        },
+    };
+    state.retire(subscription, Some(task), reason);
+    None
+}
+
+thread_local! {
+    static SCOPES: RefCell<Vec<Scope>> = const { RefCell::new(Vec::new()) };
+}
+
+/// A context in which a reentrant call into a hub must not block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// A worker or timer thread of the hub with this ID.
+    Thread(u64),
+    /// A callback of any hub, or a callback's destructor.
+    Callback,
+}
+
+/// Marks the current thread as being in a [`Scope`] until dropped.
+pub(super) struct ScopeGuard(());
+
+impl ScopeGuard {
+    pub(super) fn thread(hub: u64) -> Self {
+        Self::enter(Scope::Thread(hub))
+    }
+
+    pub(super) fn callback() -> Self {
+        Self::enter(Scope::Callback)
+    }
+
+    fn enter(scope: Scope) -> Self {
+        let _ = SCOPES.try_with(|scopes| scopes.borrow_mut().push(scope));
+        ScopeGuard(())
+    }
+}
+
+impl Drop for ScopeGuard {
+    fn drop(&mut self) {
+        let _ = SCOPES.try_with(|scopes| scopes.borrow_mut().pop());
+    }
+}
+
+/// Returns `true` in a callback or a waker, where waiting for another callback could deadlock.
+pub(super) fn in_callback() -> bool {
+    in_a_waker() || in_scope(Scope::Callback)
+}
+
+/// Returns `true` on the given hub's own threads, which cannot wait for themselves to exit.
+pub(super) fn on_hub_thread(hub: u64) -> bool {
+    in_scope(Scope::Thread(hub))
+}
+
+fn in_scope(scope: Scope) -> bool {
+    SCOPES.try_with(|scopes| scopes.borrow().contains(&scope)).unwrap_or(false)
+}

@@ -1,0 +1,420 @@
+//! Options for hubs, subscriptions and pull consumers.
+
+use std::time::Duration;
+
+use super::SubscriptionId;
+use crate::error::{Error, Result};
+use crate::ids::SeqId;
+
+const MAX_THREADS: u64 = 65_536;
+const MAX_TERMINATED: u64 = 1 << 20;
+
+/// Prevents a callback that fails immediately from causing a busy loop.
+const MIN_BACKOFF: Duration = Duration::from_millis(1);
+/// About 100 years, so that adding a backoff to an `Instant` cannot overflow.
+const MAX_BACKOFF: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
+/// Options for [`Hub::new`](crate::Hub::new).
+#[derive(Debug, Clone)]
+pub struct HubOptions {
+    pub(super) max_threads: usize,
+    pub(super) max_terminated: usize,
+}
+
+impl Default for HubOptions {
+    fn default() -> Self {
+        HubOptions { max_threads: 4_096, max_terminated: 16_384 }
+    }
+}
+
+impl HubOptions {
+    /// Returns the default options.
+    #[must_use]
+    pub fn new() -> Self {
+        HubOptions::default()
+    }
+
+    /// Sets the maximum number of worker threads, from 1 to 65,536. Defaults to 4,096.
+    ///
+    /// Workers start when slow callbacks would delay other subscriptions, and exit when idle. At the limit,
+    /// delayed subscriptions report [`waiting_for_worker`](crate::SubscriptionStatus::waiting_for_worker).
+    /// The hub's timer thread does not count towards the limit.
+    #[must_use]
+    pub fn max_threads(mut self, threads: usize) -> Self {
+        self.max_threads = threads;
+        self
+    }
+
+    /// Sets how many terminated subscriptions keep their status, up to 1,048,576. Defaults to 16,384.
+    ///
+    /// The oldest are evicted first and counted by [`Hub::evicted_statuses`](crate::Hub::evicted_statuses).
+    #[must_use]
+    pub fn max_terminated(mut self, subscriptions: usize) -> Self {
+        self.max_terminated = subscriptions;
+        self
+    }
+
+    pub(super) fn validate(&self) -> Result<()> {
+        check_range("max_threads", self.max_threads as u64, 1, MAX_THREADS)?;
+        check_range("max_terminated", self.max_terminated as u64, 0, MAX_TERMINATED)
+    }
+}
+
+/// The position after which delivery starts.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum Start {
+    /// Starts after the last committed record.
+    #[default]
+    Now,
+    /// Starts after the given SeqId. Use `SeqId(0)` to start from the beginning.
+    After(SeqId),
+    /// Starts after the named durable cursor. A missing cursor is created at the stream's purge point, and
+    /// from then on protects later records from being purged.
+    Cursor(String),
+}
+
+impl Start {
+    /// Creates a [`Start::Cursor`].
+    pub fn cursor(name: impl Into<String>) -> Self {
+        Start::Cursor(name.into())
+    }
+}
+
+impl From<SeqId> for Start {
+    fn from(seq_id: SeqId) -> Self {
+        Start::After(seq_id)
+    }
+}
+
+/// Converts `None` to [`Start::Now`].
+impl From<Option<SeqId>> for Start {
+    fn from(seq_id: Option<SeqId>) -> Self {
+        seq_id.map_or(Start::Now, Start::After)
+    }
+}
+
+/// Selects the thread that runs a subscription's callback.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum Delivery {
+    /// Runs the callback on a worker thread. Producers never wait for it.
+    #[default]
+    Threaded,
+    /// Runs the callback before [`Hub::append`](super::Hub::append) returns, so producers can read their own
+    /// writes. Retries and records appended directly to the log are still delivered by a worker.
+    ///
+    /// The inline callbacks of a stream run sequentially, so one that blocks delays the rest.
+    Inline,
+}
+
+/// Options for [`Hub::subscribe`](crate::Hub::subscribe).
+///
+/// # Examples
+///
+/// ```
+/// use stratalog::{SeqId, Start, SubscribeOptions};
+///
+/// let first_thousand = SubscribeOptions::new().id("indexer").start(SeqId(0)).end(SeqId(1_000));
+/// let resumable = SubscribeOptions::new().start(Start::cursor("indexer")).advance_cursor(true);
+/// ```
+#[derive(Debug, Clone, Default)]
+pub struct SubscribeOptions {
+    pub(super) start: Start,
+    pub(super) end: Option<SeqId>,
+    pub(super) id: Option<SubscriptionId>,
+    pub(super) delivery: Option<Delivery>,
+    pub(super) limits: BatchLimits,
+    pub(super) retry: RetryPolicy,
+    pub(super) advance_cursor: bool,
+    pub(super) purge: bool,
+}
+
+impl SubscribeOptions {
+    /// Returns the default options.
+    #[must_use]
+    pub fn new() -> Self {
+        SubscribeOptions::default()
+    }
+
+    /// Sets the exclusive start, which must not exceed the last committed SeqId. Defaults to [`Start::Now`].
+    #[must_use]
+    pub fn start(mut self, start: impl Into<Start>) -> Self {
+        self.start = start.into();
+        self
+    }
+
+    /// Sets the inclusive end. By default the range is unbounded.
+    ///
+    /// The subscription ends once the log has reached this SeqId, in any stream, and every record in the
+    /// range has been consumed.
+    #[must_use]
+    pub fn end(mut self, end: impl Into<Option<SeqId>>) -> Self {
+        self.end = end.into();
+        self
+    }
+
+    /// Sets the ID, which must be unique among the hub's active subscriptions. Defaults to a random ID.
+    #[must_use]
+    pub fn id(mut self, id: impl Into<SubscriptionId>) -> Self {
+        self.id = Some(id.into());
+        self
+    }
+
+    /// Sets the delivery mode. Defaults to [`Delivery::Threaded`], unless the ingest options override it.
+    #[must_use]
+    pub fn delivery(mut self, delivery: Delivery) -> Self {
+        self.delivery = Some(delivery);
+        self
+    }
+
+    /// Sets the maximum number of records per batch, which must be at least 1. Defaults to 1,024.
+    #[must_use]
+    pub fn max_batch_records(mut self, records: usize) -> Self {
+        self.limits.records = records;
+        self
+    }
+
+    /// Sets the maximum payload size of a batch, which must be at least 1 byte. Defaults to 4 MiB.
+    ///
+    /// A record that exceeds the limit is delivered in a batch of its own.
+    #[must_use]
+    pub fn max_batch_bytes(mut self, bytes: u64) -> Self {
+        self.limits.bytes = bytes;
+        self
+    }
+
+    /// Sets the number of delivery attempts per batch before the subscription stops. Defaults to 10.
+    ///
+    /// The value must be at least 1, or `None` to retry indefinitely.
+    #[must_use]
+    pub fn max_attempts(mut self, attempts: impl Into<Option<u32>>) -> Self {
+        self.retry.max_attempts = attempts.into();
+        self
+    }
+
+    /// Sets the delay before the first retry. Defaults to 10 ms.
+    ///
+    /// The delay doubles after each consecutive failure. Values below 1 ms are rounded up.
+    #[must_use]
+    pub fn initial_backoff(mut self, backoff: Duration) -> Self {
+        self.retry.initial_backoff = backoff;
+        self
+    }
+
+    /// Sets the maximum delay between retries, which must be at least the initial backoff. Defaults to 5 s.
+    #[must_use]
+    pub fn max_backoff(mut self, backoff: Duration) -> Self {
+        self.retry.max_backoff = backoff;
+        self
+    }
+
+    /// Sets whether to advance the [start cursor](Start::Cursor) after each batch. Defaults to `false`.
+    ///
+    /// This lets a consumer resume after a restart, at the cost of one commit per batch. A failed cursor
+    /// update counts as a failed attempt, and is retried without redelivering the batch.
+    #[must_use]
+    pub fn advance_cursor(mut self, advance: bool) -> Self {
+        self.advance_cursor = advance;
+        self
+    }
+
+    /// Sets whether to purge records that all of the stream's cursors have passed. Defaults to `false`.
+    ///
+    /// Requires [`advance_cursor`](Self::advance_cursor). The purge only runs if it may free a segment. A
+    /// failed purge is reported in the status and retried after the next batch.
+    #[must_use]
+    pub fn purge(mut self, purge: bool) -> Self {
+        self.purge = purge;
+        self
+    }
+
+    /// Returns the exclusive start.
+    #[must_use]
+    pub fn get_start(&self) -> &Start {
+        &self.start
+    }
+
+    /// Returns the inclusive end, if set.
+    #[must_use]
+    pub fn get_end(&self) -> Option<SeqId> {
+        self.end
+    }
+
+    /// Returns the subscription ID, if set.
+    #[must_use]
+    pub fn get_id(&self) -> Option<&SubscriptionId> {
+        self.id.as_ref()
+    }
+
+    /// Returns the delivery mode, if set.
+    #[must_use]
+    pub fn get_delivery(&self) -> Option<Delivery> {
+        self.delivery
+    }
+
+    /// Returns `true` if the start cursor is advanced after each batch.
+    #[must_use]
+    pub fn get_advance_cursor(&self) -> bool {
+        self.advance_cursor
+    }
+
+    pub(super) fn validate(&self) -> Result<()> {
+        self.limits.validate()?;
+        if self.id.as_ref().is_some_and(|id| id.as_str().is_empty()) {
+            return Err(Error::out_of_range("id", "a non-empty string", "an empty string"));
+        }
+        if self.advance_cursor && !matches!(self.start, Start::Cursor(_)) {
+            return Err(Error::Invalid("advance_cursor requires starting from a cursor".into()));
+        }
+        if self.purge && !self.advance_cursor {
+            return Err(Error::Invalid("purge requires advance_cursor".into()));
+        }
+        self.retry.validate()
+    }
+}
+
+/// Options for [`Hub::pull`](crate::Hub::pull).
+#[derive(Debug, Clone, Default)]
+pub struct PullOptions {
+    pub(super) start: Start,
+    pub(super) end: Option<SeqId>,
+    pub(super) limits: BatchLimits,
+}
+
+impl PullOptions {
+    /// Returns the default options.
+    #[must_use]
+    pub fn new() -> Self {
+        PullOptions::default()
+    }
+
+    /// Sets the exclusive start. See [`SubscribeOptions::start`].
+    #[must_use]
+    pub fn start(mut self, start: impl Into<Start>) -> Self {
+        self.start = start.into();
+        self
+    }
+
+    /// Sets the inclusive end. See [`SubscribeOptions::end`].
+    #[must_use]
+    pub fn end(mut self, end: impl Into<Option<SeqId>>) -> Self {
+        self.end = end.into();
+        self
+    }
+
+    /// Sets the maximum number of records per batch. See [`SubscribeOptions::max_batch_records`].
+    #[must_use]
+    pub fn max_batch_records(mut self, records: usize) -> Self {
+        self.limits.records = records;
+        self
+    }
+
+    /// Sets the maximum payload size of a batch. See [`SubscribeOptions::max_batch_bytes`].
+    #[must_use]
+    pub fn max_batch_bytes(mut self, bytes: u64) -> Self {
+        self.limits.bytes = bytes;
+        self
+    }
+}
+
+/// Upper bounds on the size of a delivered batch.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct BatchLimits {
+    pub(super) records: usize,
+    pub(super) bytes: u64,
+}
+
+impl Default for BatchLimits {
+    fn default() -> Self {
+        BatchLimits { records: 1_024, bytes: 4 << 20 }
+    }
+}
+
+impl BatchLimits {
+    pub(super) fn validate(&self) -> Result<()> {
+        check_range("max_batch_records", self.records as u64, 1, u64::MAX)?;
+        check_range("max_batch_bytes", self.bytes, 1, u64::MAX)
+    }
+}
+
+/// Exponential backoff for failed deliveries.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RetryPolicy {
+    max_attempts: Option<u32>,
+    initial_backoff: Duration,
+    max_backoff: Duration,
+}
+
+impl Default for RetryPolicy {
+    fn default() -> Self {
+        RetryPolicy {
+            max_attempts: Some(10),
+            initial_backoff: Duration::from_millis(10),
+            max_backoff: Duration::from_secs(5),
+        }
+    }
+}
+
+impl RetryPolicy {
+    /// Returns the delay after `failures` consecutive failures, or `None` if no attempts remain.
+    pub(super) fn backoff(&self, failures: u32) -> Option<Duration> {
+        if self.max_attempts.is_some_and(|max| failures >= max) {
+            return None;
+        }
+        let factor = 1u32.checked_shl(failures.saturating_sub(1)).unwrap_or(u32::MAX);
+        let max = self.max_backoff.clamp(MIN_BACKOFF, MAX_BACKOFF);
+        Some(self.initial_backoff.max(MIN_BACKOFF).saturating_mul(factor).min(max))
+    }
+
+    fn validate(&self) -> Result<()> {
+        if self.max_attempts == Some(0) {
+            return Err(Error::out_of_range("max_attempts", "at least 1, or None for no limit", 0));
+        }
+        let (initial, max) = (self.initial_backoff, self.max_backoff);
+        if initial > max {
+            let expected = format_args!("at most max_backoff, {max:?}");
+            return Err(Error::out_of_range("initial_backoff", expected, format_args!("{initial:?}")));
+        }
+        Ok(())
+    }
+}
+
+fn check_range(name: &'static str, value: u64, min: u64, max: u64) -> Result<()> {
+    if (min..=max).contains(&value) {
+        return Ok(());
+    }
+    Err(match max {
+        u64::MAX => Error::out_of_range(name, format_args!("at least {min}"), value),
+        _ => Error::out_of_range(name, format_args!("{min} to {max}"), value),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_doubles_until_attempts_run_out() {
+        let retry = RetryPolicy {
+            max_attempts: Some(4),
+            initial_backoff: Duration::from_millis(10),
+            max_backoff: Duration::from_millis(35),
+        };
+        let backoffs: Vec<_> = (1..=4).map(|n| retry.backoff(n).map(|p| p.as_millis())).collect();
+        assert_eq!(backoffs, [Some(10), Some(20), Some(35), None]);
+        let unlimited = RetryPolicy { max_attempts: None, ..retry };
+        assert_eq!(unlimited.backoff(u32::MAX), Some(Duration::from_millis(35)));
+    }
+
+    #[test]
+    fn backoff_never_overflows_instant() {
+        for backoff in [Duration::ZERO, Duration::MAX] {
+            let retry = RetryPolicy { max_attempts: None, initial_backoff: backoff, max_backoff: backoff };
+            for failures in [0, 1, u32::MAX] {
+                let backoff = retry.backoff(failures).unwrap();
+                assert!(std::time::Instant::now().checked_add(backoff).is_some(), "{backoff:?}");
+            }
+        }
+    }
+}

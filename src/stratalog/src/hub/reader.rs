@@ -1,0 +1,188 @@
+//! Batched reading of a stream, shared by subscriptions and pull consumers.
+
+use super::options::BatchLimits;
+use super::{Feed, FeedReader, lock_order};
+use crate::error::{Error, Result};
+use crate::ids::{SeqId, StreamId};
+use crate::log::Record;
+use crate::sync::{Instant, OrderedMutex};
+
+/// Reads a range of a stream in batches, opening the underlying reader on demand.
+pub(super) struct BatchReader {
+    stream: StreamId,
+    start: SeqId,
+    /// The SeqId through which the stream has been consumed.
+    position: SeqId,
+    /// Set until the first record is read. An empty stream can still become a fork, and then inherits
+    /// records that precede `position`.
+    check_fork: bool,
+    end: Option<SeqId>,
+    reader: Option<Box<dyn FeedReader>>,
+    /// A record that did not fit in the previous batch. If set, `reader` is positioned just after it.
+    lookahead: Option<Record>,
+    /// A read error, deferred until the records before it have been returned.
+    error: Option<Error>,
+}
+
+impl BatchReader {
+    pub(super) fn new(stream: StreamId, start: SeqId, end: Option<SeqId>) -> Self {
+        BatchReader {
+            stream,
+            start,
+            position: start,
+            check_fork: true,
+            end,
+            reader: None,
+            lookahead: None,
+            error: None,
+        }
+    }
+
+    /// Replaces the contents of `records` with the next batch, stopping at the limits or at `last`.
+    ///
+    /// The batch is empty if the reader has caught up or reached the end of its range. Returns the SeqId
+    /// through which the stream has been read.
+    pub(super) fn read_batch(
+        &mut self,
+        feed: &dyn Feed,
+        limits: BatchLimits,
+        last: Option<SeqId>,
+        records: &mut Vec<Record>,
+    ) -> Result<SeqId> {
+        records.clear();
+        if let Some(error) = self.error.take() {
+            return Err(error);
+        }
+        feed.check_history(self.stream)?;
+        let committed = feed.committed(self.stream);
+        let mut bytes = 0;
+        while records.len() < limits.records {
+            let Some(next) = self.next(feed).transpose() else { break };
+            match next {
+                Ok(record) if !records.is_empty() && bytes + record.payload.len() as u64 > limits.bytes => {
+                    self.lookahead = Some(record);
+                    break;
+                }
+                Ok(record) => {
+                    self.check_fork = false;
+                    bytes += record.payload.len() as u64;
+                    let is_last = Some(record.seq_id) == last;
+                    records.push(record);
+                    if is_last {
+                        break;
+                    }
+                }
+                Err(error) if records.is_empty() => return Err(error),
+                Err(error) => {
+                    self.error = Some(error);
+                    break;
+                }
+            }
+        }
+        if let Some(last) = records.last() {
+            return Ok(last.seq_id);
+        }
+        let up_to = self.end.map_or(committed, |end| end.min(committed));
+        self.position = self.position.max(up_to);
+        Ok(self.position)
+    }
+
+    fn next(&mut self, feed: &dyn Feed) -> Result<Option<Record>> {
+        if let Some(lookahead) = self.lookahead.take() {
+            return Ok(Some(lookahead));
+        }
+        if self.check_fork && feed.is_fork(self.stream) {
+            (self.check_fork, self.position, self.reader) = (false, self.start, None);
+        }
+        if self.reader.is_none() {
+            // Avoid searching the segments when the stream has no newer records.
+            let is_caught_up = || feed.newest(self.stream).is_none_or(|(newest, _)| newest <= self.position);
+            if !feed.is_read_only() && is_caught_up() {
+                return Ok(None);
+            }
+            self.reader = Some(feed.read(self.stream, self.position, self.end)?);
+        }
+        match &mut self.reader {
+            Some(reader) => reader.next_record(),
+            None => Ok(None),
+        }
+    }
+
+    pub(super) fn position(&self) -> SeqId {
+        self.position
+    }
+
+    /// Marks the records through `up_to` as consumed.
+    pub(super) fn advance(&mut self, up_to: SeqId) {
+        self.position = self.position.max(up_to);
+    }
+
+    /// Rewinds to the consumed position, so that unconsumed records are read again.
+    pub(super) fn rewind(&mut self) {
+        (self.reader, self.lookahead, self.error) = (None, None, None);
+    }
+
+    /// Moves the underlying reader to `cache`. A reader that has read ahead is dropped instead.
+    pub(super) fn suspend(&mut self, cache: &ReaderCache) {
+        if self.lookahead.is_some() {
+            self.rewind();
+        }
+        cache.put(self.reader.take());
+    }
+
+    /// Takes the underlying reader back from `cache`, unless it has expired.
+    pub(super) fn resume(&mut self, cache: &ReaderCache) {
+        if self.reader.is_none() {
+            self.reader = cache.take();
+        }
+    }
+}
+
+/// Holds the reader of an idle consumer. A reader pins a segment's memory map, so the timer expires it.
+pub(super) struct ReaderCache {
+    entry: OrderedMutex<CacheEntry>,
+}
+
+#[derive(Default)]
+struct CacheEntry {
+    reader: Option<Box<dyn FeedReader>>,
+    idle_since: Option<Instant>,
+    expiry_scheduled: bool,
+}
+
+impl Default for ReaderCache {
+    fn default() -> Self {
+        ReaderCache { entry: OrderedMutex::new(lock_order::READER_CACHE, CacheEntry::default()) }
+    }
+}
+
+impl ReaderCache {
+    fn put(&self, reader: Option<Box<dyn FeedReader>>) {
+        let mut entry = self.entry.lock();
+        entry.reader = reader;
+        entry.idle_since = Some(Instant::now());
+    }
+
+    pub(super) fn take(&self) -> Option<Box<dyn FeedReader>> {
+        self.entry.lock().reader.take()
+    }
+
+    /// Returns `true` if a reader is cached and the caller must schedule its expiry.
+    pub(super) fn mark_for_expiry(&self) -> bool {
+        let mut entry = self.entry.lock();
+        entry.reader.is_some() && !std::mem::replace(&mut entry.expiry_scheduled, true)
+    }
+
+    /// Moves the reader to `expired` if it has been idle since `cutoff`, or else returns when it became idle.
+    ///
+    /// The caller must drop `expired` outside any lock, because that may unmap a segment.
+    pub(super) fn expire(&self, cutoff: Instant, expired: &mut Vec<Box<dyn FeedReader>>) -> Option<Instant> {
+        let mut entry = self.entry.lock();
+        let recent = entry.idle_since.filter(|idle_since| entry.reader.is_some() && *idle_since > cutoff);
+        if recent.is_none() {
+            entry.expiry_scheduled = false;
+            expired.extend(entry.reader.take());
+        }
+        recent
+    }
+}

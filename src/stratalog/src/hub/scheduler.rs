@@ -1,0 +1,842 @@
+//! Assigns subscriptions to threads and coordinates the threads that wait for them.
+//!
+//! All scheduling state is protected by one lock. A subscription starts in [`Phase::Running`] on the
+//! subscribing thread, and then cycles through these phases until it terminates:
+//!
+//! ```text
+//! Running -> Idle    -> Queued -> Running    caught up, then woken by a commit
+//! Running -> Backoff -> Queued -> Running    failed, then woken by the timer
+//! Running ------------> Queued -> Running    time slice expired
+//! ```
+//!
+//! An appending thread can also claim an idle or queued inline subscription directly. Wakeups cannot be lost,
+//! because a subscription only becomes idle after checking its `notified` flag under the lock.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use super::options::HubOptions;
+use super::pull::PullWaker;
+use super::reader::{BatchReader, ReaderCache};
+use super::subscription::{Subscription, SubscriptionId, Task};
+use super::threads::{Role, STALL_TIMEOUT, TimerState, WorkerPool, WorkerWaker};
+use super::{Feed, FeedReader, delivery, lock_order};
+use crate::error::{Error, Result};
+use crate::ids::{SeqId, StreamId};
+use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
+use crate::sync::thread::{self, Builder, ThreadId};
+use crate::sync::{Condvar, Instant, OrderedMutex};
+
+/// How long a worker waits for a job before it exits.
+const WORKER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay between worker spawns, since one more worker may be enough to drain the queue.
+const SPAWN_INTERVAL: Duration = Duration::from_millis(1);
+/// Delay after a failure to spawn a worker.
+const SPAWN_BACKOFF: Duration = Duration::from_millis(20);
+/// The maximum delay in detecting that commits to other streams have reached the end of a range.
+const END_CHECK_DELAY: Duration = Duration::from_millis(2);
+
+/// The scheduling state of a subscription.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    Idle,
+    Queued,
+    /// The given thread has exclusive access to the subscription's [`Task`].
+    Running(ThreadId),
+    /// Waiting until the given time to retry.
+    Backoff(Instant),
+    Terminated(Termination),
+}
+
+impl Phase {
+    pub(super) fn is_terminated(self) -> bool {
+        matches!(self, Phase::Terminated(_))
+    }
+}
+
+/// The reason why a subscription terminated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Termination {
+    Ended,
+    Stopped,
+    Closed,
+    /// Unlike the other reasons, this also discards the subscription's status.
+    Unsubscribed,
+}
+
+/// The phase that a subscription asks to enter when it yields its thread.
+#[derive(Clone, Copy)]
+pub(super) enum Yield {
+    Idle,
+    Queued,
+    Backoff(Duration),
+}
+
+/// The result of [`Scheduler::suspend`].
+pub(super) enum Suspend {
+    Done,
+    /// The log advanced since the last read, so the subscription is still running.
+    Notified(Box<Task>),
+    /// The subscription was cancelled, and the caller must retire it.
+    Cancelled(Box<Task>),
+}
+
+/// The result of [`Scheduler::cancel`].
+pub(super) enum Cancellation {
+    /// The subscription is running. Its thread will retire it after the current callback.
+    Deferred,
+    /// The caller must drop the task and retire the subscription.
+    Immediate(Option<Box<Task>>),
+}
+
+pub(super) struct Scheduler {
+    state: OrderedMutex<State>,
+    /// Signalled when a subscription stops running, an awaited position advances or a thread exits.
+    changed: Condvar,
+    timer_woken: Condvar,
+    /// Set, under the lock, when the hub or the log is closed.
+    closed: AtomicBool,
+    /// The number of threads blocked in `claim_or_wait`.
+    position_waiters: AtomicUsize,
+    /// Lets commits skip the lock when no consumer is waiting for the end of its range.
+    has_end_waiters: AtomicBool,
+    this: Weak<Scheduler>,
+    thread_main: Box<dyn Fn(Role) + Send + Sync>,
+}
+
+impl Scheduler {
+    pub(super) fn new(options: &HubOptions, thread_main: Box<dyn Fn(Role) + Send + Sync>) -> Arc<Self> {
+        Arc::new_cyclic(|this| Scheduler {
+            state: OrderedMutex::new(lock_order::SCHEDULER, State::new(options)),
+            changed: Condvar::new(),
+            timer_woken: Condvar::new(),
+            closed: AtomicBool::new(false),
+            position_waiters: AtomicUsize::new(0),
+            has_end_waiters: AtomicBool::new(false),
+            this: Weak::clone(this),
+            thread_main,
+        })
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::SeqCst)
+    }
+
+    /// Adds a subscription and marks it as running on the current thread.
+    pub(super) fn register(&self, subscription: &Arc<Subscription>, needs_timer: bool) -> Result<()> {
+        let mut state = self.state.lock();
+        if self.is_closed() {
+            return Err(Error::Closed);
+        }
+        if let Some(&key) = state.keys_by_id.get(&subscription.id) {
+            if state.phase(key).is_some_and(|phase| !phase.is_terminated()) {
+                return Err(Error::NameInUse { name: subscription.id.as_str().to_owned() });
+            }
+            state.remove_terminated(key);
+        }
+        // If two subscriptions shared a cursor, the faster one could purge records that the slower one needs.
+        if let Some(cursor) = cursor_key(subscription)
+            && let Some(owner) = state.cursor_owners.get(&cursor).and_then(|key| state.slots.get(&key))
+        {
+            let (stream, cursor) = cursor;
+            let subscription = owner.subscription.id.to_string();
+            return Err(Error::CursorInUse { stream, cursor, subscription });
+        }
+        if needs_timer {
+            self.start_timer(&mut state)?;
+        }
+        state.insert(subscription);
+        Ok(())
+    }
+
+    pub(super) fn find(&self, id: &SubscriptionId) -> Option<(Arc<Subscription>, Phase)> {
+        let state = self.state.lock();
+        let slot = state.slots.get(state.keys_by_id.get(id)?)?;
+        Some((Arc::clone(&slot.subscription), slot.phase))
+    }
+
+    pub(super) fn all(&self) -> Vec<(Arc<Subscription>, Phase)> {
+        let state = self.state.lock();
+        state.slots.values().map(|slot| (Arc::clone(&slot.subscription), slot.phase)).collect()
+    }
+
+    pub(super) fn is_saturated(&self) -> bool {
+        self.state.lock().workers.is_saturated()
+    }
+
+    pub(super) fn evicted_statuses(&self) -> u64 {
+        self.state.lock().evicted
+    }
+
+    /// Queues idle subscriptions after a commit. Does not take the lock if the iterator is empty.
+    pub(super) fn wake<'a>(&self, mut subscriptions: impl Iterator<Item = &'a Arc<Subscription>>) {
+        let Some(first) = subscriptions.next() else { return };
+        let mut state = self.state.lock();
+        state.wake(first.key);
+        subscriptions.for_each(|subscription| state.wake(subscription.key));
+        self.dispatch(&mut state);
+    }
+
+    /// Schedules a check for bounded ranges that the latest commit may have completed.
+    pub(super) fn log_advanced(&self) {
+        // Pairs with the fence in `watch_end`.
+        fence(Ordering::SeqCst);
+        if self.has_end_waiters.load(Ordering::Relaxed) && self.has_end_waiters.swap(false, Ordering::AcqRel)
+        {
+            let mut state = self.state.lock();
+            // Keep an existing deadline, or a steady flow of commits would postpone the check forever.
+            let deadline = *state.timer.end_check.get_or_insert(Instant::now() + END_CHECK_DELAY);
+            self.wake_timer(&mut state, deadline);
+        }
+    }
+
+    /// Tries to move a subscription that is running on the current thread to the `next` phase.
+    pub(super) fn suspend(
+        &self,
+        feed: &dyn Feed,
+        subscription: &Subscription,
+        mut task: Box<Task>,
+        next: Yield,
+    ) -> Suspend {
+        let key = subscription.key;
+        let mut state = self.state.lock();
+        if state.slots.get(&key).is_some_and(|slot| slot.cancel_reason.is_some()) {
+            return Suspend::Cancelled(task);
+        }
+        if let Yield::Idle = next {
+            let end = subscription.options.end;
+            if subscription.notified.load(Ordering::Acquire)
+                || end.is_some_and(|end| {
+                    !self.add_end_waiter(&mut state, feed, end, key, EndWaiter::Subscription)
+                })
+            {
+                return Suspend::Notified(task);
+            }
+        }
+        let uncached = self.cache_reader(&mut state, &mut task.reader, &subscription.cache);
+        *subscription.task.lock() = Some(task);
+        match next {
+            Yield::Idle => state.set_phase(key, Phase::Idle),
+            Yield::Queued => {
+                state.enqueue(key);
+                self.dispatch(&mut state);
+            }
+            Yield::Backoff(delay) => {
+                let deadline = Instant::now() + delay;
+                self.wake_timer(&mut state, deadline);
+                if state.timer.running {
+                    state.set_phase(key, Phase::Backoff(deadline));
+                    state.timer.retries.insert((deadline, key));
+                } else {
+                    // The timer thread could not be spawned, so let the next commit trigger the retry.
+                    subscription.notified.swap(false, Ordering::AcqRel);
+                    state.set_phase(key, Phase::Idle);
+                }
+            }
+        }
+        drop(state);
+        drop(uncached);
+        self.changed.notify_all();
+        Suspend::Done
+    }
+
+    /// Prepares a pull consumer to wait. Returns `false` if the log has already reached `end`.
+    pub(super) fn suspend_pull(
+        &self,
+        feed: &dyn Feed,
+        end: Option<SeqId>,
+        waker: &Arc<PullWaker>,
+        reader: &mut BatchReader,
+        cache: &Arc<ReaderCache>,
+    ) -> bool {
+        let mut state = self.state.lock();
+        if feed.is_read_only() || end.is_some() {
+            // These wakeups come from the timer. If it cannot be spawned, the wait may just take longer.
+            let _ = self.start_timer(&mut state);
+        }
+        if let Some(end) = end
+            && !self.add_end_waiter(&mut state, feed, end, waker.key, EndWaiter::Pull(Arc::clone(waker)))
+        {
+            return false;
+        }
+        let uncached = self.cache_reader(&mut state, reader, cache);
+        drop(state);
+        drop(uncached);
+        true
+    }
+
+    /// Caches an idle reader. If no timer is running to expire it, returns it to be dropped after unlocking.
+    fn cache_reader(
+        &self,
+        state: &mut State,
+        reader: &mut BatchReader,
+        cache: &Arc<ReaderCache>,
+    ) -> Option<Box<dyn FeedReader>> {
+        reader.suspend(cache);
+        if !state.timer.running || self.is_closed() {
+            return cache.take();
+        }
+        if cache.mark_for_expiry() {
+            let deadline = state.timer.schedule_expiry(cache);
+            self.wake_timer(state, deadline);
+        }
+        None
+    }
+
+    /// Registers `waiter` to be woken when the log reaches `end`. Returns `false` if it already has.
+    fn add_end_waiter(
+        &self,
+        state: &mut State,
+        feed: &dyn Feed,
+        end: SeqId,
+        key: u64,
+        waiter: EndWaiter,
+    ) -> bool {
+        if self.watch_end(feed, end) {
+            return false;
+        }
+        state.end_waiters.insert((end, key), waiter);
+        true
+    }
+
+    pub(super) fn remove_end_waiter(&self, end: SeqId, key: u64) {
+        self.state.lock().end_waiters.remove(&(end, key));
+    }
+
+    /// Asks the next commit to wake the timer. Returns `true` if the log has already reached `end`.
+    ///
+    /// The caller must hold the lock.
+    fn watch_end(&self, feed: &dyn Feed, end: SeqId) -> bool {
+        self.has_end_waiters.store(true, Ordering::SeqCst);
+        // Pairs with the fence in `log_advanced`: either the commit sees the flag, or we see the commit.
+        fence(Ordering::SeqCst);
+        feed.committed_in_all() >= end
+    }
+
+    /// Queues the subscriptions whose end the log has reached. Returns the pull consumers to wake.
+    fn wake_end_waiters(&self, state: &mut State, feed: &dyn Feed) -> Vec<Arc<PullWaker>> {
+        let mut pulls = Vec::new();
+        while let Some(entry) = state.end_waiters.first_entry() {
+            let (end, key) = *entry.key();
+            if feed.committed_in_all() < end && !self.watch_end(feed, end) {
+                break;
+            }
+            match entry.remove() {
+                EndWaiter::Pull(waker) => pulls.push(waker),
+                EndWaiter::Subscription if state.phase(key) == Some(Phase::Idle) => state.enqueue(key),
+                EndWaiter::Subscription => {}
+            }
+        }
+        self.dispatch(state);
+        pulls
+    }
+
+    /// Stops commits from queueing `subscriptions`, because the current thread is about to run them.
+    pub(super) fn begin_inline_append(&self, subscriptions: &[Arc<Subscription>]) {
+        let mut state = self.state.lock();
+        for subscription in subscriptions {
+            if let Some(slot) = state.slots.get_mut(&subscription.key) {
+                slot.inline_appends += 1;
+            }
+        }
+    }
+
+    /// Reverts [`begin_inline_append`](Self::begin_inline_append).
+    pub(super) fn end_inline_append(&self, subscriptions: &[Arc<Subscription>]) {
+        let mut state = self.state.lock();
+        for subscription in subscriptions {
+            let Some(slot) = state.slots.get_mut(&subscription.key) else { continue };
+            slot.inline_appends = slot.inline_appends.saturating_sub(1);
+            // The wakeup for another thread's commit may have been suppressed in the meantime.
+            if subscription.notified.load(Ordering::Acquire) {
+                state.wake(subscription.key);
+            }
+        }
+        self.dispatch(&mut state);
+    }
+
+    /// Waits for a subscription to reach `up_to`, or claims it if no other thread is running it.
+    ///
+    /// Returns `true` if the subscription was claimed, in which case the caller must run it.
+    pub(super) fn claim_or_wait(&self, subscription: &Subscription, up_to: SeqId) -> bool {
+        let current = thread::current().id();
+        let mut state = self.state.lock();
+        while subscription.position() < up_to && !subscription.is_cancelled() {
+            if state.claim(subscription.key, current) {
+                return true;
+            }
+            // A callback must not block here, since the other thread may be waiting for it. The commit has
+            // set `notified`, so the records will still be delivered.
+            if !state.is_running(subscription.key) || delivery::in_callback() {
+                return false;
+            }
+            self.position_waiters.fetch_add(1, Ordering::Relaxed);
+            // Pairs with the fence in `notify_position_waiters`.
+            fence(Ordering::SeqCst);
+            if subscription.position() < up_to {
+                state.wait(&self.changed);
+            }
+            self.position_waiters.fetch_sub(1, Ordering::Relaxed);
+        }
+        false
+    }
+
+    /// Wakes the threads blocked in [`claim_or_wait`](Self::claim_or_wait).
+    pub(super) fn notify_position_waiters(&self) {
+        // Pairs with the fence in `claim_or_wait`: either we see the waiter, or it sees the new position.
+        fence(Ordering::SeqCst);
+        if self.position_waiters.load(Ordering::Relaxed) > 0 {
+            drop(self.state.lock());
+            self.changed.notify_all();
+        }
+    }
+
+    /// Prevents further callbacks for a subscription.
+    pub(super) fn cancel(&self, subscription: &Subscription, reason: Termination) -> Cancellation {
+        let key = subscription.key;
+        let mut state = self.state.lock();
+        state.remove_end_waiter(key);
+        if let Some(Phase::Backoff(deadline)) = state.phase(key) {
+            state.timer.retries.remove(&(deadline, key));
+        }
+        let Some(slot) = state.slots.get_mut(&key) else { return Cancellation::Immediate(None) };
+        subscription.cancel();
+        if slot.is_running() {
+            if slot.cancel_reason.is_none() || reason == Termination::Unsubscribed {
+                slot.cancel_reason = Some(reason);
+            }
+            return Cancellation::Deferred;
+        }
+        let task = subscription.take_task();
+        if task.is_some() {
+            // Make concurrent calls to `unsubscribe` wait until this thread has dropped the callback.
+            slot.phase = Phase::Running(thread::current().id());
+            slot.cancel_reason = Some(reason);
+        }
+        Cancellation::Immediate(task)
+    }
+
+    /// Marks a subscription as terminated and notifies waiters. Its callback must already have been dropped.
+    pub(super) fn retire(
+        &self,
+        subscription: &Subscription,
+        reason: Termination,
+        before_notify: impl FnOnce(),
+    ) {
+        self.state.lock().retire(subscription.key, reason);
+        before_notify();
+        self.changed.notify_all();
+    }
+
+    /// Blocks until the subscription is no longer running, unless that would deadlock.
+    pub(super) fn wait_until_stopped(&self, subscription: &Subscription) {
+        let (key, current) = (subscription.key, thread::current().id());
+        let mut state = self.state.lock();
+        if !state.would_deadlock(current, key) {
+            state.waits_for.insert(current, key);
+            while state.is_running(key) {
+                state.wait(&self.changed);
+            }
+            state.waits_for.remove(&current);
+        }
+    }
+
+    /// Cancels all subscriptions and signals the threads to exit. Does not wait or drop any callback.
+    pub(super) fn close(&self) {
+        let mut state = self.state.lock();
+        self.closed.store(true, Ordering::SeqCst);
+        state.close();
+        drop(state);
+        self.timer_woken.notify_all();
+        self.changed.notify_all();
+    }
+
+    /// Blocks until all callbacks have returned and all threads have exited.
+    pub(super) fn join(&self) {
+        let mut state = self.state.lock();
+        while state.threads > 0 || state.slots.values().any(Slot::is_running) {
+            state.wait(&self.changed);
+        }
+    }
+
+    /// Waits for a queued subscription and claims it. Returns `None` if the calling worker should exit.
+    pub(super) fn next_job(&self, waker: &Arc<WorkerWaker>) -> Option<Arc<Subscription>> {
+        let current = thread::current().id();
+        let mut state = self.state.lock();
+        while !self.is_closed() {
+            if let Some(job) = state.take_job(current) {
+                self.dispatch(&mut state);
+                return Some(job);
+            }
+            state.workers.push_idle(waker);
+            let deadline = Instant::now() + WORKER_IDLE_TIMEOUT;
+            while !waker.is_woken() && !state.wait_until(&waker.condvar, deadline) {}
+            if !waker.is_woken() {
+                state.workers.remove_idle(waker);
+                break;
+            }
+        }
+        state.workers.count -= 1;
+        // A job may have been queued while this worker was timing out.
+        self.dispatch(&mut state);
+        None
+    }
+
+    /// Finds a worker for the oldest queued job, if any. That worker then dispatches the next job.
+    fn dispatch(&self, state: &mut State) {
+        let Some(progress) = state.last_queue_progress() else { return };
+        if state.workers.wake_one() {
+            return;
+        }
+        // The timer spawns the first worker immediately, and more only if the queue stalls.
+        let deadline = if state.workers.count == 0 { Instant::now() } else { progress + STALL_TIMEOUT };
+        self.wake_timer(state, deadline);
+    }
+
+    fn spawn(&self, state: &mut State, role: Role) -> Result<()> {
+        let Some(scheduler) = self.this.upgrade() else { return Err(Error::Closed) };
+        let run = move || {
+            (scheduler.thread_main)(role);
+            scheduler.state.lock().threads -= 1;
+            scheduler.changed.notify_all();
+        };
+        let name = match role {
+            Role::Worker => "stratalog-call",
+            Role::Timer => "stratalog-timer",
+        };
+        let result = Builder::new().name(name.to_owned()).spawn(run);
+        if role == Role::Worker {
+            state.workers.record_spawn(result.is_ok());
+        }
+        result.map_err(|error| Error::io("start thread", name, error))?;
+        state.threads += 1;
+        if role == Role::Timer {
+            state.timer.running = true;
+            state.timer.wakeup = Some(Instant::now());
+        }
+        Ok(())
+    }
+
+    /// Spawns the timer thread unless it is already running.
+    fn start_timer(&self, state: &mut State) -> Result<()> {
+        if state.timer.running || self.is_closed() {
+            return Ok(());
+        }
+        self.spawn(state, Role::Timer)
+    }
+
+    /// Ensures that the timer thread wakes no later than `deadline`.
+    fn wake_timer(&self, state: &mut State, deadline: Instant) {
+        // If the spawn fails, jobs stay queued and the next call tries again.
+        let _ = self.start_timer(state);
+        if state.timer.wakeup.is_none_or(|wakeup| deadline < wakeup) {
+            state.timer.wakeup = Some(deadline);
+            self.timer_woken.notify_one();
+        }
+    }
+
+    /// Handles every deadline that has passed. Returns `false` if the hub is closed.
+    pub(super) fn fire_timers(&self, feed: &dyn Feed) -> bool {
+        let mut state = self.state.lock();
+        if self.is_closed() {
+            return false;
+        }
+        let now = Instant::now();
+        while let Some((deadline, key)) = state.timer.pop_retry(now) {
+            if state.phase(key) == Some(Phase::Backoff(deadline)) {
+                state.enqueue(key);
+            }
+        }
+        let mut pulls = Vec::new();
+        if state.timer.end_check.is_some_and(|deadline| deadline <= now) {
+            state.timer.end_check = None;
+            pulls = self.wake_end_waiters(&mut state, feed);
+        }
+        let expired = state.timer.take_expired_readers(now);
+        drop(state);
+        // Wakers run user code and dropping a reader may unmap a segment, so both happen after unlocking.
+        pulls.iter().for_each(|pull| pull.wake());
+        drop(expired);
+        true
+    }
+
+    /// Spawns a worker if one is needed, then blocks the timer thread until its next deadline or `next_poll`.
+    pub(super) fn park_timer(&self, next_poll: Option<Instant>) {
+        let mut state = self.state.lock();
+        // The notification from `close` is missed if it arrived after `fire_timers` released the lock.
+        if self.is_closed() {
+            return;
+        }
+        if state.workers.has_idle() {
+            self.dispatch(&mut state);
+        }
+        let now = Instant::now();
+        let mut next_spawn = state.spawn_deadline();
+        if next_spawn.is_some_and(|deadline| deadline <= now) {
+            state.timer.spawn_retry = self.spawn(&mut state, Role::Worker).err().map(|_| now + SPAWN_BACKOFF);
+            next_spawn = state.spawn_deadline().map(|deadline| deadline.max(now + SPAWN_INTERVAL));
+        }
+        let deadline = [next_spawn, state.timer.next_deadline(), next_poll].into_iter().flatten().min();
+        state.timer.wakeup = deadline;
+        match deadline {
+            Some(deadline) => drop(state.wait_until(&self.timer_woken, deadline)),
+            None => state.wait(&self.timer_woken),
+        }
+    }
+
+    /// Marks the timer thread as stopped and drops the cached readers, which would otherwise never expire.
+    pub(super) fn stop_timer(&self) {
+        let mut state = self.state.lock();
+        state.timer.running = false;
+        let expiries = std::mem::take(&mut state.timer.reader_expiries);
+        drop(state);
+        expiries.iter().filter_map(|(_, cache)| cache.upgrade()?.take()).for_each(drop);
+    }
+}
+
+/// The scheduler's entry for one subscription.
+struct Slot {
+    subscription: Arc<Subscription>,
+    phase: Phase,
+    /// Set if the subscription was cancelled while running.
+    cancel_reason: Option<Termination>,
+    /// Whether the queue has an entry, possibly stale, for this subscription.
+    in_queue: bool,
+    /// The number of appending threads that are about to run this subscription inline.
+    inline_appends: usize,
+}
+
+impl Slot {
+    fn is_running(&self) -> bool {
+        matches!(self.phase, Phase::Running(_))
+    }
+}
+
+/// A consumer waiting for the log to reach the end of its range, through a commit to any stream.
+enum EndWaiter {
+    Subscription,
+    Pull(Arc<PullWaker>),
+}
+
+/// The data protected by the scheduler's lock. Subscriptions are identified by their `u64` key.
+#[derive(Default)]
+struct State {
+    slots: HashMap<u64, Slot>,
+    keys_by_id: HashMap<SubscriptionId, u64>,
+    /// The active subscription that advances each cursor.
+    cursor_owners: HashMap<(StreamId, String), u64>,
+    /// Terminated subscriptions whose status is retained, oldest first.
+    terminated: VecDeque<u64>,
+    max_terminated: usize,
+    evicted: u64,
+    /// Subscriptions waiting for a worker, with the time they were queued. An entry becomes stale if its
+    /// subscription is claimed inline or cancelled.
+    queue: VecDeque<(u64, Instant)>,
+    last_dequeue: Option<Instant>,
+    end_waiters: BTreeMap<(SeqId, u64), EndWaiter>,
+    /// The subscription that each thread in `unsubscribe` is waiting for. Used to detect deadlocks.
+    waits_for: HashMap<ThreadId, u64>,
+    workers: WorkerPool,
+    timer: TimerState,
+    /// The number of live threads, including the timer.
+    threads: usize,
+}
+
+impl State {
+    fn new(options: &HubOptions) -> Self {
+        let workers = WorkerPool::new(options.max_threads);
+        State { workers, max_terminated: options.max_terminated, ..State::default() }
+    }
+
+    fn insert(&mut self, subscription: &Arc<Subscription>) {
+        let key = subscription.key;
+        self.keys_by_id.insert(subscription.id.clone(), key);
+        if let Some(cursor) = cursor_key(subscription) {
+            self.cursor_owners.insert(cursor, key);
+        }
+        let slot = Slot {
+            subscription: Arc::clone(subscription),
+            phase: Phase::Running(thread::current().id()),
+            cancel_reason: None,
+            in_queue: false,
+            inline_appends: 0,
+        };
+        self.slots.insert(key, slot);
+    }
+
+    fn phase(&self, key: u64) -> Option<Phase> {
+        self.slots.get(&key).map(|slot| slot.phase)
+    }
+
+    fn set_phase(&mut self, key: u64, phase: Phase) {
+        if let Some(slot) = self.slots.get_mut(&key) {
+            slot.phase = phase;
+        }
+    }
+
+    fn is_running(&self, key: u64) -> bool {
+        self.slots.get(&key).is_some_and(Slot::is_running)
+    }
+
+    fn wake(&mut self, key: u64) {
+        if self.slots.get(&key).is_some_and(|slot| slot.phase == Phase::Idle && slot.inline_appends == 0) {
+            self.enqueue(key);
+        }
+    }
+
+    fn enqueue(&mut self, key: u64) {
+        self.remove_end_waiter(key);
+        let Some(slot) = self.slots.get_mut(&key) else { return };
+        slot.phase = Phase::Queued;
+        if !slot.in_queue {
+            slot.in_queue = true;
+            self.queue.push_back((key, Instant::now()));
+        }
+    }
+
+    /// Dequeues the next subscription and marks it as running on `thread`.
+    fn take_job(&mut self, thread: ThreadId) -> Option<Arc<Subscription>> {
+        while let Some((key, _)) = self.queue.pop_front() {
+            let Some(slot) = self.slots.get_mut(&key) else { continue };
+            slot.in_queue = false;
+            if slot.phase == Phase::Queued {
+                slot.phase = Phase::Running(thread);
+                self.last_dequeue = Some(Instant::now());
+                return Some(Arc::clone(&slot.subscription));
+            }
+        }
+        None
+    }
+
+    /// Marks an idle or queued subscription as running on `thread`. Returns `false` in any other phase.
+    fn claim(&mut self, key: u64, thread: ThreadId) -> bool {
+        let Some(slot) = self.slots.get_mut(&key) else { return false };
+        let available = matches!(slot.phase, Phase::Idle | Phase::Queued);
+        if available {
+            slot.phase = Phase::Running(thread);
+            self.remove_end_waiter(key);
+        }
+        available
+    }
+
+    /// Returns the later of the oldest job's arrival and the last dequeue, or `None` if the queue is empty.
+    fn last_queue_progress(&self) -> Option<Instant> {
+        let &(_, queued_at) = self.queue.front()?;
+        self.last_dequeue.max(Some(queued_at))
+    }
+
+    /// Returns when to spawn another worker, or `None` if none is needed or allowed.
+    fn spawn_deadline(&self) -> Option<Instant> {
+        let &(_, queued_at) = self.queue.front()?;
+        let deadline = self.workers.spawn_deadline(queued_at, self.last_queue_progress()?)?;
+        self.timer.spawn_retry.max(Some(deadline))
+    }
+
+    /// Returns `true` if the thread running `key` is `waiter`, or is waiting for it directly or indirectly.
+    fn would_deadlock(&self, waiter: ThreadId, mut key: u64) -> bool {
+        while let Some(Phase::Running(owner)) = self.phase(key) {
+            if owner == waiter {
+                return true;
+            }
+            let Some(&next) = self.waits_for.get(&owner) else { break };
+            key = next;
+        }
+        false
+    }
+
+    fn retire(&mut self, key: u64, reason: Termination) {
+        self.remove_end_waiter(key);
+        let Some(slot) = self.slots.get_mut(&key) else { return };
+        let reason =
+            slot.cancel_reason.take().filter(|_| reason != Termination::Unsubscribed).unwrap_or(reason);
+        let was_terminated = slot.phase.is_terminated();
+        slot.phase = Phase::Terminated(reason);
+        slot.subscription.cancel();
+        match reason {
+            Termination::Unsubscribed if was_terminated => self.remove_terminated(key),
+            Termination::Unsubscribed => self.remove(key),
+            _ if was_terminated => {}
+            _ => self.retain_status(key),
+        }
+    }
+
+    fn close(&mut self) {
+        for slot in self.slots.values_mut() {
+            match slot.phase {
+                Phase::Terminated(_) => continue,
+                Phase::Running(_) => {
+                    slot.cancel_reason.get_or_insert(Termination::Closed);
+                }
+                Phase::Idle | Phase::Queued | Phase::Backoff(_) => {
+                    slot.phase = Phase::Terminated(Termination::Closed)
+                }
+            }
+            slot.subscription.cancel();
+        }
+        self.timer.retries.clear();
+        self.end_waiters.clear();
+        self.queue.clear();
+        self.workers.wake_all();
+    }
+
+    fn remove_end_waiter(&mut self, key: u64) {
+        if let Some(end) = self.slots.get(&key).and_then(|slot| slot.subscription.options.end) {
+            self.end_waiters.remove(&(end, key));
+        }
+    }
+
+    fn release_cursor(&mut self, key: u64) {
+        let cursor = self.slots.get(&key).and_then(|slot| cursor_key(&slot.subscription));
+        if let Some(cursor) = cursor.filter(|cursor| self.cursor_owners.get(cursor) == Some(&key)) {
+            self.cursor_owners.remove(&cursor);
+        }
+    }
+
+    /// Keeps the status of a newly terminated subscription, evicting the oldest if the limit is exceeded.
+    fn retain_status(&mut self, key: u64) {
+        self.release_cursor(key);
+        self.terminated.push_back(key);
+        if self.terminated.len() > self.max_terminated
+            && let Some(oldest) = self.terminated.pop_front()
+        {
+            self.remove(oldest);
+            self.evicted += 1;
+        }
+    }
+
+    fn remove_terminated(&mut self, key: u64) {
+        self.terminated.retain(|other| *other != key);
+        self.remove(key);
+    }
+
+    fn remove(&mut self, key: u64) {
+        self.release_cursor(key);
+        let Some(slot) = self.slots.remove(&key) else { return };
+        if self.keys_by_id.get(&slot.subscription.id) == Some(&key) {
+            self.keys_by_id.remove(&slot.subscription.id);
+        }
+    }
+}
+
+fn cursor_key(subscription: &Subscription) -> Option<(StreamId, String)> {
+    subscription.cursor().map(|name| (subscription.stream, name.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_commit_does_not_postpone_end_check() {
+        let scheduler = Scheduler::new(&HubOptions::new(), Box::new(drop));
+        let deadline_after_commit = || {
+            scheduler.has_end_waiters.store(true, Ordering::SeqCst);
+            scheduler.log_advanced();
+            scheduler.state.lock().timer.end_check
+        };
+        let first = deadline_after_commit();
+        assert!(first.is_some());
+        assert_eq!(deadline_after_commit(), first);
+    }
+}

@@ -1,0 +1,266 @@
+//! The hub's worker and timer threads.
+//!
+//! Workers run callbacks. A worker that takes a job wakes another if more jobs are queued, and exits after an
+//! idle timeout. The single timer thread spawns workers when the queue stalls, schedules retries, detects the
+//! end of bounded ranges, expires cached readers and polls read-only logs.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use super::reader::ReaderCache;
+use super::scheduler::Termination;
+use super::state::HubState;
+use super::{FeedReader, delivery};
+use crate::error::Error;
+use crate::ids::SeqId;
+use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::sync::{Condvar, Instant, thread};
+
+/// If no job is dequeued for this long, the workers are assumed to be blocked and another is spawned.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(2);
+/// The stall timeout grows with the pool, so that an overloaded machine does not spawn thousands of workers.
+const WORKERS_PER_STALL_STEP: u32 = 512;
+/// A job queued for this long triggers a spawn even if the queue is moving. The limit grows with the pool,
+/// because adding threads does not help workers that are merely busy.
+const MAX_QUEUE_DELAY: Duration = Duration::from_millis(4);
+
+/// How long an idle consumer keeps its reader.
+const READER_TTL: Duration = Duration::from_secs(1);
+
+/// How often a read-only log is polled for new commits.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Delay after a failed poll.
+const POLL_BACKOFF: Duration = Duration::from_millis(100);
+/// The number of consecutive failed polls, excluding I/O errors, after which subscriptions are stopped.
+const MAX_POLL_FAILURES: u32 = 10;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Worker,
+    Timer,
+}
+
+/// The entry point of every hub thread.
+pub(super) fn run(state: &HubState, role: Role) {
+    let scheduler = state.scheduler();
+    match role {
+        Role::Worker => {
+            let waker = Arc::default();
+            while let Some(subscription) = scheduler.next_job(&waker) {
+                delivery::run(state, &subscription, None);
+            }
+        }
+        Role::Timer => {
+            let mut poller = state.feed.is_read_only().then(Poller::new);
+            while scheduler.fire_timers(state.feed.as_ref()) {
+                scheduler.park_timer(poller.as_mut().map(|poller| poller.poll(state)));
+            }
+            scheduler.stop_timer();
+        }
+    }
+}
+
+/// Wakes one idle worker. Only accessed under the scheduler's lock.
+#[derive(Default)]
+pub(super) struct WorkerWaker {
+    woken: AtomicBool,
+    pub(super) condvar: Condvar,
+}
+
+impl WorkerWaker {
+    fn wake(&self) {
+        self.woken.store(true, Ordering::Relaxed);
+        self.condvar.notify_one();
+    }
+
+    pub(super) fn is_woken(&self) -> bool {
+        self.woken.load(Ordering::Relaxed)
+    }
+}
+
+/// Tracks the worker threads and decides when to add one. Protected by the scheduler's lock.
+#[derive(Default)]
+pub(super) struct WorkerPool {
+    /// Idle workers, woken in LIFO order so that surplus ones time out.
+    idle: Vec<Arc<WorkerWaker>>,
+    pub(super) count: usize,
+    max: usize,
+    spawn_failed: bool,
+}
+
+impl WorkerPool {
+    pub(super) fn new(max: usize) -> Self {
+        WorkerPool { idle: Vec::new(), count: 0, max, spawn_failed: false }
+    }
+
+    pub(super) fn has_idle(&self) -> bool {
+        !self.idle.is_empty()
+    }
+
+    /// Returns `true` if all workers are busy and the pool cannot grow.
+    pub(super) fn is_saturated(&self) -> bool {
+        self.idle.is_empty() && (self.count >= self.max || self.spawn_failed)
+    }
+
+    pub(super) fn record_spawn(&mut self, success: bool) {
+        self.count += usize::from(success);
+        self.spawn_failed = !success;
+    }
+
+    pub(super) fn push_idle(&mut self, waker: &Arc<WorkerWaker>) {
+        waker.woken.store(false, Ordering::Relaxed);
+        self.idle.push(Arc::clone(waker));
+    }
+
+    pub(super) fn remove_idle(&mut self, waker: &Arc<WorkerWaker>) {
+        self.idle.retain(|other| !Arc::ptr_eq(other, waker));
+    }
+
+    /// Wakes an idle worker. Returns `false` if there is none.
+    pub(super) fn wake_one(&mut self) -> bool {
+        self.idle.pop().inspect(|worker| worker.wake()).is_some()
+    }
+
+    pub(super) fn wake_all(&mut self) {
+        self.idle.drain(..).for_each(|worker| worker.wake());
+    }
+
+    /// Returns when to spawn another worker, given when the oldest job was queued and the queue last moved.
+    pub(super) fn spawn_deadline(&self, queued_at: Instant, progress: Instant) -> Option<Instant> {
+        if self.has_idle() || self.count >= self.max {
+            return None;
+        }
+        if self.count == 0 {
+            return Some(queued_at);
+        }
+        let overdue = queued_at + MAX_QUEUE_DELAY.saturating_mul(1 + self.count as u32 / 4);
+        let stall = STALL_TIMEOUT.saturating_mul(1 + self.count as u32 / WORKERS_PER_STALL_STEP);
+        Some(overdue.min(progress + stall))
+    }
+}
+
+/// The timer thread's deadlines. Protected by the scheduler's lock.
+#[derive(Default)]
+pub(super) struct TimerState {
+    pub(super) running: bool,
+    /// The thread's next wakeup, or `None` if it sleeps until notified.
+    pub(super) wakeup: Option<Instant>,
+    /// The retry time and key of each subscription that is backing off.
+    pub(super) retries: BTreeSet<(Instant, u64)>,
+    /// When to check whether the log has reached the end of a bounded range.
+    pub(super) end_check: Option<Instant>,
+    /// The earliest time to spawn a worker after a failed spawn.
+    pub(super) spawn_retry: Option<Instant>,
+    pub(super) reader_expiries: VecDeque<(Instant, Weak<ReaderCache>)>,
+}
+
+impl TimerState {
+    /// Removes and returns a retry whose backoff has elapsed.
+    pub(super) fn pop_retry(&mut self, now: Instant) -> Option<(Instant, u64)> {
+        self.retries.first().filter(|(deadline, _)| *deadline <= now)?;
+        self.retries.pop_first()
+    }
+
+    /// Schedules the expiry of a cached reader and returns its deadline.
+    pub(super) fn schedule_expiry(&mut self, cache: &Arc<ReaderCache>) -> Instant {
+        let deadline = Instant::now() + READER_TTL;
+        self.reader_expiries.push_back((deadline, Arc::downgrade(cache)));
+        deadline
+    }
+
+    pub(super) fn take_expired_readers(&mut self, now: Instant) -> Vec<Box<dyn FeedReader>> {
+        let mut expired = Vec::new();
+        while let Some((_, cache)) = self.reader_expiries.pop_front_if(|(deadline, _)| *deadline <= now) {
+            let Some(entry) = cache.upgrade() else { continue };
+            // The subtraction can underflow shortly after boot.
+            let cutoff = now.checked_sub(READER_TTL).unwrap_or(now);
+            if let Some(since) = entry.expire(cutoff, &mut expired) {
+                self.reader_expiries.push_back((since + READER_TTL, cache));
+            }
+        }
+        expired
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        let retry = self.retries.first().map(|(deadline, _)| *deadline);
+        let expiry = self.reader_expiries.front().map(|(deadline, _)| *deadline);
+        [retry, self.end_check, expiry].into_iter().flatten().min()
+    }
+}
+
+/// Polls a read-only log, which sends no commit notifications.
+struct Poller {
+    deadline: Instant,
+    /// The committed SeqId at the last notification. The result of a refresh cannot be used instead, because
+    /// another thread may have refreshed the log first.
+    last_notified: SeqId,
+    failures: u32,
+}
+
+impl Poller {
+    fn new() -> Self {
+        Poller { deadline: Instant::now(), last_notified: SeqId(0), failures: 0 }
+    }
+
+    /// Refreshes the log if the deadline has passed. Returns the next deadline.
+    fn poll(&mut self, state: &HubState) -> Instant {
+        if Instant::now() < self.deadline {
+            return self.deadline;
+        }
+        let delay = match state.feed.refresh() {
+            Ok(()) => {
+                self.failures = 0;
+                let committed = state.feed.committed_in_all();
+                if committed > self.last_notified {
+                    self.last_notified = committed;
+                    state.dispatcher.notify_all();
+                }
+                POLL_INTERVAL
+            }
+            Err(error) => {
+                report_poll_error(state, &error, self.record_failure(&error));
+                POLL_BACKOFF
+            }
+        };
+        self.deadline = Instant::now() + delay;
+        self.deadline
+    }
+
+    /// Counts a failed poll. Returns `true` if the limit has been reached.
+    fn record_failure(&mut self, error: &Error) -> bool {
+        if matches!(error, Error::Io { .. }) {
+            return false;
+        }
+        self.failures += 1;
+        self.failures >= MAX_POLL_FAILURES
+    }
+}
+
+/// Records `error` in every active subscription, and stops them all if it is fatal.
+fn report_poll_error(state: &HubState, error: &Error, fatal: bool) {
+    for (subscription, _) in state.scheduler().all().iter().filter(|(_, phase)| !phase.is_terminated()) {
+        subscription.record_error(error.to_string());
+        if fatal {
+            state.remove(subscription, Termination::Stopped);
+        }
+    }
+    if fatal {
+        state.dispatcher.wake_pulls();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn io_errors_do_not_count_towards_poll_limit() {
+        let mut poller = Poller::new();
+        let io = Error::io("read", "segment", std::io::Error::other("injected"));
+        assert!((0..2 * MAX_POLL_FAILURES).all(|_| !poller.record_failure(&io)));
+        assert!((1..MAX_POLL_FAILURES).all(|_| !poller.record_failure(&Error::Closed)));
+        assert!(!poller.record_failure(&io));
+        assert!(poller.record_failure(&Error::Closed));
+    }
+}
