@@ -1,21 +1,21 @@
-//! Subscriptions that begin at a durable cursor, move it, and purge what is before it.
+//! Subscriptions that create, advance and purge up to durable cursors.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use crate::hub::verbs::{from_start, hub, pass, receive, seq_ids, take, until, until_state};
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    AppendOptions, Delivery, Error, Log, LogOffset, Maintenance, ProducerId, PullOptions, Record, SeqId,
-    Start, SubscribeOptions, SubscriptionState,
+    AppendOptions, Delivery, Durability, Error, Log, LogOffset, Maintenance, ProducerId, PullOptions, Record,
+    SeqId, Start, SubscribeOptions, SubscriptionState,
 };
 use testkit::faults::FaultyStorage;
-use testkit::{batch, buffered, open, small, stream};
+use testkit::{batch, buffered, open, small, stream, until};
 
-fn log() -> Log {
-    open(&buffered(), &MemoryStorage::new())
-}
+use super::{
+    DELIVERY_MODES, from_start, hub, ignore_disconnect, memory_log, noop, recv_seq_ids, seq_ids, setup,
+    subscribe_channel, wait_for_state,
+};
 
 fn at_cursor() -> SubscribeOptions {
     SubscribeOptions::new().start(Start::Cursor("indexer".into())).initial_backoff(Duration::from_millis(1))
@@ -26,46 +26,46 @@ fn cursor(log: &Log) -> u64 {
 }
 
 #[test]
-fn a_start_at_a_cursor_delivers_what_comes_after_it() {
-    let log = log();
+fn delivery_starts_after_cursor() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 5, 20)).unwrap();
     log.advance_cursor(stream(1), "indexer", SeqId(2)).unwrap();
     let hub = hub(&log);
-    let (_, told) = receive(&hub, stream(1), at_cursor());
-    assert_eq!(take(&told, 3), [3, 4, 5]);
-    assert_eq!(cursor(&log), 2, "moved without being asked to");
+    let (_, rx) = subscribe_channel(&hub, stream(1), at_cursor());
+    assert_eq!(recv_seq_ids(&rx, 3), [3, 4, 5]);
+    assert_eq!(cursor(&log), 2, "the cursor must not advance by default");
     let mut pull = hub.pull(stream(1), PullOptions::new().start(Start::Cursor("indexer".into()))).unwrap();
     assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [3, 4, 5]);
 }
 
 #[test]
-fn a_cursor_that_is_not_there_is_made_before_what_is_left() {
-    let log = log();
+fn missing_cursor_is_created_at_purge_point() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 5, 20)).unwrap();
     log.purge(stream(1), SeqId(2)).unwrap();
     let hub = hub(&log);
-    let (_, told) = receive(&hub, stream(1), at_cursor());
-    assert_eq!(take(&told, 3), [3, 4, 5]);
+    let (_, rx) = subscribe_channel(&hub, stream(1), at_cursor());
+    assert_eq!(recv_seq_ids(&rx, 3), [3, 4, 5]);
     assert_eq!(cursor(&log), 2);
     assert!(matches!(log.purge(stream(1), SeqId(4)), Err(Error::Held { .. })));
 }
 
 #[test]
-fn it_is_moved_after_each_success_and_a_restart_goes_on_there() {
-    for delivery in [Delivery::Threaded, Delivery::Inline] {
+fn subscription_resumes_from_cursor_after_restart() {
+    for delivery in DELIVERY_MODES {
         let storage = MemoryStorage::new();
-        let mut due = 1;
+        let mut next_seq_id = 1;
         for session in 0..5 {
             let log = open(&buffered(), &storage);
             let hub = hub(&log);
             let options = at_cursor().advance_cursor(true).delivery(delivery).max_batch_records(2);
-            let (id, told) = receive(&hub, stream(1), options);
+            let (id, rx) = subscribe_channel(&hub, stream(1), options);
             let last = hub.append(stream(1), &batch(0, 5, 20)).unwrap().last_seq_id().unwrap();
-            let seen = take(&told, 5);
-            assert!(seen[0] >= due, "session {session}: a duplicate");
-            due = last.0 + 1;
+            let seen = recv_seq_ids(&rx, 5);
+            assert!(seen[0] >= next_seq_id, "session {session}: duplicate delivery");
+            next_seq_id = last.0 + 1;
             assert_eq!(seen.last(), Some(&last.0));
-            until("the cursor", || cursor(&log) == last.0);
+            until("the cursor advances", || cursor(&log) == last.0);
             assert_eq!(hub.status(&id).unwrap().failures, 0);
             hub.close();
             log.close().unwrap();
@@ -78,123 +78,121 @@ fn it_is_moved_after_each_success_and_a_restart_goes_on_there() {
 }
 
 #[test]
-fn it_is_not_moved_over_what_was_refused() {
-    let log = log();
+fn cursor_does_not_advance_past_failed_batch() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 4, 20)).unwrap();
     let hub = hub(&log);
     let options = at_cursor().advance_cursor(true).max_batch_records(2).max_attempts(Some(3));
-    let refuse = |records: &[stratalog::Record]| match records[0].seq_id.0 {
+    let fail_second_batch = |records: &[Record]| match records[0].seq_id.0 {
         1 => Ok(()),
-        _ => Err("refused".into()),
+        _ => Err("injected".into()),
     };
-    let id = hub.subscribe(stream(1), options, refuse).unwrap();
-    until_state(&hub, &id, SubscriptionState::Stopped);
+    let id = hub.subscribe(stream(1), options, fail_second_batch).unwrap();
+    wait_for_state(&hub, &id, SubscriptionState::Stopped);
     assert_eq!((cursor(&log), hub.status(&id).unwrap().seq_id), (2, SeqId(2)));
 }
 
 #[test]
-fn one_that_somebody_moved_ahead_is_left_there() {
-    let log = log();
+fn externally_advanced_cursor_is_not_rewound() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 4, 20)).unwrap();
     let hub = hub(&log);
-    let ahead = log.clone();
+    let log_clone = log.clone();
     let options = at_cursor().advance_cursor(true).max_batch_records(2);
     let id = hub
         .subscribe(stream(1), options, move |_| {
-            ahead.advance_cursor(stream(1), "indexer", SeqId(4))?;
+            log_clone.advance_cursor(stream(1), "indexer", SeqId(4))?;
             Ok(())
         })
         .unwrap();
-    until_state(&hub, &id, SubscriptionState::Tailing);
+    wait_for_state(&hub, &id, SubscriptionState::Tailing);
     assert_eq!((cursor(&log), hub.status(&id).unwrap().failures), (4, 0));
 }
 
 #[test]
-fn options_that_make_no_sense_without_a_cursor_are_refused() {
-    let log = log();
-    let hub = hub(&log);
+fn cursor_options_require_valid_cursor() {
+    let (_log, hub) = setup();
     for options in [
         SubscribeOptions::new().advance_cursor(true),
         from_start().advance_cursor(true),
         at_cursor().purge(true),
         SubscribeOptions::new().start(Start::Cursor(String::new())),
     ] {
-        let refused = hub.subscribe(stream(1), options, |_| Ok(()));
-        assert!(matches!(refused, Err(Error::Invalid(_) | Error::OutOfRange { .. })), "{refused:?}");
+        let result = hub.subscribe(stream(1), options, |_| Ok(()));
+        assert!(matches!(result, Err(Error::Invalid(_) | Error::OutOfRange { .. })), "{result:?}");
     }
 }
 
 #[test]
-fn a_purge_follows_the_least_cursor_and_frees_segments() {
+fn purge_follows_slowest_cursor() {
     let storage = MemoryStorage::new();
-    let log = open(&small().durability(stratalog::Durability::Buffered), &storage);
+    let log = open(&small().durability(Durability::Buffered), &storage);
     log.advance_cursor(stream(1), "other", SeqId(0)).unwrap();
     let hub = hub(&log);
-    let (id, told) = receive(&hub, stream(1), at_cursor().advance_cursor(true).purge(true));
+    let (id, rx) = subscribe_channel(&hub, stream(1), at_cursor().advance_cursor(true).purge(true));
     let append = |n: u64| log.append(stream(1), &batch(n, 1, 4_000)).unwrap().last_seq_id().unwrap();
     for n in 0..100 {
         append(n);
     }
-    take(&told, 100);
-    assert!(log.purge_point(stream(1)).is_none_or(|point| point.seq_id == SeqId(0)), "past a cursor");
+    recv_seq_ids(&rx, 100);
+    assert!(log.purge_point(stream(1)).is_none_or(|point| point.seq_id == SeqId(0)), "purged past a cursor");
     let newest = log.stream(stream(1)).unwrap().unwrap().last_seq_id;
     log.advance_cursor(stream(1), "other", newest).unwrap();
     let first = |log: &Log| log.directory_stats().unwrap().segments.first().unwrap().first_seq_id;
     let before = first(&log);
     append(100);
-    take(&told, 1);
+    recv_seq_ids(&rx, 1);
     until("segments are freed", || first(&log) > before);
     assert_eq!(hub.status(&id).unwrap().failures, 0);
 }
 
 #[test]
-fn a_start_before_the_purge_point_is_refused() {
-    let log = log();
+fn start_before_purge_point_is_rejected() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 5, 20)).unwrap();
     log.purge(stream(1), SeqId(3)).unwrap();
     let hub = hub(&log);
     for start in [0, 2] {
         let options = SubscribeOptions::new().start(Start::After(SeqId(start)));
-        let refused = hub.subscribe(stream(1), options, |_| Ok(()));
-        assert!(matches!(refused, Err(Error::Purged { seq_id: SeqId(3), .. })), "{refused:?}");
+        let result = hub.subscribe(stream(1), options, |_| Ok(()));
+        assert!(matches!(result, Err(Error::Purged { seq_id: SeqId(3), .. })), "{result:?}");
         assert!(matches!(
             hub.pull(stream(1), PullOptions::new().start(Start::After(SeqId(start)))),
             Err(Error::Purged { .. })
         ));
     }
-    let (_, told) = receive(&hub, stream(1), SubscribeOptions::new().start(Start::After(SeqId(3))));
-    assert_eq!(take(&told, 2), [4, 5]);
+    let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().start(Start::After(SeqId(3))));
+    assert_eq!(recv_seq_ids(&rx, 2), [4, 5]);
 }
 
 #[test]
-fn a_subscription_that_a_purge_overtakes_stops_and_says_so() {
-    let log = log();
+fn purging_unconsumed_records_stops_subscription() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 6, 20)).unwrap();
     let hub = hub(&log);
     let overtaken = Arc::new(AtomicBool::new(false));
-    let (purging, once) = (log.clone(), Arc::clone(&overtaken));
+    let (log_clone, purged) = (log.clone(), Arc::clone(&overtaken));
     let id = hub
         .subscribe(stream(1), from_start().max_batch_records(2), move |_| {
-            if !once.swap(true, Ordering::SeqCst) {
-                purging.purge(stream(1), SeqId(5))?;
+            if !purged.swap(true, Ordering::SeqCst) {
+                log_clone.purge(stream(1), SeqId(5))?;
             }
             Ok(())
         })
         .unwrap();
-    until_state(&hub, &id, SubscriptionState::Stopped);
+    wait_for_state(&hub, &id, SubscriptionState::Stopped);
     let status = hub.status(&id).unwrap();
     assert_eq!(status.seq_id, SeqId(2));
     assert!(status.last_error.unwrap().contains("purged up to SeqId 5"));
 }
 
 #[test]
-fn one_that_has_taken_everything_does_not_mind_a_purge() {
-    let log = log();
-    let hub = hub(&log);
-    let (id, told) = receive(&hub, stream(1), SubscribeOptions::new());
+fn purging_consumed_records_does_not_affect_subscription() {
+    let (log, hub) = setup();
+    let (id, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
     for round in 0..3 {
         let last = log.append(stream(1), &batch(0, 3, 20)).unwrap().last_seq_id().unwrap();
-        assert_eq!(take(&told, 3).last(), Some(&last.0));
+        assert_eq!(recv_seq_ids(&rx, 3).last(), Some(&last.0));
         if round == 1 {
             log.delete_stream(stream(1)).unwrap();
         } else {
@@ -205,45 +203,44 @@ fn one_that_has_taken_everything_does_not_mind_a_purge() {
 }
 
 #[test]
-fn an_end_that_a_control_record_passes_ends_it() {
-    let log = log();
+fn cursor_update_completes_bounded_range() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
     let hub = hub(&log);
-    let (id, _told) = receive(&hub, stream(1), SubscribeOptions::new().end(SeqId(2)));
-    log.advance_cursor(stream(1), "somebody", SeqId(1)).unwrap();
+    let (id, _rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().end(SeqId(2)));
+    log.advance_cursor(stream(1), "other", SeqId(1)).unwrap();
     assert_eq!(log.committed(), SeqId(2));
-    until_state(&hub, &id, SubscriptionState::Ended);
+    wait_for_state(&hub, &id, SubscriptionState::Ended);
 }
 
 #[test]
-fn a_retry_of_an_append_that_was_done_delivers_nothing_twice() {
-    let log = log();
-    let hub = hub(&log);
-    let (_, told) = receive(&hub, stream(1), SubscribeOptions::new().delivery(Delivery::Inline));
+fn idempotent_append_is_delivered_once() {
+    let (_log, hub) = setup();
+    let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().delivery(Delivery::Inline));
     let append_options = AppendOptions::new().producer(ProducerId::from_u128(1), 7);
     let first = hub.append_with(stream(1), &batch(0, 2, 20), &append_options).unwrap();
-    assert_eq!(take(&told, 2), [1, 2]);
+    assert_eq!(recv_seq_ids(&rx, 2), [1, 2]);
     assert_eq!(hub.append_with(stream(1), &batch(0, 2, 20), &append_options).unwrap(), first);
     let conflict =
         hub.append_with(stream(1), &batch(0, 1, 20), &AppendOptions::new().first_log_offset(LogOffset(9)));
     assert!(matches!(conflict, Err(Error::Conflict { .. })));
     hub.append(stream(1), &batch(2, 1, 20)).unwrap();
-    assert_eq!(take(&told, 1).len(), 1);
+    assert_eq!(recv_seq_ids(&rx, 1).len(), 1);
 }
 
-/// The slower of two would lose what the faster one lets a purge drop.
+/// Otherwise the faster subscription could purge records that the slower one still needs.
 #[test]
-fn a_cursor_that_a_subscription_advances_is_refused_to_a_second_one() {
-    let log = log();
+fn only_one_subscription_can_advance_cursor() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 5, 20)).unwrap();
     let hub = hub(&log);
-    let advancing = || at_cursor().advance_cursor(true);
-    let id = hub.subscribe(stream(1), advancing().id("first"), |_| Ok(())).unwrap();
-    let refused = hub.subscribe(stream(1), advancing(), |_| Ok(())).unwrap_err();
-    let named = matches!(&refused, Error::CursorInUse { cursor, subscription, .. }
+    let auto_advance = || at_cursor().advance_cursor(true);
+    let id = hub.subscribe(stream(1), auto_advance().id("first"), |_| Ok(())).unwrap();
+    let result = hub.subscribe(stream(1), auto_advance(), |_| Ok(())).unwrap_err();
+    let names_owner = matches!(&result, Error::CursorInUse { cursor, subscription, .. }
         if cursor == "indexer" && subscription == "first");
-    assert!(named, "{refused}");
-    // To begin at the cursor, another cursor, and that of another stream are fine.
+    assert!(names_owner, "{result}");
+    // Starting from the cursor without advancing it is allowed, as is advancing a different cursor.
     hub.subscribe(stream(1), at_cursor(), |_| Ok(())).unwrap();
     hub.subscribe(
         stream(1),
@@ -251,36 +248,129 @@ fn a_cursor_that_a_subscription_advances_is_refused_to_a_second_one() {
         |_| Ok(()),
     )
     .unwrap();
-    hub.subscribe(stream(2), advancing(), |_| Ok(())).unwrap();
-    // It is free again once the subscription is gone, or over.
+    hub.subscribe(stream(2), auto_advance(), |_| Ok(())).unwrap();
+    // Unsubscribing or reaching the end releases the cursor.
     hub.unsubscribe(&id);
-    // Moved cursors take SeqIds too: far fewer than these.
-    let id = hub.subscribe(stream(1), advancing().end(SeqId(100)), |_| Ok(())).unwrap();
-    assert!(matches!(hub.subscribe(stream(1), advancing(), |_| Ok(())), Err(Error::CursorInUse { .. })));
+    // Cursor updates also consume SeqIds, but far fewer than 100.
+    let id = hub.subscribe(stream(1), auto_advance().end(SeqId(100)), |_| Ok(())).unwrap();
+    assert!(matches!(hub.subscribe(stream(1), auto_advance(), |_| Ok(())), Err(Error::CursorInUse { .. })));
     log.append(stream(1), &batch(0, 100, 20)).unwrap();
-    until_state(&hub, &id, SubscriptionState::Ended);
-    hub.subscribe(stream(1), advancing(), |_| Ok(())).unwrap();
+    wait_for_state(&hub, &id, SubscriptionState::Ended);
+    hub.subscribe(stream(1), auto_advance(), |_| Ok(())).unwrap();
 }
 
 #[test]
-fn records_are_not_offered_again_for_a_cursor_that_could_not_be_moved() {
+fn failed_cursor_update_does_not_redeliver() {
     let storage = FaultyStorage::default();
-    // No other thread makes a call meanwhile.
+    // Disable background threads so that the injected fault hits the cursor update.
     let log = small().maintenance(Maintenance::Caller).open_storage(Arc::new(storage.clone())).unwrap();
     let hub = hub(&log);
-    let (tell, told) = mpsc::channel();
+    let (tx, rx) = mpsc::channel();
     let mut is_first = true;
     let consume = move |records: &[Record]| {
         if std::mem::take(&mut is_first) {
             storage.fail_nth(storage.calls() + 1, false);
         }
-        pass(tell.send(records.to_vec()))
+        ignore_disconnect(tx.send(records.to_vec()))
     };
     let id = hub.subscribe(stream(1), at_cursor().advance_cursor(true), consume).unwrap();
     let first = log.append(stream(1), &batch(0, 1, 20)).unwrap().first_seq_id.0;
-    until("it could not be moved", || hub.status(&id).unwrap().failures == 1);
+    until("the cursor update fails", || hub.status(&id).unwrap().failures == 1);
     let second = log.append(stream(1), &batch(1, 1, 20)).unwrap().first_seq_id.0;
-    until("it is moved", || log.cursor(stream(1), "indexer").is_some_and(|at| at.seq_id.0 == second));
-    assert_eq!(take(&told, 2), [first, second]);
-    assert!(told.try_recv().is_err());
+    until("the cursor advances", || {
+        log.cursor(stream(1), "indexer").is_some_and(|cursor| cursor.seq_id.0 == second)
+    });
+    assert_eq!(recv_seq_ids(&rx, 2), [first, second]);
+    assert!(rx.try_recv().is_err());
+}
+
+fn seeded_log() -> Log {
+    let log = memory_log();
+    log.append(stream(1), &batch(0, 5, 20)).unwrap();
+    log
+}
+
+fn at_new_cursor() -> SubscribeOptions {
+    SubscribeOptions::new().start(Start::cursor("new"))
+}
+
+/// Asserts that no cursor was created.
+fn assert_no_cursor(log: &Log) {
+    assert_eq!(log.cursors(), []);
+    assert_eq!(log.purge_passed(stream(1)).unwrap(), None);
+}
+
+#[test]
+fn duplicate_id_creates_no_cursor() {
+    let log = seeded_log();
+    let hub = hub(&log);
+    let (_, _rx) = subscribe_channel(&hub, stream(2), SubscribeOptions::new().id("used"));
+    let result = hub.subscribe(stream(1), at_new_cursor().id("used"), noop);
+    assert!(matches!(result, Err(Error::NameInUse { .. })), "{result:?}");
+    assert_no_cursor(&log);
+    assert_eq!(hub.statuses().len(), 1);
+}
+
+#[test]
+fn invalid_range_creates_no_cursor() {
+    let log = seeded_log();
+    log.purge(stream(1), SeqId(3)).unwrap();
+    let hub = hub(&log);
+    for end in [0, 2, 3] {
+        let result = hub.subscribe(stream(1), at_new_cursor().id("one").end(SeqId(end)), noop);
+        assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
+        let options = PullOptions::new().start(Start::cursor("new")).end(SeqId(end));
+        let result = hub.pull(stream(1), options);
+        assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
+        assert_no_cursor(&log);
+        assert!(hub.statuses().is_empty(), "the subscription was not removed");
+    }
+    let (_, rx) = subscribe_channel(&hub, stream(1), at_new_cursor().id("one"));
+    assert_eq!(recv_seq_ids(&rx, 2), [4, 5]);
+    assert_eq!(log.cursor(stream(1), "new").unwrap().seq_id, SeqId(3));
+}
+
+#[test]
+fn invalid_options_or_closed_hub_create_no_cursor() {
+    let log = seeded_log();
+    let hub = hub(&log);
+    for options in [at_new_cursor().max_batch_records(0), at_new_cursor().purge(true), at_new_cursor().id("")]
+    {
+        hub.subscribe(stream(1), options, noop).unwrap_err();
+    }
+    hub.pull(stream(1), PullOptions::new().start(Start::cursor("new")).max_batch_bytes(0)).unwrap_err();
+    hub.close();
+    assert!(matches!(hub.subscribe(stream(1), at_new_cursor(), noop), Err(Error::Closed)));
+    assert!(matches!(
+        hub.pull(stream(1), PullOptions::new().start(Start::cursor("new"))),
+        Err(Error::Closed)
+    ));
+    assert_no_cursor(&log);
+}
+
+#[test]
+fn failed_cursor_creation_rolls_back_subscription() {
+    let log = seeded_log();
+    let hub = hub(&log);
+    let token = Arc::new(());
+    let captured = Arc::clone(&token);
+    let options = SubscribeOptions::new().start(Start::cursor("")).id("one");
+    let result = hub.subscribe(stream(1), options, move |_| {
+        let _captured = &captured;
+        Ok(())
+    });
+    assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
+    assert!(hub.statuses().is_empty());
+    assert_eq!(Arc::strong_count(&token), 1, "the callback was not dropped");
+    let (_, rx) = subscribe_channel(&hub, stream(1), at_new_cursor().id("one"));
+    assert_eq!(recv_seq_ids(&rx, 5), [1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn rejected_subscribe_preserves_existing_cursor() {
+    let log = seeded_log();
+    log.advance_cursor(stream(1), "new", SeqId(2)).unwrap();
+    let hub = hub(&log);
+    hub.subscribe(stream(1), at_new_cursor().end(SeqId(2)), noop).unwrap_err();
+    assert_eq!(log.cursor(stream(1), "new").unwrap().seq_id, SeqId(2));
 }

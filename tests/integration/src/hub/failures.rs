@@ -1,136 +1,133 @@
-//! A callback that fails: contained, offered the same again, counted, given up in the end.
+//! Retries and error reporting for failed callbacks and corrupt records.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use crate::hub::verbs::{LONG, from_start, hub, receive, seq_ids, take, until, until_state};
-use stratalog::storage::MemoryStorage;
-use stratalog::{Delivery, PermanentError, Log, SubscribeOptions, SubscriptionState};
-use testkit::{batch, buffered, open, stream};
+use stratalog::{Delivery, PermanentError, PullOptions, SeqId, SubscribeOptions, SubscriptionState};
+use testkit::{LONG, batch, buffered, stream, until};
 
-fn log() -> Log {
-    open(&buffered(), &MemoryStorage::new())
-}
+use super::{
+    DELIVERY_MODES, from_start, hub, memory_log, recv_seq_ids, seq_ids, setup, subscribe_channel,
+    wait_for_state,
+};
 
-fn impatient() -> SubscribeOptions {
+fn fast_retries() -> SubscribeOptions {
     from_start().initial_backoff(Duration::from_millis(1)).max_backoff(Duration::from_millis(4))
 }
 
-/// A panic that no hook prints.
-fn panics(why: &str) -> ! {
-    std::panic::resume_unwind(Box::new(why.to_owned()))
+/// Panics without invoking the panic hook, to keep the test output clean.
+fn panic_quietly(message: &str) -> ! {
+    std::panic::resume_unwind(Box::new(message.to_owned()))
 }
 
 #[test]
-fn the_same_records_are_offered_again_although_others_came_meanwhile() {
-    let log = log();
+fn retry_delivers_same_batch_despite_new_records() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 3, 20)).unwrap();
     let hub = hub(&log);
-    let (tell, told) = mpsc::channel();
-    let appending = log.clone();
+    let (tx, rx) = mpsc::channel();
+    let producer = log.clone();
     let mut calls = 0;
     let id = hub
-        .subscribe(stream(1), impatient(), move |records| {
+        .subscribe(stream(1), fast_retries(), move |records| {
             calls += 1;
-            tell.send(seq_ids(records)).unwrap();
+            tx.send(seq_ids(records)).unwrap();
             if calls < 4 {
-                appending.append(stream(1), &batch(3, 1, 20))?;
-                return Err("not now".into());
+                producer.append(stream(1), &batch(3, 1, 20))?;
+                return Err("injected".into());
             }
             Ok(())
         })
         .unwrap();
     for _ in 0..4 {
-        assert_eq!(told.recv_timeout(LONG).unwrap(), [1, 2, 3]);
+        assert_eq!(rx.recv_timeout(LONG).unwrap(), [1, 2, 3]);
     }
-    assert_eq!(told.recv_timeout(LONG).unwrap(), [4, 5, 6]);
-    until_state(&hub, &id, SubscriptionState::Tailing);
+    assert_eq!(rx.recv_timeout(LONG).unwrap(), [4, 5, 6]);
+    wait_for_state(&hub, &id, SubscriptionState::Tailing);
     let status = hub.status(&id).unwrap();
     assert_eq!((status.failures, status.delivered), (3, 6));
-    assert_eq!(status.last_error.as_deref(), Some("not now"));
+    assert_eq!(status.last_error.as_deref(), Some("injected"));
 }
 
 #[test]
-fn after_so_many_tries_it_stops_with_its_error_and_its_position() {
-    let log = log();
+fn subscription_stops_after_max_attempts() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 4, 20)).unwrap();
     let hub = hub(&log);
     let calls = Arc::new(AtomicU32::new(0));
-    let counted = Arc::clone(&calls);
+    let counter = Arc::clone(&calls);
     let id = hub
-        .subscribe(stream(1), impatient().max_attempts(Some(3)).max_batch_records(2), move |records| {
-            counted.fetch_add(1, Ordering::SeqCst);
+        .subscribe(stream(1), fast_retries().max_attempts(Some(3)).max_batch_records(2), move |records| {
+            counter.fetch_add(1, Ordering::SeqCst);
             if records[0].seq_id.0 > 2 { Err("poison".into()) } else { Ok(()) }
         })
         .unwrap();
-    until_state(&hub, &id, SubscriptionState::Stopped);
+    wait_for_state(&hub, &id, SubscriptionState::Stopped);
     let status = hub.status(&id).unwrap();
     assert_eq!(calls.load(Ordering::SeqCst), 4);
     assert_eq!((status.seq_id.0, status.lag_records, status.failures), (2, 2, 3));
     assert_eq!(status.last_error.as_deref(), Some("poison"));
     log.append(stream(1), &batch(4, 1, 20)).unwrap();
-    // A subscription that is served after it would be called after it.
-    let (_, told) = receive(&hub, stream(1), from_start());
-    take(&told, 5);
+    // Once a later subscription has received the record, the stopped one would have received it too.
+    let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
+    recv_seq_ids(&rx, 5);
     assert_eq!(calls.load(Ordering::SeqCst), 4);
 }
 
 #[test]
-fn a_callback_that_gives_up_is_not_called_again() {
-    for delivery in [Delivery::Threaded, Delivery::Inline] {
-        let log = log();
-        let hub = hub(&log);
+fn permanent_error_is_not_retried() {
+    for delivery in DELIVERY_MODES {
+        let (_log, hub) = setup();
         let calls = Arc::new(AtomicU32::new(0));
-        let counted = Arc::clone(&calls);
+        let counter = Arc::clone(&calls);
         let id = hub
-            .subscribe(stream(1), impatient().max_attempts(None).delivery(delivery), move |_| {
-                counted.fetch_add(1, Ordering::SeqCst);
-                Err(PermanentError::new("no use").into())
+            .subscribe(stream(1), fast_retries().max_attempts(None).delivery(delivery), move |_| {
+                counter.fetch_add(1, Ordering::SeqCst);
+                Err(PermanentError::new("fatal").into())
             })
             .unwrap();
         hub.append(stream(1), &batch(0, 2, 20)).unwrap();
-        until_state(&hub, &id, SubscriptionState::Stopped);
+        wait_for_state(&hub, &id, SubscriptionState::Stopped);
         let status = hub.status(&id).unwrap();
         assert_eq!((status.seq_id.0, status.failures), (0, 1));
-        assert_eq!(status.last_error.as_deref(), Some("no use"));
+        assert_eq!(status.last_error.as_deref(), Some("fatal"));
         hub.append(stream(1), &batch(2, 1, 20)).unwrap();
         assert_eq!(calls.load(Ordering::SeqCst), 1);
     }
 }
 
 #[test]
-fn a_success_forgives_earlier_failures() {
-    let log = log();
+fn success_resets_attempt_count() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 20, 20)).unwrap();
     let hub = hub(&log);
     let mut calls = 0;
-    let options = impatient().max_attempts(Some(2)).max_batch_records(1);
+    let options = fast_retries().max_attempts(Some(2)).max_batch_records(1);
     let id = hub
         .subscribe(stream(1), options, move |_| {
             calls += 1;
-            if calls % 2 == 1 { Err("every other time".into()) } else { Ok(()) }
+            if calls % 2 == 1 { Err("injected".into()) } else { Ok(()) }
         })
         .unwrap();
-    until_state(&hub, &id, SubscriptionState::Tailing);
+    wait_for_state(&hub, &id, SubscriptionState::Tailing);
     assert_eq!(hub.status(&id).unwrap().failures, 20);
 }
 
 #[test]
-fn a_panic_is_a_failure_like_any_other() {
-    let log = log();
-    let hub = hub(&log);
-    for delivery in [Delivery::Threaded, Delivery::Inline] {
+fn callback_panic_is_retried() {
+    let (log, hub) = setup();
+    for delivery in DELIVERY_MODES {
         let mut calls = 0;
         let id = hub
-            .subscribe(stream(1), impatient().delivery(delivery), move |_| {
+            .subscribe(stream(1), fast_retries().delivery(delivery), move |_| {
                 calls += 1;
-                if calls <= 2 { panics(&format!("call {calls}")) } else { Ok(()) }
+                if calls <= 2 { panic_quietly(&format!("call {calls}")) } else { Ok(()) }
             })
             .unwrap();
         hub.append(stream(1), &batch(0, 1, 20)).unwrap();
         let newest = log.committed();
-        until("taken", || hub.status(&id).unwrap().seq_id == newest);
+        until("the batch is consumed", || hub.status(&id).unwrap().seq_id == newest);
         let status = hub.status(&id).unwrap();
         assert_eq!(status.failures, 2);
         assert_eq!(status.last_error.as_deref(), Some("the callback panicked: call 2"));
@@ -138,92 +135,90 @@ fn a_panic_is_a_failure_like_any_other() {
     }
 }
 
-struct Bomb;
+struct PanicOnDrop;
 
-impl Drop for Bomb {
+impl Drop for PanicOnDrop {
     fn drop(&mut self) {
-        panics("a destructor of somebody's");
+        panic_quietly("panic in destructor");
     }
 }
 
 #[test]
-fn a_callback_whose_destructor_panics_takes_nobody_along() {
-    let log = log();
+fn panic_in_callback_destructor_is_contained() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
     let hub = hub(&log);
     for k in 0..4 {
-        let bomb = Bomb;
-        let options = impatient().max_attempts(Some(1)).id(format!("{k}"));
+        let guard = PanicOnDrop;
+        let options = fast_retries().max_attempts(Some(1)).id(format!("{k}"));
         let id = hub
             .subscribe(stream(1), options, move |_| {
-                let _held = &bomb;
-                if k % 2 == 0 { std::panic::resume_unwind(Box::new(Bomb)) } else { Ok(()) }
+                let _captured = &guard;
+                if k % 2 == 0 { std::panic::resume_unwind(Box::new(PanicOnDrop)) } else { Ok(()) }
             })
             .unwrap();
-        until("called", || hub.status(&id).unwrap().lag_records == 0 || k % 2 == 0);
+        until("the callback has run", || hub.status(&id).unwrap().lag_records == 0 || k % 2 == 0);
         if k == 1 {
             hub.unsubscribe(&id);
         }
     }
-    let (_, told) = receive(&hub, stream(1), from_start());
-    assert_eq!(take(&told, 1), [1]);
+    let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
+    assert_eq!(recv_seq_ids(&rx, 1), [1]);
     hub.close();
 }
 
 #[test]
-fn one_that_fails_holds_up_no_other() {
-    let log = log();
-    let hub = hub(&log);
+fn failing_subscriptions_do_not_delay_others() {
+    let (_log, hub) = setup();
     let options = || SubscribeOptions::new().max_attempts(None).initial_backoff(Duration::from_secs(3600));
     let options = || options().max_backoff(Duration::from_secs(3600));
     for _ in 0..20 {
-        hub.subscribe(stream(1), options(), |_| Err("always".into())).unwrap();
-        hub.subscribe(stream(1), options().delivery(Delivery::Inline), |_| Err("always".into())).unwrap();
+        hub.subscribe(stream(1), options(), |_| Err("injected".into())).unwrap();
+        hub.subscribe(stream(1), options().delivery(Delivery::Inline), |_| Err("injected".into())).unwrap();
     }
-    let (id, told) = receive(&hub, stream(1), SubscribeOptions::new());
+    let (id, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
     for n in 0..50 {
         hub.append(stream(1), &batch(n, 1, 20)).unwrap();
-        assert_eq!(take(&told, 1), [n + 1]);
+        assert_eq!(recv_seq_ids(&rx, 1), [n + 1]);
     }
     let retrying = || hub.statuses().iter().filter(|s| s.state == SubscriptionState::Retrying).count();
-    until("forty wait", || retrying() == 40);
+    until("all failing subscriptions back off", || retrying() == 40);
     assert!(hub.statuses().iter().all(|status| status.id == id || status.failures == 1));
 }
 
 #[test]
-fn an_inline_callback_that_fails_costs_the_append_nothing_and_is_tried_again() {
-    let log = log();
-    let hub = hub(&log);
-    let good = Arc::new(AtomicBool::new(false));
-    let is_good = Arc::clone(&good);
-    let (tell, told) = mpsc::channel();
-    let options = impatient().max_attempts(None).delivery(Delivery::Inline);
+fn inline_failure_is_retried_without_failing_append() {
+    let (_log, hub) = setup();
+    let healthy = Arc::new(AtomicBool::new(false));
+    let is_healthy = Arc::clone(&healthy);
+    let (tx, rx) = mpsc::channel();
+    let options = fast_retries().max_attempts(None).delivery(Delivery::Inline);
     let id = hub
         .subscribe(stream(1), options, move |records| {
-            if !is_good.load(Ordering::SeqCst) {
-                return Err("not yet".into());
+            if !is_healthy.load(Ordering::SeqCst) {
+                return Err("injected".into());
             }
-            tell.send(seq_ids(records)).unwrap();
+            tx.send(seq_ids(records)).unwrap();
             Ok(())
         })
         .unwrap();
     hub.append(stream(1), &batch(0, 1, 20)).unwrap();
-    assert!(hub.status(&id).unwrap().failures >= 1, "called before the append returned");
+    assert!(hub.status(&id).unwrap().failures >= 1, "the callback must run before append returns");
     hub.append(stream(1), &batch(1, 1, 20)).unwrap();
-    good.store(true, Ordering::SeqCst);
+    healthy.store(true, Ordering::SeqCst);
     let mut seen = Vec::new();
     while seen.len() < 2 {
-        seen.extend(told.recv_timeout(LONG).unwrap());
+        seen.extend(rx.recv_timeout(LONG).unwrap());
     }
     assert_eq!(seen, [1, 2]);
-    // And inline again.
-    until_state(&hub, &id, SubscriptionState::Tailing);
+    // After recovering, delivery is inline again.
+    wait_for_state(&hub, &id, SubscriptionState::Tailing);
     hub.append(stream(1), &batch(2, 1, 20)).unwrap();
-    assert_eq!(told.try_recv().unwrap(), [3]);
+    assert_eq!(rx.try_recv().unwrap(), [3]);
 }
 
 #[test]
-fn damage_in_the_log_stops_a_subscription_and_skips_nothing() {
+fn corruption_stops_subscription_without_skipping() {
     let dir = tempfile::tempdir().unwrap();
     let options = buffered();
     let log = options.open(dir.path()).unwrap();
@@ -232,25 +227,25 @@ fn damage_in_the_log_stops_a_subscription_and_skips_nothing() {
     }
     log.close().unwrap();
     drop(log);
-    let names = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
-    let holds = |path: &std::path::PathBuf| {
+    let paths = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
+    let contains_record = |path: &std::path::PathBuf| {
         std::fs::read(path).unwrap().windows(9).any(|window| window == b"record 3 ")
     };
-    let segment = names.filter(|path| path.is_file()).find(holds).unwrap();
+    let segment = paths.filter(|path| path.is_file()).find(contains_record).unwrap();
     let mut bytes = std::fs::read(&segment).unwrap();
-    let hit = bytes.windows(9).position(|window| window == b"record 3 ").unwrap();
-    bytes[hit + 50] ^= 1;
+    let offset = bytes.windows(9).position(|window| window == b"record 3 ").unwrap();
+    bytes[offset + 50] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
 
     let log = options.open(dir.path()).unwrap();
     let hub = hub(&log);
-    let (id, told) = receive(&hub, stream(1), from_start());
-    until_state(&hub, &id, SubscriptionState::Stopped);
-    assert_eq!(told.iter().flat_map(|batch| seq_ids(&batch)).collect::<Vec<_>>(), [1, 2, 3]);
+    let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
+    wait_for_state(&hub, &id, SubscriptionState::Stopped);
+    assert_eq!(rx.iter().flat_map(|batch| seq_ids(&batch)).collect::<Vec<_>>(), [1, 2, 3]);
     let status = hub.status(&id).unwrap();
     assert!(status.last_error.unwrap().contains("is damaged at position"));
     assert_eq!(status.seq_id.0, 3);
-    let mut pull = hub.pull(stream(1), stratalog::PullOptions::new().start(stratalog::SeqId(0))).unwrap();
+    let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0))).unwrap();
     assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [1, 2, 3]);
     assert!(pull.next_batch(None).unwrap_err().is_corruption());
     assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [5, 6]);

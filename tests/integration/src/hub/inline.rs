@@ -1,18 +1,19 @@
-//! A caller that appends through the hub finds its records applied by the inline subscriptions.
+//! Inline delivery, which lets producers read their own writes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Barrier, Mutex, mpsc};
-use std::thread::{self, ThreadId};
+use std::thread;
+use std::thread::ThreadId;
+use std::time::Duration;
 
-use crate::hub::verbs::{LONG, hub, in_time, receive, seq_ids, until, until_state};
 use stratalog::storage::MemoryStorage;
-use stratalog::{AppendOptions, Delivery, Error, Hub, Log, SeqId, SubscribeOptions, SubscriptionState};
+use stratalog::{
+    AppendOptions, Delivery, Error, Hub, Record, SeqId, Start, SubscribeOptions, SubscriptionState,
+};
 use testkit::wrapped::{Gate, Hook, HookedStorage, nothing};
-use testkit::{batch, buffered, open, stream};
+use testkit::{LONG, batch, small, stream, until};
 
-fn log() -> Log {
-    open(&buffered(), &MemoryStorage::new())
-}
+use super::{hub, memory_log, seq_ids, setup, subscribe_channel, wait_for_state, with_timeout};
 
 fn inline() -> SubscribeOptions {
     SubscribeOptions::new().delivery(Delivery::Inline)
@@ -20,39 +21,38 @@ fn inline() -> SubscribeOptions {
 
 type Calls = Arc<Mutex<Vec<(ThreadId, Vec<u64>)>>>;
 
-/// Notes which thread called, with what.
-fn noting(hub: &Hub, options: SubscribeOptions) -> Calls {
+/// Subscribes with a callback that records its thread and the SeqIds it receives.
+fn record_calls(hub: &Hub, options: SubscribeOptions) -> Calls {
     let calls = Calls::default();
-    let noted = Arc::clone(&calls);
-    let note = move |records: &[stratalog::Record]| {
-        noted.lock().unwrap().push((thread::current().id(), seq_ids(records)));
+    let sink = Arc::clone(&calls);
+    let consume = move |records: &[Record]| {
+        sink.lock().unwrap().push((thread::current().id(), seq_ids(records)));
         Ok(())
     };
-    hub.subscribe(stream(1), options, note).unwrap();
+    hub.subscribe(stream(1), options, consume).unwrap();
     calls
 }
 
 #[test]
-fn an_append_returns_after_it_was_delivered_on_its_own_thread() {
-    let log = log();
-    let hub = hub(&log);
-    let calls = noting(&hub, inline());
+fn append_delivers_on_calling_thread() {
+    let (_log, hub) = setup();
+    let calls = record_calls(&hub, inline());
     for n in 0..50 {
         hub.append(stream(1), &batch(n, 1, 20)).unwrap();
         assert_eq!(calls.lock().unwrap().last().unwrap().1, [n + 1]);
     }
-    // Where the log's own thread commits, one of the hub's may come first.
-    let own =
+    // A worker may win the race when the log's background thread performs the commit.
+    let count_inline =
         |calls: &[(ThreadId, Vec<u64>)]| calls.iter().filter(|(id, _)| *id == thread::current().id()).count();
-    assert!(own(&calls.lock().unwrap()) >= 40);
+    assert!(count_inline(&calls.lock().unwrap()) >= 40);
 }
 
 #[test]
-fn a_backfill_is_delivered_inside_subscribe() {
-    let log = log();
+fn backfill_runs_inside_subscribe() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 5_000, 20)).unwrap();
     let hub = hub(&log);
-    let calls = noting(&hub, inline().start(stratalog::Start::After(SeqId(0))));
+    let calls = record_calls(&hub, inline().start(Start::After(SeqId(0))));
     let calls = calls.lock().unwrap();
     assert_eq!(
         calls.iter().flat_map(|(_, seen)| seen.clone()).collect::<Vec<_>>(),
@@ -62,22 +62,26 @@ fn a_backfill_is_delivered_inside_subscribe() {
 }
 
 #[test]
-fn every_producer_finds_its_own_records_applied() {
-    let log = log();
-    let hub = hub(&log);
+fn concurrent_producers_read_their_writes() {
+    let (_log, hub) = setup();
     let applied = Arc::new(AtomicU64::new(0));
     let running = Arc::new(AtomicBool::new(false));
     for _ in 0..3 {
         hub.subscribe(stream(1), inline(), |_| Ok(())).unwrap();
     }
-    let (set, busy) = (Arc::clone(&applied), Arc::clone(&running));
+    let (last_applied, busy) = (Arc::clone(&applied), Arc::clone(&running));
     hub.subscribe(stream(1), inline(), move |records| {
-        // A failure shows in the status.
-        let alone = !busy.swap(true, Ordering::SeqCst);
-        let in_order =
-            records.iter().all(|record| set.swap(record.seq_id.0, Ordering::SeqCst) < record.seq_id.0);
+        // Violations are returned as errors and checked through the status below.
+        let exclusive = !busy.swap(true, Ordering::SeqCst);
+        let in_order = records
+            .iter()
+            .all(|record| last_applied.swap(record.seq_id.0, Ordering::SeqCst) < record.seq_id.0);
         busy.store(false, Ordering::SeqCst);
-        if alone && in_order { Ok(()) } else { Err(format!("alone {alone}, in order {in_order}").into()) }
+        if exclusive && in_order {
+            Ok(())
+        } else {
+            Err(format!("exclusive {exclusive}, in order {in_order}").into())
+        }
     })
     .unwrap();
     let producers: Vec<_> = (0..8)
@@ -97,13 +101,14 @@ fn every_producer_finds_its_own_records_applied() {
 }
 
 #[test]
-fn what_was_appended_past_the_hub_is_delivered_all_the_same() {
-    let log = log();
-    let hub = hub(&log);
-    let calls = noting(&hub, inline());
+fn direct_log_appends_are_delivered() {
+    let (log, hub) = setup();
+    let calls = record_calls(&hub, inline());
     log.append(stream(1), &batch(0, 2, 20)).unwrap();
-    until("delivered", || calls.lock().unwrap().iter().map(|(_, seen)| seen.len()).sum::<usize>() == 2);
-    // Or when it is asked for, on the thread that asks.
+    until("both records are delivered", || {
+        calls.lock().unwrap().iter().map(|(_, seen)| seen.len()).sum::<usize>() == 2
+    });
+    // `deliver` makes the delivery synchronous.
     let last = log.submit(stream(1), &batch(2, 1, 20)).unwrap().wait().unwrap().last_seq_id().unwrap();
     hub.deliver(stream(1), last);
     assert_eq!(calls.lock().unwrap().last().unwrap().1, [3]);
@@ -112,9 +117,9 @@ fn what_was_appended_past_the_hub_is_delivered_all_the_same() {
 }
 
 #[test]
-fn a_submit_is_delivered_inline_by_the_thread_that_waits_or_polls() {
-    let hub = hub(&log());
-    let calls = noting(&hub, inline());
+fn submit_delivers_on_wait_or_poll() {
+    let hub = hub(&memory_log());
+    let calls = record_calls(&hub, inline());
     let first = hub.submit(stream(1), &batch(0, 2, 20)).unwrap();
     let second = hub.submit_with(stream(1), &batch(2, 1, 20), &AppendOptions::new()).unwrap();
     assert_eq!(second.tentative().first_seq_id, SeqId(3));
@@ -128,77 +133,77 @@ fn a_submit_is_delivered_inline_by_the_thread_that_waits_or_polls() {
 }
 
 #[test]
-fn what_others_append_past_the_hub_is_not_forgotten_beside_appends_through_it() {
+fn concurrent_hub_and_log_appends_are_delivered() {
     for _ in 0..20 {
-        let log = log();
-        let hub = hub(&log);
-        let calls = noting(&hub, inline());
-        let both = Arc::new(Barrier::new(2));
-        let (beside, meet) = (log.clone(), Arc::clone(&both));
+        let (log, hub) = setup();
+        let calls = record_calls(&hub, inline());
+        let start = Arc::new(Barrier::new(2));
+        let (producer, barrier) = (log.clone(), Arc::clone(&start));
         let other = thread::spawn(move || {
-            meet.wait();
+            barrier.wait();
             for n in 0..20 {
-                beside.append(stream(1), &batch(n, 1, 20)).unwrap();
+                producer.append(stream(1), &batch(n, 1, 20)).unwrap();
             }
         });
-        both.wait();
+        start.wait();
         for n in 0..20 {
             hub.append(stream(1), &batch(n, 1, 20)).unwrap();
         }
         other.join().unwrap();
-        until("all", || calls.lock().unwrap().iter().map(|(_, seen)| seen.len()).sum::<usize>() == 40);
+        until("all records are delivered", || {
+            calls.lock().unwrap().iter().map(|(_, seen)| seen.len()).sum::<usize>() == 40
+        });
         let seen: Vec<_> = calls.lock().unwrap().iter().flat_map(|(_, seen)| seen.clone()).collect();
         assert_eq!(seen, (1..=40).collect::<Vec<_>>());
     }
 }
 
 #[test]
-fn what_is_left_to_an_append_that_then_fails_is_delivered_all_the_same() {
+fn failed_append_does_not_lose_suppressed_wakeup() {
     let gate = Gate::default();
-    let (at_write, writes) = (gate.clone(), Arc::new(AtomicU64::new(u64::MAX / 2)));
-    let counted = Arc::clone(&writes);
+    let (write_gate, writes) = (gate.clone(), Arc::new(AtomicU64::new(u64::MAX / 2)));
+    let counter = Arc::clone(&writes);
     let before: Hook = Arc::new(move |operation, name| {
         if operation != "write" || !name.starts_with("spare") {
             return Ok(());
         }
-        match counted.fetch_add(1, Ordering::SeqCst) {
-            0 => at_write.pass(),
+        match counter.fetch_add(1, Ordering::SeqCst) {
+            0 => write_gate.pass(),
             1 => return Err(std::io::Error::other("injected")),
             _ => {}
         }
         Ok(())
     });
     let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), before, nothing());
-    let options = testkit::small().idle_witness(std::time::Duration::from_secs(3_600));
+    let options = small().idle_witness(Duration::from_secs(3_600));
     let log = options.open_storage(Arc::new(storage)).unwrap();
     log.append(stream(2), &batch(0, 1, 20)).unwrap();
     let hub = hub(&log);
-    let calls = noting(&hub, inline());
+    let calls = record_calls(&hub, inline());
     gate.shut();
     writes.store(0, Ordering::SeqCst);
     let first = log.submit(stream(1), &batch(0, 1, 20)).unwrap();
     gate.wait_for_one();
-    let appending = hub.clone();
-    let second = thread::spawn(move || appending.append(stream(1), &batch(1, 1, 20)));
-    until("it is on its way", || log.stats().watermarks.appended == SeqId(3));
+    let producer = hub.clone();
+    let second = thread::spawn(move || producer.append(stream(1), &batch(1, 1, 20)));
+    until("the second append is in flight", || log.stats().watermarks.appended == SeqId(3));
     gate.open();
     first.wait().unwrap();
     assert!(second.join().unwrap().is_err());
-    // The commit of the first saw somebody on the way to deliver, and called nobody.
+    // The first commit woke no worker, because the second append was expected to deliver its record.
     until("the first is delivered", || calls.lock().unwrap().iter().any(|(_, seen)| seen == &[2]));
 }
 
 #[test]
-fn an_append_waits_for_the_thread_that_delivers_its_records() {
-    let log = log();
-    let hub = hub(&log);
-    let (entered, inside) = mpsc::channel();
-    let (go, wait) = mpsc::channel::<()>();
+fn append_waits_for_delivery_on_other_thread() {
+    let (log, hub) = setup();
+    let (entered_tx, entered_rx) = mpsc::channel();
+    let (release_tx, release_rx) = mpsc::channel::<()>();
     let options = inline().max_batch_records(1);
     let id = hub
         .subscribe(stream(1), options, move |records| {
-            entered.send(records[0].seq_id.0)?;
-            wait.recv()?;
+            entered_tx.send(records[0].seq_id.0)?;
+            release_rx.recv()?;
             Ok(())
         })
         .unwrap();
@@ -207,59 +212,57 @@ fn an_append_waits_for_the_thread_that_delivers_its_records() {
         thread::spawn(move || hub.append(stream(1), &batch(n, 1, 20)).unwrap())
     };
     let first = spawn(0);
-    assert_eq!(inside.recv_timeout(LONG).unwrap(), 1);
+    assert_eq!(entered_rx.recv_timeout(LONG).unwrap(), 1);
     let second = spawn(1);
     until("both are committed", || log.committed() == SeqId(2));
-    go.send(()).unwrap();
-    assert_eq!(inside.recv_timeout(LONG).unwrap(), 2);
+    release_tx.send(()).unwrap();
+    assert_eq!(entered_rx.recv_timeout(LONG).unwrap(), 2);
     assert_eq!(hub.status(&id).unwrap().seq_id.0, 1);
-    assert!(!second.is_finished(), "returned before its record was taken");
-    go.send(()).unwrap();
+    assert!(!second.is_finished(), "returned before its record was consumed");
+    release_tx.send(()).unwrap();
     first.join().unwrap();
     second.join().unwrap();
     assert_eq!(hub.status(&id).unwrap().seq_id.0, 2);
 }
 
 #[test]
-fn a_callback_that_appends_to_its_own_stream_gets_that_next() {
-    let log = log();
-    let hub = hub(&log);
-    let (tell, told) = mpsc::channel();
-    let inner = hub.clone();
+fn callback_can_append_to_own_stream() {
+    let (_log, hub) = setup();
+    let (tx, rx) = mpsc::channel();
+    let hub_clone = hub.clone();
     hub.subscribe(stream(1), inline(), move |records| {
         if records[0].seq_id.0 < 5 {
-            inner.append(stream(1), &batch(0, 1, 20))?;
+            hub_clone.append(stream(1), &batch(0, 1, 20))?;
         }
-        tell.send(seq_ids(records))?;
+        tx.send(seq_ids(records))?;
         Ok(())
     })
     .unwrap();
-    let appending = hub.clone();
-    in_time("append", move || appending.append(stream(1), &batch(0, 1, 20)).unwrap());
+    let producer = hub.clone();
+    with_timeout("append", move || producer.append(stream(1), &batch(0, 1, 20)).unwrap());
     let mut seen = Vec::new();
     while seen.len() < 5 {
-        seen.extend(told.recv_timeout(LONG).unwrap());
+        seen.extend(rx.recv_timeout(LONG).unwrap());
     }
     assert_eq!(seen, [1, 2, 3, 4, 5]);
     hub.close();
 }
 
 #[test]
-fn callbacks_that_append_to_each_others_streams_from_two_threads_do_not_wait_for_each_other() {
-    let log = log();
-    let hub = hub(&log);
-    let meet = Arc::new(Barrier::new(2));
-    let taken = Arc::new(AtomicU64::new(0));
-    for (own, other) in [(1, 2), (2, 1)] {
-        let (inner, meet, taken) = (hub.clone(), Arc::clone(&meet), Arc::clone(&taken));
+fn cross_stream_appends_from_callbacks_do_not_deadlock() {
+    let (_log, hub) = setup();
+    let barrier = Arc::new(Barrier::new(2));
+    let consumed = Arc::new(AtomicU64::new(0));
+    for (source, other) in [(1, 2), (2, 1)] {
+        let (hub_clone, barrier, consumed) = (hub.clone(), Arc::clone(&barrier), Arc::clone(&consumed));
         let mut first = true;
-        hub.subscribe(stream(own), inline(), move |records| {
+        hub.subscribe(stream(source), inline(), move |records| {
             if std::mem::take(&mut first) {
-                // Both are inside of their callbacks.
-                meet.wait();
-                inner.append(stream(other), &batch(0, 1, 20))?;
+                // Wait until both callbacks are running.
+                barrier.wait();
+                hub_clone.append(stream(other), &batch(0, 1, 20))?;
             }
-            taken.fetch_add(records.len() as u64, Ordering::SeqCst);
+            consumed.fetch_add(records.len() as u64, Ordering::SeqCst);
             Ok(())
         })
         .unwrap();
@@ -267,24 +270,25 @@ fn callbacks_that_append_to_each_others_streams_from_two_threads_do_not_wait_for
     let appends: Vec<_> = [1, 2]
         .map(|n| {
             let hub = hub.clone();
-            thread::spawn(move || in_time("append", move || hub.append(stream(n), &batch(0, 1, 20)).unwrap()))
+            thread::spawn(move || {
+                with_timeout("append", move || hub.append(stream(n), &batch(0, 1, 20)).unwrap())
+            })
         })
         .into();
     for append in appends {
         append.join().unwrap();
     }
-    until("each got both", || taken.load(Ordering::SeqCst) == 4);
+    until("all records are delivered", || consumed.load(Ordering::SeqCst) == 4);
     hub.close();
 }
 
 #[test]
-fn an_end_is_reached_inline() {
-    let log = log();
-    let hub = hub(&log);
-    let (id, told) = receive(&hub, stream(1), inline().end(SeqId(2)));
+fn inline_subscription_stops_at_end() {
+    let (_log, hub) = setup();
+    let (id, rx) = subscribe_channel(&hub, stream(1), inline().end(SeqId(2)));
     hub.append(stream(1), &batch(0, 3, 20)).unwrap();
-    assert_eq!(seq_ids(&told.recv().unwrap()), [1, 2]);
-    until_state(&hub, &id, SubscriptionState::Ended);
+    assert_eq!(seq_ids(&rx.recv().unwrap()), [1, 2]);
+    wait_for_state(&hub, &id, SubscriptionState::Ended);
     hub.append(stream(1), &batch(3, 1, 20)).unwrap();
-    assert!(told.recv().is_err());
+    assert!(rx.recv().is_err());
 }

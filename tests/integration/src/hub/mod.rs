@@ -1,23 +1,100 @@
-//! Subscriptions and pulls: where they begin and end, which thread calls them, and what failures cost.
+//! Tests for subscriptions and pull consumers.
 
-mod verbs;
-
-mod batch_limits;
-mod blocked;
-mod calls_from_wakers;
-mod close;
-mod commits_of_maintenance;
 mod cursors;
-mod extremes;
 mod failures;
-mod forks;
-mod freed_segments;
-mod handover;
 mod inline;
+mod lifecycle;
+mod maintenance;
+mod options;
 mod pull;
 mod ranges;
-mod refused;
-mod slow;
 mod status;
-mod unsubscribe;
-mod unsubscribe_twice;
+mod stress;
+mod wakers;
+mod workers;
+
+use std::sync::mpsc;
+use std::sync::mpsc::Receiver;
+use std::thread;
+
+use stratalog::storage::MemoryStorage;
+use stratalog::{
+    ConsumeError, Delivery, Hub, HubOptions, Log, Record, SeqId, Start, StreamId, SubscribeOptions,
+    SubscriptionId, SubscriptionState,
+};
+use testkit::{LONG, buffered, open, until};
+
+const DELIVERY_MODES: [Delivery; 2] = [Delivery::Threaded, Delivery::Inline];
+
+fn memory_log() -> Log {
+    open(&buffered(), &MemoryStorage::new())
+}
+
+/// Returns an empty in-memory log and a hub for it.
+fn setup() -> (Log, Hub) {
+    let log = memory_log();
+    let hub = hub(&log);
+    (log, hub)
+}
+
+fn noop(_: &[Record]) -> Result<(), ConsumeError> {
+    Ok(())
+}
+
+fn hub(log: &Log) -> Hub {
+    Hub::new(log.clone(), HubOptions::new()).unwrap()
+}
+
+fn from_start() -> SubscribeOptions {
+    SubscribeOptions::new().start(Start::After(SeqId(0)))
+}
+
+/// Subscribes with a callback that forwards every batch to the returned channel.
+fn subscribe_channel(
+    hub: &Hub,
+    stream: StreamId,
+    options: SubscribeOptions,
+) -> (SubscriptionId, Receiver<Vec<Record>>) {
+    let (tx, rx) = mpsc::channel();
+    let id = hub.subscribe(stream, options, move |batch| ignore_disconnect(tx.send(batch.to_vec()))).unwrap();
+    (id, rx)
+}
+
+/// Lets a callback succeed even if the test has dropped its receiver.
+fn ignore_disconnect<E>(_result: Result<(), E>) -> Result<(), ConsumeError> {
+    Ok(())
+}
+
+fn seq_ids(records: &[Record]) -> Vec<u64> {
+    records.iter().map(|record| record.seq_id.0).collect()
+}
+
+/// Receives batches until at least `n` records have arrived, and returns their SeqIds.
+fn recv_seq_ids(rx: &Receiver<Vec<Record>>, n: usize) -> Vec<u64> {
+    let mut seen = Vec::new();
+    while seen.len() < n {
+        let batch = rx.recv_timeout(LONG).unwrap_or_else(|_| panic!("{} of {n}: {seen:?}", seen.len()));
+        seen.extend(seq_ids(&batch));
+    }
+    seen
+}
+
+fn wait_for_state(hub: &Hub, id: &SubscriptionId, state: SubscriptionState) {
+    until(&format!("{state:?}"), || hub.status(id).unwrap().state == state);
+}
+
+/// Runs `run` on another thread and panics if it does not finish in time.
+fn with_timeout<T: Send + 'static>(description: &str, run: impl FnOnce() -> T + Send + 'static) -> T {
+    let (tx, rx) = mpsc::channel();
+    let thread = thread::spawn(move || drop(tx.send(run())));
+    match rx.recv_timeout(LONG) {
+        Ok(value) => {
+            thread.join().unwrap();
+            value
+        }
+        Err(mpsc::RecvTimeoutError::Timeout) => panic!("{description} timed out"),
+        Err(mpsc::RecvTimeoutError::Disconnected) => {
+            std::panic::resume_unwind(thread.join().unwrap_err());
+        }
+    }
+}

@@ -1,60 +1,59 @@
-//! The status says at each moment where a subscription is, also of those that are over.
+//! Subscription IDs, status and lag.
 
-use crate::hub::verbs::{from_start, hub, receive, until, until_state};
+use std::sync::mpsc;
+use std::time::Duration;
+
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    Delivery, Error, Hub, HubOptions, Log, LogOffset, SeqId, SubscribeOptions, SubscriptionState,
+    Delivery, Error, Hub, HubOptions, LogOffset, Record, SeqId, Start, SubscribeOptions, SubscriptionState,
 };
-use testkit::{batch, buffered, open, stream};
+use testkit::{batch, buffered, open, stream, until};
 
-fn log() -> Log {
-    open(&buffered(), &MemoryStorage::new())
-}
-
-const BOTH: [Delivery; 2] = [Delivery::Threaded, Delivery::Inline];
+use super::{
+    DELIVERY_MODES, from_start, hub, memory_log, noop, recv_seq_ids, setup, subscribe_channel, wait_for_state,
+};
 
 #[test]
-fn one_that_tails_has_passed_what_was_committed_when_it_looked() {
-    let log = log();
+fn empty_stream_tails_at_committed_seq_id() {
+    let log = memory_log();
     log.append(stream(2), &batch(0, 7, 20)).unwrap();
     let hub = hub(&log);
-    for delivery in BOTH {
+    for delivery in DELIVERY_MODES {
         for start in [0, 3, 7] {
             let options = SubscribeOptions::new().start(SeqId(start)).delivery(delivery);
-            let (id, _told) = receive(&hub, stream(1), options);
+            let (id, _rx) = subscribe_channel(&hub, stream(1), options);
             let status = hub.status(&id).unwrap();
-            let found = (status.state, status.seq_id, status.log_offset, status.lag_records);
-            assert_eq!(found, (SubscriptionState::Tailing, SeqId(7), LogOffset(0), 0), "from {start}");
+            let actual = (status.state, status.seq_id, status.log_offset, status.lag_records);
+            assert_eq!(actual, (SubscriptionState::Tailing, SeqId(7), LogOffset(0), 0), "from {start}");
         }
     }
 }
 
 #[test]
-fn at_no_moment_does_one_tail_and_stand_before_what_was_stored_when_it_started() {
-    let log = log();
+fn tailing_is_not_reported_during_backfill() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 5_000, 20)).unwrap();
     log.append(stream(2), &batch(0, 10, 20)).unwrap();
     let hub = hub(&log);
     for round in 0..50 {
-        let options = from_start().max_batch_records(500).delivery(BOTH[round % 2]);
-        let (id, _told) = receive(&hub, stream(1), options);
-        until("it tails", || {
+        let options = from_start().max_batch_records(500).delivery(DELIVERY_MODES[round % 2]);
+        let (id, _rx) = subscribe_channel(&hub, stream(1), options);
+        until("the subscription is tailing", || {
             let status = hub.status(&id).unwrap();
-            let tails = status.state == SubscriptionState::Tailing;
-            assert!(!tails || status.seq_id >= SeqId(5_000), "{status:?}");
-            tails
+            let is_tailing = status.state == SubscriptionState::Tailing;
+            assert!(!is_tailing || status.seq_id >= SeqId(5_000), "{status:?}");
+            is_tailing
         });
         hub.unsubscribe(&id);
     }
 }
 
-/// Each of these calls is full, and nothing is left after it.
+/// Every batch is full here, which must not be mistaken for a backlog.
 #[test]
-fn one_that_keeps_up_tails_also_under_load() {
-    let log = log();
-    let hub = hub(&log);
+fn zero_lag_is_reported_as_tailing() {
+    let (_log, hub) = setup();
     let options = SubscribeOptions::new().max_batch_records(1);
-    let (id, _told) = receive(&hub, stream(1), options);
+    let (id, _rx) = subscribe_channel(&hub, stream(1), options);
     for n in 0..20_000 {
         hub.append(stream(1), &batch(n, 1, 20)).unwrap();
         let status = hub.status(&id).unwrap();
@@ -63,8 +62,8 @@ fn one_that_keeps_up_tails_also_under_load() {
 }
 
 #[test]
-fn two_thousand_that_ended_by_themselves_are_all_remembered() {
-    let log = log();
+fn terminated_statuses_are_retained() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
     let hub = hub(&log);
     for n in 0..2_000 {
@@ -76,32 +75,32 @@ fn two_thousand_that_ended_by_themselves_are_all_remembered() {
 }
 
 #[test]
-fn those_beyond_the_bound_are_forgotten_oldest_first_and_counted() {
-    let log = log();
+fn oldest_statuses_are_evicted_and_counted() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
-    for most in [0, 3] {
-        let hub = Hub::new(log.clone(), HubOptions::new().max_terminated(most)).unwrap();
+    for limit in [0, 3] {
+        let hub = Hub::new(log.clone(), HubOptions::new().max_terminated(limit)).unwrap();
         for n in 0..5 {
             let options = from_start().end(SeqId(1)).id(format!("{n}")).delivery(Delivery::Inline);
             hub.subscribe(stream(1), options, |_| Ok(())).unwrap();
         }
         let names: Vec<_> = hub.statuses().iter().map(|status| status.id.as_str().to_owned()).collect();
-        assert_eq!(names, ["2", "3", "4"][..most]);
-        assert_eq!(hub.evicted_statuses(), 5 - most as u64);
+        assert_eq!(names, ["2", "3", "4"][..limit]);
+        assert_eq!(hub.evicted_statuses(), 5 - limit as u64);
     }
-    let refused = Hub::new(log, HubOptions::new().max_terminated(usize::MAX));
-    assert!(matches!(refused, Err(Error::OutOfRange { .. })), "{refused:?}");
+    let result = Hub::new(log, HubOptions::new().max_terminated(usize::MAX));
+    assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
 }
 
 #[test]
-fn one_that_is_unsubscribed_after_its_end_takes_no_place_of_others() {
-    let log = log();
+fn unsubscribed_status_does_not_count_towards_limit() {
+    let log = memory_log();
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
     let hub = Hub::new(log, HubOptions::new().max_terminated(2)).unwrap();
-    for name in ["gone", "kept", "kept too"] {
+    for name in ["removed", "kept", "kept too"] {
         let options = from_start().end(SeqId(1)).id(name).delivery(Delivery::Inline);
         let id = hub.subscribe(stream(1), options, |_| Ok(())).unwrap();
-        if name == "gone" {
+        if name == "removed" {
             hub.unsubscribe(&id);
         }
     }
@@ -109,22 +108,105 @@ fn one_that_is_unsubscribed_after_its_end_takes_no_place_of_others() {
 }
 
 #[test]
-fn a_generated_name_is_of_one_subscription_only_also_of_another_process() {
+fn generated_ids_differ_between_hubs() {
     let name = || {
         let hub = hub(&open(&buffered(), &MemoryStorage::with_system_clock()));
-        let (id, _told) = receive(&hub, stream(1), SubscribeOptions::new());
+        let (id, _rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
         id
     };
-    // Each of these would be the first of its process.
+    // Each new hub simulates a new process, in which a counter would restart.
     assert_ne!(name(), name());
 }
 
 #[test]
-fn an_end_that_is_reached_while_nothing_comes_is_where_it_stands() {
-    let log = log();
-    let hub = hub(&log);
-    let (id, _told) = receive(&hub, stream(1), SubscribeOptions::new().end(SeqId(3)));
+fn position_stops_at_end_of_range() {
+    let (log, hub) = setup();
+    let (id, _rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new().end(SeqId(3)));
     log.append(stream(2), &batch(0, 9, 20)).unwrap();
-    until_state(&hub, &id, SubscriptionState::Ended);
+    wait_for_state(&hub, &id, SubscriptionState::Ended);
     assert_eq!(hub.status(&id).unwrap().seq_id, SeqId(3));
+}
+
+#[test]
+fn status_reports_position_and_lag() {
+    let log = memory_log();
+    log.append(stream(2), &batch(0, 5, 100)).unwrap();
+    log.append(stream(1), &batch(5, 10, 100)).unwrap();
+    let hub = hub(&log);
+    let (entered_tx, entered_rx) = mpsc::channel();
+    let (release_tx, release_rx) = mpsc::channel::<()>();
+    let options = SubscribeOptions::new().start(Start::After(SeqId(7))).max_batch_records(3).id("status");
+    let id = hub
+        .subscribe(stream(1), options, move |records| {
+            entered_tx.send(records.len())?;
+            release_rx.recv()?;
+            Ok(())
+        })
+        .unwrap();
+    entered_rx.recv().unwrap();
+    let status = hub.status(&id).unwrap();
+    assert_eq!(status.state, SubscriptionState::Backfilling);
+    assert_eq!((status.seq_id.0, status.log_offset.0), (7, 2));
+    assert_eq!((status.lag_records, status.delivered), (8, 0));
+    release_tx.send(()).unwrap();
+    entered_rx.recv().unwrap();
+    let status = hub.status(&id).unwrap();
+    assert_eq!((status.seq_id.0, status.log_offset.0), (10, 5));
+    assert_eq!((status.lag_records, status.delivered), (5, 3));
+    release_tx.send(()).unwrap();
+    release_tx.send(()).unwrap();
+    wait_for_state(&hub, &id, SubscriptionState::Tailing);
+    let status = hub.status(&id).unwrap();
+    assert_eq!((status.seq_id.0, status.log_offset.0, status.lag_records), (15, 10, 0));
+    assert_eq!((status.failures, status.last_error), (0, None));
+    assert!(hub.status(&"unknown".into()).is_none());
+}
+
+#[test]
+fn lag_is_limited_to_range() {
+    let log = memory_log();
+    for n in 0..10 {
+        log.append(stream(n % 2), &batch(0, 2, 100)).unwrap();
+    }
+    let hub = hub(&log);
+    let always_fail = |_: &[Record]| Err("injected".into());
+    // Stream 1 has the SeqIds 3, 4, 7, 8, 11, 12, 15, 16, 19, 20.
+    for (start, end, lag) in [(0, 12, 6), (3, 11, 4), (4, 14, 4), (0, 2, 0), (8, 20, 6), (12, 100, 4)] {
+        let options =
+            SubscribeOptions::new().start(SeqId(start)).end(SeqId(end)).initial_backoff(Duration::MAX);
+        let id = hub.subscribe(stream(1), options.max_backoff(Duration::MAX), always_fail).unwrap();
+        assert_eq!(hub.status(&id).unwrap().lag_records, lag, "SeqIds {} to {end}", start + 1);
+    }
+}
+
+#[test]
+fn id_is_reserved_until_termination() {
+    let (log, hub) = setup();
+    let options = || SubscribeOptions::new().id("one");
+    let (id, rx) = subscribe_channel(&hub, stream(1), options());
+    let error = hub.subscribe(stream(2), options(), noop).unwrap_err();
+    assert!(error.to_string().contains("\"one\""), "{error}");
+    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+    assert_eq!(recv_seq_ids(&rx, 1), [1]);
+    hub.unsubscribe(&id);
+    let (id, _rx) = subscribe_channel(&hub, stream(1), options().start(Start::After(SeqId(0))).end(SeqId(1)));
+    wait_for_state(&hub, &id, SubscriptionState::Ended);
+    // The ID of a terminated subscription can be reused.
+    let (_, rx) = subscribe_channel(&hub, stream(1), options());
+    log.append(stream(1), &batch(1, 1, 20)).unwrap();
+    assert_eq!(recv_seq_ids(&rx, 1), [2]);
+    assert_eq!(hub.statuses().len(), 1);
+}
+
+#[test]
+fn generated_ids_are_unique() {
+    let (_log, hub) = setup();
+    for k in 0..8 {
+        let (_id, _) =
+            subscribe_channel(&hub, stream(1), SubscribeOptions::new().id(format!("subscription-{k}")));
+    }
+    let (a, _) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
+    let (b, _) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
+    assert_ne!(a, b);
+    assert_eq!(hub.statuses().len(), 10);
 }

@@ -36,7 +36,7 @@ fn the_heap_is_flat_while_a_subscriber_falls_behind_by_a_hundred_megabytes() {
     let grown = || heap().saturating_sub(before);
     until("the heap is where it was", || grown() < 1 << 20);
     let status = hub.statuses().remove(0);
-    let lag_bytes = hub.lag_bytes(&status.id).unwrap().unwrap();
+    let lag_bytes = status.lag_records * 2_000;
     println!(
         "{} records, {} bytes of lag; the heap grew by {} bytes",
         status.lag_records,

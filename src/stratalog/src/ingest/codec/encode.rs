@@ -1,46 +1,48 @@
-//! From a record to bytes.
+//! Record encoding.
 //!
-//! Measuring comes first and checks every limit; writing cannot fail after it.
+//! A first pass computes the size and checks all limits, so that writing cannot fail partway through.
+
+use byteorder::{ByteOrder, LittleEndian};
 
 use super::{
     EncodeError, HEADER_BYTES, MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES, MAX_PAYLOAD_BYTES,
-    RECORD_VERSION, encoding_code, flag, tag,
+    RECORD_VERSION, flag, tag,
 };
 use crate::ingest::record::{
-    EmbeddingRef, Metadata, MetadataValue, OperationRecord, OperationRef, SparseVector,
+    EmbeddingRef, Encoding, Metadata, MetadataValue, OperationRecord, OperationRef, SparseVector,
 };
 
 impl OperationRecord {
-    /// Appends the record's bytes to `out`.
+    /// Appends the encoded record to `out`.
     ///
     /// # Errors
-    /// [`EncodeError::Limit`] if a part is too large, [`EncodeError::Encoding`] if the encoding
-    /// is not the embedding's. `out` is as it was then.
+    /// Returns [`EncodeError::Limit`] if a size limit is exceeded, or [`EncodeError::Encoding`] if the
+    /// encoding does not match the embedding. On error, `out` is unchanged.
     pub fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         OperationRef::from(self).encode_into(out)
     }
 
-    /// The bytes that [`encode_into`](OperationRecord::encode_into) would append.
+    /// Returns the size of the encoded record, in bytes.
     ///
     /// # Errors
-    /// As [`encode_into`](OperationRecord::encode_into).
+    /// See [`encode_into`](OperationRecord::encode_into).
     pub fn encoded_bytes(&self) -> Result<usize, EncodeError> {
-        Sizes::of(&self.into()).map(|sizes| sizes.payload as usize)
+        Sizes::measure(&self.into()).map(|sizes| sizes.payload as usize)
     }
 }
 
 impl OperationRef<'_> {
-    /// Appends the record's bytes to `out`: the same bytes as those of the [`OperationRecord`] with these parts.
+    /// Appends the encoded record to `out`. The output matches that of the equivalent [`OperationRecord`].
     ///
     /// # Errors
-    /// As [`OperationRecord::encode_into`].
+    /// See [`OperationRecord::encode_into`].
     pub fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), EncodeError> {
-        let sizes = Sizes::of(self)?;
+        let sizes = Sizes::measure(self)?;
         out.reserve(sizes.payload as usize);
         self.put_header(&sizes, out);
         match self.embedding {
-            Some(EmbeddingRef::F32(values)) => put_all(out, values, |x| x.to_le_bytes()),
-            Some(EmbeddingRef::I32(values)) => put_all(out, values, |x| x.to_le_bytes()),
+            Some(EmbeddingRef::F32(values)) => put_slice(out, values, LittleEndian::write_f32_into),
+            Some(EmbeddingRef::I32(values)) => put_slice(out, values, LittleEndian::write_i32_into),
             None => {}
         }
         out.extend_from_slice(self.id.as_bytes());
@@ -53,7 +55,7 @@ impl OperationRef<'_> {
         Ok(())
     }
 
-    /// Refuses an encoding that is not the embedding's.
+    /// Checks that `encoding` matches the embedding, if there is one.
     pub(in crate::ingest) fn check_encoding(&self) -> Result<(), EncodeError> {
         match self.embedding.map(|embedding| embedding.encoding()) {
             Some(expected) if self.encoding != Some(expected) => {
@@ -73,7 +75,11 @@ impl OperationRef<'_> {
         ] {
             flags |= if present { bit } else { 0 };
         }
-        let encoding = encoding_code(self.encoding);
+        let encoding = match self.encoding {
+            None => 0,
+            Some(Encoding::Float32) => 1,
+            Some(Encoding::Int32) => 2,
+        };
         out.extend_from_slice(&[RECORD_VERSION, self.operation.code(), encoding, flags]);
         for size in [sizes.id, sizes.dimensions, sizes.document, sizes.uri, sizes.metadata] {
             put_len(out, size as usize);
@@ -81,8 +87,7 @@ impl OperationRef<'_> {
     }
 }
 
-/// The sizes of a record's parts. Each fits `u32`, as their sum is at most
-/// [`MAX_PAYLOAD_BYTES`].
+/// The sizes of a record's fields. Each fits in a `u32`, since the total is at most [`MAX_PAYLOAD_BYTES`].
 struct Sizes {
     id: u64,
     dimensions: u64,
@@ -93,15 +98,15 @@ struct Sizes {
 }
 
 impl Sizes {
-    fn of(record: &OperationRef<'_>) -> Result<Self, EncodeError> {
+    fn measure(record: &OperationRef<'_>) -> Result<Self, EncodeError> {
         record.check_encoding()?;
-        check("id bytes", record.id.len(), MAX_ID_BYTES)?;
-        let text = |text: Option<&str>| text.map_or(0, |text| text.len() as u64);
+        check_limit("id bytes", record.id.len() as u64, MAX_ID_BYTES)?;
+        let str_len = |text: Option<&str>| text.map_or(0, |text| text.len() as u64);
         let mut sizes = Sizes {
             id: record.id.len() as u64,
             dimensions: record.embedding.map_or(0, |embedding| embedding.dimensions()) as u64,
-            document: text(record.document),
-            uri: text(record.uri),
+            document: str_len(record.document),
+            uri: str_len(record.uri),
             metadata: record.metadata.map_or(Ok(0), metadata_bytes)?,
             payload: 0,
         };
@@ -113,17 +118,14 @@ impl Sizes {
             sizes.uri,
             sizes.metadata,
         ]);
-        check_u64("record bytes", sizes.payload, MAX_PAYLOAD_BYTES as u64)?;
+        check_limit("record bytes", sizes.payload, MAX_PAYLOAD_BYTES)?;
         Ok(sizes)
     }
 }
 
-fn check(what: &'static str, size: usize, limit: usize) -> Result<(), EncodeError> {
-    check_u64(what, size as u64, limit as u64)
-}
-
-fn check_u64(what: &'static str, size: u64, limit: u64) -> Result<(), EncodeError> {
-    if size <= limit { Ok(()) } else { Err(EncodeError::Limit { what, size, limit }) }
+fn check_limit(name: &'static str, size: u64, limit: usize) -> Result<(), EncodeError> {
+    let limit = limit as u64;
+    if size <= limit { Ok(()) } else { Err(EncodeError::Limit { name, size, limit }) }
 }
 
 fn sum(sizes: impl IntoIterator<Item = u64>) -> u64 {
@@ -131,10 +133,10 @@ fn sum(sizes: impl IntoIterator<Item = u64>) -> u64 {
 }
 
 fn metadata_bytes(metadata: &Metadata) -> Result<u64, EncodeError> {
-    check("metadata entries", metadata.len(), MAX_METADATA_ENTRIES)?;
+    check_limit("metadata entries", metadata.len() as u64, MAX_METADATA_ENTRIES)?;
     let mut bytes = 4u64;
     for (key, value) in metadata.iter() {
-        check("metadata key bytes", key.len(), MAX_KEY_BYTES)?;
+        check_limit("metadata key bytes", key.len() as u64, MAX_KEY_BYTES)?;
         bytes = sum([bytes, 3, key.len() as u64, value_bytes(value)]);
     }
     Ok(bytes)
@@ -147,25 +149,25 @@ fn value_bytes(value: &MetadataValue) -> u64 {
         MetadataValue::Str(text) => list(text.len(), 1),
         MetadataValue::Int(_) | MetadataValue::Float(_) => 8,
         MetadataValue::Bool(_) => 1,
-        MetadataValue::StrList(texts) => texts_bytes(texts).saturating_add(4),
+        MetadataValue::StrList(strings) => strings_bytes(strings).saturating_add(4),
         MetadataValue::IntList(values) => list(values.len(), 8),
         MetadataValue::FloatList(values) => list(values.len(), 8),
         MetadataValue::BoolList(values) => list(values.len(), 1),
         MetadataValue::SparseVector(vector) => {
-            let tokens = vector.tokens().map_or(0, texts_bytes);
+            let tokens = vector.tokens().map_or(0, strings_bytes);
             list(vector.indices().len(), 8).saturating_add(tokens)
         }
     }
 }
 
-fn texts_bytes(texts: &[String]) -> u64 {
-    sum(texts.iter().map(|text| (text.len() as u64).saturating_add(4)))
+fn strings_bytes(strings: &[String]) -> u64 {
+    sum(strings.iter().map(|text| (text.len() as u64).saturating_add(4)))
 }
 
 fn put_metadata(out: &mut Vec<u8>, metadata: &Metadata) {
     put_len(out, metadata.len());
     for (key, value) in metadata.iter() {
-        out.extend_from_slice(&(key.len() as u16).to_le_bytes());
+        put_number::<2, _>(out, key.len() as u16, LittleEndian::write_u16);
         out.push(value_tag(value));
         out.extend_from_slice(key.as_bytes());
         put_value(out, value);
@@ -193,21 +195,21 @@ fn value_tag(value: &MetadataValue) -> u8 {
 fn put_value(out: &mut Vec<u8>, value: &MetadataValue) {
     match value {
         MetadataValue::Null => {}
-        MetadataValue::Str(text) => put_text(out, text),
-        MetadataValue::Int(value) => out.extend_from_slice(&value.to_le_bytes()),
-        MetadataValue::Float(value) => out.extend_from_slice(&value.to_le_bytes()),
+        MetadataValue::Str(text) => put_str(out, text),
+        MetadataValue::Int(value) => put_number::<8, _>(out, *value, LittleEndian::write_i64),
+        MetadataValue::Float(value) => put_number::<8, _>(out, *value, LittleEndian::write_f64),
         MetadataValue::Bool(value) => out.push(u8::from(*value)),
-        MetadataValue::StrList(texts) => {
-            put_len(out, texts.len());
-            texts.iter().for_each(|text| put_text(out, text));
+        MetadataValue::StrList(strings) => {
+            put_len(out, strings.len());
+            strings.iter().for_each(|text| put_str(out, text));
         }
         MetadataValue::IntList(values) => {
             put_len(out, values.len());
-            put_all(out, values, |x| x.to_le_bytes());
+            put_slice(out, values, LittleEndian::write_i64_into);
         }
         MetadataValue::FloatList(values) => {
             put_len(out, values.len());
-            put_all(out, values, |x| x.to_le_bytes());
+            put_slice(out, values, LittleEndian::write_f64_into);
         }
         MetadataValue::BoolList(values) => {
             put_len(out, values.len());
@@ -219,26 +221,30 @@ fn put_value(out: &mut Vec<u8>, value: &MetadataValue) {
 
 fn put_sparse(out: &mut Vec<u8>, vector: &SparseVector) {
     put_len(out, vector.indices().len());
-    put_all(out, vector.indices(), |x| x.to_le_bytes());
-    put_all(out, vector.values(), |x| x.to_le_bytes());
-    vector.tokens().into_iter().flatten().for_each(|token| put_text(out, token));
+    put_slice(out, vector.indices(), LittleEndian::write_u32_into);
+    put_slice(out, vector.values(), LittleEndian::write_f32_into);
+    vector.tokens().into_iter().flatten().for_each(|token| put_str(out, token));
 }
 
-fn put_text(out: &mut Vec<u8>, text: &str) {
+fn put_str(out: &mut Vec<u8>, text: &str) {
     put_len(out, text.len());
     out.extend_from_slice(text.as_bytes());
 }
 
 fn put_len(out: &mut Vec<u8>, len: usize) {
-    out.extend_from_slice(&(len as u32).to_le_bytes());
+    put_number::<4, _>(out, len as u32, LittleEndian::write_u32);
 }
 
-/// Appends numbers in one block, which on a little-endian machine is one copy.
-fn put_all<T: Copy, const N: usize>(out: &mut Vec<u8>, values: &[T], bytes: impl Fn(T) -> [u8; N]) {
+fn put_number<const N: usize, T>(out: &mut Vec<u8>, value: T, write: impl Fn(&mut [u8], T)) {
+    const { assert!(N == size_of::<T>()) };
+    let mut buffer = [0; N];
+    write(&mut buffer, value);
+    out.extend_from_slice(&buffer);
+}
+
+/// Appends all values at once, which compiles to a bulk copy on little-endian targets.
+fn put_slice<T>(out: &mut Vec<u8>, values: &[T], write: impl Fn(&[T], &mut [u8])) {
     let start = out.len();
-    out.resize(start.saturating_add(values.len().saturating_mul(N)), 0);
-    let (chunks, _) = out.get_mut(start..).unwrap_or_default().as_chunks_mut::<N>();
-    for (chunk, value) in chunks.iter_mut().zip(values) {
-        *chunk = bytes(*value);
-    }
+    out.resize(start.saturating_add(size_of_val(values)), 0);
+    write(values, out.get_mut(start..).unwrap_or_default());
 }

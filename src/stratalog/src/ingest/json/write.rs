@@ -1,4 +1,4 @@
-//! From a record to a line of JSON.
+//! Serialization of records as JSON Lines.
 
 use std::io;
 
@@ -9,7 +9,9 @@ use crate::ingest::record::{
     Embedding, Encoding, Metadata, MetadataValue, OperationRecord, OperationRef, SparseVector,
 };
 
-/// Writes one line with its line end. Equal records make equal lines.
+/// Writes a record as one line of JSON, including the newline. The output is deterministic.
+///
+/// # Examples
 ///
 /// ```
 /// use stratalog::ingest::{Envelope, OperationRecord, write_line};
@@ -23,9 +25,9 @@ use crate::ingest::record::{
 /// ```
 ///
 /// # Errors
-/// What `out` returns; after that a part of the line may have been written. Of kind
-/// `InvalidInput`, with an [`EncodeError`](super::super::EncodeError) inside and nothing
-/// written, if the record's encoding is not its embedding's.
+/// Returns any error from `out`, in which case a partial line may have been written. If the encoding does not
+/// match the embedding, writes nothing and returns an [`io::ErrorKind::InvalidInput`] error that wraps an
+/// [`EncodeError`](crate::ingest::EncodeError).
 pub fn write_line<W: io::Write>(
     out: &mut W,
     envelope: Envelope<'_>,
@@ -34,33 +36,33 @@ pub fn write_line<W: io::Write>(
     let invalid = |error| io::Error::new(io::ErrorKind::InvalidInput, error);
     OperationRef::from(record).check_encoding().map_err(invalid)?;
     out.write_all(b"{")?;
-    optional(out, "collection", envelope.collection)?;
-    optional(out, "seq_id", envelope.seq_id)?;
-    optional(out, "log_offset", envelope.log_offset)?;
-    optional(out, "unix_micros", envelope.unix_micros)?;
-    field(out, "id", &record.id)?;
+    write_optional(out, "collection", envelope.collection)?;
+    write_optional(out, "seq_id", envelope.seq_id)?;
+    write_optional(out, "log_offset", envelope.log_offset)?;
+    write_optional(out, "unix_micros", envelope.unix_micros)?;
+    write_field(out, "id", &record.id)?;
     out.write_all(b",\"operation\":")?;
-    plain(out, record.operation.name())?;
-    // A list of numbers is an embedding of f32 where nothing else is said.
-    let named = match record.embedding {
+    write_json(out, record.operation.name())?;
+    // An embedding defaults to FLOAT32, so that encoding can be omitted.
+    let explicit_encoding = match record.embedding {
         Some(_) => record.encoding.filter(|encoding| *encoding == Encoding::Int32),
         None => record.encoding,
     };
-    if let Some(encoding) = named {
+    if let Some(encoding) = explicit_encoding {
         out.write_all(b",\"encoding\":")?;
-        plain(out, encoding.name())?;
+        write_json(out, encoding.name())?;
     }
     if let Some(embedding) = &record.embedding {
         out.write_all(b",\"embedding\":")?;
         match embedding {
-            Embedding::F32(values) => list(out, values, |out, value| float(out, *value))?,
-            Embedding::I32(values) => list(out, values, plain)?,
+            Embedding::F32(values) => write_list(out, values, write_f32)?,
+            Embedding::I32(values) => write_list(out, values, write_json)?,
         }
     }
     for (name, text) in [("document", &record.document), ("uri", &record.uri)] {
         if let Some(text) = text {
             out.write_all(b",")?;
-            field(out, name, text)?;
+            write_field(out, name, text)?;
         }
     }
     if let Some(metadata) = &record.metadata {
@@ -72,9 +74,9 @@ pub fn write_line<W: io::Write>(
 
 fn write_metadata<W: io::Write>(out: &mut W, metadata: &Metadata) -> io::Result<()> {
     out.write_all(b"{")?;
-    for (at, (key, value)) in metadata.iter().enumerate() {
-        out.write_all(if at == 0 { b"" } else { b"," })?;
-        plain(out, key)?;
+    for (index, (key, value)) in metadata.iter().enumerate() {
+        out.write_all(if index == 0 { b"" } else { b"," })?;
+        write_json(out, key)?;
         out.write_all(b":")?;
         write_value(out, value)?;
     }
@@ -84,32 +86,32 @@ fn write_metadata<W: io::Write>(out: &mut W, metadata: &Metadata) -> io::Result<
 fn write_value<W: io::Write>(out: &mut W, value: &MetadataValue) -> io::Result<()> {
     match value {
         MetadataValue::Null => out.write_all(b"null"),
-        MetadataValue::Str(text) => plain(out, text),
-        MetadataValue::Int(value) => plain(out, value),
-        MetadataValue::Float(value) => double(out, value),
-        MetadataValue::Bool(value) => plain(out, value),
-        MetadataValue::StrList(values) => typed_list(out, "string_list", values, plain),
-        MetadataValue::IntList(values) => typed_list(out, "int_list", values, plain),
-        MetadataValue::FloatList(values) => typed_list(out, "float_list", values, double),
-        MetadataValue::BoolList(values) => typed_list(out, "bool_list", values, plain),
+        MetadataValue::Str(text) => write_json(out, text),
+        MetadataValue::Int(value) => write_json(out, value),
+        MetadataValue::Float(value) => write_f64(out, value),
+        MetadataValue::Bool(value) => write_json(out, value),
+        MetadataValue::StrList(values) => write_typed_list(out, "string_list", values, write_json),
+        MetadataValue::IntList(values) => write_typed_list(out, "int_list", values, write_json),
+        MetadataValue::FloatList(values) => write_typed_list(out, "float_list", values, write_f64),
+        MetadataValue::BoolList(values) => write_typed_list(out, "bool_list", values, write_json),
         MetadataValue::SparseVector(vector) => write_sparse(out, vector),
     }
 }
 
 fn write_sparse<W: io::Write>(out: &mut W, vector: &SparseVector) -> io::Result<()> {
     out.write_all(br##"{"#type":"sparse_vector","indices":"##)?;
-    list(out, vector.indices(), plain)?;
+    write_list(out, vector.indices(), write_json)?;
     out.write_all(b",\"values\":")?;
-    list(out, vector.values(), |out, value| float(out, *value))?;
+    write_list(out, vector.values(), write_f32)?;
     if let Some(tokens) = vector.tokens() {
         out.write_all(b",\"tokens\":")?;
-        list(out, tokens, plain)?;
+        write_list(out, tokens, write_json)?;
     }
     out.write_all(b"}")
 }
 
-/// A list says its type by its elements; where it has none, by its name.
-fn typed_list<W: io::Write, T>(
+/// Writes a metadata list. An empty list needs a tag, since its type cannot be inferred from the elements.
+fn write_typed_list<W: io::Write, T>(
     out: &mut W,
     kind: &str,
     values: &[T],
@@ -118,17 +120,17 @@ fn typed_list<W: io::Write, T>(
     if values.is_empty() {
         return write!(out, r##"{{"#type":"{kind}","values":[]}}"##);
     }
-    list(out, values, write)
+    write_list(out, values, write)
 }
 
-fn list<W: io::Write, T>(
+fn write_list<W: io::Write, T>(
     out: &mut W,
     values: &[T],
     write: impl Fn(&mut W, &T) -> io::Result<()>,
 ) -> io::Result<()> {
     out.write_all(b"[")?;
-    for (at, value) in values.iter().enumerate() {
-        if at > 0 {
+    for (index, value) in values.iter().enumerate() {
+        if index > 0 {
             out.write_all(b",")?;
         }
         write(out, value)?;
@@ -136,38 +138,33 @@ fn list<W: io::Write, T>(
     out.write_all(b"]")
 }
 
-fn float<W: io::Write>(out: &mut W, value: f32) -> io::Result<()> {
+fn write_f32<W: io::Write>(out: &mut W, value: &f32) -> io::Result<()> {
     match value.is_finite() {
-        true => plain(out, &value),
+        true => write_json(out, value),
         false => write!(out, r##"{{"#type":"f32_bits","bits":"{:08x}"}}"##, value.to_bits()),
     }
 }
 
-fn double<W: io::Write>(out: &mut W, value: &f64) -> io::Result<()> {
+fn write_f64<W: io::Write>(out: &mut W, value: &f64) -> io::Result<()> {
     match value.is_finite() {
-        true => plain(out, value),
+        true => write_json(out, value),
         false => write!(out, r##"{{"#type":"f64_bits","bits":"{:016x}"}}"##, value.to_bits()),
     }
 }
 
-fn optional<W: io::Write, T: Serialize>(out: &mut W, name: &str, value: Option<T>) -> io::Result<()> {
-    match value {
-        Some(value) => {
-            field(out, name, &value)?;
-            out.write_all(b",")
-        }
-        None => Ok(()),
-    }
+fn write_optional<W: io::Write, T: Serialize>(out: &mut W, name: &str, value: Option<T>) -> io::Result<()> {
+    let Some(value) = value else { return Ok(()) };
+    write_field(out, name, &value)?;
+    out.write_all(b",")
 }
 
-fn field<W: io::Write, T: Serialize + ?Sized>(out: &mut W, name: &str, value: &T) -> io::Result<()> {
-    plain(out, name)?;
+fn write_field<W: io::Write, T: Serialize + ?Sized>(out: &mut W, name: &str, value: &T) -> io::Result<()> {
+    write_json(out, name)?;
     out.write_all(b":")?;
-    plain(out, value)
+    write_json(out, value)
 }
 
-/// A value for which JSON has a word. Finite floats come out as short as they read back, with
-/// a point or an exponent; integers without.
-fn plain<W: io::Write, T: Serialize + ?Sized>(out: &mut W, value: &T) -> io::Result<()> {
+/// Writes a native JSON value. Floats always get a decimal point or exponent, so they parse back as floats.
+fn write_json<W: io::Write, T: Serialize + ?Sized>(out: &mut W, value: &T) -> io::Result<()> {
     serde_json::to_writer(out, value).map_err(io::Error::from)
 }

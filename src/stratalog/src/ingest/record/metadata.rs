@@ -1,16 +1,11 @@
-//! Keys and values of a record, in the order in which they were given.
+//! Record metadata and its value types.
 
-use std::fmt;
-
-use super::value::MetadataValue;
-
-/// Keys and values in the order in which they were given. No key occurs twice.
+/// A map from unique keys to values that preserves insertion order.
 ///
-/// Made for the small maps that records carry: [`get`](Metadata::get), [`set`](Metadata::set)
-/// and [`try_insert`](Metadata::try_insert) look at one key after the other. Make a large map
-/// at once, with `try_from(Vec<(String, MetadataValue)>)`.
+/// Lookups and insertions take linear time, which suits the small maps typical of records. To build a large
+/// map, use `TryFrom<Vec<(String, MetadataValue)>>`. Equality takes the order of entries into account.
 ///
-/// Two maps are equal if they hold the same entries in the same order, values by their bits.
+/// # Examples
 ///
 /// ```
 /// use stratalog::ingest::{Metadata, MetadataValue};
@@ -28,36 +23,36 @@ pub struct Metadata {
 }
 
 impl Metadata {
-    /// An empty map, which is not the same as none.
+    /// Creates an empty map.
     #[must_use]
     pub fn new() -> Self {
         Metadata::default()
     }
 
-    /// For entries whose keys are known to be different.
-    pub(in crate::ingest) fn from_unique(entries: Vec<(String, MetadataValue)>) -> Self {
+    /// Creates a map from entries whose keys are already known to be unique.
+    pub(in crate::ingest) fn from_entries_unchecked(entries: Vec<(String, MetadataValue)>) -> Self {
         Metadata { entries }
     }
 
-    /// The number of entries.
+    /// Returns the number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// True if there are no entries.
+    /// Returns `true` if the map has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// The value of a key.
+    /// Returns the value for `key`, if present.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&MetadataValue> {
         self.entries.iter().find(|(k, _)| k == key).map(|(_, value)| value)
     }
 
-    /// Puts an entry at the end or, if the key is there, replaces its value where it stands.
+    /// Appends an entry, or replaces the value in place if the key already exists.
     pub fn set(&mut self, key: impl Into<String>, value: impl Into<MetadataValue>) -> &mut Self {
         let (key, value) = (key.into(), value.into());
         match self.entries.iter_mut().find(|(k, _)| *k == key) {
@@ -67,10 +62,10 @@ impl Metadata {
         self
     }
 
-    /// Puts an entry at the end.
+    /// Appends an entry with a new key.
     ///
     /// # Errors
-    /// [`DuplicateKeyError`] if the key is there already; the map stays as it was.
+    /// Returns [`DuplicateKeyError`] and leaves the map unchanged if the key already exists.
     pub fn try_insert(
         &mut self,
         key: impl Into<String>,
@@ -84,7 +79,7 @@ impl Metadata {
         Ok(())
     }
 
-    /// The entries in their order.
+    /// Returns an iterator over the entries in insertion order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &MetadataValue)> {
         self.entries.iter().map(|(key, value)| (key.as_str(), value))
     }
@@ -94,8 +89,9 @@ impl TryFrom<Vec<(String, MetadataValue)>> for Metadata {
     type Error = DuplicateKeyError;
 
     fn try_from(entries: Vec<(String, MetadataValue)>) -> Result<Self, Self::Error> {
-        let mut keys: Vec<_> = entries.iter().enumerate().map(|(at, (key, _))| (key.as_str(), at)).collect();
-        match repeated_key(&mut keys).and_then(|at| entries.get(at)) {
+        let mut keys: Vec<_> =
+            entries.iter().enumerate().map(|(index, (key, _))| (key.as_str(), index)).collect();
+        match find_duplicate_key(&mut keys).and_then(|index| entries.get(index)) {
             Some((key, _)) => Err(DuplicateKeyError { key: key.clone() }),
             None => Ok(Metadata { entries }),
         }
@@ -111,36 +107,221 @@ impl IntoIterator for Metadata {
     }
 }
 
-/// Up to here, comparing every key with every other is cheaper than sorting, and the codec
-/// needs no heap.
-pub(in crate::ingest) const FEW_KEYS: usize = 16;
+/// Up to this many keys, comparing all pairs is faster than sorting, and the decoder does not allocate.
+pub(in crate::ingest) const MAX_LINEAR_SCAN_KEYS: usize = 16;
 
-/// The number beside a key that has occurred before, if there is one. Reorders what it is given.
-pub(in crate::ingest) fn repeated_key<K: Ord>(keys: &mut [(K, usize)]) -> Option<usize> {
-    if keys.len() <= FEW_KEYS {
-        let repeated =
-            |(at, (key, _)): &(usize, &(K, usize))| keys.iter().take(*at).any(|(earlier, _)| earlier == key);
-        return keys.iter().enumerate().find(repeated).map(|(_, (_, number))| *number);
+/// Returns the position of a duplicate among `(key, position)` pairs. May reorder the slice.
+pub(in crate::ingest) fn find_duplicate_key<K: Ord>(keys: &mut [(K, usize)]) -> Option<usize> {
+    if keys.len() <= MAX_LINEAR_SCAN_KEYS {
+        let is_duplicate = |(index, (key, _)): &(usize, &(K, usize))| {
+            keys.iter().take(*index).any(|(earlier, _)| earlier == key)
+        };
+        return keys.iter().enumerate().find(is_duplicate).map(|(_, (_, position))| *position);
     }
     keys.sort_unstable();
-    keys.windows(2).find_map(|pair| match pair {
-        [(first, _), (second, number)] if first == second => Some(*number),
-        _ => None,
-    })
+    keys.array_windows().find(|[(a, _), (b, _)]| a == b).map(|[_, (_, position)]| *position)
 }
 
-/// A key was given twice.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The error returned when a metadata key occurs more than once.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("duplicate metadata key {key:?}")]
 #[non_exhaustive]
 pub struct DuplicateKeyError {
-    /// The key.
+    /// The duplicated key.
     pub key: String,
 }
 
-impl fmt::Display for DuplicateKeyError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "metadata: expected every key once, found {:?} twice", self.key)
+/// A metadata value.
+///
+/// Values of different variants are never equal, even `Int(1)` and `Float(1.0)` or two empty lists. Floats
+/// are compared bitwise, so NaNs with the same bits are equal and `-0.0` differs from `0.0`.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub enum MetadataValue {
+    /// Removes the key when used in an update.
+    Null,
+    /// A string, which may contain NUL characters.
+    Str(String),
+    /// An integer.
+    Int(i64),
+    /// A float.
+    Float(f64),
+    /// A boolean.
+    Bool(bool),
+    /// A list of strings.
+    StrList(Vec<String>),
+    /// A list of integers.
+    IntList(Vec<i64>),
+    /// A list of floats.
+    FloatList(Vec<f64>),
+    /// A list of booleans.
+    BoolList(Vec<bool>),
+    /// A sparse vector.
+    SparseVector(SparseVector),
+}
+
+impl PartialEq for MetadataValue {
+    fn eq(&self, other: &Self) -> bool {
+        use MetadataValue::*;
+        match (self, other) {
+            (Null, Null) => true,
+            (Str(a), Str(b)) => a == b,
+            (Int(a), Int(b)) => a == b,
+            (Float(a), Float(b)) => a.to_bits() == b.to_bits(),
+            (Bool(a), Bool(b)) => a == b,
+            (StrList(a), StrList(b)) => a == b,
+            (IntList(a), IntList(b)) => a == b,
+            (FloatList(a), FloatList(b)) => f64_bits_eq(a, b),
+            (BoolList(a), BoolList(b)) => a == b,
+            (SparseVector(a), SparseVector(b)) => a == b,
+            _ => false,
+        }
     }
 }
 
-impl std::error::Error for DuplicateKeyError {}
+impl Eq for MetadataValue {}
+
+macro_rules! value_from {
+    ($($source:ty => $variant:ident),* $(,)?) => {$(
+        impl From<$source> for MetadataValue {
+            fn from(value: $source) -> Self {
+                MetadataValue::$variant(value.into())
+            }
+        }
+    )*};
+}
+
+value_from!(
+    &str => Str, String => Str, i64 => Int, i32 => Int, u32 => Int, f64 => Float, bool => Bool,
+    Vec<String> => StrList, Vec<i64> => IntList, Vec<f64> => FloatList, Vec<bool> => BoolList,
+    SparseVector => SparseVector,
+);
+
+impl From<&[&str]> for MetadataValue {
+    fn from(values: &[&str]) -> Self {
+        MetadataValue::StrList(values.iter().map(|text| (*text).to_owned()).collect())
+    }
+}
+
+/// A vector stored as the indices and values of its nonzero elements.
+///
+/// Indices are strictly ascending. Each has one value and, if the vector has tokens, one token. Values are
+/// compared bitwise.
+#[derive(Debug, Clone)]
+pub struct SparseVector {
+    indices: Vec<u32>,
+    values: Vec<f32>,
+    tokens: Option<Vec<String>>,
+}
+
+impl SparseVector {
+    /// Creates a sparse vector without tokens.
+    ///
+    /// # Errors
+    /// See [`from_parts`](Self::from_parts).
+    pub fn new(indices: Vec<u32>, values: Vec<f32>) -> Result<Self, SparseVectorError> {
+        Self::from_parts(indices, values, None)
+    }
+
+    /// Creates a sparse vector with a token for each index.
+    ///
+    /// # Errors
+    /// See [`from_parts`](Self::from_parts).
+    pub fn with_tokens(
+        indices: Vec<u32>,
+        values: Vec<f32>,
+        tokens: Vec<String>,
+    ) -> Result<Self, SparseVectorError> {
+        Self::from_parts(indices, values, Some(tokens))
+    }
+
+    /// Creates a sparse vector with optional tokens.
+    ///
+    /// # Errors
+    /// Fails if the lengths differ or the indices are not strictly ascending.
+    pub fn from_parts(
+        indices: Vec<u32>,
+        values: Vec<f32>,
+        tokens: Option<Vec<String>>,
+    ) -> Result<Self, SparseVectorError> {
+        let count = indices.len();
+        for (part, len) in [("values", values.len()), ("tokens", tokens.as_ref().map_or(count, Vec::len))] {
+            if len != count {
+                return Err(SparseVectorError::Length { part, indices: count, found: len });
+            }
+        }
+        match indices.array_windows().find(|[first, second]| first >= second) {
+            Some([first, second]) => Err(SparseVectorError::Order { previous: *first, found: *second }),
+            None => Ok(SparseVector { indices, values, tokens }),
+        }
+    }
+
+    /// Creates a sparse vector from parts that have already been validated.
+    pub(in crate::ingest) fn from_parts_unchecked(
+        indices: Vec<u32>,
+        values: Vec<f32>,
+        tokens: Option<Vec<String>>,
+    ) -> Self {
+        SparseVector { indices, values, tokens }
+    }
+
+    /// Returns the indices, in ascending order.
+    #[must_use]
+    pub fn indices(&self) -> &[u32] {
+        &self.indices
+    }
+
+    /// Returns the value for each index.
+    #[must_use]
+    pub fn values(&self) -> &[f32] {
+        &self.values
+    }
+
+    /// Returns the token for each index, or `None` if the vector was created without tokens.
+    #[must_use]
+    pub fn tokens(&self) -> Option<&[String]> {
+        self.tokens.as_deref()
+    }
+}
+
+impl PartialEq for SparseVector {
+    fn eq(&self, other: &Self) -> bool {
+        self.indices == other.indices
+            && f32_bits_eq(&self.values, &other.values)
+            && self.tokens == other.tokens
+    }
+}
+
+impl Eq for SparseVector {}
+
+/// The error returned when constructing an invalid [`SparseVector`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum SparseVectorError {
+    /// The number of values or tokens differs from the number of indices.
+    #[error("sparse vector: expected {indices} {part} (one per index), found {found}")]
+    Length {
+        /// Either `"values"` or `"tokens"`.
+        part: &'static str,
+        /// The number of indices.
+        indices: usize,
+        /// The number of values or tokens.
+        found: usize,
+    },
+    /// The indices are not strictly ascending.
+    #[error("sparse vector: expected an index above {previous}, found {found}")]
+    Order {
+        /// The preceding index.
+        previous: u32,
+        /// The out-of-order index.
+        found: u32,
+    },
+}
+
+pub(super) fn f32_bits_eq(a: &[f32], b: &[f32]) -> bool {
+    a.iter().map(|x| x.to_bits()).eq(b.iter().map(|x| x.to_bits()))
+}
+
+fn f64_bits_eq(a: &[f64], b: &[f64]) -> bool {
+    a.iter().map(|x| x.to_bits()).eq(b.iter().map(|x| x.to_bits()))
+}

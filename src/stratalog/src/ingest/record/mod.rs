@@ -1,50 +1,46 @@
-//! One change to one record of a collection.
+//! Operation records, each of which describes one change to a collection.
 
-mod borrowed;
 mod metadata;
-mod value;
 
-pub use borrowed::{EmbeddingRef, OperationRef};
-pub use metadata::{DuplicateKeyError, Metadata};
-pub(super) use metadata::{FEW_KEYS, repeated_key};
-pub use value::{MetadataValue, SparseVector, SparseVectorError};
+pub use metadata::{DuplicateKeyError, Metadata, MetadataValue, SparseVector, SparseVectorError};
+pub(super) use metadata::{MAX_LINEAR_SCAN_KEYS, find_duplicate_key};
 
 use std::fmt;
 
-/// What a record does to its collection.
+/// The kind of change that a record makes. Corresponds to Chroma's `Operation`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Operation {
-    /// Adds a record; an id that exists already stays as it is.
+    /// Inserts a record. Has no effect if the ID already exists.
     Add = 0,
-    /// Changes a record; an unknown id is ignored.
+    /// Updates a record. Has no effect if the ID does not exist.
     Update = 1,
-    /// Adds or changes.
+    /// Inserts a record, or updates it if the ID already exists.
     Upsert = 2,
     /// Removes a record.
     Delete = 3,
-    /// Asks an attached function to go over what is there already.
+    /// Asks an attached function to process the collection's existing records.
     BackfillFn = 4,
 }
 
 impl Operation {
-    /// Every operation, in the order of their codes.
+    /// All operations, ordered by code.
     pub const ALL: [Operation; 5] =
         [Operation::Add, Operation::Update, Operation::Upsert, Operation::Delete, Operation::BackfillFn];
 
-    /// The number that stands for the operation in stored records.
+    /// Returns the numeric code used in the binary format.
     #[must_use]
     pub const fn code(self) -> u8 {
         self as u8
     }
 
-    /// The operation a number stands for.
+    /// Returns the operation with the given code, or `None` if the code is unknown.
     #[must_use]
     pub fn from_code(code: u8) -> Option<Self> {
         Self::ALL.get(usize::from(code)).copied()
     }
 
-    /// The name, as in `ADD` or `BACKFILL_FN`.
+    /// Returns the uppercase name, such as `ADD` or `BACKFILL_FN`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -56,7 +52,7 @@ impl Operation {
         }
     }
 
-    /// The operation of that [`name`](Operation::name); upper case only.
+    /// Parses a case-sensitive [`name`](Operation::name).
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|operation| operation.name() == name)
@@ -69,7 +65,7 @@ impl fmt::Display for Operation {
     }
 }
 
-/// How the numbers of an embedding are stored.
+/// The element type of an embedding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Encoding {
@@ -80,7 +76,7 @@ pub enum Encoding {
 }
 
 impl Encoding {
-    /// The name: `FLOAT32` or `INT32`.
+    /// Returns `FLOAT32` or `INT32`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -89,7 +85,7 @@ impl Encoding {
         }
     }
 
-    /// The encoding of that [`name`](Encoding::name); upper case only.
+    /// Parses a case-sensitive [`name`](Encoding::name).
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         [Encoding::Float32, Encoding::Int32].into_iter().find(|encoding| encoding.name() == name)
@@ -102,42 +98,36 @@ impl fmt::Display for Encoding {
     }
 }
 
-/// A vector. It may be empty.
+/// A dense vector, which may be empty.
 ///
-/// Equality is by bits: a NaN equals itself and no NaN of another payload, and -0.0 is not 0.0.
+/// Floats are compared bitwise, so NaNs with the same bits are equal and `-0.0` differs from `0.0`.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Embedding {
-    /// Of encoding [`Encoding::Float32`].
+    /// A vector with [`Encoding::Float32`].
     F32(Vec<f32>),
-    /// Of encoding [`Encoding::Int32`].
+    /// A vector with [`Encoding::Int32`].
     I32(Vec<i32>),
 }
 
 impl Embedding {
-    /// How many numbers it has.
+    /// Returns the number of elements.
     #[must_use]
     pub fn dimensions(&self) -> usize {
-        match self {
-            Embedding::F32(values) => values.len(),
-            Embedding::I32(values) => values.len(),
-        }
+        EmbeddingRef::from(self).dimensions()
     }
 
-    /// How its numbers are stored.
+    /// Returns the element type.
     #[must_use]
-    pub const fn encoding(&self) -> Encoding {
-        match self {
-            Embedding::F32(_) => Encoding::Float32,
-            Embedding::I32(_) => Encoding::Int32,
-        }
+    pub fn encoding(&self) -> Encoding {
+        EmbeddingRef::from(self).encoding()
     }
 }
 
 impl PartialEq for Embedding {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
-            (Embedding::F32(a), Embedding::F32(b)) => value::same_f32_bits(a, b),
+            (Embedding::F32(a), Embedding::F32(b)) => metadata::f32_bits_eq(a, b),
             (Embedding::I32(a), Embedding::I32(b)) => a == b,
             _ => false,
         }
@@ -170,15 +160,54 @@ macro_rules! embedding_from {
 
 embedding_from!(f32 => F32, i32 => I32);
 
-/// One change to one record of a collection.
+/// A borrowed [`Embedding`].
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub enum EmbeddingRef<'a> {
+    /// A vector with [`Encoding::Float32`].
+    F32(&'a [f32]),
+    /// A vector with [`Encoding::Int32`].
+    I32(&'a [i32]),
+}
+
+impl EmbeddingRef<'_> {
+    /// Returns the number of elements.
+    #[must_use]
+    pub fn dimensions(&self) -> usize {
+        match self {
+            EmbeddingRef::F32(values) => values.len(),
+            EmbeddingRef::I32(values) => values.len(),
+        }
+    }
+
+    /// Returns the element type.
+    #[must_use]
+    pub const fn encoding(&self) -> Encoding {
+        match self {
+            EmbeddingRef::F32(_) => Encoding::Float32,
+            EmbeddingRef::I32(_) => Encoding::Int32,
+        }
+    }
+}
+
+impl<'a> From<&'a Embedding> for EmbeddingRef<'a> {
+    fn from(embedding: &'a Embedding) -> Self {
+        match embedding {
+            Embedding::F32(values) => EmbeddingRef::F32(values),
+            Embedding::I32(values) => EmbeddingRef::I32(values),
+        }
+    }
+}
+
+/// A change to one record of a collection.
 ///
-/// `document` and `uri` are fields of their own, although other parts of a database carry them
-/// as the metadata keys `chroma:document` and `chroma:uri`, so that a reader gets at them
-/// without decoding the rest. A caller that speaks to such a part moves them; nothing here treats
-/// those keys in a special way.
+/// Chroma stores the document and URI under the metadata keys `chroma:document` and `chroma:uri`. Here they
+/// are separate fields, so that they can be read without decoding the metadata. Those keys get no special
+/// treatment, and callers must convert between the two representations.
 ///
-/// Absent metadata and empty metadata are different values. Equality is by bits, see
-/// [`Embedding`] and [`MetadataValue`].
+/// Absent metadata is distinct from empty metadata, and floats are compared bitwise.
+///
+/// # Examples
 ///
 /// ```
 /// use stratalog::ingest::{Encoding, OperationRecord};
@@ -188,26 +217,25 @@ embedding_from!(f32 => F32, i32 => I32);
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OperationRecord {
-    /// The record's name in its collection.
+    /// The record's ID within its collection.
     pub id: String,
-    /// What to do.
+    /// The kind of change.
     pub operation: Operation,
-    /// How the embedding is stored. Beside an embedding it must be that embedding's own, or
-    /// encoding the record fails. Producers also name an encoding where they send no embedding
-    /// (deletes, updates of metadata), and get it back.
+    /// The element type, which must match `embedding` if that is present. It is preserved even without an
+    /// embedding, because producers also set it on deletes and metadata updates.
     pub encoding: Option<Encoding>,
-    /// The vector.
+    /// The embedding vector.
     pub embedding: Option<Embedding>,
     /// The text that was embedded.
     pub document: Option<String>,
-    /// Where the embedded thing is to be found.
+    /// The location of the embedded content.
     pub uri: Option<String>,
-    /// Keys and values; on an update, [`MetadataValue::Null`] removes the key.
+    /// The metadata. In an update, [`MetadataValue::Null`] removes a key.
     pub metadata: Option<Metadata>,
 }
 
 impl OperationRecord {
-    /// A record with an id and nothing else.
+    /// Creates a record with all optional fields unset.
     #[must_use]
     pub fn new(operation: Operation, id: impl Into<String>) -> Self {
         OperationRecord {
@@ -221,31 +249,31 @@ impl OperationRecord {
         }
     }
 
-    /// An [`Operation::Add`].
+    /// Creates an [`Operation::Add`] record.
     #[must_use]
     pub fn add(id: impl Into<String>) -> Self {
         Self::new(Operation::Add, id)
     }
 
-    /// An [`Operation::Update`].
+    /// Creates an [`Operation::Update`] record.
     #[must_use]
     pub fn update(id: impl Into<String>) -> Self {
         Self::new(Operation::Update, id)
     }
 
-    /// An [`Operation::Upsert`].
+    /// Creates an [`Operation::Upsert`] record.
     #[must_use]
     pub fn upsert(id: impl Into<String>) -> Self {
         Self::new(Operation::Upsert, id)
     }
 
-    /// An [`Operation::Delete`].
+    /// Creates an [`Operation::Delete`] record.
     #[must_use]
     pub fn delete(id: impl Into<String>) -> Self {
         Self::new(Operation::Delete, id)
     }
 
-    /// With this embedding, and its encoding.
+    /// Sets the embedding and the matching encoding.
     #[must_use]
     pub fn embedding(mut self, embedding: impl Into<Embedding>) -> Self {
         let embedding = embedding.into();
@@ -254,39 +282,109 @@ impl OperationRecord {
         self
     }
 
-    /// With this encoding: for records that name one and have no embedding.
+    /// Sets the encoding. This is only useful for records without an embedding.
     #[must_use]
     pub fn encoding(mut self, encoding: Encoding) -> Self {
         self.encoding = Some(encoding);
         self
     }
 
-    /// With this document.
+    /// Sets the document.
     #[must_use]
     pub fn document(mut self, document: impl Into<String>) -> Self {
         self.document = Some(document.into());
         self
     }
 
-    /// With this uri.
+    /// Sets the URI.
     #[must_use]
     pub fn uri(mut self, uri: impl Into<String>) -> Self {
         self.uri = Some(uri.into());
         self
     }
 
-    /// With this metadata, in place of what was there.
+    /// Replaces the metadata.
     #[must_use]
     pub fn metadata(mut self, metadata: Metadata) -> Self {
         self.metadata = Some(metadata);
         self
     }
 
-    /// With one more metadata entry, or with the value of that key replaced; see
-    /// [`Metadata::set`].
+    /// Inserts or replaces one metadata entry. See [`Metadata::set`].
     #[must_use]
     pub fn metadata_entry(mut self, key: impl Into<String>, value: impl Into<MetadataValue>) -> Self {
         self.metadata.get_or_insert_default().set(key, value);
         self
+    }
+}
+
+/// A borrowed [`OperationRecord`], for encoding columnar data without an intermediate copy.
+///
+/// # Examples
+///
+/// ```
+/// use stratalog::Batch;
+/// use stratalog::ingest::{EmbeddingRef, Operation, OperationRecord, OperationRef};
+///
+/// let (ids, vectors) = (["a", "b"], [0.5f32, 1.0, -0.5, 2.0]);
+/// let mut batch = Batch::new();
+/// for (id, vector) in ids.iter().zip(vectors.chunks(2)) {
+///     let record = OperationRef::new(Operation::Upsert, id).embedding(EmbeddingRef::F32(vector));
+///     batch.try_push_with(|bytes| record.encode_into(bytes))?;
+/// }
+/// # let mut copied = Vec::new();
+/// # OperationRecord::upsert("b").embedding([-0.5f32, 2.0]).encode_into(&mut copied)?;
+/// # let mut borrowed = Vec::new();
+/// # let vector = EmbeddingRef::F32(&vectors[2..]);
+/// # OperationRef::new(Operation::Upsert, "b").embedding(vector).encode_into(&mut borrowed)?;
+/// # assert_eq!(borrowed, copied);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug, Clone, Copy)]
+pub struct OperationRef<'a> {
+    /// See [`OperationRecord::id`].
+    pub id: &'a str,
+    /// See [`OperationRecord::operation`].
+    pub operation: Operation,
+    /// See [`OperationRecord::encoding`].
+    pub encoding: Option<Encoding>,
+    /// See [`OperationRecord::embedding`].
+    pub embedding: Option<EmbeddingRef<'a>>,
+    /// See [`OperationRecord::document`].
+    pub document: Option<&'a str>,
+    /// See [`OperationRecord::uri`].
+    pub uri: Option<&'a str>,
+    /// See [`OperationRecord::metadata`].
+    pub metadata: Option<&'a Metadata>,
+}
+
+impl<'a> OperationRef<'a> {
+    /// Creates a record with all optional fields unset.
+    #[must_use]
+    pub fn new(operation: Operation, id: &'a str) -> Self {
+        let (encoding, embedding, document, uri, metadata) = Default::default();
+        OperationRef { id, operation, encoding, embedding, document, uri, metadata }
+    }
+
+    /// Sets the embedding and the matching encoding.
+    #[must_use]
+    pub fn embedding(mut self, embedding: EmbeddingRef<'a>) -> Self {
+        self.encoding = Some(embedding.encoding());
+        self.embedding = Some(embedding);
+        self
+    }
+}
+
+impl<'a> From<&'a OperationRecord> for OperationRef<'a> {
+    fn from(record: &'a OperationRecord) -> Self {
+        OperationRef {
+            id: &record.id,
+            operation: record.operation,
+            encoding: record.encoding,
+            embedding: record.embedding.as_ref().map(EmbeddingRef::from),
+            document: record.document.as_deref(),
+            uri: record.uri.as_deref(),
+            metadata: record.metadata.as_ref(),
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Any record at all.
+//! Record generators for property tests.
 
 use std::collections::BTreeSet;
 
@@ -8,23 +8,23 @@ use stratalog::ingest::{
     Embedding, Encoding, Metadata, MetadataValue, Operation, OperationRecord, SparseVector,
 };
 
-/// Up to so many of these.
+/// Generates a list of up to `max_len` elements.
 pub(super) fn list<T>(
     u: &mut Unstructured<'_>,
-    most: usize,
-    mut one: impl FnMut(&mut Unstructured<'_>) -> Result<T>,
+    max_len: usize,
+    mut generate: impl FnMut(&mut Unstructured<'_>) -> Result<T>,
 ) -> Result<Vec<T>> {
-    (0..u.int_in_range(0..=most)?).map(|_| one(u)).collect()
+    (0..u.int_in_range(0..=max_len)?).map(|_| generate(u)).collect()
 }
 
 fn option<T>(
     u: &mut Unstructured<'_>,
-    one: impl FnOnce(&mut Unstructured<'_>) -> Result<T>,
+    generate: impl FnOnce(&mut Unstructured<'_>) -> Result<T>,
 ) -> Result<Option<T>> {
-    if u.arbitrary()? { one(u).map(Some) } else { Ok(None) }
+    if u.arbitrary()? { generate(u).map(Some) } else { Ok(None) }
 }
 
-/// Any text: every character is possible, and those that need care are frequent.
+/// Generates a string, biased towards characters that need escaping.
 fn text(u: &mut Unstructured<'_>) -> Result<String> {
     let characters = list(u, 11, |u| match u.int_in_range(0..=7)? {
         0..=3 => u.arbitrary(),
@@ -34,10 +34,10 @@ fn text(u: &mut Unstructured<'_>) -> Result<String> {
     characters.map(String::from_iter)
 }
 
-/// Any bits; half of them make numbers of everyday size.
+/// Generates either a float of typical magnitude or an arbitrary bit pattern.
 fn float32(u: &mut Unstructured<'_>) -> Result<f32> {
-    let everyday = u.arbitrary()?;
-    if everyday { Ok(u.int_in_range(-1_000_000..=1_000_000)? as f32 / 1_000.0) } else { u.arbitrary() }
+    let typical = u.arbitrary()?;
+    if typical { Ok(u.int_in_range(-1_000_000..=1_000_000)? as f32 / 1_000.0) } else { u.arbitrary() }
 }
 
 fn float64(u: &mut Unstructured<'_>) -> Result<f64> {
@@ -85,7 +85,7 @@ fn metadata(u: &mut Unstructured<'_>) -> Result<Metadata> {
     Ok(metadata)
 }
 
-/// Any record that can be encoded.
+/// Generates a valid record.
 pub(super) fn record(u: &mut Unstructured<'_>) -> Result<OperationRecord> {
     let operation = *u.choose(&Operation::ALL)?;
     let embedding = option(u, embedding)?;

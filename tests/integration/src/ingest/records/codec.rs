@@ -1,9 +1,9 @@
-//! What is encoded is decoded, to the bit, and the layout does not move.
+//! Round trips, size limits and stability of the binary format.
 
 use arbtest::arbtest;
 use bytes::Bytes;
 
-use crate::ingest::records::{arbitrary, complete_record, f32s, traps};
+use crate::ingest::records::{arbitrary, complete_record, edge_cases, f32s};
 use stratalog::ingest::{
     EncodeError, Encoding, MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES, MAX_PAYLOAD_BYTES, Metadata,
     MetadataValue, Operation, OperationRecord, RecordView,
@@ -23,8 +23,7 @@ fn assert_round_trip(record: &OperationRecord, name: &str) {
     assert_eq!(encode(&view.to_record()), payload, "{name}");
 }
 
-/// `complete_record`, and with it every part of the layout. If this fails, records that were
-/// written before can't be read: a new layout needs a new version.
+/// The encoding of `complete_record`. Changing it breaks existing logs and requires a new format version.
 const GOLDEN: &str = "
     01 02 01 0f  04000000 03000000 04000000 09000000 e5000000
     0000803f 000020c0 00000000
@@ -49,36 +48,36 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_layout_is_the_golden_one() {
+fn encoding_matches_golden_bytes() {
     let golden: String = GOLDEN.split_whitespace().collect();
     assert_eq!(hex(&encode(&complete_record())), golden);
     assert_round_trip(&complete_record(), "complete");
 }
 
 #[test]
-fn the_smallest_record_is_its_header() {
+fn empty_record_is_header_only() {
     assert_eq!(hex(&encode(&OperationRecord::delete(""))), format!("0103{}", "00".repeat(22)));
 }
 
 #[test]
-fn every_trap_of_the_contract_round_trips() {
-    for (name, record) in traps() {
+fn edge_cases_round_trip() {
+    for (name, record) in edge_cases() {
         assert_round_trip(&record, name);
     }
 }
 
 #[test]
-fn different_traps_have_different_bytes() {
-    let traps = traps();
-    for (i, (a, x)) in traps.iter().enumerate() {
-        for (b, y) in traps.iter().take(i) {
+fn edge_cases_have_distinct_encodings() {
+    let edge_cases = edge_cases();
+    for (i, (a, x)) in edge_cases.iter().enumerate() {
+        for (b, y) in edge_cases.iter().take(i) {
             assert_ne!(encode(x), encode(y), "{a}, {b}");
         }
     }
 }
 
 #[test]
-fn a_view_gives_each_field_without_copying_the_large_ones() {
+fn view_accessors_do_not_copy() {
     let record = complete_record();
     let payload = encode(&record);
     let view = RecordView::decode(payload.clone()).unwrap();
@@ -90,12 +89,12 @@ fn a_view_gives_each_field_without_copying_the_large_ones() {
     assert_eq!(view.metadata(), record.metadata);
     assert_eq!(view.payload(), &payload);
 
-    let inside = payload.as_ptr_range();
+    let buffer = payload.as_ptr_range();
     let embedding = view.embedding().unwrap();
     assert_eq!(embedding.dimensions(), 3);
     assert_eq!(embedding.bytes(), embedding.as_bytes());
-    assert!(inside.contains(&embedding.bytes().as_ptr()));
-    assert!(inside.contains(&view.document_bytes().unwrap().as_ptr()));
+    assert!(buffer.contains(&embedding.bytes().as_ptr()));
+    assert!(buffer.contains(&view.document_bytes().unwrap().as_ptr()));
     assert_eq!(view.document_bytes().unwrap(), "text");
     assert!(embedding.f32s().unwrap().eq([1.0, -2.5, 0.0]));
     assert!(embedding.i32s().is_none());
@@ -103,7 +102,7 @@ fn a_view_gives_each_field_without_copying_the_large_ones() {
 }
 
 #[test]
-fn a_view_gives_metadata_value_by_value() {
+fn metadata_view_returns_typed_values() {
     let view = RecordView::decode(encode(&complete_record())).unwrap();
     let metadata = view.metadata_view().unwrap();
     assert_eq!((metadata.len(), metadata.is_empty()), (11, false));
@@ -122,7 +121,7 @@ fn a_view_gives_metadata_value_by_value() {
 }
 
 #[test]
-fn an_empty_embedding_and_document_are_there() {
+fn empty_embedding_and_document_are_present() {
     let record = OperationRecord::add("a").embedding(Vec::<i32>::new()).document("");
     let view = RecordView::decode(encode(&record)).unwrap();
     assert_eq!(view.embedding().unwrap().i32s().unwrap().len(), 0);
@@ -131,7 +130,7 @@ fn an_empty_embedding_and_document_are_there() {
 }
 
 #[test]
-fn the_embedding_stands_at_a_multiple_of_eight() {
+fn embedding_is_8_byte_aligned() {
     for id in ["", "a", "some longer id"] {
         let payload = encode(&OperationRecord::add(id).embedding([1.5f32]).document("odd"));
         let view = RecordView::decode(payload.clone()).unwrap();
@@ -141,28 +140,28 @@ fn the_embedding_stands_at_a_multiple_of_eight() {
 }
 
 #[test]
-fn what_is_encoded_follows_what_was_there() {
+fn encode_appends_to_buffer() {
     let mut out = b"before".to_vec();
     complete_record().encode_into(&mut out).unwrap();
     assert_eq!(out.strip_prefix(b"before").unwrap(), encode(&complete_record()));
 }
 
 #[test]
-fn what_is_over_a_limit_names_it_and_writes_nothing() {
+fn exceeding_limit_fails_without_writing() {
     let long = |bytes: usize| "x".repeat(bytes);
     let entries = |count: usize| {
         let list = (0..count).map(|i| (i.to_string(), MetadataValue::Null)).collect::<Vec<_>>();
         Metadata::try_from(list).unwrap()
     };
-    let at_the_limit = [
+    let at_limit = [
         OperationRecord::add(long(MAX_ID_BYTES)),
         OperationRecord::add("a").metadata_entry(long(MAX_KEY_BYTES), 1i64),
         OperationRecord::add("a").metadata(entries(MAX_METADATA_ENTRIES)),
     ];
-    for record in &at_the_limit {
+    for record in &at_limit {
         assert_round_trip(record, "at a limit");
     }
-    let over = [
+    let over_limit = [
         ("id bytes", MAX_ID_BYTES, OperationRecord::add(long(MAX_ID_BYTES + 1))),
         ("metadata key bytes", MAX_KEY_BYTES, {
             OperationRecord::add("a").metadata_entry(long(MAX_KEY_BYTES + 1), 1i64)
@@ -171,24 +170,24 @@ fn what_is_over_a_limit_names_it_and_writes_nothing() {
             OperationRecord::add("a").metadata(entries(MAX_METADATA_ENTRIES + 1))
         }),
     ];
-    for (name, most, record) in over {
+    for (name, limit, record) in over_limit {
         let mut out = vec![7];
         let error = record.encode_into(&mut out).unwrap_err();
-        let size = most as u64 + 1;
-        assert_eq!(error, EncodeError::Limit { what: name, size, limit: most as u64 });
+        let size = limit as u64 + 1;
+        assert_eq!(error, EncodeError::Limit { name, size, limit: limit as u64 });
         assert_eq!(out, [7], "{name}");
     }
 }
 
 #[test]
-fn a_record_over_256_mib_is_refused_before_anything_is_written() {
+fn record_over_256_mib_is_rejected() {
     let record = OperationRecord::add("").document("\0".repeat(MAX_PAYLOAD_BYTES));
     let error = record.encode_into(&mut Vec::new()).unwrap_err();
     assert_eq!(error.to_string(), "record bytes: expected at most 268435456, found 268435480");
 }
 
 #[test]
-fn an_encoding_that_is_not_the_embeddings_is_refused() {
+fn mismatched_encoding_is_rejected() {
     for found in [None, Some(Encoding::Int32)] {
         let mut record = OperationRecord::add("a").embedding(f32s(&[1]));
         record.encoding = found;

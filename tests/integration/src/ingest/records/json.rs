@@ -1,8 +1,8 @@
-//! What is written as a line is read back, to the bit.
+//! Round trips and output format of JSON Lines.
 
 use arbtest::arbtest;
 
-use crate::ingest::records::{arbitrary, complete_record, traps};
+use crate::ingest::records::{arbitrary, complete_record, edge_cases};
 use stratalog::ingest::{
     Embedding, Encoding, Envelope, JsonLine, MetadataValue, OperationRecord, parse_line, write_line,
 };
@@ -26,7 +26,7 @@ fn parse(text: &str) -> JsonLine {
     parse_line(text.as_bytes()).unwrap_or_else(|error| panic!("{error}\n{text}"))
 }
 
-/// The metadata value that `json` stands for.
+/// Parses `json` as a metadata value.
 fn value(json: &str) -> MetadataValue {
     let line = parse(&format!(r#"{{"id":"a","operation":"ADD","metadata":{{"k":{json}}}}}"#));
     line.record.metadata.unwrap().get("k").unwrap().clone()
@@ -41,14 +41,14 @@ fn embedding(json: &str) -> Vec<f32> {
 }
 
 #[test]
-fn every_trap_of_the_contract_round_trips() {
-    for (name, record) in traps() {
+fn edge_cases_round_trip() {
+    for (name, record) in edge_cases() {
         assert_round_trip(&record, name);
     }
 }
 
 #[test]
-fn a_line_has_one_form() {
+fn output_matches_golden_line() {
     let envelope =
         Envelope { collection: Some("c"), seq_id: Some(7), log_offset: Some(3), unix_micros: Some(-5) };
     let expected = concat!(
@@ -67,7 +67,7 @@ fn a_line_has_one_form() {
 }
 
 #[test]
-fn the_form_of_what_json_has_no_word_for() {
+fn special_values_are_tagged() {
     let special = OperationRecord::add("a")
         .embedding([f32::from_bits(0x7fc0_0001), 0.5])
         .metadata_entry("nan", f64::from_bits(0xfff8_0000_0000_0001))
@@ -84,13 +84,13 @@ fn the_form_of_what_json_has_no_word_for() {
     let expected = r#"{"id":"a","operation":"ADD","encoding":"INT32","embedding":[1,-2]}"#;
     assert_eq!(write(Envelope::default(), &integers).trim_end(), expected);
 
-    let named = OperationRecord::delete("a").encoding(Encoding::Float32);
+    let encoding_only = OperationRecord::delete("a").encoding(Encoding::Float32);
     let expected = r#"{"id":"a","operation":"DELETE","encoding":"FLOAT32"}"#;
-    assert_eq!(write(Envelope::default(), &named).trim_end(), expected);
+    assert_eq!(write(Envelope::default(), &encoding_only).trim_end(), expected);
 }
 
 #[test]
-fn a_line_as_others_write_it_is_read() {
+fn noncanonical_json_is_accepted() {
     let line = concat!(
         r#"  {"metadata": {"page": 3, "ok": true}, "document": "caf\u00e9 \ud83e\udd80", "#,
         r#""embedding": [ -0.0807226 , 6e-2,1, -2.32481e-08 ], "operation": "ADD", "id": "a" } "#,
@@ -106,7 +106,7 @@ fn a_line_as_others_write_it_is_read() {
 }
 
 #[test]
-fn null_is_absent_beside_metadata_values() {
+fn null_fields_are_treated_as_absent() {
     let line = concat!(
         r#"{"collection":null,"seq_id":null,"log_offset":null,"id":"a","operation":"DELETE","#,
         r#""encoding":null,"embedding":null,"document":null,"uri":null,"metadata":null}"#
@@ -117,13 +117,13 @@ fn null_is_absent_beside_metadata_values() {
 }
 
 #[test]
-fn f32_is_read_without_a_detour_through_f64() {
-    // Just above the middle between 1 and the next f32; rounded to f64 first, it is the middle,
-    // and would then go to the even neighbour, which is 1.
-    let above = "1.00000005960464477539062500000000000001";
-    assert_eq!(embedding(&format!("[{above}]")), [1.0 + f32::EPSILON]);
-    assert_eq!(above.parse::<f64>().unwrap() as f32, 1.0);
-    let sparse = format!(r##"{{"#type":"sparse_vector","indices":[1],"values":[{above}]}}"##);
+fn f32_is_not_rounded_twice() {
+    // This is just above the midpoint between 1 and the next f32. Parsing it as f64 would round it to the
+    // midpoint, and converting that to f32 would round down to 1.
+    let literal = "1.00000005960464477539062500000000000001";
+    assert_eq!(embedding(&format!("[{literal}]")), [1.0 + f32::EPSILON]);
+    assert_eq!(literal.parse::<f64>().unwrap() as f32, 1.0);
+    let sparse = format!(r##"{{"#type":"sparse_vector","indices":[1],"values":[{literal}]}}"##);
     let MetadataValue::SparseVector(sparse) = value(&sparse) else { panic!() };
     assert_eq!(sparse.values(), [1.0 + f32::EPSILON]);
 }
@@ -136,7 +136,7 @@ fn f64_is_read_exactly() {
 }
 
 #[test]
-fn ints_and_floats_are_distinguished_by_their_form() {
+fn number_syntax_determines_type() {
     assert_eq!(value("1"), 1i64.into());
     assert_eq!(value("1.0"), 1.0.into());
     assert_eq!(value("1e0"), 1.0.into());
@@ -156,7 +156,7 @@ fn typed_lists_may_have_elements() {
 }
 
 #[test]
-fn an_embedding_and_another_encoding_is_not_written() {
+fn mismatched_encoding_is_rejected() {
     let mut record = OperationRecord::add("a").embedding([1i32]);
     record.encoding = Some(Encoding::Float32);
     let mut out = Vec::new();

@@ -1,10 +1,10 @@
-//! Operation records as bytes and as JSON Lines: they come back bit for bit, and damage is refused.
+//! Tests for operation records and their binary and JSON Lines formats.
 
 mod arbitrary;
 mod codec;
-mod damage;
+mod codec_errors;
 mod json;
-mod json_refusals;
+mod json_errors;
 mod values;
 
 use stratalog::ingest::{Encoding, Metadata, MetadataValue, Operation, OperationRecord, SparseVector};
@@ -17,7 +17,7 @@ fn f64s(bits: &[u64]) -> Vec<f64> {
     bits.iter().copied().map(f64::from_bits).collect()
 }
 
-/// A record that has every field, and every type of value.
+/// Returns a record that uses every field and every metadata type.
 fn complete_record() -> OperationRecord {
     let sparse = SparseVector::new(vec![0, 7, u32::MAX], vec![0.5, -0.0, 2.0]).unwrap();
     let tokens = vec!["a".to_owned(), "ß".to_owned()];
@@ -42,11 +42,11 @@ fn complete_record() -> OperationRecord {
         .metadata(metadata)
 }
 
-/// One record for each trap that the contract names.
-fn traps() -> Vec<(&'static str, OperationRecord)> {
+/// Returns named records that a lossy format would fail to round-trip.
+fn edge_cases() -> Vec<(&'static str, OperationRecord)> {
     let record = || OperationRecord::add("a");
-    let with = |value: MetadataValue| record().metadata_entry("k", value);
-    let bool_beside_numbers = record()
+    let with_value = |value: MetadataValue| record().metadata_entry("k", value);
+    let bools_and_numbers = record()
         .metadata_entry("false", false)
         .metadata_entry("zero", 0i64)
         .metadata_entry("zero float", 0.0)
@@ -62,43 +62,43 @@ fn traps() -> Vec<(&'static str, OperationRecord)> {
         ("-0.0 in a vector", record().embedding([0.0f32, -0.0])),
         ("the smallest floats", record().embedding(f32s(&[1, 0x8000_0001, 0x007f_ffff]))),
         ("the largest floats", record().embedding([f32::MAX, f32::MIN])),
-        ("a NaN's payload in metadata", with(f64s(&[0x7ff8_0000_0000_0001])[0].into())),
-        ("NaNs in a list", with(f64s(&[0x7ff0_0000_0000_0001, 0xfff8_0000_0000_0002]).into())),
-        ("a NaN in a sparse vector", with(nan_sparse.into())),
-        ("-0.0 in metadata", with((-0.0).into())),
-        ("f64 beyond f32", with(vec![f64::MAX, f64::MIN_POSITIVE, 5e-324].into())),
+        ("a NaN's payload in metadata", with_value(f64s(&[0x7ff8_0000_0000_0001])[0].into())),
+        ("NaNs in a list", with_value(f64s(&[0x7ff0_0000_0000_0001, 0xfff8_0000_0000_0002]).into())),
+        ("a NaN in a sparse vector", with_value(nan_sparse.into())),
+        ("-0.0 in metadata", with_value((-0.0).into())),
+        ("f64 beyond f32", with_value(vec![f64::MAX, f64::MIN_POSITIVE, 5e-324].into())),
         ("\\0 in every string", {
             OperationRecord::add("\0a\0").document("\0").uri("\0").metadata_entry("\0", "\0")
         }),
         ("non-ASCII in every string", {
             OperationRecord::add("ключ").document("漢字\u{2028}").uri("é").metadata_entry("🦀", "\u{7f}")
         }),
-        ("i64::MIN and i64::MAX", with(vec![i64::MIN, i64::MAX].into())),
-        ("integers that f64 can't hold", with(((1i64 << 53) + 1).into())),
-        ("bool next to 0 and 1", bool_beside_numbers),
+        ("i64::MIN and i64::MAX", with_value(vec![i64::MIN, i64::MAX].into())),
+        ("integers that f64 can't hold", with_value(((1i64 << 53) + 1).into())),
+        ("bool next to 0 and 1", bools_and_numbers),
         ("a vector of INT32", record().embedding([i32::MIN, -1, 0, i32::MAX])),
         ("an empty vector of FLOAT32", record().embedding(Vec::<f32>::new())),
         ("an empty vector of INT32", record().embedding(Vec::<i32>::new())),
-        ("FLOAT32 named without a vector", OperationRecord::delete("a").encoding(Encoding::Float32)),
-        ("INT32 named without a vector", OperationRecord::update("a").encoding(Encoding::Int32)),
+        ("FLOAT32 without a vector", OperationRecord::delete("a").encoding(Encoding::Float32)),
+        ("INT32 without a vector", OperationRecord::update("a").encoding(Encoding::Int32)),
         ("no encoding", OperationRecord::delete("a")),
         ("an absent map", record()),
         ("an empty map", record().metadata(Metadata::new())),
         ("null: remove the key", OperationRecord::update("a").metadata_entry("k", MetadataValue::Null)),
-        ("an empty list of strings", with(Vec::<String>::new().into())),
-        ("an empty list of ints", with(Vec::<i64>::new().into())),
-        ("an empty list of floats", with(Vec::<f64>::new().into())),
-        ("an empty list of bools", with(Vec::<bool>::new().into())),
-        ("a sparse vector without tokens", with(no_tokens.into())),
-        ("a sparse vector with no tokens in it", with(empty_tokens.into())),
+        ("an empty list of strings", with_value(Vec::<String>::new().into())),
+        ("an empty list of ints", with_value(Vec::<i64>::new().into())),
+        ("an empty list of floats", with_value(Vec::<f64>::new().into())),
+        ("an empty list of bools", with_value(Vec::<bool>::new().into())),
+        ("a sparse vector without tokens", with_value(no_tokens.into())),
+        ("a sparse vector with an empty token list", with_value(empty_tokens.into())),
         ("BACKFILL_FN", OperationRecord::new(Operation::BackfillFn, "a")),
         ("an empty id", OperationRecord::upsert("")),
-        ("empty strings that are there", record().document("").uri("").metadata_entry("", "")),
-        ("keys that are not in order", record().metadata_entry("z", 1i64).metadata_entry("a", 2i64)),
-        ("keys that are fields elsewhere", {
+        ("empty strings", record().document("").uri("").metadata_entry("", "")),
+        ("unsorted keys", record().metadata_entry("z", 1i64).metadata_entry("a", 2i64)),
+        ("keys that match field names", {
             record().document("x").metadata_entry("chroma:document", "y").metadata_entry("id", "z")
         }),
-        ("text that looks like a tag", with(r##"{"#type":"f64_bits","bits":"0"}"##.into())),
+        ("text that looks like a tag", with_value(r##"{"#type":"f64_bits","bits":"0"}"##.into())),
         ("a key that looks like a tag", record().metadata_entry("#type", "sparse_vector")),
         ("every field", complete_record()),
     ]

@@ -1,11 +1,11 @@
-//! What a record is made of: equality by bits, the names of the contract, maps without a key twice.
+//! Equality, names and invariants of the record types.
 
 use stratalog::ingest::{
     Embedding, Encoding, Metadata, MetadataValue, Operation, OperationRecord, SparseVector, SparseVectorError,
 };
 
 #[test]
-fn codes_and_names_are_those_of_the_contract() {
+fn codes_and_names_are_stable() {
     let table = [(0, "ADD"), (1, "UPDATE"), (2, "UPSERT"), (3, "DELETE"), (4, "BACKFILL_FN")];
     for (code, name) in table {
         let operation = Operation::from_code(code).expect(name);
@@ -21,7 +21,7 @@ fn codes_and_names_are_those_of_the_contract() {
 }
 
 #[test]
-fn embeddings_are_equal_by_bits() {
+fn embeddings_compare_bitwise() {
     let quiet = f32::from_bits(0x7fc0_0000);
     let other = f32::from_bits(0x7fc0_0001);
     assert_eq!(Embedding::from([quiet]), Embedding::from([quiet]));
@@ -39,13 +39,13 @@ fn absent_and_empty_metadata_are_different() {
 }
 
 #[test]
-fn an_embedding_brings_its_encoding() {
+fn setting_embedding_sets_encoding() {
     assert_eq!(OperationRecord::add("a").embedding([1i32]).encoding, Some(Encoding::Int32));
     assert_eq!(OperationRecord::add("a").encoding, None);
 }
 
 #[test]
-fn values_are_equal_by_type_and_bits() {
+fn values_compare_by_type_and_bits() {
     let nan = |bits| MetadataValue::Float(f64::from_bits(bits));
     assert_eq!(nan(0x7ff8_0000_0000_0001), nan(0x7ff8_0000_0000_0001));
     assert_ne!(nan(0x7ff8_0000_0000_0001), nan(0x7ff8_0000_0000_0002));
@@ -72,10 +72,10 @@ fn values_are_equal_by_type_and_bits() {
 }
 
 #[test]
-fn a_sparse_vector_has_ascending_indices_and_parts_of_one_length() {
+fn sparse_vector_validates_order_and_lengths() {
     let order = |indices| SparseVector::new(indices, vec![0.5, 0.5]).unwrap_err();
-    assert_eq!(order(vec![4, 4]), SparseVectorError::Order { before: 4, found: 4 });
-    assert_eq!(order(vec![4, 3]), SparseVectorError::Order { before: 4, found: 3 });
+    assert_eq!(order(vec![4, 4]), SparseVectorError::Order { previous: 4, found: 4 });
+    assert_eq!(order(vec![4, 3]), SparseVectorError::Order { previous: 4, found: 3 });
     assert!(SparseVector::new(vec![0, u32::MAX], vec![0.5, 0.5]).is_ok());
 
     let error = SparseVector::new(vec![1], vec![]).unwrap_err();
@@ -95,7 +95,7 @@ fn entries(count: i64) -> Vec<(String, MetadataValue)> {
 }
 
 #[test]
-fn order_is_kept_and_a_second_key_is_refused_in_small_and_large_maps() {
+fn metadata_preserves_order_and_rejects_duplicates() {
     for count in [2, 16, 17, 20_000] {
         let mut list = entries(count);
         let map = Metadata::try_from(list.clone()).unwrap();
@@ -109,7 +109,7 @@ fn order_is_kept_and_a_second_key_is_refused_in_small_and_large_maps() {
 }
 
 #[test]
-fn maps_in_another_order_are_different() {
+fn metadata_equality_depends_on_order() {
     let (mut a, mut b) = (Metadata::new(), Metadata::new());
     a.set("x", 1i64).set("y", 2i64);
     b.set("y", 2i64).set("x", 1i64);
@@ -117,7 +117,7 @@ fn maps_in_another_order_are_different() {
 }
 
 #[test]
-fn a_refused_insert_changes_nothing() {
+fn failed_insert_leaves_map_unchanged() {
     let mut map = Metadata::new();
     map.try_insert("k", 1i64).unwrap();
     let before = map.clone();

@@ -1,54 +1,54 @@
-//! Lines that are no record are refused with what was expected, what was found, and where.
+//! The JSON parser rejects invalid lines with a precise message and column.
 
 use arbtest::arbtest;
 
 use crate::ingest::records::{arbitrary, complete_record};
 use stratalog::ingest::{Envelope, parse_line, write_line};
 
-fn refused(line: &[u8]) -> (Option<usize>, String) {
+fn parse_error(line: &[u8]) -> (Option<usize>, String) {
     let error = parse_line(line).expect_err(&String::from_utf8_lossy(line));
     (error.column(), error.to_string())
 }
 
-fn assert_refused(line: &str, column: usize, message: &str) {
-    assert_eq!(refused(line.as_bytes()), (Some(column), format!("column {column}: {message}")));
+fn assert_rejected(line: &str, column: usize, message: &str) {
+    assert_eq!(parse_error(line.as_bytes()), (Some(column), format!("column {column}: {message}")));
 }
 
-/// A line with this field beside those that must be there.
-fn with(field: &str) -> String {
+/// Returns a line that contains the required fields followed by `field`.
+fn line_with(field: &str) -> String {
     format!(r#"{{"id":"a","operation":"ADD",{field}}}"#)
 }
 
-/// The column at which the field in a line made by `with` begins.
-const FIELD: usize = 29;
+/// The column at which `line_with` inserts its field.
+const FIELD_COLUMN: usize = 29;
 
 #[test]
-fn what_is_no_object_is_refused() {
-    assert_refused("", 1, "line: expected an object, found the end");
-    assert_refused("[1]", 1, "line: expected an object, found [1]");
-    assert_refused(r#"["c",1,1,"a","ADD"]"#, 1, r#"line: expected an object, found ["c",1,1,"a","ADD"]"#);
-    assert_refused("{", 1, "line: EOF while parsing an object, at {");
-    assert_refused("{}x", 3, "line: trailing characters, at x");
-    assert_refused(&with("\"uri\":nul"), 38, "line: expected ident, at }");
+fn non_object_is_rejected() {
+    assert_rejected("", 1, "line: expected an object, found end of input");
+    assert_rejected("[1]", 1, "line: expected an object, found [1]");
+    assert_rejected(r#"["c",1,1,"a","ADD"]"#, 1, r#"line: expected an object, found ["c",1,1,"a","ADD"]"#);
+    assert_rejected("{", 1, "line: EOF while parsing an object, at {");
+    assert_rejected("{}x", 3, "line: trailing characters, at x");
+    assert_rejected(&line_with("\"uri\":nul"), 38, "line: expected ident, at }");
 }
 
 #[test]
-fn bytes_that_are_not_utf8_are_refused_where_they_are() {
-    let found = refused(b"{\"id\":\"\xff\"}");
-    assert_eq!(found, (Some(8), "column 8: line: expected UTF-8, found byte 0xff".into()));
+fn invalid_utf8_reports_column() {
+    let error = parse_error(b"{\"id\":\"\xff\"}");
+    assert_eq!(error, (Some(8), "column 8: line: expected UTF-8, found byte 0xff".into()));
 }
 
 #[test]
-fn missing_unknown_and_repeated_fields_are_refused() {
-    let missing = refused(br#"{"id":"a"}"#);
-    assert_eq!(missing, (None, "operation: expected a string, found none".into()));
-    assert_eq!(refused(br#"{"operation":"ADD"}"#).1, "id: expected a string, found none");
-    assert!(refused(with(r#""colour":1"#).as_bytes()).1.contains("unknown field `colour`"));
-    assert!(refused(with(r#""id":"b""#).as_bytes()).1.contains("duplicate field `id`"));
+fn missing_unknown_and_duplicate_fields_are_rejected() {
+    let missing = parse_error(br#"{"id":"a"}"#);
+    assert_eq!(missing, (None, "missing field `operation`".into()));
+    assert_eq!(parse_error(br#"{"operation":"ADD"}"#).1, "missing field `id`");
+    assert!(parse_error(line_with(r#""colour":1"#).as_bytes()).1.contains("unknown field `colour`"));
+    assert!(parse_error(line_with(r#""id":"b""#).as_bytes()).1.contains("duplicate field `id`"));
 }
 
 #[test]
-fn fields_of_another_type_are_refused() {
+fn wrong_field_type_is_rejected() {
     let cases = [
         (r#""document":3"#, 11, "document: expected a string, found 3"),
         (r#""uri":["x"]"#, 6, r#"uri: expected a string, found ["x"]"#),
@@ -62,29 +62,29 @@ fn fields_of_another_type_are_refused() {
         (r#""encoding":"F32""#, 11, r#"encoding: expected FLOAT32 or INT32, found "F32""#),
         (r#""embedding":{}"#, 12, "embedding: expected a list, found {}"),
         (r#""embedding":"[1]""#, 12, r#"embedding: expected a list, found "[1]""#),
-        (r#""embedding":[1,"2"]"#, 15, r#"embedding: expected a number within f32, found "2""#),
-        (r#""embedding":[1, [2]]"#, 16, "embedding: expected a number within f32, found [2]"),
-        (r#""embedding":[1,null]"#, 15, "embedding: expected a number within f32, found null"),
+        (r#""embedding":[1,"2"]"#, 15, r#"embedding: expected a finite f32, found "2""#),
+        (r#""embedding":[1, [2]]"#, 16, "embedding: expected a finite f32, found [2]"),
+        (r#""embedding":[1,null]"#, 15, "embedding: expected a finite f32, found null"),
         (r#""metadata":[]"#, 11, "metadata: expected an object, found []"),
         (
             r#""document":"\ud800""#,
             11,
-            r#"document: expected a string without half surrogate pairs, found "\ud800""#,
+            r#"document: expected a string without unpaired surrogates, found "\ud800""#,
         ),
     ];
     for (field, column, message) in cases {
-        assert_refused(&with(field), FIELD + column, message);
+        assert_rejected(&line_with(field), FIELD_COLUMN + column, message);
     }
 }
 
 #[test]
-fn numbers_beyond_their_type_are_refused() {
+fn out_of_range_numbers_are_rejected() {
     let cases = [
-        (r#""embedding":[0,1e39]"#, 15, "embedding: expected a number within f32, found 1e39"),
+        (r#""embedding":[0,1e39]"#, 15, "embedding: expected a finite f32, found 1e39"),
         (
             r#""embedding":[340282356779733661637539395458142568448]"#,
             13,
-            "embedding: expected a number within f32, found 340282356779733661637539395458142568448",
+            "embedding: expected a finite f32, found 340282356779733661637539395458142568448",
         ),
         (
             r#""encoding":"INT32","embedding":[2147483648]"#,
@@ -101,25 +101,33 @@ fn numbers_beyond_their_type_are_refused() {
             16,
             "metadata \"k\": expected an integer from -9223372036854775808 to 9223372036854775807, found 9223372036854775808",
         ),
-        (r#""metadata":{"k":-1e309}"#, 16, "metadata \"k\": expected a number within f64, found -1e309"),
+        (r#""metadata":{"k":-1e309}"#, 16, "metadata \"k\": expected a finite f64, found -1e309"),
     ];
     for (field, column, message) in cases {
-        assert_refused(&with(field), FIELD + column, message);
+        assert_rejected(&line_with(field), FIELD_COLUMN + column, message);
     }
-    // What rounds down to the largest f32 is within.
-    assert!(parse_line(with(r#""embedding":[340282356779733661637539395458142568447]"#).as_bytes()).is_ok());
+    // A value that rounds down to `f32::MAX` is still in range.
+    assert!(
+        parse_line(line_with(r#""embedding":[340282356779733661637539395458142568447]"#).as_bytes()).is_ok()
+    );
 }
 
 #[test]
-fn numbers_that_json_does_not_know_are_refused() {
+fn invalid_number_syntax_is_rejected() {
     for number in ["NaN", "Infinity", "-Infinity", "inf", "+1", ".5", "1.", "01", "0x1", "1_0", ""] {
-        assert!(parse_line(with(&format!(r#""embedding":[1,{number}]"#)).as_bytes()).is_err(), "{number}");
-        assert!(parse_line(with(&format!(r#""metadata":{{"k":{number}}}"#)).as_bytes()).is_err(), "{number}");
+        assert!(
+            parse_line(line_with(&format!(r#""embedding":[1,{number}]"#)).as_bytes()).is_err(),
+            "{number}"
+        );
+        assert!(
+            parse_line(line_with(&format!(r#""metadata":{{"k":{number}}}"#)).as_bytes()).is_err(),
+            "{number}"
+        );
     }
 }
 
 #[test]
-fn metadata_that_is_not_of_the_contract_is_refused() {
+fn invalid_metadata_is_rejected() {
     let cases = [
         (r#"{"a":1}"#, "unknown field `a`"),
         (
@@ -135,9 +143,9 @@ fn metadata_that_is_not_of_the_contract_is_refused() {
             r##"{"#type":"f64_bits","bits":"+7ff800000000000"}"##,
             r#"expected "bits" of 16 hexadecimal digits"#,
         ),
-        (r##"{"#type":"int_list","values":[],"tokens":[]}"##, r#"expected no "tokens" in a int_list"#),
+        (r##"{"#type":"int_list","values":[],"tokens":[]}"##, r#"field "tokens" is not allowed in int_list"#),
         (r##"{"#type":"int_list"}"##, r#"expected an object with "values""#),
-        (r##"{"#type":"int_list","values":[1.0]}"##, "expected the values of a int_list, found [1.0]"),
+        (r##"{"#type":"int_list","values":[1.0]}"##, "expected valid int_list elements, found [1.0]"),
         (r##"{"#type":"int_list","#type":"int_list","values":[]}"##, "duplicate field `#type`"),
         (
             r##"{"#type":"sparse_vector","indices":[2,1],"values":[1,1]}"##,
@@ -152,10 +160,7 @@ fn metadata_that_is_not_of_the_contract_is_refused() {
             r##"{"#type":"sparse_vector","indices":[-1],"values":[1]}"##,
             "expected an integer from 0 to 4294967295, found -1",
         ),
-        (
-            r##"{"#type":"sparse_vector","indices":[1],"values":[1e39]}"##,
-            "expected a number within f32, found 1e39",
-        ),
+        (r##"{"#type":"sparse_vector","indices":[1],"values":[1e39]}"##, "expected a finite f32, found 1e39"),
         ("[]", r##"expected a typed list, as in {"#type":"int_list","values":[]}, found []"##),
         ("[1,2.0]", "expected a list of one type, found [1,2.0]"),
         ("[true,1]", "expected a list of one type"),
@@ -165,42 +170,42 @@ fn metadata_that_is_not_of_the_contract_is_refused() {
         (r##"[{"#type":"int_list","values":[]}]"##, r##"expected an object whose "#type" is f64_bits"##),
     ];
     for (value, message) in cases {
-        let (column, found) = refused(with(&format!(r#""metadata":{{"k":{value}}}"#)).as_bytes());
-        assert!(found.contains(r#"metadata "k": "#), "{found}");
-        assert!(found.contains(message), "{found}");
-        assert!(column.unwrap() >= FIELD + 16, "{found}");
+        let (column, error) = parse_error(line_with(&format!(r#""metadata":{{"k":{value}}}"#)).as_bytes());
+        assert!(error.contains(r#"metadata "k": "#), "{error}");
+        assert!(error.contains(message), "{error}");
+        assert!(column.unwrap() >= FIELD_COLUMN + 16, "{error}");
     }
 }
 
 #[test]
-fn a_repeated_metadata_key_is_refused_in_small_and_large_maps() {
+fn duplicate_metadata_key_is_rejected() {
     for count in [1, 2000] {
         let keys: Vec<_> = (0..count).map(|i| format!(r#""k{i}":0"#)).collect();
         let field = format!(r#""metadata":{{{},"k\u0030":1}}"#, keys.join(","));
-        let found = refused(with(&field).as_bytes()).1;
-        assert!(found.ends_with(r#"metadata "k0": expected one value of this key, found 1"#), "{found}");
+        let error = parse_error(line_with(&field).as_bytes()).1;
+        assert!(error.ends_with(r#"metadata "k0": duplicate key"#), "{error}");
     }
 }
 
 #[test]
-fn deep_nesting_is_refused_without_going_deep() {
+fn deep_nesting_does_not_overflow_stack() {
     let depth = 100_000;
     for (open, close) in [("[", "]"), (r##"{"#type":"int_list","values":"##, "}"), (r#"{"k":"#, "}")] {
         let deep = format!("{}1{}", open.repeat(depth), close.repeat(depth));
         for field in ["id", "embedding", "metadata", "collection"] {
-            refused(format!(r#"{{"operation":"ADD","{field}":{deep}}}"#).as_bytes());
+            parse_error(format!(r#"{{"operation":"ADD","{field}":{deep}}}"#).as_bytes());
         }
-        refused(with(&format!(r#""metadata":{{"k":{deep}}}"#)).as_bytes());
-        refused(deep.as_bytes());
-        refused(open.repeat(depth).as_bytes());
+        parse_error(line_with(&format!(r#""metadata":{{"k":{deep}}}"#)).as_bytes());
+        parse_error(deep.as_bytes());
+        parse_error(open.repeat(depth).as_bytes());
     }
 }
 
 #[test]
-fn what_was_found_is_shown_in_part_if_it_is_long() {
+fn long_input_is_truncated_in_errors() {
     let long = "é".repeat(1000);
-    let (_, found) = refused(format!(r#"{{"id":"a","operation":"{long}"}}"#).as_bytes());
-    assert!(found.len() < 250 && found.ends_with("..."), "{found}");
+    let (_, error) = parse_error(format!(r#"{{"id":"a","operation":"{long}"}}"#).as_bytes());
+    assert!(error.len() < 250 && error.ends_with("..."), "{error}");
 }
 
 fn line() -> Vec<u8> {
@@ -212,7 +217,7 @@ fn line() -> Vec<u8> {
 }
 
 #[test]
-fn every_truncation_of_a_line_is_refused() {
+fn truncated_line_is_rejected() {
     let line = line();
     for len in 0..line.len() - 1 {
         assert!(parse_line(&line[..len]).is_err(), "{len} bytes");
@@ -220,13 +225,13 @@ fn every_truncation_of_a_line_is_refused() {
 }
 
 #[test]
-fn no_changed_byte_panics() {
+fn single_byte_mutation_does_not_panic() {
     let line = line();
-    for at in 0..line.len() {
+    for offset in 0..line.len() {
         for byte in 0..=255 {
             let mut changed = line.clone();
-            changed[at] = byte;
-            // What still is a line can be written and read again.
+            changed[offset] = byte;
+            // If the mutated line is still valid, it must round-trip.
             if let Ok(parsed) = parse_line(&changed) {
                 let mut out = Vec::new();
                 write_line(&mut out, parsed.envelope(), &parsed.record).unwrap();
@@ -237,25 +242,25 @@ fn no_changed_byte_panics() {
 }
 
 #[test]
-fn no_text_panics() {
+fn arbitrary_text_does_not_panic() {
     let characters: Vec<char> = r##"[]{}:,"\#abcdefghijklmnopqrstuvwxyz0123456789eE. é-"##.chars().collect();
     arbtest(|u| {
         let text = String::from_iter(arbitrary::list(u, 60, |u| u.choose(&characters).copied())?);
         let _ = parse_line(text.as_bytes());
-        let _ = parse_line(with(&format!(r#""metadata":{{"k":{text}}}"#)).as_bytes());
-        let _ = parse_line(with(&format!(r#""embedding":{text}"#)).as_bytes());
+        let _ = parse_line(line_with(&format!(r#""metadata":{{"k":{text}}}"#)).as_bytes());
+        let _ = parse_line(line_with(&format!(r#""embedding":{text}"#)).as_bytes());
         Ok(())
     })
     .budget_ms(1_000);
 }
 
 #[test]
-fn no_damage_to_any_line_panics() {
+fn arbitrary_mutation_does_not_panic() {
     arbtest(|u| {
         let mut out = Vec::new();
         write_line(&mut out, Envelope::default(), &arbitrary::record(u)?).unwrap();
-        let at = u.choose_index(out.len())?;
-        out[at] = u.arbitrary()?;
+        let offset = u.choose_index(out.len())?;
+        out[offset] = u.arbitrary()?;
         let _ = parse_line(&out);
         Ok(())
     })

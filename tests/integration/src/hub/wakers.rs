@@ -1,0 +1,156 @@
+//! Wakers can call into the hub without deadlocking on a running callback.
+
+use std::panic::panic_any;
+use std::sync::{Arc, Mutex, mpsc};
+use std::task::{Context, Wake, Waker};
+use std::thread;
+
+use stratalog::storage::MemoryStorage;
+use stratalog::{
+    Delivery, Hub, HubOptions, Log, Maintenance, PullOptions, Record, Start, SubscribeOptions, SubscriptionId,
+};
+use testkit::wrapped::Gate;
+use testkit::{LONG, batch, open, small, stream};
+
+use super::hub;
+
+type Call = Box<dyn FnOnce() + Send>;
+
+/// Runs a closure when woken, like an executor that polls its tasks inline.
+struct InlineWaker(Mutex<Option<Call>>);
+
+impl Wake for InlineWaker {
+    fn wake(self: Arc<Self>) {
+        let call = self.0.lock().unwrap().take();
+        call.into_iter().for_each(|call| call());
+    }
+}
+
+fn waker(call: impl FnOnce() + Send + 'static) -> Waker {
+    Waker::from(Arc::new(InlineWaker(Mutex::new(Some(Box::new(call))))))
+}
+
+/// Returns a log whose writes block while the gate is closed.
+fn gated_log(maintenance: Maintenance) -> (Log, Gate) {
+    let gate = Gate::default();
+    let storage = gate.before_writes(&MemoryStorage::new());
+    let log = small().maintenance(maintenance).open_storage(storage).unwrap();
+    log.append(stream(3), &batch(0, 1, 20)).unwrap();
+    (log, gate)
+}
+
+/// Asserts that `call` returns when invoked from a waker while a callback is blocked.
+fn assert_returns_in_waker(delivery: Delivery, call: fn(Hub, &SubscriptionId)) {
+    for wake_pull in [false, true] {
+        let (log, gate) = gated_log(Maintenance::Threads);
+        let hub = hub(&log);
+        let (entered_tx, entered_rx) = mpsc::channel();
+        let (release_tx, release_rx) = mpsc::channel::<()>();
+        let consume = move |_: &[Record]| {
+            entered_tx.send(())?;
+            release_rx.recv()?;
+            Ok(())
+        };
+        let id = hub.subscribe(stream(1), SubscribeOptions::new().delivery(delivery), consume).unwrap();
+        log.append(stream(1), &batch(0, 1, 20)).unwrap();
+        entered_rx.recv_timeout(LONG).unwrap();
+        let mut pull = hub.pull(stream(2), PullOptions::new()).unwrap();
+        let (tx, rx) = mpsc::channel();
+        let waker = waker(move || {
+            call(hub, &id);
+            tx.send(()).unwrap();
+        });
+        let mut context = Context::from_waker(&waker);
+        let mut next = Box::pin(pull.next_batch_async());
+        gate.shut();
+        let mut pending = Box::pin(log.submit(stream(2), &batch(1, 1, 20)).unwrap());
+        if wake_pull {
+            assert!(next.as_mut().poll(&mut context).is_pending());
+        } else {
+            assert!(pending.as_mut().poll(&mut context).is_pending());
+        }
+        gate.open();
+        rx.recv_timeout(LONG).unwrap_or_else(|_| panic!("the waker deadlocked, wake_pull: {wake_pull}"));
+        drop(release_tx);
+    }
+}
+
+#[test]
+fn waker_can_close_hub() {
+    assert_returns_in_waker(Delivery::Threaded, |hub, _| hub.close());
+}
+
+#[test]
+fn waker_can_drop_last_handle() {
+    assert_returns_in_waker(Delivery::Threaded, |hub, _| drop(hub));
+}
+
+#[test]
+fn waker_can_unsubscribe() {
+    assert_returns_in_waker(Delivery::Threaded, |hub, id| hub.unsubscribe(id));
+}
+
+#[test]
+fn waker_can_append_to_inline_stream() {
+    assert_returns_in_waker(Delivery::Inline, |hub, _| {
+        hub.append(stream(1), &batch(1, 1, 20)).unwrap();
+    });
+}
+
+/// The subscription is marked as running on the thread that creates its cursor, so waiting would deadlock.
+#[test]
+fn waker_can_close_hub_during_subscribe() {
+    let (log, gate) = gated_log(Maintenance::Caller);
+    let hub = hub(&log);
+    gate.shut();
+    let hub_clone = hub.clone();
+    let options = SubscribeOptions::new().start(Start::cursor("new"));
+    thread::spawn(move || hub_clone.subscribe(stream(1), options, |_| Ok(())));
+    gate.wait_for_one();
+    let (tx, rx) = mpsc::channel();
+    let waker = waker(move || {
+        hub.close();
+        tx.send(()).unwrap();
+    });
+    // The thread blocked at the gate is the leader, and will also commit this batch.
+    let mut pending = Box::pin(log.submit(stream(2), &batch(1, 1, 20)).unwrap());
+    assert!(pending.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+    gate.open();
+    rx.recv_timeout(LONG).unwrap_or_else(|_| panic!("the waker deadlocked"));
+}
+
+struct PanicOnDrop;
+
+impl Drop for PanicOnDrop {
+    fn drop(&mut self) {
+        panic!("panic in destructor");
+    }
+}
+
+#[test]
+fn panicking_payload_destructor_does_not_fail_append() {
+    let (log, _gate) = gated_log(Maintenance::Caller);
+    let hub = hub(&log);
+    let mut pull = hub.pull(stream(1), PullOptions::new()).unwrap();
+    let mut next = Box::pin(pull.next_batch_async());
+    let waker = waker(|| panic_any(PanicOnDrop));
+    assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+    log.append(stream(1), &batch(0, 1, 20)).unwrap();
+    assert_eq!(pollster::block_on(next).unwrap().len(), 1);
+}
+
+#[test]
+fn waker_can_create_hub() {
+    let log = open(&small(), &MemoryStorage::new());
+    let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+    let (tx, rx) = mpsc::channel();
+    let log_clone = log.clone();
+    let waker = waker(move || tx.send(Hub::new(log_clone, HubOptions::new()).unwrap()).unwrap());
+    let mut pull = hub.pull(stream(1), PullOptions::new()).unwrap();
+    let mut next = Box::pin(pull.next_batch_async());
+    assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+    let producer = thread::spawn(move || log.append(stream(1), &batch(1, 1, 10)).unwrap());
+    rx.recv_timeout(LONG).unwrap();
+    producer.join().unwrap();
+    assert_eq!(pollster::block_on(next).unwrap().len(), 1);
+}
