@@ -15,7 +15,7 @@ use super::{FeedReader, delivery};
 use crate::error::Error;
 use crate::ids::SeqId;
 use crate::sync::atomic::{AtomicBool, Ordering};
-use crate::sync::{Condvar, Instant, thread};
+use crate::sync::{Condvar, Instant};
 
 /// If no job is dequeued for this long, the workers are assumed to be blocked and another is spawned.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(2);
