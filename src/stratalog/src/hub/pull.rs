@@ -107,7 +107,7 @@ impl Pull {
         self.finished
     }
 
-    /// Reads a batch without waiting. Returns `None` if caught up, and an empty batch at the end of the range.
+    /// Reads a batch without waiting. Returns `None` if caught up, or an empty batch at the end of the range.
     fn try_next_batch(&mut self) -> Result<Option<Vec<Record>>> {
         if self.finished {
             return Ok(Some(Vec::new()));

@@ -137,7 +137,7 @@ impl Scheduler {
         }
         // If two subscriptions shared a cursor, the faster one could purge records that the slower one needs.
         if let Some(cursor) = cursor_key(subscription)
-            && let Some(owner) = state.cursor_owners.get(&cursor).and_then(|key| state.slots.get(&key))
+            && let Some(owner) = state.cursor_owners.get(&cursor).and_then(|key| state.slots.get(key))
         {
             let (stream, cursor) = cursor;
             let subscription = owner.subscription.id.to_string();
