@@ -170,7 +170,7 @@ impl Run {
                 log.committed()
             }
             1 => {
-                let _ = log.purge_passed(stream);
+                let _ = log.purge_consumed(stream);
                 self.cursors
                     .get(&stream)
                     .and_then(|allowed| allowed.last().copied().flatten())

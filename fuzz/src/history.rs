@@ -158,7 +158,7 @@ impl Model {
                 }
             }
             _ => {
-                if let Some(point) = log.purge_passed(stream).unwrap() {
+                if let Some(point) = log.purge_consumed(stream).unwrap() {
                     self.record_purge(stream, point.seq_id);
                 }
             }

@@ -21,7 +21,7 @@ pub fn options(flags: u8) -> Options {
     Options::new()
         .segment_bytes(64 << 10)
         .checkpoint_bytes(1 << 30)
-        .idle_witness(std::time::Duration::from_secs(3600))
+        .idle_sync_delay(std::time::Duration::from_secs(3600))
         .durability(durability)
         .read_mode(read_mode)
         .maintenance(if flags & 8 == 0 { Maintenance::Caller } else { Maintenance::Threads })

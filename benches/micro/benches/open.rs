@@ -48,7 +48,7 @@ fn crashed(criterion: &mut Criterion) {
     for size in [256, 2048] {
         let (directory, batch) = (fresh(), batch(1, size));
         // An idle moment is nothing that a process killed in the middle has.
-        let log = options().idle_witness(Duration::from_secs(3_600)).open(directory.path()).unwrap();
+        let log = options().idle_sync_delay(Duration::from_secs(3_600)).open(directory.path()).unwrap();
         for mib in log_sizes() {
             fill(&log, mib << 20, &batch, 100);
             // Nearly as much after the checkpoint as there ever is.

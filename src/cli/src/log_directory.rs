@@ -177,7 +177,7 @@ impl ReplacementCheck {
 
 /// Gives the writer time to confirm its last commit. Returns whether more records became readable.
 pub(crate) fn wait_for_witness(log: &Log) -> Result<bool, CliError> {
-    if log.unwitnessed()? == 0 {
+    if log.unconfirmed_records()? == 0 {
         return Ok(false);
     }
     std::thread::sleep(WITNESS_WAIT);
@@ -186,7 +186,7 @@ pub(crate) fn wait_for_witness(log: &Log) -> Result<bool, CliError> {
 
 /// Prints a note if a read-only log is hiding unconfirmed records.
 pub(crate) fn note_unconfirmed(log: &Log, dir: &Path) -> Result<(), CliError> {
-    let hidden = log.unwitnessed()?;
+    let hidden = log.unconfirmed_records()?;
     if hidden > 0 {
         output::note(format_args!(
             "not showing {} after SeqId {}, which the writer has not confirmed as durable; if the writer \

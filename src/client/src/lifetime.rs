@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use stratalog::SeqId;
 use stratalog::ingest::{Ingest, IngestStatus, Result};
-use stratalog::{SeqId, SnapshotReport};
+use stratalog::stats::SnapshotReport;
 
 use crate::calls::Repeated;
 use crate::remote::RemoteIngest;

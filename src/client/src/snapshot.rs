@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use stratalog::ingest::{Error, Result};
-use stratalog::{Error as LogError, Log, SnapshotReport};
+use stratalog::stats::SnapshotReport;
+use stratalog::{Error as LogError, Log};
 
 use crate::calls::{Calls, is_of_the_way, said};
 use stratalog_proto::failure;

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use stratalog::ingest::Error;
+use stratalog::stats::SnapshotReport;
 use stratalog::storage::DiskStorage;
-use stratalog::{CompactOptions, Error as LogError, Log, SnapshotReport, check};
+use stratalog::{CompactOptions, Error as LogError, Log, check};
 
 use crate::errors::exception;
 use crate::store::Store;
@@ -22,7 +23,7 @@ macro_rules! dict {
 /// Rewrites segments without their dead records.
 #[pyfunction]
 pub(crate) fn compact<'py>(py: Python<'py>, store: &Store, dead_share: f64) -> PyResult<Bound<'py, PyDict>> {
-    let options = CompactOptions::new().dead_share(dead_share);
+    let options = CompactOptions::new().min_garbage_ratio(dead_share);
     let log = store.log()?;
     let report = py.detach(|| log.compact(&options)).map_err(exception)?;
     Ok(dict!(py, report: bytes_before, bytes_after, rewritten, joined, freed, damaged, aside))

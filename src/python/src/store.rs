@@ -264,7 +264,7 @@ impl Store {
     fn streams(&self, py: Python<'_>) -> PyResult<Vec<(String, u64)>> {
         let log = self.log()?;
         let streams = py.detach(|| log.streams()).map_err(exception)?;
-        let count = |stream: &stratalog::StreamStats| {
+        let count = |stream: &stratalog::stats::StreamStats| {
             let purged = log.purge_point(stream.stream).map_or(LogOffset(0), |point| point.log_offset);
             stream.last_log_offset.0.saturating_sub(purged.0)
         };

@@ -1,10 +1,73 @@
-//! An embedded, segmented, append-only write-ahead log: the ingest layer of a vector database.
+//! An embedded write-ahead log with streams, group commit and durable consumer cursors.
 //!
-//! Producers append batches of records to streams; each record gets a [`SeqId`], ascending over
-//! the whole log, and a [`LogOffset`], dense in its stream. A batch is durable when its append
-//! returns, all of it or nothing survives a crash, and readers see it, in order, from the moment
-//! it is committed. A [`Hub`] calls subscribers; cursors remember how far each consumer came; what all
-//! of them have passed can be purged. [`ingest`] is what a vector database needs on top.
+//! A [`Log`] is a directory of append-only segment files. Any number of threads can append to it and read from
+//! it. It was built as the ingest layer of a vector database, but its records are plain bytes.
+//!
+//! # Appending and reading
+//!
+//! Records are appended in a [`Batch`] to a *stream*, which is created on first use. Each record gets a
+//! [`SeqId`], which increases across the whole log, and a [`LogOffset`], which counts the records of its stream
+//! from 1.
+//!
+//! ```
+//! use stratalog::{Batch, Log, LogOffset, StreamId};
+//!
+//! # let dir = tempfile::tempdir()?;
+//! let log = Log::open(dir.path())?;
+//! let orders = StreamId::named("orders");
+//!
+//! let mut batch = Batch::new();
+//! batch.push(b"created");
+//! batch.push(b"paid");
+//! let appended = log.append(orders, &batch)?;
+//! assert_eq!(appended.first_log_offset, LogOffset(1));
+//!
+//! for record in log.stream_reader(orders, ..)? {
+//!     let record = record?;
+//!     println!("{}: {:?}", record.log_offset, record.payload);
+//! }
+//! log.close()?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Durability
+//!
+//! Batches are atomic: after a crash, [`Log::open`] recovers either all records of a batch or none. By default
+//! [`Log::append`] returns once the batch is synced to disk, and concurrent appends share one sync. Use
+//! [`Log::submit`] to keep several batches in flight or to await a commit in async code. To trade protection
+//! against power loss for speed, choose another [`Durability`] in the [`Options`].
+//!
+//! # Tracking progress and reclaiming space
+//!
+//! A consumer stores its position in a named [`Cursor`] and resumes from there after a restart. Records can be
+//! purged once every cursor of their stream has passed them. [`Retention`] purges automatically by age or size.
+//!
+//! ```
+//! # use stratalog::{Batch, Log, LogOffset, StreamId};
+//! # let dir = tempfile::tempdir()?;
+//! # let log = Log::open(dir.path())?;
+//! # let orders = StreamId::named("orders");
+//! # log.append(orders, &Batch::one(b"created"))?;
+//! let start = log.cursor(orders, "billing").map_or(LogOffset(1), |cursor| cursor.log_offset.next());
+//! for record in log.stream_reader(orders, start..)? {
+//!     let record = record?;
+//!     // Process the record before saving the position, so that a crash cannot skip it.
+//!     log.advance_cursor(orders, "billing", record.seq_id)?;
+//! }
+//!
+//! log.purge_consumed(orders)?;
+//! assert_eq!(log.stream_reader(orders, ..)?.count(), 0);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Next steps
+//!
+//! * [`Hub`] delivers new records to subscribers.
+//! * [`AppendOptions`] makes appends conditional or idempotent.
+//! * [`Log::open_read_only`] follows a log that another process is writing.
+//! * [`Log::snapshot`] backs up a running log, and [`check`] verifies and repairs one.
+//! * [`ingest`] adds embedding records and Chroma's producer and consumer interfaces.
+//! * [`stats`] has the types used for monitoring.
 
 mod batch;
 pub mod check;
@@ -28,14 +91,22 @@ pub use batch::Batch;
 pub use error::{Corruption, Error, ErrorKind, Result};
 pub use format::{FORMAT_VERSION, MAX_BATCH_RECORDS, MAX_BODY_BYTES, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
 pub use hub::{
-    ConsumeError, Delivery, Feed, FeedReader, PermanentError, Hub, HubOptions, PendingDelivery, Pull, PullOptions,
-    Start, SubscribeOptions, SubscriptionId, SubscriptionState, SubscriptionStatus, Subscriptions,
+    ConsumeError, Delivery, Feed, FeedReader, Hub, HubOptions, PendingDelivery, PermanentError, Pull,
+    PullOptions, Start, SubscribeOptions, SubscriptionId, SubscriptionState, SubscriptionStatus,
+    Subscriptions,
 };
 pub use ids::{LogId, LogOffset, ParseStreamIdError, ProducerId, SeqId, StreamId};
 pub use log::{
-    AppendOptions, Appended, Backlog, CheckpointStats, CommitObserver, CommitStats, CompactReport,
-    CompactionStats, Cursor, DirectoryStats, FileStats, Holder, Log, LogStats, Observers, Origin,
-    PassedCursor, PendingAppend, PurgePoint, Reader, Record, RecordRef, RecoveryReport, RetentionStats,
-    SegmentStats, SnapshotOptions, SnapshotReport, StreamStats, TornTail, Watermarks, WithForks,
+    AppendOptions, Appended, Backlog, CommitObserver, Cursor, Log, Observers, PendingAppend, PurgePoint,
+    Reader, Record, RecordRef, SnapshotOptions, WithForks,
 };
 pub use options::{CompactOptions, Durability, Maintenance, Options, ReadMode, Retention};
+
+/// Statistics about a log, and the reports of recovery, compaction and snapshots.
+pub mod stats {
+    pub use crate::log::{
+        CheckpointStats, CommitStats, CompactReport, CompactionStats, DirectoryStats, FileStats, LogStats,
+        OverrunCursor, RecoveryReport, RetentionStats, SegmentPin, SegmentStats, SnapshotOrigin,
+        SnapshotReport, StreamStats, TornTail, Watermarks,
+    };
+}

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::check::verify_copy;
 use crate::error::{Error, Result};
-use crate::log::snapshot::build::{self, Build};
+use crate::log::snapshot::builder::{SnapshotBuilder, last_seq};
 use crate::log::snapshot::target::{self, Target};
 use crate::log::{Log, SnapshotOptions, SnapshotReport};
 use crate::storage::Storage;
@@ -44,10 +44,10 @@ impl Log {
         target: impl AsRef<Path>,
         options: &SnapshotOptions,
     ) -> Result<SnapshotReport> {
-        self.state().core.check_open()?;
+        self.inner().check_open()?;
         options.validate()?;
-        let last_seq = build::last_seq(self)?;
-        let target = Target::choose(self, last_seq, target.as_ref(), options)?;
+        let last_seq = last_seq(self)?;
+        let target = Target::prepare(self, last_seq, target.as_ref(), options)?;
         let result = copy(self, last_seq, target.storage(), target.previous(), &options.files);
         match result {
             Ok(_) => target.finish()?,
@@ -62,9 +62,9 @@ impl Log {
     /// # Errors
     /// As [`snapshot`](Log::snapshot).
     pub fn snapshot_to(&self, target: &dyn Storage) -> Result<SnapshotReport> {
-        self.state().core.check_open()?;
+        self.inner().check_open()?;
         target::check_empty(target)?;
-        copy(self, build::last_seq(self)?, target, None, &[])
+        copy(self, last_seq(self)?, target, None, &[])
     }
 
     /// Makes a log in `directory` from a snapshot, which stays as it is. The directory must be empty, or not be there.
@@ -78,7 +78,7 @@ impl Log {
             let directory = snapshot.as_ref().display().to_string();
             return Err(Error::NotALog { directory, found: "no snapshot to restore".to_owned() });
         }
-        source.snapshot_with(directory, &SnapshotOptions::new().only_new())
+        source.snapshot_with(directory, &SnapshotOptions::new().create_new())
     }
 }
 
@@ -91,7 +91,7 @@ fn copy(
     files: &[String],
 ) -> Result<SnapshotReport> {
     let attempt = |previous| {
-        let result = Build::new(log, last_seq, storage, previous).run(files, verify_copy);
+        let result = SnapshotBuilder::new(log, last_seq, storage, previous).run(files, verify_copy);
         if result.as_ref().is_err_and(Error::is_corruption) {
             target::remove_all(storage, files)?;
         }

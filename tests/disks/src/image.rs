@@ -49,7 +49,7 @@ impl Totals {
                 self.examples.push(format!("image {name}, {cut:?}\n      {error:#}"));
             }
             ImageResult::Checked(report) => {
-                self.torn += usize::from(report.torn);
+                self.torn += usize::from(report.torn_tail);
                 self.rewritten += usize::from(report.rewritten > 0);
                 self.records += report.records;
                 self.lossy += usize::from(!report.violations.is_empty());

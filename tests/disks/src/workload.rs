@@ -278,7 +278,7 @@ impl Workload {
         let id = StreamId::from_u128(stream);
         let Some(cursor) = self.log.cursor(id, CURSOR) else { return Ok(()) };
         self.history.write(&Message::Purge { stream, seq: cursor.seq_id.0 })?;
-        match self.log.purge_passed(id) {
+        match self.log.purge_consumed(id) {
             Ok(Some(point)) => self.history.write(&Message::Purged { stream, seq: point.seq_id.0 }),
             Ok(None) => bail!("the purge of stream {stream} ignored its cursor"),
             Err(error) => self.record_error(&error),

@@ -75,7 +75,7 @@ fn a_log_from_before_there_were_control_records_still_opens() {
         assert_eq!(all(&log), expected()[..records], "{name}");
         assert!(log.cursors().is_empty() && log.purge_point(A).is_none());
         log.advance_cursor(A, "reader", SeqId(2)).unwrap();
-        log.purge_passed(A).unwrap();
+        log.purge_consumed(A).unwrap();
         log.close().unwrap();
         assert_eq!(all(&open(&storage)), expected()[2..records], "{name}");
         assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean());
@@ -126,7 +126,7 @@ fn compacted_today() -> Files {
     }
     let log = by_caller(&storage);
     log.delete_stream(B).unwrap();
-    assert_eq!(log.compact(&CompactOptions::new()).unwrap().joined, 2);
+    assert_eq!(log.compact(&CompactOptions::new()).unwrap().merged, 2);
     log.close().unwrap();
     files(&storage)
 }
@@ -270,7 +270,7 @@ fn written_today() -> (Files, Files) {
 
 fn options() -> Options {
     // No witness by the clock of the machine: only closing leaves one.
-    Options::new().segment_bytes(64 << 10).idle_witness(Duration::from_secs(3600))
+    Options::new().segment_bytes(64 << 10).idle_sync_delay(Duration::from_secs(3600))
 }
 
 fn open(storage: &MemoryStorage) -> Log {

@@ -329,7 +329,7 @@ fn produce<'a>(
             Op::Wait => pending = wait(pending, history),
             Op::Advance { stream, .. } => consume(log, codec, stream, history),
             Op::Purge { stream, .. } | Op::PurgeConsumed { stream } => {
-                let purged = log.purge_passed(stream_id(stream));
+                let purged = log.purge_consumed(stream_id(stream));
                 let mut history = history.lock();
                 if let Some(Some(point)) = history.ok_or_record(purged) {
                     let max_offset = history.purged.entry(stream).or_default();

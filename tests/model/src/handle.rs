@@ -145,10 +145,10 @@ impl Handle {
         }
     }
 
-    pub(crate) fn purge_passed(&self, stream: u64) -> Result<Option<PurgePoint>> {
+    pub(crate) fn purge_consumed(&self, stream: u64) -> Result<Option<PurgePoint>> {
         match self {
             Handle::Ingest(ingest) => to_log_result(ingest.purge_log(stream_id(stream))),
-            _ => self.log().purge_passed(stream_id(stream)),
+            _ => self.log().purge_consumed(stream_id(stream)),
         }
     }
 

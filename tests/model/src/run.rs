@@ -109,9 +109,11 @@ pub(crate) fn options(session: &Session) -> Options {
         .read_mode(if session.positioned_reads { ReadMode::Positioned } else { ReadMode::Mapped })
         .segment_bytes(scale * (64 << 10))
         .checkpoint_bytes(scale * (64 << 10))
-        .idle_witness(Duration::from_millis(1))
+        .idle_sync_delay(Duration::from_millis(1))
         // Only `Op::Maintain` triggers this: sessions end before a background thread would start compacting.
-        .compact_in_background((!session.positioned_reads).then(|| CompactOptions::new().dead_share(0.2)))
+        .compact_in_background(
+            (!session.positioned_reads).then(|| CompactOptions::new().min_garbage_ratio(0.2)),
+        )
         // Recycling is enabled in most sessions.
         .recycle(!(session.large_segments && session.positioned_reads))
         .maintenance(if session.threads { Maintenance::Threads } else { Maintenance::Caller })

@@ -74,7 +74,7 @@ impl<'a> SessionRunner<'a> {
                 let min_cursor = run.history.live.min_cursor(stream);
                 let step = min_cursor.filter(|to| *to > run.history.live.stream(stream).purged);
                 let step = step.map(|to| Step::Purge { stream, to });
-                let purged = self.with_handle(|handle| handle.purge_passed(stream));
+                let purged = self.with_handle(|handle| handle.purge_consumed(stream));
                 if let Some(purged) = self.record_control(run, purged, step)?
                     && purged.is_some() != min_cursor.is_some()
                 {
@@ -108,9 +108,9 @@ impl<'a> SessionRunner<'a> {
             Op::Compact => {
                 let result = self.with_handle(|handle| handle.log().compact(&CompactOptions::new()));
                 if let Some(report) = self.record_control(run, result, None)?
-                    && !report.damaged.is_empty()
+                    && !report.corrupt_segments.is_empty()
                 {
-                    return Err(Violation::new("P7", "no corruption", report.damaged.join("\n  ")));
+                    return Err(Violation::new("P7", "no corruption", report.corrupt_segments.join("\n  ")));
                 }
             }
             Op::Reopen { close } => self.reopen(run, close)?,
@@ -223,11 +223,11 @@ impl<'a> SessionRunner<'a> {
             Step::Purge { stream, to } => purged(*stream) >= *to,
             Step::Delete { stream } => {
                 purged(*stream) == live.stream(*stream).last_offset()
-                    && log.cursors_of(stream_id(*stream)).is_empty()
+                    && log.stream_cursors(stream_id(*stream)).is_empty()
             }
             Step::Fork { stream, .. } => {
                 let stream = stream_id(*stream);
-                !log.cursors_of(stream).is_empty() || log.stream(stream).is_ok_and(|info| info.is_some())
+                !log.stream_cursors(stream).is_empty() || log.stream(stream).is_ok_and(|info| info.is_some())
             }
             Step::SkipSeqIds { seq } => log.committed().0 >= *seq,
             Step::SkipOffsets { stream, offset } => purged(*stream) >= *offset,
@@ -377,7 +377,7 @@ impl<'a> SessionRunner<'a> {
         let mut in_flight = Vec::new();
         for (pending, step) in std::mem::take(&mut self.pending) {
             // Batches complete in order, possibly during this loop, so stop polling at the first pending one.
-            let ready = if in_flight.is_empty() { pending.try_outcome() } else { None };
+            let ready = if in_flight.is_empty() { pending.try_result() } else { None };
             let Some(result) = ready.or_else(|| wait.then_some(Ok(pending.tentative()))) else {
                 in_flight.push((pending, step));
                 continue;

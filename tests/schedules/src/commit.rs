@@ -69,7 +69,7 @@ fn submit_commits_without_a_waiter() {
 fn idle_sync_during_appends_loses_nothing() {
     explore(|| {
         let disk = Disk::default();
-        let log = open(&options().idle_witness(Duration::from_millis(50)), &disk);
+        let log = open(&options().idle_sync_delay(Duration::from_millis(50)), &disk);
         let producers: Vec<_> =
             (0..2).map(|producer| spawn_checked_producer(&disk, &log, producer, 3)).collect();
         join_all(producers);

@@ -41,7 +41,7 @@ pub(crate) fn options() -> Options {
     Options::new()
         .segment_bytes(64 << 10)
         .checkpoint_bytes(1 << 30)
-        .idle_witness(Duration::from_secs(1 << 20))
+        .idle_sync_delay(Duration::from_secs(1 << 20))
 }
 
 pub(crate) fn open(options: &Options, disk: &Disk) -> Log {

@@ -76,11 +76,11 @@ fn purge_never_passes_concurrently_rolled_back_cursor() {
             Ok(_) => {}
             Err(error) => assert!(matches!(error, Error::Purged { .. }), "{error}"),
         });
-        log.purge_passed(stream(1)).unwrap();
+        log.purge_consumed(stream(1)).unwrap();
         rollback.join().unwrap();
         create_cursor.join().unwrap();
         let purged = log.purge_point(stream(1)).map_or(SeqId(0), |point| point.seq_id);
-        for cursor in log.cursors_of(stream(1)) {
+        for cursor in log.stream_cursors(stream(1)) {
             assert!(purged <= cursor.seq_id, "the purge point {purged} is past {cursor:?}");
         }
         log.close().unwrap();

@@ -63,7 +63,7 @@ fn measure(place: &Place, appends: Appends, compacts: bool) -> Result<Sample> {
     open.log.close()?;
     place.let_writes_end()?;
 
-    let what = compacts.then(|| CompactOptions::new().dead_share(0.4));
+    let what = compacts.then(|| CompactOptions::new().min_garbage_ratio(0.4));
     let open = Open {
         log: options(Promise::Durable)
             .segment_bytes(SEGMENT)

@@ -41,17 +41,18 @@ struct Summary {
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
-    let options =
-        CompactOptions::new().dead_share(args.min_garbage_ratio).remove_aside(args.remove_quarantined);
+    let options = CompactOptions::new()
+        .min_garbage_ratio(args.min_garbage_ratio)
+        .remove_quarantined(args.remove_quarantined);
     let (report, freed) = FreedSpace::measure(&args.log.dir, |log| Ok(log.compact(&options)?))?;
-    let exit = if report.damaged.is_empty() { Exit::Success } else { Exit::Corrupt };
+    let exit = if report.corrupt_segments.is_empty() { Exit::Success } else { Exit::Corrupt };
     let summary = Summary {
         freed_bytes: freed.bytes_before.saturating_sub(freed.bytes_after),
         rewritten_segments: report.rewritten,
-        merged_segments: report.joined,
+        merged_segments: report.merged,
         freed,
-        corrupt: report.damaged,
-        quarantined: report.aside,
+        corrupt: report.corrupt_segments,
+        quarantined: report.quarantined,
     };
     out.result(args.log.json, &summary)?;
     Ok(exit)

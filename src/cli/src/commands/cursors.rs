@@ -76,7 +76,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 
 fn list(args: &Args, out: &mut Output, stream: Option<StreamId>) -> Result<(), CliError> {
     let log = log_directory::open_read_only(&args.log.dir)?;
-    let selected = stream.map_or_else(|| log.cursors(), |stream| log.cursors_of(stream));
+    let selected = stream.map_or_else(|| log.cursors(), |stream| log.stream_cursors(stream));
     let mut cursors: Vec<CursorInfo> = Vec::new();
     let mut stream_end = (None, 0);
     let names = Names::load(&log, args.collection.as_deref());

@@ -49,7 +49,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
             done: args.yes,
             collection: name,
             records: last.saturating_sub(collection::purged_log_offset(log, stream)),
-            cursors: log.cursors_of(stream).into_iter().map(|cursor| cursor.name).collect(),
+            cursors: log.stream_cursors(stream).into_iter().map(|cursor| cursor.name).collect(),
             last_seq_id: log.stream(stream)?.map_or(0, |stats| stats.last_seq_id.0),
             freed: None,
         })

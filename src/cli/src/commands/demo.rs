@@ -278,7 +278,7 @@ impl Demo {
 
     fn purge(&self, out: &mut Output) -> Result<(), CliError> {
         let stream = StreamId::named(COLLECTION);
-        let (point, freed) = FreedSpace::measure(&self.log, |log| Ok(log.purge_passed(stream)?))?;
+        let (point, freed) = FreedSpace::measure(&self.log, |log| Ok(log.purge_consumed(stream)?))?;
         let purged = point.map_or(0, |point| point.log_offset.0);
         ensure(purged == self.input.len() as u64, format!("only {purged} records were purged"))?;
         ensure(freed.bytes_after < freed.bytes_before, "the purge did not free any space".to_owned())?;

@@ -58,7 +58,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         to,
         records: last.0.saturating_sub(collection::purged_log_offset(&log, stream)),
         last_log_offset: last.0,
-        cursors: log.cursors_of(stream).into_iter().map(|cursor| cursor.name).collect(),
+        cursors: log.stream_cursors(stream).into_iter().map(|cursor| cursor.name).collect(),
     };
     log.close()?;
     out.result(args.log.json, &summary)?;

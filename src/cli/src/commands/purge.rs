@@ -67,7 +67,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let retention = Retention::new().max_age(args.older_than);
     let Some(name) = args.collection.as_deref() else {
         let retention = retention.max_log_bytes(args.keep_bytes);
-        let purge = |log: &Log| Ok(log.purge_beyond(&retention, None)?);
+        let purge = |log: &Log| Ok(log.apply_retention(&retention, None)?);
         let (purged_records, freed) = FreedSpace::measure(&args.log.dir, purge)?;
         out.result(args.log.json, &LogSummary { purged_records, freed })?;
         return Ok(Exit::Success);
@@ -76,14 +76,14 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let ((before, point), freed) = FreedSpace::measure(&args.log.dir, |log| {
         collection::check_exists(log, name)?;
         let before = collection::purged_log_offset(log, stream);
-        if args.consumed && log.cursors_of(stream).is_empty() {
+        if args.consumed && log.stream_cursors(stream).is_empty() {
             output::note(format_args!("collection {name} has no cursor, so --consumed purges nothing"));
         }
         match args.to {
             Some(to) => log.purge(stream, SeqId(to)).map(|_| ())?,
-            None if args.consumed => log.purge_passed(stream).map(|_| ())?,
+            None if args.consumed => log.purge_consumed(stream).map(|_| ())?,
             None => {
-                log.purge_beyond(&retention.max_stream_bytes(args.keep_bytes), Some(stream)).map(|_| ())?
+                log.apply_retention(&retention.max_stream_bytes(args.keep_bytes), Some(stream)).map(|_| ())?
             }
         }
         Ok((before, log.purge_point(stream)))

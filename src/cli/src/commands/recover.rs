@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
-use stratalog::RecoveryReport;
+use stratalog::stats::RecoveryReport;
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, quantity};
@@ -40,7 +40,7 @@ pub(crate) struct RecoverySummary<'a>(pub(crate) &'a RecoveryReport);
 impl Serialize for RecoverySummary<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let report = self.0;
-        let torn = report.torn.as_ref().map(|torn| {
+        let torn = report.torn_tail.as_ref().map(|torn| {
             json!({
                 "file": torn.file, "position": torn.position, "bytes": torn.bytes, "kept_as": torn.copied_to,
             })
@@ -48,8 +48,8 @@ impl Serialize for RecoverySummary<'_> {
         let object = json!({
             "clean": report.clean, "last_seq_id": report.last_seq_id.0, "scanned_bytes": report.scanned_bytes,
             "scanned_records": report.scanned_records, "rewritten_records": report.rewritten_records,
-            "torn_tail": torn, "corrupt_checkpoints": report.damaged_checkpoints,
-            "removed_files": report.debris,
+            "torn_tail": torn, "corrupt_checkpoints": report.corrupt_checkpoints,
+            "removed_files": report.removed_files,
         });
         object.serialize(serializer)
     }
@@ -73,7 +73,7 @@ impl fmt::Display for RecoverySummary<'_> {
             let records = quantity(report.rewritten_records, "record");
             writeln!(f, "synced {records} at the end of the log")?;
         }
-        if let Some(torn) = &report.torn {
+        if let Some(torn) = &report.torn_tail {
             let (file, position, size, copy) =
                 (&torn.file, torn.position, bytes(torn.bytes), &torn.copied_to);
             writeln!(
@@ -81,11 +81,11 @@ impl fmt::Display for RecoverySummary<'_> {
                 "truncated an incomplete write ({size}) from {file} at byte {position}; saved as {copy}"
             )?;
         }
-        for error in &report.damaged_checkpoints {
+        for error in &report.corrupt_checkpoints {
             writeln!(f, "ignored a corrupt checkpoint (no data was lost): {error}")?;
         }
-        if !report.debris.is_empty() {
-            writeln!(f, "removed incomplete files: {}", report.debris.join(", "))?;
+        if !report.removed_files.is_empty() {
+            writeln!(f, "removed incomplete files: {}", report.removed_files.join(", "))?;
         }
         Ok(())
     }

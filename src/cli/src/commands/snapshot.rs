@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
-use stratalog::{Log, SnapshotOptions, SnapshotReport};
+use stratalog::stats::SnapshotReport;
+use stratalog::{Log, SnapshotOptions};
 
 use super::ingest::state;
 use crate::error::{CliError, Exit};

@@ -6,9 +6,8 @@ use std::time::SystemTime;
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
-use stratalog::{
-    CheckpointStats, DirectoryStats, Error, Log, PurgePoint, SegmentStats, StreamId, StreamStats, Watermarks,
-};
+use stratalog::stats::{CheckpointStats, DirectoryStats, SegmentStats, StreamStats, Watermarks};
+use stratalog::{Error, Log, PurgePoint, StreamId};
 
 use crate::collection::{self, Names};
 use crate::error::{CliError, Exit};
@@ -92,7 +91,7 @@ impl Report<'_> {
 
     fn spare_bytes(&self) -> u64 {
         let directory = &self.stats.directory;
-        directory.spare.iter().chain(&directory.free).map(|file| file.bytes).sum()
+        directory.spare.iter().chain(&directory.recycled).map(|file| file.bytes).sum()
     }
 
     fn index_bytes(&self) -> u64 {
@@ -153,19 +152,20 @@ impl Serialize for Report<'_> {
                 "age_seconds": self.age_seconds(checkpoint),
             })
         });
-        let aside = directory.aside.iter().map(|file| json!({ "file": file.name, "bytes": file.bytes }));
+        let aside =
+            directory.quarantined.iter().map(|file| json!({ "file": file.name, "bytes": file.bytes }));
         let mut object = json!({
             "committed": directory.watermarks.committed.0, "durable": directory.watermarks.durable.0,
             "unconfirmed_records": self.unconfirmed_records(), "streams": streams.len(),
             "segments": self.segments, "segment_bytes": segment_bytes, "live_bytes": live_bytes,
             "dead_bytes": dead_bytes, "cursors": self.log.cursors().len(),
-            "overrun_cursors": self.log.passed_cursors().iter().map(|overrun| json!({
+            "overrun_cursors": self.log.overrun_cursors().iter().map(|overrun| json!({
                 "collection": names.get(overrun.cursor.stream), "stream": overrun.cursor.stream.to_string(),
                 "cursor": overrun.cursor.name, "seq_id": overrun.cursor.seq_id.0,
                 "purged_to_seq_id": overrun.purged.seq_id.0, "lost_records": overrun.lost_records,
             })).collect::<Vec<_>>(),
             "purge_points": purge_points.collect::<Vec<_>>(), "checkpoint": checkpoint,
-            "corrupt_checkpoints": directory.damaged_checkpoints,
+            "corrupt_checkpoints": directory.corrupt_checkpoints,
             "newest_unix_micros": self.log.stats().newest_unix_micros,
             "clock_ahead_seconds": self.ahead_seconds(), "producers": self.log.stats().producers,
             "bytes_since_checkpoint": directory.bytes_since_checkpoint,
@@ -212,7 +212,7 @@ impl fmt::Display for Report<'_> {
         };
         row("streams", format!("{}{purged}", count(streams.len() as u64)))?;
         row("cursors", count(self.log.cursors().len() as u64))?;
-        let overrun = self.log.passed_cursors();
+        let overrun = self.log.overrun_cursors();
         if let Some(first) = overrun.first() {
             let others = match overrun.len() - 1 {
                 0 => String::new(),
@@ -261,7 +261,7 @@ impl fmt::Display for Report<'_> {
             format!("generation {generation}, up to SeqId {last}, written {age}{clean}")
         });
         row("checkpoint", checkpoint.unwrap_or("none yet".into()))?;
-        for error in &directory.damaged_checkpoints {
+        for error in &directory.corrupt_checkpoints {
             row("", format!("corrupt: {error}"))?;
         }
         row(
@@ -271,7 +271,7 @@ impl fmt::Display for Report<'_> {
         row("indexes", format!("{}, {}", directory.indexes.len(), bytes(self.index_bytes())))?;
         row("spare", if self.spare_bytes() > 0 { bytes(self.spare_bytes()) } else { "none".into() })?;
         row("reserve", if self.reserve_bytes() > 0 { bytes(self.reserve_bytes()) } else { "none".into() })?;
-        let aside = directory.aside.iter().map(|file| format!("{} ({})", file.name, bytes(file.bytes)));
+        let aside = directory.quarantined.iter().map(|file| format!("{} ({})", file.name, bytes(file.bytes)));
         row("quarantined", list(&aside.collect::<Vec<_>>()))?;
         if !directory.foreign.is_empty() {
             row("other files", directory.foreign.join(", "))?;
@@ -310,7 +310,7 @@ struct Segment<'a> {
 fn list_segments<'a>(log: &Log, log_stats: &'a Stats) -> Vec<Segment<'a>> {
     let segment = |stats: &'a SegmentStats| {
         let index = stats.name.strip_suffix(".segment").map(|base| format!("{base}.index"));
-        let holder = stats.holder.as_ref();
+        let holder = stats.pinned_by.as_ref();
         let cursor = holder.and_then(|holder| log.cursor(holder.stream, holder.cursor.as_ref()?));
         Segment {
             stats,
@@ -325,12 +325,12 @@ fn list_segments<'a>(log: &Log, log_stats: &'a Stats) -> Vec<Segment<'a>> {
 impl Segment<'_> {
     /// Returns whether live records prevent the segment's dead bytes from being freed.
     fn is_pinned(&self) -> bool {
-        self.stats.dead_bytes > 0 && self.stats.holder.is_some()
+        self.stats.dead_bytes > 0 && self.stats.pinned_by.is_some()
     }
 
     /// Describes the collection and cursor that retain the segment.
     fn pinned_by(&self) -> String {
-        let Some(holder) = &self.stats.holder else {
+        let Some(holder) = &self.stats.pinned_by else {
             return "nothing; a purge can free it once a newer segment exists".to_owned();
         };
         let others = match self.stats.live_streams.saturating_sub(1) {
@@ -348,7 +348,7 @@ impl Segment<'_> {
 impl Serialize for Segment<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let stats = self.stats;
-        let holder = stats.holder.as_ref().map(|holder| {
+        let holder = stats.pinned_by.as_ref().map(|holder| {
             json!({
                 "collection": self.names.get(holder.stream), "stream": holder.stream.to_string(),
                 "cursor": holder.cursor,

@@ -95,7 +95,7 @@ fn consume_forever(log: &Log, dir: &Path) {
             log.advance_cursor(id, CURSOR, position).unwrap();
             journal.write("advanced", stream, position.0);
             if iteration.is_multiple_of(4) {
-                let point = log.purge_passed(id).unwrap().unwrap();
+                let point = log.purge_consumed(id).unwrap().unwrap();
                 journal.write("purged", stream, point.log_offset.0);
             }
         }

@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use crate::StreamId;
 use crate::format::checkpoint::{Checkpoint, StreamState};
 use crate::format::control::{Control, Point, Produced};
-use crate::log::append::producers::Producers;
 use crate::log::metadata::control_state::ControlState;
-use crate::log::recovery::learn::controls_of;
+use crate::log::metadata::producers::Producers;
+use crate::log::recovery::checkpoint_control_state;
 
 type CursorKey = ([u8; 16], String);
 
@@ -36,7 +36,7 @@ pub(super) struct ControlRecords {
 impl ControlRecords {
     pub(super) fn new(newest: Option<&Checkpoint>) -> Self {
         let Some(newest) = newest else { return ControlRecords::default() };
-        let control_state = controls_of(newest);
+        let control_state = checkpoint_control_state(newest);
         let producers = Producers::new(newest.producers.clone());
         ControlRecords { from: newest.head.next_seq, control_state, producers, ..ControlRecords::default() }
     }
@@ -100,34 +100,34 @@ impl ControlRecords {
     pub(super) fn lose_about(&mut self, seq: u64, stream: &[u8; 16]) {
         if seq >= self.from {
             self.any_lost = true;
-            let all = self.control_state.cursors_of(stream).map(|(name, _)| (*stream, name.to_owned()));
+            let all = self.control_state.stream_cursors(stream).map(|(name, _)| (*stream, name.to_owned()));
             self.moved.extend(all);
         }
     }
 
     /// What a checkpoint does not know though it was said before, in words: what was expected of it.
     pub(super) fn forgotten_by(&self, checkpoint: &Checkpoint) -> Option<String> {
-        let known = controls_of(checkpoint);
+        let known = checkpoint_control_state(checkpoint);
         let freed = self
             .said
             .freed_ranges()
-            .find(|(first, end)| known.hole_around(*first).is_none_or(|(_, known_end)| known_end < *end));
+            .find(|(first, end)| known.freed_range_at(*first).is_none_or(|(_, known_end)| known_end < *end));
         if let Some((first, end)) = freed {
             return Some(format!("SeqIds {first} to {} as freed", end - 1));
         }
         let purged = self
             .said
-            .all_purged()
-            .find(|(stream, upto)| known.purged(stream).unwrap_or_default().seq < upto.seq);
+            .purge_points()
+            .find(|(stream, upto)| known.purge_point(stream).unwrap_or_default().seq < upto.seq);
         if let Some((stream, upto)) = purged {
             let stream = StreamId::from_bytes(stream);
             return Some(format!("stream {stream} as purged up to SeqId {}", upto.seq));
         }
         let is_known = |(stream, upto): &([u8; 16], Point)| {
-            let purged = known.purged(stream).unwrap_or_default().log_offset;
-            known.forks().last_of(stream).map_or(0, |last| last.log_offset).max(purged) >= upto.log_offset
+            let purged = known.purge_point(stream).unwrap_or_default().log_offset;
+            known.forks().fork_point(stream).map_or(0, |last| last.log_offset).max(purged) >= upto.log_offset
         };
-        let (stream, upto) = self.said.forks().ends().find(|fork| !is_known(fork))?;
+        let (stream, upto) = self.said.forks().fork_points().find(|fork| !is_known(fork))?;
         let stream = StreamId::from_bytes(stream);
         Some(format!("stream {stream} as a fork that has others' records up to SeqId {}", upto.seq))
     }
@@ -160,14 +160,14 @@ impl ControlRecords {
         for (first, end) in self.said.freed_ranges() {
             self.control_state.apply(&Control::Freed { first, end });
         }
-        for (stream, upto) in self.said.all_purged() {
+        for (stream, upto) in self.said.purge_points() {
             self.control_state.apply(&Control::Purge { stream, upto });
         }
-        for fork in self.said.forks().all() {
+        for fork in self.said.forks().to_records() {
             self.control_state.apply(&Control::Fork(fork));
         }
         for (first, end) in std::mem::take(&mut self.kept) {
-            self.control_state.keep(first, end);
+            self.control_state.unmark_freed(first, end);
             changes.push(format!("SeqIds {first} to {} are not freed", end - 1));
         }
         if lost || self.any_lost {
@@ -183,7 +183,7 @@ impl ControlRecords {
         let all: Vec<(CursorKey, Point)> =
             self.control_state.cursors().map(|(stream, name, at)| ((stream, name.to_owned()), at)).collect();
         for (key, at) in all {
-            let purged = self.control_state.purged(&key.0).unwrap_or_default();
+            let purged = self.control_state.purge_point(&key.0).unwrap_or_default();
             let back = unsure.contains(&key) || at.seq >= end;
             // Retention may have passed a cursor of which no record is lost.
             let to = if back { purged } else { at };
@@ -206,7 +206,7 @@ impl ControlRecords {
             self.control_state.apply(&Control::Rollback { stream: key.0, name: key.1, to });
         }
         // No number that a stream does not have: what is appended next would count as applied, or as purged.
-        self.control_state.limit(|stream, point| {
+        self.control_state.clamp_points(|stream, point| {
             let known = streams.binary_search_by_key(stream, |(id, _)| *id).ok().and_then(|k| streams.get(k));
             let newest = known.map_or(0, |(_, state)| state.next_log_offset - 1);
             Point { seq: point.seq.min(end - 1), log_offset: point.log_offset.min(newest) }

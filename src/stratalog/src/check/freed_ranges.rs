@@ -10,7 +10,7 @@ use crate::format::control::Control;
 use crate::format::frame::Kind;
 use crate::format::segment_header::SegmentHeader;
 use crate::log::metadata::control_state::ControlState;
-use crate::log::recovery::gap;
+use crate::log::recovery::scan::gap_before;
 use crate::storage::{Storage, named};
 
 use crate::segment::frame_cursor::FrameCursor;
@@ -33,7 +33,7 @@ pub(super) fn find(
         let bound = segments.get(k + 1).map_or(u64::MAX, |(_, next)| next.base);
         let mut unbroken = checkpoint.is_none()
             || due == header.base
-            || gap::before(storage, header.base).is_ok_and(|first| first == Some(due));
+            || gap_before(storage, header.base).is_ok_and(|first| first == Some(due));
         due = header.base;
         // A file that is gone by now was freed, and the record of that stands in a later one.
         let Some(file) = named::find(storage, name).ok().flatten() else { continue };

@@ -8,8 +8,9 @@ use crate::format::checkpoint::Checkpoint;
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::LogId;
 use crate::log::metadata::control_state::ControlState;
-use crate::log::recovery::freed::{self, Remains};
-use crate::log::recovery::superseded::{self, Compacted};
+use crate::log::recovery::listing::{
+    CompactedRanges, FreedContents, inspect_freed_segment, matches_checkpoint, not_freed_error,
+};
 use crate::segment::{LogFiles, lost_header, names, scan};
 use crate::storage::{Storage, StorageFile, named};
 
@@ -151,7 +152,7 @@ impl SegmentOrder {
         }
         let compacted = order.pass_superseded(checkpoint);
         for base in checkpoint.iter().flat_map(|checkpoint| checkpoint.segments()) {
-            let needed = !order.freed.is_freed(base) && !compacted.supersede(base, &order.freed);
+            let needed = !order.freed.is_freed(base) && !compacted.supersedes(base, &order.freed);
             if !order.holds(base) && needed {
                 order.incomplete = true;
                 let expected = "this segment, which the checkpoint names";
@@ -169,27 +170,27 @@ impl SegmentOrder {
         let files = LogFiles::new(storage, &log_id);
         for (k, (name, header)) in readable.iter().enumerate() {
             let Some((_, end)) =
-                self.freed.hole_around(header.base).filter(|_| *name == names::segment(header.base))
+                self.freed.freed_range_at(header.base).filter(|_| *name == names::segment(header.base))
             else {
                 continue;
             };
-            let remains = freed::remains(files, header.base, &self.freed);
-            if let Ok(Remains::Live { stream, seq, position }) = remains {
-                let error = freed::not_freed(header.base, stream, seq, position);
+            let remains = inspect_freed_segment(files, header.base, &self.freed);
+            if let Ok(FreedContents::Live { stream, seq, position }) = remains {
+                let error = not_freed_error(header.base, stream, seq, position);
                 self.findings.push(Finding::error(Severity::Damage, name, &error).remedy(REPAIR_KEEPS_ALL));
                 let next = readable.get(k + 1).map_or(end, |(_, next)| next.base.min(end));
                 self.not_freed.push((header.base, next));
             }
         }
-        self.not_freed.iter().for_each(|(first, end)| self.freed.keep(*first, *end));
+        self.not_freed.iter().for_each(|(first, end)| self.freed.unmark_freed(*first, *end));
     }
 
     /// Leaves out the segments of which a compacted one holds all that is left.
-    fn pass_superseded(&mut self, checkpoint: Option<&Checkpoint>) -> Compacted {
-        let mut compacted = Compacted::default();
+    fn pass_superseded(&mut self, checkpoint: Option<&Checkpoint>) -> CompactedRanges {
+        let mut compacted = CompactedRanges::default();
         self.slots.sort_unstable_by_key(|slot| slot.base);
         let bases: Vec<u64> = self.slots.iter().map(|slot| slot.base).collect();
-        if superseded::agree(&bases, checkpoint, &self.freed) {
+        if matches_checkpoint(&bases, checkpoint, &self.freed) {
             return compacted;
         }
         for slot in &self.slots {
@@ -197,7 +198,7 @@ impl SegmentOrder {
                 compacted.add(header);
             }
         }
-        for slot in self.slots.extract_if(.., |slot| compacted.supersede(slot.base, &self.freed)) {
+        for slot in self.slots.extract_if(.., |slot| compacted.supersedes(slot.base, &self.freed)) {
             let found = "one of which a compacted segment holds all that is left";
             let finding = Finding::note(&slot.name, "no such file", found);
             self.findings.push(finding.remedy("opening the log for writing removes it"));

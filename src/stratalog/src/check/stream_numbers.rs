@@ -54,7 +54,7 @@ impl StreamNumbers {
     /// How far streams are purged, or have their records in frames of others, as the newest checkpoint says. Before a
     /// segment is freed, that knows the purges by which it was.
     pub(super) fn know_before(&mut self, known: &ControlState) {
-        for (stream, upto) in known.all_purged().chain(known.forks().ends()) {
+        for (stream, upto) in known.purge_points().chain(known.forks().fork_points()) {
             let held = self.before.entry(stream).or_default();
             *held = upto.log_offset.max(*held);
         }

@@ -11,8 +11,8 @@ use super::subscription::{ConsumeError, PermanentError, Subscription, Task};
 use crate::error::{Error, ErrorKind};
 use crate::ids::SeqId;
 use crate::log::Record;
-use crate::log::append::outcome::in_a_waker;
-use crate::log::calls::discard;
+use crate::log::deferred::drop_catching_panic;
+use crate::log::deferred::in_waker;
 use crate::sync::atomic::Ordering;
 use crate::sync::{Instant, thread_local};
 
@@ -150,7 +150,7 @@ fn describe_panic(origin: &str, payload: Box<dyn Any + Send>) -> String {
     let text = payload.downcast_ref::<&str>().copied();
     let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
     let message = format!("{origin} panicked: {}", text.unwrap_or("(no message)"));
-    discard(payload);
+    drop_catching_panic(payload);
     message
 }
 
@@ -267,7 +267,7 @@ impl Drop for ScopeGuard {
 
 /// Returns `true` in a callback or a waker, where waiting for another callback could deadlock.
 pub(super) fn in_callback() -> bool {
-    in_a_waker() || in_scope(Scope::Callback)
+    in_waker() || in_scope(Scope::Callback)
 }
 
 /// Returns `true` on the given hub's own threads, which cannot wait for themselves to exit.

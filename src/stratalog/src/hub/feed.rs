@@ -142,7 +142,7 @@ impl Feed for Log {
     }
 
     fn newest(&self, stream: StreamId) -> Option<(SeqId, LogOffset)> {
-        self.known_stream(stream).map(|stats| (stats.last_seq_id, stats.last_log_offset))
+        self.cached_stream_stats(stream).map(|stats| (stats.last_seq_id, stats.last_log_offset))
     }
 
     fn look_for_newest(&self, stream: StreamId) -> Result<Option<(SeqId, LogOffset)>> {
@@ -163,7 +163,7 @@ impl Feed for Log {
     }
 
     fn check_unpurged(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
-        Log::check_unpurged(self, stream, seq_id)
+        Log::check_not_purged(self, stream, seq_id)
     }
 
     fn cursor(&self, stream: StreamId, name: &str) -> Result<Option<Cursor>> {
@@ -175,9 +175,11 @@ impl Feed for Log {
     }
 
     fn purge_passed(&self, stream: StreamId) -> Result<()> {
-        let least = self.cursors_of(stream).into_iter().map(|cursor| cursor.seq_id).min();
+        let least = self.stream_cursors(stream).into_iter().map(|cursor| cursor.seq_id).min();
         match least {
-            Some(least) if self.purge_pays(stream, least) => Log::purge_passed(self, stream).map(drop),
+            Some(least) if self.purge_crosses_segment(stream, least) => {
+                Log::purge_consumed(self, stream).map(drop)
+            }
             _ => Ok(()),
         }
     }

@@ -13,7 +13,7 @@ use super::state::HubState;
 use crate::error::Result;
 use crate::ids::{SeqId, StreamId};
 use crate::log::Record;
-use crate::log::append::outcome::wake;
+use crate::log::deferred::wake;
 use crate::sync::{Condvar, Instant, OrderedMutex};
 
 /// A consumer that fetches batches from a stream on demand, created by [`Hub::pull`](super::Hub::pull).

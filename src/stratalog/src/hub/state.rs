@@ -11,8 +11,8 @@ use super::subscription::{Consume, Subscription, SubscriptionId, SubscriptionSta
 use super::{Feed, lock_order, threads};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
-use crate::log::append::outcome::in_a_waker;
-use crate::log::calls::discard;
+use crate::log::deferred::drop_catching_panic;
+use crate::log::deferred::in_waker;
 use crate::log::{Appended, CommitObserver};
 use crate::sync::OrderedRwLock;
 use crate::sync::atomic::{AtomicU64, Ordering};
@@ -120,7 +120,7 @@ impl HubState {
         let needs_timer = !subscription.is_inline() || self.feed.is_read_only();
         // Registering marks the subscription as running here, so no other thread can run or retire it.
         if let Err(error) = self.scheduler().register(&subscription, needs_timer) {
-            discard(subscription.take_task());
+            drop_catching_panic(subscription.take_task());
             return Err(error);
         }
         // Creating the cursor can run user code that closes the hub, which must not wait for this thread.
@@ -177,7 +177,7 @@ impl HubState {
             return;
         }
         let Some((subscription, _)) = self.scheduler().find(id) else { return };
-        if !self.remove(&subscription, Termination::Unsubscribed) && !in_a_waker() {
+        if !self.remove(&subscription, Termination::Unsubscribed) && !in_waker() {
             self.scheduler().wait_until_stopped(&subscription);
         }
     }
@@ -200,10 +200,10 @@ impl HubState {
     /// callback's destructor is user code and the reader may unmap a segment.
     pub(super) fn retire(&self, subscription: &Subscription, task: Option<Box<Task>>, reason: Termination) {
         let scope = ScopeGuard::callback();
-        discard(task);
+        drop_catching_panic(task);
         drop(scope);
         self.scheduler().retire(subscription, reason, || self.dispatcher.remove(subscription));
-        discard(subscription.cache.take());
+        drop_catching_panic(subscription.cache.take());
     }
 
     pub(super) fn close(&self) {

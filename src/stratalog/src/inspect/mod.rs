@@ -376,7 +376,7 @@ fn checkpoint(checkpoint: &Checkpoint, visitor: Visitor<'_>) -> Result<()> {
         visitor(Inspected::CheckpointSegment(SeqId(base)))?;
     }
     for (stream, state) in checkpoint.streams.iter() {
-        visitor(Inspected::CheckpointStream(StreamStats::of(stream, state)))?;
+        visitor(Inspected::CheckpointStream(StreamStats::from_state(stream, state)))?;
     }
     for control in &checkpoint.controls {
         visitor(Inspected::CheckpointControl(ControlFacts::of(control)))?;

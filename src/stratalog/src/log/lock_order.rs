@@ -1,33 +1,33 @@
 //! The order in which a thread takes the locks of a log, outermost first. Checked in debug builds.
 //!
-//! Not ranked are [`Shared::threads`](super::Shared), which is taken before all others and before those of a
+//! Not ranked are [`LogOwner::threads`](super::inner::LogOwner), which is taken before all others and before those of a
 //! hub, and the locks within one segment, one notifier or one group's outcome. Under those no ranked lock is
 //! taken but that of the control state, by a segment that asks what was purged.
 
 use crate::sync::{Layer, Rank};
 
 /// The place of a follower.
-pub(crate) const FOLLOW: Rank = Rank::new(Layer::Log, 0, "follow");
+pub(crate) const FOLLOWER: Rank = Rank::new(Layer::Log, 0, "follower");
 /// Bytes of each stream, for retention. A follower has none.
-pub(crate) const RETAINING: Rank = Rank::new(Layer::Log, 0, "retaining");
+pub(crate) const RETENTION: Rank = Rank::new(Layer::Log, 0, "retention");
 /// Excludes cursors that are dropped from those that move.
-pub(crate) const CURSOR_MOVES: Rank = Rank::new(Layer::Log, 0, "cursor moves");
+pub(crate) const CURSORS: Rank = Rank::new(Layer::Log, 0, "cursors");
 /// Excludes purges and cursors that are made or set back from each other.
-pub(crate) const CURSORS_OR_PURGE: Rank = Rank::new(Layer::Log, 1, "cursors or purge");
+pub(crate) const PURGE: Rank = Rank::new(Layer::Log, 1, "purge");
 /// One compaction at a time.
-pub(crate) const COMPACTING: Rank = Rank::new(Layer::Log, 2, "compacting");
+pub(crate) const COMPACTION: Rank = Rank::new(Layer::Log, 2, "compaction");
 /// Segments that are being freed, or get another file.
-pub(crate) const FREEING: Rank = Rank::new(Layer::Log, 3, "freeing");
+pub(crate) const RECLAIM: Rank = Rank::new(Layer::Log, 3, "reclaim");
 /// Streams that consumers have not applied whole.
-pub(crate) const UNAPPLIED: Rank = Rank::new(Layer::Log, 3, "unapplied");
+pub(crate) const BACKLOG_INDEX: Rank = Rank::new(Layer::Log, 3, "backlog index");
 /// One checkpoint is written at a time.
-pub(crate) const CHECKPOINTING: Rank = Rank::new(Layer::Log, 4, "checkpointing");
+pub(crate) const CHECKPOINT: Rank = Rank::new(Layer::Log, 4, "checkpoint");
 /// What the two checkpoint files hold.
 pub(crate) const CHECKPOINT_FILES: Rank = Rank::new(Layer::Log, 5, "checkpoint files");
 /// Files that are synced outside the commit of a group.
-pub(crate) const SYNCING: Rank = Rank::new(Layer::Log, 6, "syncing");
+pub(crate) const SYNC: Rank = Rank::new(Layer::Log, 6, "sync");
 /// The preallocated file.
-pub(crate) const PREALLOCATED: Rank = Rank::new(Layer::Log, 7, "preallocated file");
+pub(crate) const SPARE_FILE: Rank = Rank::new(Layer::Log, 7, "spare file");
 /// The recycled files.
 pub(crate) const RECYCLED: Rank = Rank::new(Layer::Log, 8, "recycled files");
 /// Numbers, staged batches, the active segment.
@@ -43,6 +43,6 @@ pub(crate) const HINTS: Rank = Rank::new(Layer::Log, 13, "hints");
 /// The list of files that are not synced.
 pub(crate) const UNSYNCED: Rank = Rank::new(Layer::Log, 16, "unsynced files");
 /// When the log compacts by itself, and what it did.
-pub(crate) const COMPACTION_STATE: Rank = Rank::new(Layer::Log, 15, "compaction state");
+pub(crate) const COMPACTION_SCHEDULE: Rank = Rank::new(Layer::Log, 15, "compaction schedule");
 /// What went wrong in the background.
 pub(crate) const BACKGROUND_ERROR: Rank = Rank::new(Layer::Log, 14, "background error");

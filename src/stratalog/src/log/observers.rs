@@ -3,9 +3,8 @@
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-use crate::error::Result;
 use crate::ids::StreamId;
-use crate::log::{Log, calls};
+use crate::log::deferred;
 use crate::sync::RwLock;
 use crate::sync::atomic::{AtomicBool, Ordering};
 
@@ -63,9 +62,9 @@ impl Observers {
             return;
         }
         let list = Arc::clone(&self.list.read());
-        if calls::must_wait() {
+        if deferred::is_deferring() {
             let streams: Vec<_> = streams.collect();
-            calls::call_unlocked(move || tell(&list, streams.into_iter()));
+            deferred::call_unlocked(move || tell(&list, streams.into_iter()));
         } else {
             tell(&list, streams);
         }
@@ -101,29 +100,5 @@ fn tell(list: &[Weak<dyn CommitObserver>], streams: impl Iterator<Item = StreamI
             }
         }
         observer.moved();
-    }
-}
-
-impl Log {
-    /// A number that cannot be predicted, and so names what it is used for.
-    pub(crate) fn random(&self) -> u64 {
-        self.state().core.storage().random()
-    }
-
-    /// Tells `observer` of every commit from now on, for as long as it lives. A log opened for reading
-    /// only commits nothing: there, [`refresh`](Log::refresh) finds what is new.
-    pub(crate) fn observe(&self, observer: Weak<dyn CommitObserver>) {
-        self.state().core.observers.add(observer);
-    }
-
-    /// Refuses a forked child of the process that has the log open for writing.
-    pub(crate) fn check_process(&self) -> Result<()> {
-        self.state().appender.check_process()
-    }
-
-    /// True for a log that was opened for reading only.
-    #[must_use]
-    pub fn is_read_only(&self) -> bool {
-        self.state().follower.is_some()
     }
 }

@@ -214,7 +214,7 @@ fn a_flipped_bit_after_the_checkpoint_stops_the_open_or_is_the_torn_end() {
                         assert_repaired(&damaged, &due, &hit, &what);
                     }
                 }
-                Ok(log) if log.recovery().torn.is_some() => {
+                Ok(log) if log.recovery().torn_tail.is_some() => {
                     let left = Reading::of(log.reader(..).unwrap());
                     assert!(left.errors.is_empty(), "{what}");
                     assert_eq!(left.records, due[..left.records.len()], "{what}");

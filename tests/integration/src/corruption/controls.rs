@@ -37,7 +37,7 @@ fn lived_before(log: &Log) {
     let upto = log.committed();
     log.advance_cursor(stream(0), "reader", upto).unwrap();
     log.advance_cursor(stream(1), "slow", SeqId(3)).unwrap();
-    log.purge_passed(stream(0)).unwrap().unwrap();
+    log.purge_consumed(stream(0)).unwrap().unwrap();
 }
 
 /// A freed segment, whose record both checkpoints have before them, and then one of each other kind
@@ -47,7 +47,7 @@ fn lived_after(log: &Log) {
         batch(log, 0, 9);
     }
     log.advance_cursor(stream(0), "reader", log.committed()).unwrap();
-    log.purge_passed(stream(0)).unwrap().unwrap();
+    log.purge_consumed(stream(0)).unwrap().unwrap();
     let first = batch(log, 2, 3);
     let append_options = AppendOptions::new().producer(PRODUCER, 7);
     log.append_with(stream(2), &Batch::one(b"by a producer"), &append_options).unwrap();
@@ -88,7 +88,7 @@ fn a_log_with_freed_segments_is_clean_in_every_state() {
         let log = open(&storage).unwrap();
         batch(&log, 0, 4);
         log.advance_cursor(stream(0), "reader", log.committed()).unwrap();
-        log.purge_passed(stream(0)).unwrap();
+        log.purge_consumed(stream(0)).unwrap();
         clean(&storage, "at work");
         log.checkpoint().unwrap();
         log.close().unwrap();
@@ -275,7 +275,7 @@ fn goes_on(storage: &MemoryStorage, what: &str, before: &Known) {
     }
     let upto = log.committed();
     log.advance_cursor(stream(0), "reader", upto).unwrap();
-    log.purge_passed(stream(0)).unwrap();
+    log.purge_consumed(stream(0)).unwrap();
     log.close().unwrap();
     clean(storage, what);
 }
@@ -337,7 +337,7 @@ fn a_freed_segment_that_is_still_there_is_no_damage_and_goes_at_the_next_open() 
     }
     let full = storage.copy().unwrap();
     log.advance_cursor(stream(0), "reader", log.committed()).unwrap();
-    log.purge_passed(stream(0)).unwrap().unwrap();
+    log.purge_consumed(stream(0)).unwrap().unwrap();
     let freed: Vec<String> =
         segments(&full).into_iter().filter(|name| !segments(&storage).contains(name)).collect();
     assert!(!freed.is_empty());

@@ -66,7 +66,7 @@ fn a_torn_tail_is_cut_off_in_a_copy_by_hard_links_and_not_in_its_original() {
     linked(&original, &copy);
 
     let log = options().open(&copy).unwrap();
-    assert_eq!(log.recovery().torn.as_ref().unwrap().position, last.start);
+    assert_eq!(log.recovery().torn_tail.as_ref().unwrap().position, last.start);
     let due = close(log);
     assert_eq!(fs::metadata(copy.join(&last.file)).unwrap().len(), last.start);
     assert_eq!(fs::read(original.join(&last.file)).unwrap(), content(&killed, &last.file));

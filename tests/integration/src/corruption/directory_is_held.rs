@@ -135,7 +135,7 @@ fn an_unsynced_append_to_a_removed_directory_fails_soon() {
         let both = tempfile::tempdir().unwrap();
         let path = both.path().join("log");
         let idle = Duration::from_secs(3600);
-        let log = Options::new().durability(durability).idle_witness(idle).open(&path).unwrap();
+        let log = Options::new().durability(durability).idle_sync_delay(idle).open(&path).unwrap();
         append(&log, 0);
         remove_directory(&path);
         let append = |_| log.append(crate::corruption::verbs::stream(1), &Batch::one(&vec![7; bytes]));

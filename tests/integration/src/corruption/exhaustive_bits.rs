@@ -22,7 +22,7 @@ const PRODUCER: ProducerId = ProducerId::from_u128(5);
 const STREAMS: u64 = 5;
 
 fn open(storage: &MemoryStorage) -> stratalog::Result<Log> {
-    let options = Options::new().segment_bytes(64 << 10).idle_witness(Duration::from_secs(3600));
+    let options = Options::new().segment_bytes(64 << 10).idle_sync_delay(Duration::from_secs(3600));
     options.durability(Durability::Sync).open_storage(std::sync::Arc::new(storage.clone()))
 }
 
@@ -56,7 +56,7 @@ fn live(storage: &MemoryStorage, session: u64, freeing: bool) -> Log {
     if freeing {
         for n in 0..3 {
             log.advance_cursor(stream(n), "reader", log.committed()).unwrap();
-            log.purge_passed(stream(n)).unwrap().unwrap();
+            log.purge_consumed(stream(n)).unwrap().unwrap();
         }
     }
     if let Some(cursor) = log.cursors().first().filter(|_| !freeing) {
@@ -192,7 +192,7 @@ impl Case<'_> {
         let (now, errors) = known(&log);
         // Cut right after a frame, it looks as if nothing had ever followed.
         let cut_after_a_frame = self.at.end - self.at.start > 1 && !log.recovery().clean;
-        if !seen && (log.recovery().torn.is_some() || (cut_after_a_frame && now != *self.before)) {
+        if !seen && (log.recovery().torn_tail.is_some() || (cut_after_a_frame && now != *self.before)) {
             return self.torn(&now, &errors);
         }
         // What a stream's frames lack is told as well by those after it.
@@ -323,7 +323,7 @@ fn each_image(check: impl Fn(&str, &Image, &Known, &[FramePlace]) -> BTreeMap<Ou
         assert_complete(&storage, &image);
         let log = open(&stored(&image)).unwrap();
         let (before, errors) = known(&log);
-        assert!(errors.is_empty() && log.recovery().torn.is_none());
+        assert!(errors.is_empty() && log.recovery().torn_tail.is_none());
         assert!(verify(&stored(&image)).is_clean());
         let frames = live_frames(&stored(&image));
         let outcomes = check(name, &image, &before, &frames);

@@ -13,7 +13,7 @@ use stratalog::{Batch, Durability, Error, Log};
 /// Nothing in it says that anything is durable.
 fn unwitnessed(storage: &MemoryStorage) -> Log {
     let options = options().durability(Durability::Buffered).checkpoint_bytes(1 << 30);
-    let options = options.idle_witness(std::time::Duration::from_secs(3600));
+    let options = options.idle_sync_delay(std::time::Duration::from_secs(3600));
     options.open_storage(Arc::new(storage.clone())).unwrap()
 }
 
@@ -93,7 +93,7 @@ fn records_that_a_repair_lost_stay_gone_when_their_segment_is_freed() {
     let log = open(&storage).unwrap();
     log.advance_cursor(stream(0), "reader", log.committed()).unwrap();
     let count = segments(&storage).len();
-    log.purge_passed(stream(0)).unwrap();
+    log.purge_consumed(stream(0)).unwrap();
     assert!(segments(&storage).len() + 3 < count, "{:?}", segments(&storage));
     let lost = lost.unwrap();
     for _ in 0..2 {

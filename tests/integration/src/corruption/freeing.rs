@@ -42,7 +42,7 @@ fn free(log: &Log, acked: &Acked) {
         let upto = log.committed();
         log.advance_cursor(stream(0), "reader", upto).unwrap();
         acked.store(newest(acked.load(Ordering::SeqCst)) << 32 | upto.0, Ordering::SeqCst);
-        log.purge_passed(stream(0)).unwrap();
+        log.purge_consumed(stream(0)).unwrap();
     }
     log.delete_stream(stream(1)).unwrap();
     batch(log, 2, 2);
@@ -76,7 +76,7 @@ fn assert_sound(storage: &Arc<dyn Storage>, options: &Options, acked: u64, what:
 
 /// Nothing by the clock: the same calls in every run, as far as that goes.
 fn steady(durability: Durability) -> Options {
-    options().durability(durability).idle_witness(std::time::Duration::from_secs(3600))
+    options().durability(durability).idle_sync_delay(std::time::Duration::from_secs(3600))
 }
 
 #[test]

@@ -21,7 +21,7 @@ fn frames_everywhere(bytes: usize) -> Vec<u8> {
 #[test]
 fn a_torn_record_full_of_frame_headers_is_cut_in_time() {
     let storage = MemoryStorage::new();
-    let options = Options::new().idle_witness(Duration::from_secs(3600));
+    let options = Options::new().idle_sync_delay(Duration::from_secs(3600));
     let log = options.open_storage(Arc::new(storage.clone()) as Arc<dyn Storage>).unwrap();
     log.append(stream(1), &batch(0, 3, 100)).unwrap();
     log.append(stream(1), &Batch::one(&frames_everywhere(12 << 20))).unwrap();
@@ -50,7 +50,7 @@ fn a_torn_record_full_of_frame_headers_is_cut_in_time() {
 #[test]
 fn a_frame_with_a_long_table_still_tells_that_what_is_damaged_before_it_was_durable() {
     let storage = MemoryStorage::new();
-    let options = Options::new().idle_witness(Duration::from_secs(3600));
+    let options = Options::new().idle_sync_delay(Duration::from_secs(3600));
     let log = options.open_storage(Arc::new(storage.clone()) as Arc<dyn Storage>).unwrap();
     log.append(stream(1), &batch(0, 1, 100)).unwrap();
     log.append(stream(1), &batch(1, 3, 100)).unwrap();

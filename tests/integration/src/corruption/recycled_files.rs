@@ -75,7 +75,7 @@ fn what_a_file_held_before_is_neither_damage_nor_a_torn_tail_nor_a_record() {
         .unwrap();
         let log = open(&storage).unwrap();
         assert!(verbs::all(&log) == records);
-        assert!(log.recovery().torn.is_none());
+        assert!(log.recovery().torn_tail.is_none());
     }
 }
 
@@ -91,7 +91,7 @@ fn every_bit_of_the_last_commit_is_found_or_cut_and_kept_aside() {
         assert!(!report.findings.is_empty(), "bit {bit}");
         let log = open(&damaged).unwrap();
         assert!(verbs::all(&log) == records[..records.len() - 1], "bit {bit}");
-        let torn = log.recovery().torn.clone().unwrap();
+        let torn = log.recovery().torn_tail.clone().unwrap();
         let kept = content(&damaged, &torn.copied_to);
         assert_eq!(torn.position, frame.start);
         let whole = &content(&flipped(&storage, &last, bit), &last)[frame.start as usize..frame.end as usize];

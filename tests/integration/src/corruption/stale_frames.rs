@@ -41,7 +41,7 @@ fn a_frame_of_another_use_of_the_file_is_no_frame() {
         assert!(verify(&this).is_clean());
         let log = open(&this);
         assert_eq!(all(&log).len() as u64, batches, "frames that were never submitted to this log");
-        assert_eq!(log.recovery().torn.as_ref().unwrap().position, end);
+        assert_eq!(log.recovery().torn_tail.as_ref().unwrap().position, end);
         log.append(stream(1), &batch(9, 1, 300)).unwrap();
         assert_eq!(all(&log).len() as u64, batches + 1);
     }
@@ -57,7 +57,7 @@ fn a_torn_tail_that_was_cut_off_stays_so_after_a_power_cut() {
     file.sync().unwrap();
     drop(file);
 
-    assert_eq!(open(&storage).recovery().torn.as_ref().unwrap().position, last.start);
+    assert_eq!(open(&storage).recovery().torn_tail.as_ref().unwrap().position, last.start);
     let after = storage.after_power_cut(Survives::Nothing, 1);
     assert_eq!(content(&after, &name).len() as u64, last.start);
 }

@@ -89,7 +89,7 @@ fn verify_is_clean_beside_a_writer_that_purges() {
                     // One stream lags behind, so some segments stay for a while.
                     if of > 0 || n % 400 == 0 {
                         log.advance_cursor(stream(of), "reader", upto).unwrap();
-                        log.purge_passed(stream(of)).unwrap();
+                        log.purge_consumed(stream(of)).unwrap();
                     }
                 }
             }

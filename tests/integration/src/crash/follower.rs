@@ -10,7 +10,7 @@ use testkit::wrapped::{Hook, HookedStorage, nothing};
 use testkit::{abandon, all, batch, open, payload, small, stream};
 
 fn quiet() -> Options {
-    small().idle_witness(Duration::from_secs(3600))
+    small().idle_sync_delay(Duration::from_secs(3600))
 }
 
 #[test]

@@ -29,7 +29,7 @@ fn closing_after_a_failed_write_is_no_damage_to_a_follower() {
     });
     let storage = Arc::new(HookedStorage::around(Arc::new(memory.clone()), nothing(), after));
     // The witness of an idle moment would be the write that fails.
-    let log = buffered().idle_witness(Duration::from_secs(3600)).open_storage(storage).unwrap();
+    let log = buffered().idle_sync_delay(Duration::from_secs(3600)).open_storage(storage).unwrap();
     log.append(stream(1), &batch(0, 3, 100)).unwrap();
     let follower = buffered().open_storage_read_only(Arc::new(memory.clone()) as Arc<dyn Storage>).unwrap();
     assert_eq!(follower.committed(), SeqId(3));

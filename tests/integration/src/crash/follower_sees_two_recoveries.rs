@@ -16,7 +16,7 @@ fn followed(mode: ReadMode, read_before: bool) {
     };
     let options = Options::new()
         .segment_bytes(64 << 10)
-        .idle_witness(Duration::from_secs(3600))
+        .idle_sync_delay(Duration::from_secs(3600))
         .durability(Durability::Buffered)
         // A killed writer has no threads that go on.
         .maintenance(Maintenance::Caller)

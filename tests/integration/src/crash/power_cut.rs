@@ -23,7 +23,7 @@ fn options(durability: Durability) -> Options {
         .segment_bytes(64 << 10)
         .checkpoint_bytes(64 << 10)
         .durability(durability)
-        .idle_witness(Duration::from_millis(2))
+        .idle_sync_delay(Duration::from_millis(2))
 }
 
 fn open(storage: &SimulatedStorage, durability: Durability) -> stratalog::Result<Log> {
@@ -164,7 +164,7 @@ fn without_a_sync_for_each_batch_the_log_syncs_soon_by_itself() {
     let (soon, never) = (Duration::from_millis(5), Duration::from_secs(3_600));
     for (durability, idle) in [(Durability::Buffered, soon), (Durability::SyncEvery(soon), never)] {
         let storage = SimulatedStorage::new(1);
-        let options = Options::new().durability(durability).idle_witness(idle);
+        let options = Options::new().durability(durability).idle_sync_delay(idle);
         let log = options.open_storage(Arc::new(storage.clone())).unwrap();
         log.append(stream(1), &Batch::one(b"kept")).unwrap();
         until("it is durable", || log.durable() == log.committed());

@@ -88,7 +88,7 @@ fn options(durability: Durability) -> Options {
         .segment_bytes(64 << 10)
         .checkpoint_bytes(64 << 10)
         .durability(durability)
-        .idle_witness(Duration::from_millis(2))
+        .idle_sync_delay(Duration::from_millis(2))
 }
 
 fn open(storage: &SimulatedStorage, durability: Durability) -> stratalog::Result<Log> {
@@ -171,7 +171,7 @@ impl Program<'_> {
             13 => {
                 let least = model.least_cursor(n).filter(|least| *least > model.purged(n))?;
                 model.purged.insert(n, least);
-                Some(log.purge_passed(id).map(drop))
+                Some(log.purge_consumed(id).map(drop))
             }
             14 if self.random.below(3) == 0 => {
                 model.purged.insert(n, model.newest(n));

@@ -297,7 +297,7 @@ fn at_new_cursor() -> SubscribeOptions {
 /// Asserts that no cursor was created.
 fn assert_no_cursor(log: &Log) {
     assert_eq!(log.cursors(), []);
-    assert_eq!(log.purge_passed(stream(1)).unwrap(), None);
+    assert_eq!(log.purge_consumed(stream(1)).unwrap(), None);
 }
 
 #[test]

@@ -175,7 +175,7 @@ fn failed_append_does_not_lose_suppressed_wakeup() {
         Ok(())
     });
     let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), before, nothing());
-    let options = small().idle_witness(Duration::from_secs(3_600));
+    let options = small().idle_sync_delay(Duration::from_secs(3_600));
     let log = options.open_storage(Arc::new(storage)).unwrap();
     log.append(stream(2), &batch(0, 1, 20)).unwrap();
     let hub = hub(&log);

@@ -152,7 +152,7 @@ fn read_only_subscription_survives_segment_reclaim() {
 #[test]
 fn read_only_log_is_polled() {
     let dir = tempfile::tempdir().unwrap();
-    let options = buffered().durability(Durability::Sync).idle_witness(Duration::from_millis(5));
+    let options = buffered().durability(Durability::Sync).idle_sync_delay(Duration::from_millis(5));
     let writer = options.open(dir.path()).unwrap();
     writer.append(stream(1), &batch(0, 2, 20)).unwrap();
     let follower = Log::open_read_only(dir.path()).unwrap();
@@ -181,7 +181,7 @@ fn read_only_log_is_polled() {
 #[test]
 fn external_refresh_does_not_hide_commits() {
     let dir = tempfile::tempdir().unwrap();
-    let options = buffered().durability(Durability::Sync).idle_witness(Duration::from_millis(1));
+    let options = buffered().durability(Durability::Sync).idle_sync_delay(Duration::from_millis(1));
     let writer = options.open(dir.path()).unwrap();
     writer.append(stream(1), &batch(0, 1, 20)).unwrap();
     let follower = Log::open_read_only(dir.path()).unwrap();

@@ -154,7 +154,7 @@ fn a_search_beside_a_writer_that_joins_segments_finds_the_same() {
     let followers = [(); 3].map(|()| small().open_storage_read_only(storage.clone()).unwrap());
     (0..2).for_each(|n| assert!(log.delete_stream(stream(n)).is_ok()));
     let report = log.compact(&CompactOptions::new()).unwrap();
-    assert!(report.joined > 0, "{report:?}");
+    assert!(report.merged > 0, "{report:?}");
     let since = all(&log)[20].unix_micros;
     assert_eq!(followers[0].first_seq_id_since(since).unwrap(), log.first_seq_id_since(since).unwrap());
     let of_stream = |log: &Log| log.first_log_offset_since(stream(2), since).unwrap();

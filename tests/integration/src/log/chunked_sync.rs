@@ -19,7 +19,7 @@ const MIB: u64 = 1 << 20;
 /// Nothing is synced but by the calls of a test.
 fn unsynced() -> Options {
     let options = Options::new().durability(Durability::Buffered).checkpoint_bytes(1 << 40);
-    options.idle_witness(Duration::from_secs(3_600))
+    options.idle_sync_delay(Duration::from_secs(3_600))
 }
 
 fn append_mib(log: &Log, mib: u64) {

@@ -73,7 +73,7 @@ fn of_a_hundred_collections_the_deleted_ones_leave_the_disk() {
         let storage = DiskStorage::existing(dir.path()).unwrap();
         assert_eq!(found_in(&storage).len(), 100);
         let report = log.compact(&CompactOptions::new()).unwrap();
-        assert!(report.rewritten > 4 && report.joined > 0, "{report:?}");
+        assert!(report.rewritten > 4 && report.merged > 0, "{report:?}");
         assert_eq!(found_in(&storage), [7], "recycle: {recycle}");
         let live: u64 = kept.iter().map(|record| record.payload.len() as u64).sum();
         let mut files = files(&storage);
@@ -142,14 +142,14 @@ fn a_segment_with_less_than_the_dead_share_stays() {
     let log = open(&small(), &storage);
     interleaved(&log, 4, 100);
     log.delete_stream(stream(2)).unwrap();
-    assert_eq!(log.compact(&CompactOptions::new().dead_share(0.4)).unwrap().rewritten, 0);
+    assert_eq!(log.compact(&CompactOptions::new().min_garbage_ratio(0.4)).unwrap().rewritten, 0);
     assert!(found_in(&storage).contains(&2));
     log.delete_stream(stream(3)).unwrap();
-    assert!(log.compact(&CompactOptions::new().dead_share(0.4)).unwrap().rewritten > 0);
+    assert!(log.compact(&CompactOptions::new().min_garbage_ratio(0.4)).unwrap().rewritten > 0);
     assert_eq!(found_in(&storage), [1, 4]);
     for share in [-0.1, 1.1, f64::NAN] {
-        let refused = log.compact(&CompactOptions::new().dead_share(share));
-        assert!(matches!(refused, Err(Error::OutOfRange { what: "dead_share", .. })), "{refused:?}");
+        let refused = log.compact(&CompactOptions::new().min_garbage_ratio(share));
+        assert!(matches!(refused, Err(Error::OutOfRange { what: "min_garbage_ratio", .. })), "{refused:?}");
     }
 }
 
@@ -206,7 +206,7 @@ fn readers_in_the_middle_of_it_see_every_record_once() {
             })
             .collect();
         let report = log.compact(&CompactOptions::new()).unwrap();
-        assert!(report.joined > 3, "{report:?}");
+        assert!(report.merged > 3, "{report:?}");
         for (reader, seen, of_one, seen_of_one) in &mut readers {
             seen.extend(reader.map(Result::unwrap));
             // A follower may not have been told of the last commit.
@@ -233,8 +233,8 @@ fn damage_is_left_where_it_is_and_said() {
     file.write_at(b"!", 9_000).unwrap();
     let log = open(&small(), &storage);
     let report = log.compact(&CompactOptions::new()).unwrap();
-    assert!(report.rewritten > 3 && report.damaged.len() == 1, "{report:?}");
-    assert!(report.damaged[0].contains(&names[3]), "{report:?}");
+    assert!(report.rewritten > 3 && report.corrupt_segments.len() == 1, "{report:?}");
+    assert!(report.corrupt_segments[0].contains(&names[3]), "{report:?}");
     let found = check::verify(&storage, &mut |_| {}).unwrap();
     assert!(found.findings.iter().any(|finding| finding.file == names[3]), "{:?}", found.findings);
 
@@ -250,8 +250,8 @@ fn damage_is_left_where_it_is_and_said() {
     assert!(!before.is_empty());
     log.delete_stream(stream(3)).unwrap();
     // The repair kept the damaged file as it was.
-    let report = log.compact(&CompactOptions::new().remove_aside(true)).unwrap();
-    assert!(report.damaged.is_empty(), "{report:?}");
+    let report = log.compact(&CompactOptions::new().remove_quarantined(true)).unwrap();
+    assert!(report.corrupt_segments.is_empty(), "{report:?}");
     assert!(!gone(&log).is_empty());
     assert_eq!(found_in(&storage), [1]);
     assert_clean(&storage);
@@ -268,9 +268,9 @@ fn what_a_recovery_cut_out_is_named_and_goes_if_asked() {
     let storage = storage.copy().unwrap();
     let log = open(&small(), &storage);
     log.delete_stream(stream(2)).unwrap();
-    assert_eq!(log.compact(&CompactOptions::new()).unwrap().aside, [aside]);
+    assert_eq!(log.compact(&CompactOptions::new()).unwrap().quarantined, [aside]);
     assert_eq!(found_in(&storage), [1, 2]);
-    assert!(log.compact(&CompactOptions::new().remove_aside(true)).unwrap().aside.is_empty());
+    assert!(log.compact(&CompactOptions::new().remove_quarantined(true)).unwrap().quarantined.is_empty());
     assert_eq!(found_in(&storage), [1]);
 }
 

@@ -11,7 +11,7 @@ use testkit::{all, all_of, batch, open, small, stream, until};
 
 /// From half of a segment on, however small it is.
 fn half() -> Options {
-    small().compact_in_background(CompactOptions::new().dead_share(0.5))
+    small().compact_in_background(CompactOptions::new().min_garbage_ratio(0.5))
 }
 
 /// The caller runs the maintenance.
@@ -46,7 +46,7 @@ fn what_is_dead_goes_by_itself_and_all_else_stays() {
     let kept = all(&log);
     log.run_maintenance().unwrap();
     let stats = log.stats().compaction;
-    assert!(stats.rewritten > 3 && stats.joined > 0 && stats.freed_bytes > before / 3, "{stats:?}");
+    assert!(stats.rewritten > 3 && stats.merged > 0 && stats.freed_bytes > before / 3, "{stats:?}");
     assert!(bytes(&storage) <= before - stats.freed_bytes + 4096, "{stats:?}, {before} before");
     assert!(stats.dead_bytes < before / 8, "{stats:?}");
     assert_eq!((all(&log), all_of(&log, stream(2)).len()), (kept, 100));
@@ -124,7 +124,7 @@ fn a_power_cut_at_any_call_inside_it_loses_nothing() {
 
 #[test]
 fn it_can_be_turned_off_and_leaves_what_is_not_worth_it() {
-    let at_least = |bytes| CompactOptions::new().dead_share(0.5).dead_bytes(bytes);
+    let at_least = |bytes| CompactOptions::new().min_garbage_ratio(0.5).min_garbage_bytes(bytes);
     for (what, rewrites) in [(None, false), (Some(at_least(1 << 20)), false), (Some(at_least(9_000)), true)] {
         let storage = MemoryStorage::new();
         let log = open(&called(small().compact_in_background(what)), &storage);
@@ -133,11 +133,11 @@ fn it_can_be_turned_off_and_leaves_what_is_not_worth_it() {
         log.run_maintenance().unwrap();
         assert_eq!(log.stats().compaction.rewritten > 0, rewrites, "{what:?}");
     }
-    let refused = small().compact_in_background(CompactOptions::new().remove_aside(true));
+    let refused = small().compact_in_background(CompactOptions::new().remove_quarantined(true));
     assert!(matches!(refused.open_storage(Arc::new(MemoryStorage::new())), Err(Error::Invalid(_))));
-    let refused = small().compact_in_background(CompactOptions::new().dead_share(1.5));
+    let refused = small().compact_in_background(CompactOptions::new().min_garbage_ratio(1.5));
     let refused = refused.open_storage(Arc::new(MemoryStorage::new()));
-    assert!(matches!(refused, Err(Error::OutOfRange { what: "dead_share", .. })));
+    assert!(matches!(refused, Err(Error::OutOfRange { what: "min_garbage_ratio", .. })));
 }
 
 #[test]

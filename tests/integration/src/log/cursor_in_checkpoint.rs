@@ -26,7 +26,7 @@ fn a_cursor_that_moves_after_the_sync_of_a_checkpoint_is_not_in_it() {
         Ok(())
     });
     let hooked = HookedStorage::around(Arc::new(storage.clone()), nothing(), after);
-    let options = buffered().idle_witness(std::time::Duration::from_secs(3600));
+    let options = buffered().idle_sync_delay(std::time::Duration::from_secs(3600));
     log.set(options.open_storage(Arc::new(hooked)).unwrap()).unwrap();
     let log = log.get().unwrap();
     log.append(stream(1), &batch(0, 5, 100)).unwrap();

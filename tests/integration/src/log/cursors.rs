@@ -35,7 +35,7 @@ fn a_cursor_is_there_after_a_crash_and_after_a_close() {
     log.close().unwrap();
     let log = open(&small(), &storage);
     assert_eq!(log.cursors(), due);
-    assert_eq!(log.cursors_of(stream(1)), due[1..]);
+    assert_eq!(log.stream_cursors(stream(1)), due[1..]);
 }
 
 #[test]

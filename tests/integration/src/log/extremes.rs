@@ -46,7 +46,7 @@ fn a_time_of_any_length_is_refused_or_works() {
             let base = Options::new().maintenance(maintenance);
             for (options, good) in [
                 (base.clone().durability(Durability::SyncEvery(time)), time > Duration::ZERO),
-                (base.clone().idle_witness(time), time >= Duration::from_millis(1)),
+                (base.clone().idle_sync_delay(time), time >= Duration::from_millis(1)),
             ] {
                 if good {
                     in_time(move || works(&options));

@@ -34,7 +34,7 @@ fn program(log: &Log, told: &mut Told, doing: &mut &'static str) -> stratalog::R
         log.advance_cursor(stream(1), "a", seq)?;
         told.cursor = offset;
         *doing = "purge";
-        log.purge_passed(stream(1))?;
+        log.purge_consumed(stream(1))?;
         told.purged = offset;
         *doing = "keep";
         log.append(stream(2), &Batch::one(b"kept"))?;

@@ -32,7 +32,7 @@ fn a_batch_whose_sync_is_under_way_and_those_after_it_are_not_counted() {
         Ok(())
     };
     let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(before), nothing());
-    let options = Options::new().idle_witness(Duration::from_secs(3_600));
+    let options = Options::new().idle_sync_delay(Duration::from_secs(3_600));
     let log = options.open_storage(Arc::new(storage)).unwrap();
     log.append(stream(1), &batch(0, 3, 20)).unwrap();
     log.advance_cursor(stream(1), "c", SeqId(1)).unwrap();

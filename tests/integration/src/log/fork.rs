@@ -154,7 +154,7 @@ fn cursors_stand_in_the_fork_where_they_stood_in_the_source() {
         let at = |id, name: &str| log.cursor(stream(id), name).map(|cursor| cursor.log_offset.0);
         assert_eq!((at(2, "slow"), at(2, "quick"), at(1, "slow")), (Some(4), Some(7), Some(9)), "{when}");
         assert_eq!((at(61, "early"), log.backlog(stream(2), "quick")), (Some(0), 2), "{when}");
-        assert!(log.passed_cursors().is_empty(), "{when}");
+        assert!(log.overrun_cursors().is_empty(), "{when}");
     });
 }
 
@@ -229,7 +229,7 @@ fn a_checkpoint_beside_a_fork_of_what_is_purged_can_be_read() {
     begun.store(false, Ordering::SeqCst);
     log.checkpoint().unwrap();
     assert!(log.stream(stream(2)).unwrap().is_some(), "it was not forked meanwhile");
-    assert!(log.directory_stats().unwrap().damaged_checkpoints.is_empty());
+    assert!(log.directory_stats().unwrap().corrupt_checkpoints.is_empty());
 }
 
 #[test]

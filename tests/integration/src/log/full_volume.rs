@@ -150,7 +150,7 @@ fn cursor_updates_and_restarts_do_not_exhaust_the_reserve() {
     }
     assert!(is_no_space(&log.fork(A, B, LogOffset(1)).unwrap_err()));
     assert_eq!((fill(&log, &[A]), count(&log, A)), (0, appended));
-    log.purge_passed(A).unwrap();
+    log.purge_consumed(A).unwrap();
     assert!(fill(&log, &[A]) > appended * 3 / 4);
 }
 
@@ -181,7 +181,7 @@ fn busy_producers_do_not_fail_cursor_updates_or_purges() {
         let outcome = (0..3).try_for_each(|_| {
             while log.append(A, &Batch::one(&RECORD)).is_ok() {}
             (0..50).try_for_each(|_| log.advance_cursor(A, "c", log.committed()).map(drop))?;
-            log.purge_passed(A).map(drop)
+            log.purge_consumed(A).map(drop)
         });
         stop.store(true, Ordering::Relaxed);
         outcome.unwrap();

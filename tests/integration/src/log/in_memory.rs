@@ -12,7 +12,7 @@ use testkit::{all, all_of, assert_well_formed, batch, open, stream};
 
 /// Without an idle witness: an interpreter's clock is not ours.
 fn tiny() -> Options {
-    Options::new().segment_bytes(64 << 10).idle_witness(Duration::from_secs(3600))
+    Options::new().segment_bytes(64 << 10).idle_sync_delay(Duration::from_secs(3600))
 }
 
 /// Runs `work(0)` to `work(n - 1)`, each in a thread of its own, and waits for all.

@@ -43,10 +43,10 @@ fn maintenance_commits_what_was_submitted_and_readies_the_next_segment() {
     let storage = SimulatedStorage::new(7);
     let log = open(&options(), &storage);
     let pending = log.submit(stream(1), &batch(1, 1, 100)).unwrap();
-    assert!(pending.try_outcome().is_none());
+    assert!(pending.try_result().is_none());
     let names = || storage.list().unwrap().into_iter().map(|entry| entry.name).collect::<Vec<_>>();
     log.run_maintenance().unwrap();
-    assert!(pending.try_outcome().unwrap().is_ok());
+    assert!(pending.try_result().unwrap().is_ok());
     assert!(names().contains(&"spare".to_owned()), "{:?}", names());
     // A follower sees a last commit once a witness follows it.
     let follower = options().open_storage_read_only(Arc::new(storage.clone())).unwrap();
@@ -111,7 +111,7 @@ fn a_reader_that_waits_at_the_tail_commits_what_is_staged() {
     let mut reader = log.reader(..).unwrap();
     let record = returns(move || reader.wait_record(None)).unwrap().unwrap();
     assert_eq!(record.seq_id.0, 1);
-    assert!(pending.try_outcome().unwrap().is_ok());
+    assert!(pending.try_result().unwrap().is_ok());
 }
 
 /// It waited for room, and commits what is staged. What comes meanwhile is nobody else's to commit.

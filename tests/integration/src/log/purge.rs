@@ -56,13 +56,13 @@ fn reads_below_the_point_say_so_and_go_on_after_it() {
 fn a_purge_passes_no_cursor() {
     let log = open(&small(), &MemoryStorage::new());
     fill(&log, stream(1), 10);
-    assert_eq!(log.purge_passed(stream(1)).unwrap(), None);
+    assert_eq!(log.purge_consumed(stream(1)).unwrap(), None);
     log.advance_cursor(stream(1), "slow", SeqId(3)).unwrap();
     log.advance_cursor(stream(1), "fast", SeqId(9)).unwrap();
     let error = log.purge(stream(1), SeqId(4)).unwrap_err();
     assert!(matches!(&error, Error::Held { cursor, at: SeqId(3), .. } if cursor == "slow"), "{error}");
     assert_eq!(all(&log).len(), 10);
-    assert_eq!(log.purge_passed(stream(1)).unwrap().unwrap().seq_id, SeqId(3));
+    assert_eq!(log.purge_consumed(stream(1)).unwrap().unwrap().seq_id, SeqId(3));
     assert_eq!(all(&log).len(), 7);
     // Before the purge point there is nothing to go to.
     assert!(matches!(log.rollback_cursor(stream(1), "fast", SeqId(2)), Err(Error::Purged { .. })));
@@ -111,7 +111,7 @@ fn one_live_record_holds_its_segment_and_no_other() {
     let last = fill(&log, stream(1), 60);
     log.purge(stream(1), last).unwrap();
     let left = log.directory_stats().unwrap().segments;
-    let holding: Vec<_> = left.iter().filter_map(|segment| segment.holder.as_ref()).collect();
+    let holding: Vec<_> = left.iter().filter_map(|segment| segment.pinned_by.as_ref()).collect();
     assert_eq!(holding.len(), 1);
     assert_eq!((holding[0].stream, holding[0].cursor.as_deref()), (stream(2), None));
     assert!(left.iter().any(|segment| segment.live_bytes > 4_000 && segment.dead_bytes > 4_000));

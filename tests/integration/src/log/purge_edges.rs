@@ -11,7 +11,7 @@ use testkit::wrapped::{Gate, Hook, HookedStorage, nothing};
 use testkit::{all, batch, open, payload, small, stream};
 
 fn quiet() -> Options {
-    small().idle_witness(Duration::from_secs(3600))
+    small().idle_sync_delay(Duration::from_secs(3600))
 }
 
 fn fill(log: &Log, stream: StreamId, count: u64) -> SeqId {
@@ -190,10 +190,10 @@ fn a_purge_of_nothing_writes_nothing() {
     fill(&log, stream(1), 3);
     let last = fill(&log, stream(2), 3);
     log.advance_cursor(stream(1), "c", last).unwrap();
-    log.purge_passed(stream(1)).unwrap();
+    log.purge_consumed(stream(1)).unwrap();
     let before = log.committed();
     for _ in 0..10 {
-        log.purge_passed(stream(1)).unwrap();
+        log.purge_consumed(stream(1)).unwrap();
         log.purge(stream(1), last).unwrap();
     }
     assert_eq!(log.committed(), before, "purges of what is purged already fill the log");

@@ -9,7 +9,7 @@ use testkit::wrapped::{Gate, Hook, HookedStorage, nothing};
 use testkit::{batch, payload, small, stream};
 
 fn quiet() -> Options {
-    small().idle_witness(Duration::from_secs(3600))
+    small().idle_sync_delay(Duration::from_secs(3600))
 }
 
 fn fill(log: &Log, stream: StreamId, count: u64) -> SeqId {

@@ -21,7 +21,7 @@ impl Random {
 fn stress(durability: Durability, mode: ReadMode, disk: bool) {
     let storage = MemoryStorage::new();
     let dir = tempfile::tempdir().unwrap();
-    let options = small().durability(durability).read_mode(mode).idle_witness(Duration::from_millis(1));
+    let options = small().durability(durability).read_mode(mode).idle_sync_delay(Duration::from_millis(1));
     let log = if disk {
         options.open(dir.path()).unwrap()
     } else {
@@ -67,8 +67,8 @@ fn stress(durability: Durability, mode: ReadMode, disk: bool) {
                         }
                     }
                     1 => {
-                        if let Err(e) = log.purge_passed(s) {
-                            note("purge_passed", &e)
+                        if let Err(e) = log.purge_consumed(s) {
+                            note("purge_consumed", &e)
                         }
                     }
                     2 => {

@@ -15,7 +15,7 @@ use testkit::wrapped::{Gate, Hook, HookedStorage, nothing};
 use testkit::{LONG, batch, small, stream, until};
 
 fn quiet() -> Options {
-    small().idle_witness(Duration::from_secs(3600))
+    small().idle_sync_delay(Duration::from_secs(3600))
 }
 
 fn open(options: &Options, before: Hook, after: Hook) -> Log {

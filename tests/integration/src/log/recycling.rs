@@ -40,7 +40,7 @@ fn assert_records(records: &[Record], least: u64) {
 }
 
 fn free(log: &Log) -> usize {
-    log.directory_stats().unwrap().free.len()
+    log.directory_stats().unwrap().recycled.len()
 }
 
 fn verify(storage: &dyn Storage) -> check::VerifyReport {

@@ -56,9 +56,9 @@ fn what_is_older_than_the_age_goes_up_to_the_first_cursor() {
     }
     // The cursor stands at log_offset 10.
     assert_eq!(offsets(&log, stream(2)), (11..=100).collect::<Vec<_>>());
-    assert_eq!(log.passed_cursors(), []);
+    assert_eq!(log.overrun_cursors(), []);
     let stats = log.stats().retention;
-    assert_eq!((stats.dropped_records, stats.unapplied_records), (83 + 83 + 10, 0));
+    assert_eq!((stats.dropped_records, stats.unconsumed_records), (83 + 83 + 10, 0));
     log.advance_cursor(stream(2), "slow", SeqId(299)).unwrap();
     clock.advance(1000 * SECOND);
     log.run_maintenance().unwrap();
@@ -81,10 +81,10 @@ fn what_a_consumer_lost_is_told_until_it_goes_on() {
     log.run_maintenance().unwrap();
     assert_eq!(offsets(&log, stream(1)), (50..=100).collect::<Vec<_>>());
     let stats = log.stats().retention;
-    assert_eq!((stats.dropped_records, stats.unapplied_records), (49, 39));
+    assert_eq!((stats.dropped_records, stats.unconsumed_records), (49, 39));
 
     let check_passed = |log: &Log, when: &str| {
-        let passed = log.passed_cursors();
+        let passed = log.overrun_cursors();
         assert_eq!(passed.len(), 1, "{when}");
         assert_eq!((passed[0].cursor.name.as_str(), passed[0].cursor.seq_id), ("slow", SeqId(10)), "{when}");
         assert_eq!((passed[0].purged.seq_id, passed[0].lost_records), (SeqId(49), 39), "{when}");
@@ -121,9 +121,9 @@ fn what_a_consumer_lost_is_told_until_it_goes_on() {
     assert!(matches!(refused, Err(Error::Purged { past_cursor: true, .. })), "{refused:?}");
     // Until it goes on, it holds what is left.
     assert!(matches!(log.purge(stream(1), SeqId(60)), Err(Error::Held { .. })));
-    assert_eq!(log.purge_passed(stream(1)).unwrap().unwrap().seq_id, SeqId(49));
+    assert_eq!(log.purge_consumed(stream(1)).unwrap().unwrap().seq_id, SeqId(49));
     log.advance_cursor(stream(1), "slow", SeqId(49)).unwrap();
-    assert_eq!(log.passed_cursors(), []);
+    assert_eq!(log.overrun_cursors(), []);
     assert_eq!(hub.pull(stream(1), start()).unwrap().next_batch(None).unwrap()[0].seq_id, SeqId(50));
     let error = log.record(SeqId(49)).unwrap_err();
     assert!(matches!(error, Error::Purged { past_cursor: false, .. }), "{error}");
@@ -207,11 +207,11 @@ fn a_log_keeps_so_many_bytes_whatever_the_stream() {
         let bytes: usize = left.iter().map(|record| record.payload.len()).sum();
         if past_cursors {
             assert!((280_000..=300_000).contains(&bytes), "{bytes}");
-            assert_eq!(log.passed_cursors().len(), 1);
+            assert_eq!(log.overrun_cursors().len(), 1);
             assert!(left.iter().filter(held).count() <= 2);
             assert_eq!(log.stats().retention.dropped_records, 1_200 - left.len() as u64);
         } else {
-            assert_eq!(log.passed_cursors(), []);
+            assert_eq!(log.overrun_cursors(), []);
             assert_eq!(offsets(&log, stream(1)), (3..=240).collect::<Vec<_>>());
         }
         let segments = log.directory_stats().unwrap().segments;
@@ -228,7 +228,7 @@ fn a_log_does_it_by_itself() {
     log.append(stream(1), &batch(0, 10, 9_000)).unwrap();
     log.advance_cursor(stream(1), "none", SeqId(0)).unwrap();
     until("the records are dropped", || log.stats().retention.dropped_records == 10);
-    assert_eq!(log.stats().retention.unapplied_records, 10);
+    assert_eq!(log.stats().retention.unconsumed_records, 10);
     assert_eq!(all(&log), []);
     assert_eq!(log.stats().background_error, None);
     log.close().unwrap();
@@ -240,25 +240,25 @@ fn once_is_done_once() {
     let log = small().open_storage(Arc::new(clock.clone())).unwrap();
     fill(&log, &clock, &[1, 2, 3], 100);
     log.advance_cursor(stream(2), "slow", SeqId(29)).unwrap();
-    assert_eq!(log.purge_beyond(&seconds(50), Some(stream(1))).unwrap(), 83);
+    assert_eq!(log.apply_retention(&seconds(50), Some(stream(1))).unwrap(), 83);
     assert_eq!((all_of(&log, stream(1)).len(), all_of(&log, stream(3)).len()), (17, 100));
-    assert_eq!(log.purge_beyond(&seconds(50), Some(stream(1))).unwrap(), 0);
-    assert_eq!(log.purge_beyond(&seconds(50), None).unwrap(), 83 + 10);
+    assert_eq!(log.apply_retention(&seconds(50), Some(stream(1))).unwrap(), 0);
+    assert_eq!(log.apply_retention(&seconds(50), None).unwrap(), 83 + 10);
     let kept = Retention::new().max_stream_bytes(20_000);
-    assert_eq!(log.purge_beyond(&kept, Some(stream(3))).unwrap(), 8);
+    assert_eq!(log.apply_retention(&kept, Some(stream(3))).unwrap(), 8);
     assert_eq!(offsets(&log, stream(3)), (92..=100).collect::<Vec<_>>());
     assert_eq!((all_of(&log, stream(1)).len(), all_of(&log, stream(2)).len()), (17, 90));
-    assert_eq!(log.purge_beyond(&Retention::new(), None).unwrap(), 0);
-    assert_eq!(log.purge_beyond(&seconds(5), Some(stream(77))).unwrap(), 0);
+    assert_eq!(log.apply_retention(&Retention::new(), None).unwrap(), 0);
+    assert_eq!(log.apply_retention(&seconds(5), Some(stream(77))).unwrap(), 0);
 
-    let refused = log.purge_beyond(&Retention::new().max_log_bytes(1), Some(stream(1))).unwrap_err();
+    let refused = log.apply_retention(&Retention::new().max_log_bytes(1), Some(stream(1))).unwrap_err();
     assert!(refused.to_string().contains("max_stream_bytes"), "{refused}");
-    assert!(log.purge_beyond(&Retention::new().max_log_bytes(0), None).is_err());
+    assert!(log.apply_retention(&Retention::new().max_log_bytes(0), None).is_err());
     let refused = small().retention_past_cursors(seconds(0)).open_storage(Arc::new(MemoryStorage::new()));
     assert!(matches!(refused, Err(Error::OutOfRange { .. })), "{refused:?}");
     log.close().unwrap();
     let follower = small().open_storage_read_only(Arc::new(clock.clone())).unwrap();
-    assert!(matches!(follower.purge_beyond(&seconds(1), None), Err(Error::ReadOnly)));
+    assert!(matches!(follower.apply_retention(&seconds(1), None), Err(Error::ReadOnly)));
 }
 
 #[test]
@@ -324,7 +324,7 @@ fn a_slow_disk_does_not_put_off_the_next_round() {
 fn after_retention(limit: Retention, history: impl Fn(&Log)) -> [Log; 2] {
     let manual = open(&by_hand(), &MemoryStorage::new());
     history(&manual);
-    manual.purge_beyond(&limit, None).unwrap();
+    manual.apply_retention(&limit, None).unwrap();
 
     let background = open(&by_hand().retention_up_to_cursors(limit), &MemoryStorage::new());
     history(&background);

@@ -73,13 +73,13 @@ fn cursors_purge_points_producers_and_numbers_are_those_of_the_moment() {
     log.advance_cursor(stream(0), "index", SeqId(41)).unwrap();
     log.checkpoint().unwrap();
     log.advance_cursor(stream(0), "index", SeqId(61)).unwrap();
-    log.purge_passed(stream(0)).unwrap();
+    log.purge_consumed(stream(0)).unwrap();
     log.purge(stream(1), SeqId(50)).unwrap();
     let taken = log.snapshot(dir.path().join("copy")).unwrap();
 
     log.advance_cursor(stream(0), "index", SeqId(81)).unwrap();
     log.advance_cursor(stream(0), "another", SeqId(81)).unwrap();
-    log.purge_passed(stream(0)).unwrap();
+    log.purge_consumed(stream(0)).unwrap();
     log.delete_stream(stream(1)).unwrap();
     log.append_with(stream(2), &Batch::one(b"second"), &producer(2)).unwrap();
     log.checkpoint().unwrap();
@@ -123,7 +123,7 @@ fn taken_beside_writers(options: &Options, read_only: bool) {
                         log.append(stream(producer), &batch(n, 3, 2_000)).unwrap().last_seq_id().unwrap();
                     if n % 40 == 39 {
                         log.advance_cursor(stream(producer), "reader", SeqId(last.0 - 60)).unwrap();
-                        log.purge_passed(stream(producer)).unwrap();
+                        log.purge_consumed(stream(producer)).unwrap();
                     }
                     if done.load(Ordering::Relaxed) {
                         return;

@@ -13,7 +13,7 @@ const RECORDS: u64 = 40;
 
 /// Options under which the log writes nothing in the background, not even a witness.
 fn quiet() -> Options {
-    small().idle_witness(Duration::from_secs(3_600)).maintenance(Maintenance::Caller)
+    small().idle_sync_delay(Duration::from_secs(3_600)).maintenance(Maintenance::Caller)
 }
 
 /// A log with three segments, and a path for its backup.

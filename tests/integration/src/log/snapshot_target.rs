@@ -35,7 +35,7 @@ fn found(result: stratalog::Result<impl std::fmt::Debug>) -> String {
 fn begun() -> (tempfile::TempDir, Log, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     // Neither an idle moment nor a thread of the log writes anything between two snapshots.
-    let options = small().idle_witness(Duration::from_secs(3_600)).maintenance(Maintenance::Caller);
+    let options = small().idle_sync_delay(Duration::from_secs(3_600)).maintenance(Maintenance::Caller);
     let log = options.open(dir.path().join("log")).unwrap();
     fill(&log, 0, 60);
     let target = dir.path().join("copy");

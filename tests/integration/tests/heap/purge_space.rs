@@ -38,7 +38,7 @@ fn ten_segments_are_filled_and_purged_twenty_times_in_the_same_space() {
         }
         filled.push(disk(directory.path()));
         log.advance_cursor(stream(u128::from(round % 3)), "consumer", last.unwrap()).unwrap();
-        log.purge_passed(stream(u128::from(round % 3))).unwrap();
+        log.purge_consumed(stream(u128::from(round % 3))).unwrap();
         purged.push(disk(directory.path()));
         heaps.push(heap());
     }

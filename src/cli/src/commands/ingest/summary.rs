@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
-use stratalog::{CommitStats, Log};
+use stratalog::Log;
+use stratalog::stats::CommitStats;
 
 use super::pipeline::AckStats;
 use crate::formatting::{bytes, count, quantity};

@@ -3,8 +3,8 @@
 
 use crate::check::scan::SegmentState;
 use crate::error::{Error, Result};
-use crate::log::recovery::log_end::UnsyncedFrame;
-use crate::log::recovery::{apply, rewrite};
+use crate::log::recovery::apply::{self, rewrite_unsynced};
+use crate::log::recovery::scan::UnsyncedFrame;
 use crate::segment::names;
 use crate::segment::scan::Scanner;
 use crate::storage::named;
@@ -52,21 +52,21 @@ impl Repair<'_> {
         let mut unsynced = std::mem::take(&mut self.found.end.unsynced);
         let torn = self.found.end.torn.take();
         if let Some(torn) = &torn {
-            let (from, kept) = (names::segment(torn.base), apply::torn_name(storage, torn)?);
+            let (from, kept) = (names::segment(torn.base), apply::torn_tail_name(storage, torn)?);
             if self.act(&from, format!("{} bytes of an unfinished commit moved to {kept}", torn.bytes)) {
-                apply::keep_torn(storage, torn)?;
+                apply::quarantine_torn_tail(storage, torn)?;
             }
             self.report.copied_aside.push(kept);
         }
         for base in unreachable.iter().rev() {
-            let (name, kept) = (names::segment(*base), apply::aside_name(storage, *base, 0, u64::MAX)?);
+            let (name, kept) = (names::segment(*base), apply::quarantine_name(storage, *base, 0, u64::MAX)?);
             self.act(&name, format!("moved to {kept}: it lies after an unfinished commit"));
             self.report.copied_aside.push(kept);
         }
         if !self.dry {
             let present = self.found.states.iter().filter(|state| state.present);
             let last = present.map(|state| state.base).rfind(|base| !unreachable.contains(base));
-            apply::clear_end(storage, last, torn, &unreachable)?;
+            apply::truncate_tail(storage, last, torn, &unreachable)?;
         }
         for run in unsynced.make_contiguous().chunk_by(|a, b| a.base == b.base) {
             self.rewrite_unsynced(run)?;
@@ -95,6 +95,6 @@ impl Repair<'_> {
         let storage = self.disk();
         let file = named::open(storage, &name)?;
         let mut scanner = Scanner::new(file.as_ref(), &name, old.salt)?;
-        rewrite::rewrite_unsynced(storage, &mut scanner, &name, run, &header).map(drop)
+        rewrite_unsynced(storage, &mut scanner, &name, run, &header).map(drop)
     }
 }

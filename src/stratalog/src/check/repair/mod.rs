@@ -35,8 +35,8 @@ use crate::format::checkpoint::{self, CheckpointHead};
 use crate::format::origin::OriginFile;
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::SeqId;
-use crate::log::recovery::rewrite::SegmentWriter;
-use crate::log::snapshot::origin;
+use crate::log::files::segment_writer::SegmentWriter;
+use crate::log::snapshot::assign_log_id;
 use crate::options::ReadMode;
 use crate::segment::frame_cursor::FrameCursor;
 use crate::segment::{LogContext, Segment, names};
@@ -160,7 +160,7 @@ impl<'a> Repair<'a> {
         self.drop_checkpoints(damaged)?;
         self.indexes()?;
         if self.found.bad_origin && self.act(names::ORIGIN, "written again: the log gets a new id") {
-            origin::own(self.disk(), Some(OriginFile::default()))?;
+            assign_log_id(self.disk(), Some(OriginFile::default()))?;
         }
         if !self.dry {
             named::sync_directory(self.disk())?;
@@ -235,7 +235,7 @@ impl<'a> Repair<'a> {
             return Ok(());
         }
         named::remove(self.disk(), &names::index(end))?;
-        SegmentWriter::begin(self.disk(), &self.header(end, end, false), 0)?.finish()?;
+        SegmentWriter::create(self.disk(), &self.header(end, end, false), 0)?.finish()?;
         self.report.last_seq_id = SeqId(end - 1);
         Ok(())
     }
@@ -305,12 +305,12 @@ impl<'a> Repair<'a> {
     fn rewrite(&self, state: &SegmentState, name: &str) -> Result<()> {
         let mut header = self.header(state.base, state.end, true);
         let Some(old) = &state.header else {
-            return SegmentWriter::begin(self.disk(), &header, 0)?.close(self.found.end.last_micros);
+            return SegmentWriter::create(self.disk(), &header, 0)?.close(self.found.end.last_micros);
         };
         header.compacted = old.compacted;
         let file = named::open(self.disk(), name)?;
         let mut cursor = FrameCursor::new(file.as_ref(), name, old.salt)?;
-        let mut writer = SegmentWriter::begin(self.disk(), &header, cursor.scanner.size())?;
+        let mut writer = SegmentWriter::create(self.disk(), &header, cursor.scanner.size())?;
         let time = keep_good(&mut cursor, state, &mut writer)?;
         writer.close(time)
     }

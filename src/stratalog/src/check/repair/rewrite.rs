@@ -3,7 +3,7 @@
 use crate::check::scan::SegmentState;
 use crate::error::Result;
 use crate::format::frame::Kind;
-use crate::log::recovery::rewrite::SegmentWriter;
+use crate::log::files::segment_writer::SegmentWriter;
 use crate::segment::frame_cursor::FrameCursor;
 
 /// Writes into `writer` whatever is good of a segment. Returns the time of the last frame. A batch is whole or
@@ -24,13 +24,18 @@ pub(super) fn keep_good(
             None if cursor.scanner.head_at(place)?.is_ok() => state.end,
             _ => due,
         };
-        writer.lost(lost_from, head.map_or(state.end, |head| head.first_seq), time)?;
+        writer.record_loss(lost_from, head.map_or(state.end, |head| head.first_seq), time)?;
         let Some(Ok(frame)) = head.map(|_| cursor.frame()).transpose()? else { return Ok(time) };
         let (first, next) = (frame.header.first_seq, frame.header.next_seq());
         if state.left_out.contains(&frame.position) {
-            writer.lost(first, next, time)?;
+            writer.record_loss(first, next, time)?;
         } else if frame.header.kind != Kind::Witness {
-            writer.keep(&frame.header, cursor.content(&frame)?, |number| !frame.is_bad(number), true)?;
+            writer.copy_records(
+                &frame.header,
+                cursor.content(&frame)?,
+                |number| !frame.is_bad(number),
+                true,
+            )?;
         }
         (due, time) = (next, frame.header.unix_micros.max(time));
         cursor.pass(&frame);

@@ -6,7 +6,7 @@ use crate::check::segment_order::SegmentOrder;
 use crate::error::Result;
 use crate::format::HeaderError;
 use crate::format::checkpoint::{Checkpoint, CheckpointHead};
-use crate::log::recovery::learn::controls_of;
+use crate::log::recovery::checkpoint_control_state;
 use crate::log::recovery::listing::ListedFile;
 use crate::options::ReadMode;
 use crate::segment::names::{CHECKPOINTS, Name};
@@ -53,9 +53,9 @@ pub(super) fn read(storage: &dyn Storage, files: &[ListedFile], found: &mut Scan
 
 /// A purge point that stands after a cursor of its stream.
 fn purge_beyond_cursor(read: &ReadCheckpoint) -> Option<Finding> {
-    let control_state = controls_of(&read.checkpoint);
-    control_state.all_purged().find_map(|(stream, purged)| {
-        let (name, at) = control_state.least_cursor(&stream).filter(|(_, at)| at.seq < purged.seq)?;
+    let control_state = checkpoint_control_state(&read.checkpoint);
+    control_state.purge_points().find_map(|(stream, purged)| {
+        let (name, at) = control_state.slowest_cursor(&stream).filter(|(_, at)| at.seq < purged.seq)?;
         let id = StreamId::from_bytes(stream);
         let expected =
             format!("stream {id} purged up to SeqId {} at most, where cursor {name:?} stands", at.seq);

@@ -8,10 +8,8 @@ use crate::format::control::{Control, Point, Produced};
 use crate::format::frame::Kind;
 use crate::format::segment_header::SegmentHeader;
 use crate::format::{DATA_START, Invalid, MAX_SEGMENT_SEQS, SEGMENT_HEADER_BYTES};
-use crate::log::recovery::gap;
-use crate::log::recovery::log_end::Truncation;
-use crate::log::recovery::rule::{self, Decision, Found, Place, ScanMode};
-use crate::log::recovery::scan::{Later, look_beyond, out_of_order};
+use crate::log::recovery::rule::{self, Decision, FrameProbe, ScanMode, ScanPoint};
+use crate::log::recovery::scan::{LaterSegment, Truncation, declared_gap, look_ahead, out_of_order};
 use crate::segment::frame_cursor::{CheckedFrame, FrameCursor, stored};
 use crate::segment::{MemoryIndex, lost_header, names};
 use crate::storage::{StorageFile, named};
@@ -65,19 +63,19 @@ impl Current<'_> {
         let frame = self.cursor.frame()?;
         Ok(frame.and_then(|frame| {
             let (first, next) = (frame.header.first_seq, frame.header.next_seq());
-            let is_due = self.place(Found::Frame(first, next), 0).is_due(first, next);
+            let is_due = self.place(FrameProbe::Frame(first, next), 0).is_expected(first, next);
             if is_due { Ok(frame) } else { Err(out_of_order(self.due, first)) }
         }))
     }
 
-    fn place(&self, found: Found, durable: u64) -> Place {
-        Place {
+    fn place(&self, found: FrameProbe, durable: u64) -> ScanPoint {
+        ScanPoint {
             mode: ScanMode::Follow,
-            due: self.due,
+            expected_seq: self.due,
             next_base: self.next_base,
             rewritten: self.header.rewritten_end(),
             compacted: self.header.compacted,
-            found,
+            probe: found,
             durable,
             checkpoint_after: false,
         }
@@ -97,7 +95,7 @@ impl Current<'_> {
     /// Whether a compacted segment goes on with what the next one holds.
     fn is_at_next(&mut self) -> Result<bool> {
         let head = self.cursor.scanner.head_at(self.cursor.position)?;
-        Ok(head.is_ok_and(|head| self.place(Found::Nothing, 0).is_of_next(head.first_seq)))
+        Ok(head.is_ok_and(|head| self.place(FrameProbe::Empty, 0).belongs_to_next_segment(head.first_seq)))
     }
 
     /// Looks at the place again: whether a writer has finished the frame meanwhile.
@@ -244,25 +242,25 @@ impl LogScan<'_> {
     fn decide(&mut self, current: &mut Current<'_>, later: &[Slot]) -> Result<Decision> {
         let (header, position) = (current.header, current.cursor.position);
         let mut heads = self.found.checkpoints.iter().map(|read| &read.checkpoint.head);
-        let place = Place {
+        let place = ScanPoint {
             // A checkpoint also knows of a witness before its place, which has no SeqId.
             checkpoint_after: heads.any(|head| may_begin_in(head, &header) && head.scan_position > position),
-            ..current.place(Found::Begun, self.found.end.durable)
+            ..current.place(FrameProbe::Partial, self.found.end.durable)
         };
         let decision = place.decide(None);
-        if decision != Decision::LookBeyond {
+        if decision != Decision::LookAhead {
             return Ok(decision);
         }
         let later = later.iter().filter_map(|slot| match &slot.content {
             Content::Segment(_) => match named::find(self.storage, &slot.name) {
-                Ok(file) => file.map(|file| Ok(Later::File(slot.name.clone(), file))),
+                Ok(file) => file.map(|file| Ok(LaterSegment::File(slot.name.clone(), file))),
                 Err(error) => Some(Err(error)),
             },
             // What cannot be read cannot deny that the record was durable.
-            _ => Some(Ok(Later::Unreadable(slot.name.clone()))),
+            _ => Some(Ok(LaterSegment::Unreadable(slot.name.clone()))),
         });
         let scanner = &mut current.cursor.scanner;
-        let beyond = look_beyond(scanner, position, current.due, &current.header, later)?;
+        let beyond = look_ahead(scanner, position, current.due, &current.header, later)?;
         Ok(place.decide(Some(&beyond)))
     }
 
@@ -321,7 +319,7 @@ impl LogScan<'_> {
             Kind::Witness => {}
         }
         self.found.report.frames += 1;
-        self.found.end.pass(current.header.base, frame.position, header);
+        self.found.end.advance(current.header.base, frame.position, header);
         if let Some(index) = &mut current.index {
             index.add(frame.position, header);
         }
@@ -340,7 +338,7 @@ impl LogScan<'_> {
         for (number, (_, _, bytes)) in (0..).zip(stored(header, content)) {
             let seq = header.first_seq + u64::from(number);
             let control = Control::decode_at(bytes, seq);
-            after_gap |= gap::said_by(header, control.as_ref().ok()).is_some();
+            after_gap |= declared_gap(header, control.as_ref().ok()).is_some();
             if let (true, Ok(Control::Purge { stream, upto })) = (after_gap, &control) {
                 self.found.numbers.continue_at(stream, *upto);
             }

@@ -25,7 +25,7 @@ use crate::error::{Error, Result};
 use crate::ids::SeqId;
 use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::listing::{self, ListedFile};
-use crate::log::snapshot::origin;
+use crate::log::snapshot::read_origin;
 use crate::segment::names::{self, Name};
 use crate::segment::scan::read_header;
 use crate::storage::{Storage, StorageFile, named};
@@ -60,7 +60,7 @@ pub(super) fn scan(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)) ->
 /// # Errors
 /// `NotALog` if nothing in it is a log's.
 pub(super) fn directory(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
-    let files = listing::files(storage)?;
+    let files = listing::list_files(storage)?;
     if files
         .iter()
         .all(|file| matches!(file.kind, Name::Foreign | Name::Temporary | Name::Aside | Name::Origin))
@@ -129,7 +129,7 @@ impl<'a> LogScan<'a> {
         });
         // A snapshot records its own length. An unreadable ORIGIN is reported with the other files.
         let has_origin = self.files.iter().any(|file| file.kind == Name::Origin);
-        let origin = if has_origin { origin::read(self.storage).ok().flatten() } else { None };
+        let origin = if has_origin { read_origin(self.storage).ok().flatten() } else { None };
         let copied = origin.filter(|origin| !origin.is_written_to()).map(|origin| origin.last_seq);
         self.found.end.durable = checkpoints.chain(headers).chain(copied).max().unwrap_or(0);
         self.found.end.last_micros = self.found.newest().map_or(0, |newest| newest.head.last_micros);
@@ -174,7 +174,7 @@ impl<'a> LogScan<'a> {
             // Held from here on: its bytes can be read though its name goes.
             let file = named::find(self.storage, &slot.name);
             // One before it may have gone while the names were listed.
-            let skipped = slot.base > freed.hole_around(due).map_or(due, |(_, end)| end);
+            let skipped = slot.base > freed.freed_range_at(due).map_or(due, |(_, end)| end);
             let changed = skipped || changed_since(slot, &file)?;
             if changed && changes < CHANGES {
                 changes += 1;
@@ -200,7 +200,7 @@ impl<'a> LogScan<'a> {
                 return Ok(false);
             }
             while due < slot.base {
-                let end = freed.end_of(due, slot.base);
+                let end = freed.segment_end(due, slot.base);
                 self.missing(due, end, slot);
                 due = self.over_freed(freed, end);
             }
@@ -208,7 +208,7 @@ impl<'a> LogScan<'a> {
                 self.overlap(due, slot);
             }
             let next_base = later.first().map_or(u64::MAX, |next| next.base);
-            let next_base = Some(freed.end_of(slot.base, next_base)).filter(|next| *next < u64::MAX);
+            let next_base = Some(freed.segment_end(slot.base, next_base)).filter(|next| *next < u64::MAX);
             let from = if slot.reaches(due) { due } else { slot.base };
             match self.slot(slot, later, next_base, file, from)? {
                 SegmentEnd::Next(next) => due = next,
@@ -234,7 +234,7 @@ impl<'a> LogScan<'a> {
 
     /// Where it goes on if `due` was freed.
     fn over_freed(&mut self, freed: &ControlState, due: u64) -> u64 {
-        let Some((_, end)) = freed.hole_around(due) else { return due };
+        let Some((_, end)) = freed.freed_range_at(due) else { return due };
         self.found.free(due, end);
         end
     }

@@ -4,9 +4,9 @@ use std::sync::OnceLock;
 
 use crate::error::Error;
 use crate::format::checkpoint::Checkpoint;
-use crate::log::recovery::learn::learn;
 use crate::log::recovery::listing::DirectoryListing;
-use crate::log::recovery::scan::ScanMode;
+use crate::log::recovery::recover_state;
+use crate::log::recovery::rule::ScanMode;
 use crate::options::ReadMode;
 use crate::segment::LogFiles;
 use crate::segment::scan::read_table;
@@ -38,8 +38,8 @@ impl LogScan<'_> {
     fn refusal(&self, read: &ReadCheckpoint) -> Option<Error> {
         let log_id = OnceLock::from(self.found.order.log_id);
         let files = LogFiles::new(self.storage, &log_id);
-        let mut listing = DirectoryListing::of(self.storage).ok()?;
-        let learned = learn(files, &mut listing, Some(&read.checkpoint), ScanMode::Follow);
+        let mut listing = DirectoryListing::read(self.storage).ok()?;
+        let learned = recover_state(files, &mut listing, Some(&read.checkpoint), ScanMode::Follow);
         let error = learned.err().filter(Error::is_corruption)?;
         // A writer may have replaced it.
         let file = named::open(self.storage, &read.name).ok()?;

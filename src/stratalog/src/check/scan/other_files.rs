@@ -3,7 +3,7 @@
 use crate::check::finding::{Finding, Severity};
 use crate::error::{Error, Result};
 use crate::log::recovery::listing::{ListedFile, not_a_file};
-use crate::log::snapshot::origin;
+use crate::log::snapshot::read_origin;
 use crate::segment::names::Name;
 use crate::storage::named;
 
@@ -50,7 +50,7 @@ impl LogScan<'_> {
 
     /// What says of which log this is a copy, and which id it has.
     fn origin(&mut self, name: &str) {
-        match origin::read(self.storage) {
+        match read_origin(self.storage) {
             Ok(_) => {}
             Err(error @ Error::Corrupt(_)) => {
                 let remedy =

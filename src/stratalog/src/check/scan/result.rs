@@ -7,7 +7,7 @@ use crate::check::stream_numbers::StreamNumbers;
 use crate::error::Error;
 use crate::format::checkpoint::{Checkpoint, StreamState, StreamTable};
 use crate::format::segment_header::SegmentHeader;
-use crate::log::recovery::log_end::LogEnd;
+use crate::log::recovery::scan::LogEnd;
 
 /// A segment as it should be after a repair.
 #[derive(Debug)]

@@ -125,7 +125,7 @@ impl Consumer for LocalIngest {
 
     fn cursors(&self, collection: StreamId) -> Result<Vec<Cursor>> {
         self.check_open()?;
-        Ok(self.log().cursors_of(collection))
+        Ok(self.log().stream_cursors(collection))
     }
 
     fn backlog(&self, collection: StreamId, name: &str) -> Result<u64> {

@@ -21,7 +21,7 @@ const CONTENTION_TIMEOUT: Duration = Duration::from_secs(30);
 impl Producer for LocalIngest {
     fn submit_batch(&self, collection: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
         if self.is_nothing(batch)? {
-            return Ok(Appended::NOTHING);
+            return Ok(Appended::EMPTY);
         }
         let append = |options: &AppendOptions| self.hub.append_with(collection, batch, options);
         same_count(self.append_under(collection, options, append)?, batch.len())
@@ -34,7 +34,7 @@ impl Producer for LocalIngest {
         options: &SubmitOptions,
     ) -> Result<PendingSubmit> {
         if self.is_nothing(batch)? {
-            return Ok(PendingSubmit::new(std::future::ready(Ok(Appended::NOTHING))));
+            return Ok(PendingSubmit::new(std::future::ready(Ok(Appended::EMPTY))));
         }
         let submit = |options: &AppendOptions| self.hub.submit_with(collection, batch, options);
         let (pending, count) = (self.append_under(collection, options, submit)?, batch.len());
@@ -50,7 +50,7 @@ impl Producer for LocalIngest {
     }
 
     fn purge_log(&self, collection: StreamId) -> Result<Option<PurgePoint>> {
-        Ok(self.log().purge_passed(collection)?)
+        Ok(self.log().purge_consumed(collection)?)
     }
 
     fn purge_upto(&self, collection: StreamId, seq_id: SeqId) -> Result<PurgePoint> {

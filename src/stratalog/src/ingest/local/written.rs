@@ -29,7 +29,8 @@ impl<'a> Written<'a> {
         ids: &'a [String],
         since: LogOffset,
     ) -> Result<Self> {
-        let newest = log.known_stream(collection).map_or(LogOffset(0), |stream| stream.last_log_offset);
+        let newest =
+            log.cached_stream_stats(collection).map_or(LogOffset(0), |stream| stream.last_log_offset);
         if since > newest {
             let expected = format_args!("a log_offset up to {newest}, the newest of stream {collection}");
             return Err(LogError::out_of_range("none written since", expected, since).into());

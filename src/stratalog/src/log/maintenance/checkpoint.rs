@@ -7,43 +7,50 @@ use bytes::Bytes;
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{self, Checkpoint, CheckpointHead, StreamTable};
-use crate::log::append::appender::{Appender, WriteGuard};
-use crate::log::append::outcome::Ticket;
-use crate::log::append::producers::FrozenProducers;
-use crate::log::calls::{self, CommittingGuard};
-use crate::log::core::LogCore;
+use crate::log::deferred::{self, DeferMutexGuard};
+use crate::log::inner::LogInner;
 use crate::log::lock_order;
-use crate::log::maintenance::chunked_sync::Syncer;
-use crate::log::maintenance::trigger::Covered;
-use crate::log::metadata::streams::{States, merge};
+use crate::log::metadata::producers::FrozenProducers;
+use crate::log::metadata::streams::{StreamStates, merge};
 use crate::log::recovery::listing::DirectoryListing;
+use crate::log::write::completion::Ticket;
+use crate::log::write::group_commit::{Caller, WriteGuard};
 use crate::options::ReadMode;
 use crate::segment::names;
 use crate::segment::scan::read_table;
 use crate::storage::{Storage, atomic_file, named};
 use crate::sync::OrderedMutex;
+use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// How often a checkpoint is begun again whose content is overtaken.
-const ATTEMPTS: usize = 16;
+const MAX_ATTEMPTS: usize = 16;
+
+/// A checkpoint is due after this many times its own size, so that it never costs more than that share of what
+/// is appended.
+const INTERVAL_SIZE_FACTOR: u64 = 8;
 
 /// What the two files say.
 #[derive(Debug, Default)]
-pub(crate) struct Checkpoints {
+pub(crate) struct LoadedCheckpoints {
     pub(crate) newest: Option<Checkpoint>,
     /// Files that are there and can't be used, and why.
-    pub(crate) damaged: Vec<Error>,
+    pub(crate) corrupt: Vec<Error>,
     /// Where a scan from each file would begin; 0 if it is of no use.
     pub(crate) scan_bases: [u64; 2],
 }
 
 /// Reads those files that are there; damage costs a longer scan, a newer version or a failing disk is an error.
-pub(crate) fn load(storage: &dyn Storage, mode: ReadMode, listing: &DirectoryListing) -> Result<Checkpoints> {
-    let mut found = Checkpoints::default();
+pub(crate) fn load(
+    storage: &dyn Storage,
+    mode: ReadMode,
+    listing: &DirectoryListing,
+) -> Result<LoadedCheckpoints> {
+    let mut found = LoadedCheckpoints::default();
     for (name, scan_base) in names::CHECKPOINTS.into_iter().zip(&mut found.scan_bases) {
         if !listing.checkpoints.iter().any(|held| held == name) {
             continue;
         }
-        let bytes = content(storage, mode, name)?;
+        let bytes = read_file(storage, mode, name)?;
         match Checkpoint::decode(&bytes).map_err(|e| e.in_file(name)) {
             Ok(read) => {
                 *scan_base = read.head.scan_base;
@@ -52,7 +59,7 @@ pub(crate) fn load(storage: &dyn Storage, mode: ReadMode, listing: &DirectoryLis
                     found.newest = Some(read);
                 }
             }
-            Err(error) if error.is_corruption() => found.damaged.push(error),
+            Err(error) if error.is_corruption() => found.corrupt.push(error),
             Err(error) => return Err(error),
         }
     }
@@ -77,7 +84,7 @@ pub(crate) fn durable_after(storage: &dyn Storage, mode: ReadMode, known: u64) -
 }
 
 /// A whole file, mapped where that is possible and wanted.
-pub(crate) fn content(storage: &dyn Storage, mode: ReadMode, name: &str) -> Result<Bytes> {
+pub(crate) fn read_file(storage: &dyn Storage, mode: ReadMode, name: &str) -> Result<Bytes> {
     read_table(named::open(storage, name)?.as_ref(), name, mode)
 }
 
@@ -97,21 +104,21 @@ pub(crate) struct CheckpointFiles {
 }
 
 /// What a checkpoint is about, taken under the lock of the write state.
-struct Taken {
+struct PendingCheckpoint {
     head: CheckpointHead,
-    setbacks: u64,
-    changed: Arc<States>,
+    rollbacks: u64,
+    changed: Arc<StreamStates>,
     table: StreamTable,
     producers: FrozenProducers,
     /// Told when all of it is committed.
     barrier: Ticket,
-    covered: Covered,
+    covered: TriggerState,
 }
 
 impl Checkpointer {
     pub(crate) fn new(files: CheckpointFiles) -> Self {
         Checkpointer {
-            writing: OrderedMutex::new(lock_order::CHECKPOINTING, ()),
+            writing: OrderedMutex::new(lock_order::CHECKPOINT, ()),
             files: OrderedMutex::new(lock_order::CHECKPOINT_FILES, files),
         }
     }
@@ -122,13 +129,13 @@ impl Checkpointer {
     }
 
     /// Both checkpoints begin their scan here or after.
-    pub(crate) fn passed(&self) -> u64 {
+    pub(crate) fn min_scan_base(&self) -> u64 {
         self.files.lock().scan_bases.into_iter().min().unwrap_or(0)
     }
 
     /// Until the guard goes, no checkpoint is being written; one that was begun is complete.
-    pub(crate) fn exclude(&self) -> CommittingGuard<'_, ()> {
-        calls::lock(&self.writing)
+    pub(crate) fn lock(&self) -> DeferMutexGuard<'_, ()> {
+        deferred::lock(&self.writing)
     }
 
     /// Writes a checkpoint of everything appended so far, once it is committed and synced.
@@ -136,63 +143,53 @@ impl Checkpointer {
     ///
     /// # Errors
     /// The I/O error reported by the operating system; the older checkpoints stay as they are.
-    pub(crate) fn write(
-        &self,
-        core: &LogCore,
-        appender: &Appender,
-        syncer: &Syncer,
-        clean: bool,
-    ) -> Result<()> {
-        let _one_at_a_time = calls::lock(&self.writing);
-        for _ in 0..ATTEMPTS {
-            let Some(taken) = take(core, appender, clean)? else { return Ok(()) };
-            let (next_seq, covered, setbacks) = (taken.head.next_seq, taken.covered, taken.setbacks);
-            let written = self.write_taken(core, appender, syncer, taken);
-            let mut state = appender.lock();
+    pub(crate) fn write(&self, log: &LogInner, clean: bool) -> Result<()> {
+        let _one_at_a_time = deferred::lock(&self.writing);
+        for _ in 0..MAX_ATTEMPTS {
+            let Some(taken) = take(log, clean)? else { return Ok(()) };
+            let (next_seq, covered, setbacks) = (taken.head.next_seq, taken.covered, taken.rollbacks);
+            let written = self.write_pending(log, taken);
+            let mut state = log.appender.lock();
             if let Ok(Some(written)) = written {
-                core.checkpoint_trigger.written(written.file_bytes);
-                core.metadata.set_hints(written.streams.clone(), next_seq);
-                state.numbers.streams.install(written.streams);
-                state.numbers.producers.install(written.producers);
+                log.checkpoint_trigger.finish(written.file_bytes);
+                log.metadata.set_hints(written.streams.clone(), next_seq);
+                state.sequencer.streams.install(written.streams);
+                state.sequencer.producers.install(written.producers);
                 return Ok(());
             }
-            state.numbers.streams.thaw();
-            state.numbers.producers.thaw();
-            core.checkpoint_trigger.not_written(covered);
+            state.sequencer.streams.thaw();
+            state.sequencer.producers.thaw();
+            log.checkpoint_trigger.abort(covered);
             match written {
                 // The error belongs to an append that this checkpoint waited for.
-                Err(error) if core.reserve.covers(&error) && state.numbers.setbacks != setbacks => {}
+                Err(error)
+                    if log.reserve.can_recover_from(&error) && state.sequencer.rollbacks != setbacks => {}
                 written => drop(written?),
             }
         }
         let found = format!(
-            "expected a moment without failed appends, forks and purges, found none in {ATTEMPTS}; try again"
+            "expected a moment without failed appends, forks and purges, found none in {MAX_ATTEMPTS}; try again"
         );
         Err(Error::io("write", names::CHECKPOINTS[0], io::Error::other(found)))
     }
 
     /// `None` if what was taken is not true any more: uncommitted numbers were taken back meanwhile, or a stream was
     /// forked and purged.
-    fn write_taken(
-        &self,
-        core: &LogCore,
-        appender: &Appender,
-        syncer: &Syncer,
-        taken: Taken,
-    ) -> Result<Option<Checkpoint>> {
-        let Taken { mut head, setbacks, changed, table, producers, barrier, .. } = taken;
-        commit(core, appender, &barrier, head.clean)?;
+    fn write_pending(&self, log: &LogInner, taken: PendingCheckpoint) -> Result<Option<Checkpoint>> {
+        let PendingCheckpoint { mut head, rollbacks: setbacks, changed, table, producers, barrier, .. } =
+            taken;
+        commit(log, &barrier, head.clean)?;
         // Before the sync: nothing of it may be on the disk before the records it is about.
-        let mut controls = core.metadata.read().encode();
+        let mut controls = log.metadata.read().encode();
         producers.encode_into(&mut controls);
-        if !core.syncs_each_group() {
+        if !log.syncs_each_group() {
             // A fork is known a moment before its own group is there to be synced.
-            let barrier = lock(appender, head.clean)?.stage_barrier();
-            commit(core, appender, &barrier, head.clean)?;
+            let barrier = lock(log, head.clean)?.stage_barrier();
+            commit(log, &barrier, head.clean)?;
         }
-        syncer.sync_all(core, appender)?;
+        log.sync_all()?;
         // Bases of all segments up to the one in which the scan begins.
-        let segments = core.snapshot();
+        let segments = log.segments();
         let bases = segments.iter().map(|segment| segment.base()).filter(|base| *base <= head.scan_base);
         let bases: Vec<u64> = bases.collect();
         let mut files = self.files.lock();
@@ -202,56 +199,127 @@ impl Checkpointer {
         let slot = (head.generation % 2) as usize;
         let name = names::CHECKPOINTS[slot];
         let bytes = Bytes::from(bytes);
-        if appender.lock().numbers.setbacks != setbacks || Checkpoint::decode(&bytes).is_err() {
+        if log.appender.lock().sequencer.rollbacks != setbacks || Checkpoint::decode(&bytes).is_err() {
             return Ok(None);
         }
-        core.reserve.set_checkpoint_bytes(bytes.len() as u64);
-        core.reserve.with_fallback(|| atomic_file::write(core.storage(), name, &bytes))?;
+        log.reserve.set_checkpoint_bytes(bytes.len() as u64);
+        log.reserve.with_fallback(|| atomic_file::write(log.storage(), name, &bytes))?;
         // The next sync of the directory would succeed and prove nothing, for a new segment too.
-        named::sync_directory(core.storage()).map_err(|e| appender.poison(core, e))?;
+        named::sync_directory(log.storage()).map_err(|e| log.appender.poison(log, e))?;
         files.generation = head.generation;
         files.scan_bases[slot] = head.scan_base;
-        let written = content(core.storage(), core.context.read_mode, name)?;
+        let written = read_file(log.storage(), log.context.read_mode, name)?;
         Ok(Some(Checkpoint::decode(&written).map_err(|e| e.in_file(name))?))
     }
 }
 
 /// For a barrier. Once the log is stopped, no thread may be left to commit it, but for the one that closes the log.
-fn lock(appender: &Appender, clean: bool) -> Result<WriteGuard<'_>> {
-    let state = appender.lock_owned()?;
+fn lock(log: &LogInner, clean: bool) -> Result<WriteGuard<'_>> {
+    let state = log.appender.lock_owned()?;
     if !clean {
         state.check_running()?;
     }
     Ok(state)
 }
 
-/// Blocks until a barrier is committed. The thread that closes the log finds no committer any more.
-fn commit(core: &LogCore, appender: &Appender, barrier: &Ticket, clean: bool) -> Result<()> {
-    if clean {
-        appender.commit_here(core, barrier);
-    } else {
-        appender.lead_if_idle(core, barrier);
-    }
+/// Blocks until `barrier` is committed. A `clean` checkpoint is written after the committer has exited.
+fn commit(log: &LogInner, barrier: &Ticket, clean: bool) -> Result<()> {
+    log.appender.request_commit(log, if clean { Caller::Close(barrier) } else { Caller::Wait(barrier) });
     barrier.wait()
 }
 
 /// `None` if there is nothing to do: another checkpoint is being written.
-fn take(core: &LogCore, appender: &Appender, clean: bool) -> Result<Option<Taken>> {
-    let mut state = lock(appender, clean)?;
-    let Some((changed, table)) = state.numbers.streams.freeze() else { return Ok(None) };
-    let spot = state.place.spot.map(|spot| (spot.base, spot.position));
-    let (scan_base, scan_position) = spot.unwrap_or_else(|| core.segments.end());
+fn take(log: &LogInner, clean: bool) -> Result<Option<PendingCheckpoint>> {
+    let mut state = lock(log, clean)?;
+    let Some((changed, table)) = state.sequencer.streams.freeze() else { return Ok(None) };
+    let spot = state.target.position.map(|spot| (spot.base, spot.position));
+    let (scan_base, scan_position) = spot.unwrap_or_else(|| log.segments.end());
     let head = CheckpointHead {
-        log_id: core.context.own_log_id(),
+        log_id: log.context.own_log_id(),
         generation: 0,
-        next_seq: state.numbers.next_seq,
+        next_seq: state.sequencer.next_seq,
         scan_base,
         scan_position,
-        last_micros: state.numbers.last_micros,
+        last_micros: state.sequencer.last_micros,
         clean,
     };
-    let covered = core.checkpoint_trigger.begin();
-    let producers = state.numbers.producers.freeze();
-    let (setbacks, barrier) = (state.numbers.setbacks, state.stage_barrier());
-    Ok(Some(Taken { head, setbacks, changed, table, producers, barrier, covered }))
+    let covered = log.checkpoint_trigger.begin();
+    let producers = state.sequencer.producers.freeze();
+    let (setbacks, barrier) = (state.sequencer.rollbacks, state.stage_barrier());
+    Ok(Some(PendingCheckpoint { head, rollbacks: setbacks, changed, table, producers, barrier, covered }))
+}
+
+/// Counts the bytes since the last checkpoint: what recovery would scan.
+#[derive(Debug)]
+pub(crate) struct CheckpointTrigger {
+    least: u64,
+    since: AtomicU64,
+    due: AtomicU64,
+    /// Something is to be stored that no frame says.
+    requested: AtomicBool,
+}
+
+/// What a checkpoint that was begun will cover.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TriggerState {
+    bytes: u64,
+    asked: bool,
+}
+
+impl CheckpointTrigger {
+    /// `scanned` bytes count: a log that crashes again and again still moves its checkpoint.
+    pub(crate) fn new(checkpoint_bytes: u64, scanned: u64) -> Self {
+        CheckpointTrigger {
+            least: checkpoint_bytes,
+            since: AtomicU64::new(scanned),
+            due: AtomicU64::new(checkpoint_bytes),
+            requested: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.since.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_due(&self) -> bool {
+        self.bytes() >= self.due.load(Ordering::Relaxed) || self.is_requested() && self.is_worthwhile(0)
+    }
+
+    /// Whether only a checkpoint can store what was changed.
+    pub(crate) fn is_requested(&self) -> bool {
+        self.requested.load(Ordering::Relaxed)
+    }
+
+    /// Whether two checkpoints that free so many bytes are worth it before they are due.
+    pub(crate) fn is_worthwhile(&self, freed: u64) -> bool {
+        let due = self.due.load(Ordering::Relaxed);
+        due == self.least || freed / 4 >= due
+    }
+
+    /// What was changed just now needs a checkpoint: soon, unless it is a large one.
+    pub(crate) fn request(&self) {
+        self.requested.store(true, Ordering::Relaxed);
+    }
+
+    /// Bytes were written. True if the checkpoint is due.
+    pub(crate) fn add(&self, bytes: u64) -> bool {
+        self.since.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.due.load(Ordering::Relaxed)
+    }
+
+    /// A checkpoint is begun.
+    pub(crate) fn begin(&self) -> TriggerState {
+        let asked = self.requested.swap(false, Ordering::Relaxed);
+        TriggerState { bytes: self.since.swap(0, Ordering::Relaxed), asked }
+    }
+
+    /// It was written, and has so many bytes.
+    pub(crate) fn finish(&self, size: u64) {
+        self.due.store(self.least.max(size.saturating_mul(INTERVAL_SIZE_FACTOR)), Ordering::Relaxed);
+    }
+
+    /// It was not written: it is due again.
+    pub(crate) fn abort(&self, covered: TriggerState) {
+        self.since.fetch_add(covered.bytes, Ordering::Relaxed);
+        self.requested.fetch_or(covered.asked, Ordering::Relaxed);
+    }
 }

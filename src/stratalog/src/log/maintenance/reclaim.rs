@@ -8,115 +8,136 @@ use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::format::control::Control;
-use crate::log::append::appender::Appender;
-use crate::log::calls::{self, CommittingGuard};
-use crate::log::core::LogCore;
+use crate::log::deferred::{self, DeferMutexGuard};
+use crate::log::files::allocator::recycle_limit;
+use crate::log::inner::LogInner;
 use crate::log::lock_order;
-use crate::log::maintenance::checkpoint::Checkpointer;
-use crate::log::maintenance::chunked_sync::Syncer;
-use crate::log::maintenance::recycle::worth_keeping;
 use crate::segment::Segment;
 use crate::sync::OrderedMutex;
 
+/// Reclaims disk space after a purge, a stream deletion, a retention round or a segment roll.
+///
+/// Segments without live records are freed immediately. Partly dead segments are left to background
+/// compaction unless the volume is nearly full.
+pub(crate) fn reclaim_space(log: &LogInner) -> Result<()> {
+    log.compactor.schedule.request(log);
+    log.reclaimer.free_dead_segments(log)?;
+    if is_urgent(log) {
+        log.compactor.reclaim_now(log)?;
+    }
+    log.reserve.refill();
+    Ok(())
+}
+
+/// Frees the segments that cursor updates leave on a full volume, before they exhaust the reserve.
+/// Background maintenance alone may fall behind, or never run in a short session.
+pub(crate) fn reclaim_control_segments(log: &LogInner) {
+    if log.reserve.take_control_segment_started() {
+        // The update itself is committed, and the next segment tries again.
+        let _ = log.reclaimer.free_dead_segments(log);
+    }
+}
+
+fn is_urgent(log: &LogInner) -> bool {
+    log.appender.is_volume_full() || log.reserve.is_low()
+}
+
+/// Frees segments that have no live records and removes their files.
 #[derive(Debug)]
 pub(crate) struct Reclaimer {
     /// Freed segments whose files could not be removed yet. Held by the thread that frees.
-    unremoved: OrderedMutex<Vec<Arc<Segment>>>,
+    pending_removals: OrderedMutex<Vec<Arc<Segment>>>,
 }
 
 impl Default for Reclaimer {
     fn default() -> Self {
-        Reclaimer { unremoved: OrderedMutex::new(lock_order::FREEING, Vec::new()) }
+        Reclaimer { pending_removals: OrderedMutex::new(lock_order::RECLAIM, Vec::new()) }
     }
 }
 
 impl Reclaimer {
     /// Until the guard goes, no segment is freed, and none gets another file.
-    pub(crate) fn exclude(&self) -> CommittingGuard<'_, Vec<Arc<Segment>>> {
-        calls::lock(&self.unremoved)
+    pub(crate) fn lock(&self) -> DeferMutexGuard<'_, Vec<Arc<Segment>>> {
+        deferred::lock(&self.pending_removals)
     }
 
     /// Whether files are left to be removed, as far as can be told without a wait.
-    pub(crate) fn has_unremoved(&self) -> bool {
-        self.unremoved.try_lock().is_some_and(|unremoved| !unremoved.is_empty())
+    pub(crate) fn has_pending_removals(&self) -> bool {
+        self.pending_removals.try_lock().is_some_and(|unremoved| !unremoved.is_empty())
     }
 
     /// Removes what was called freed, durably so, when the log was closed in the midst of it.
-    pub(crate) fn finish(&self, core: &LogCore) -> Result<()> {
-        let mut unremoved = calls::lock(&self.unremoved);
-        let mut freed = core.snapshot().to_vec();
+    pub(crate) fn finish(&self, log: &LogInner) -> Result<()> {
+        let mut unremoved = deferred::lock(&self.pending_removals);
+        let mut freed = log.segments().to_vec();
         freed.retain(|segment| {
-            let hole = core.metadata.read().hole_around(segment.base());
+            let hole = log.metadata.read().freed_range_at(segment.base());
             hole.is_some_and(|(_, end)| segment.end_seq() <= end)
         });
-        core.segments.remove(&freed);
+        log.segments.remove(&freed);
         unremoved.append(&mut freed);
-        remove_files(core, &mut unremoved)
+        remove_files(log, &mut unremoved)
     }
 
     /// Removes the segments in which nothing is left, but for the last one.
-    pub(crate) fn free_dead(
-        &self,
-        core: &LogCore,
-        appender: &Appender,
-        syncer: &Syncer,
-        checkpointer: &Checkpointer,
-    ) -> Result<()> {
+    pub(crate) fn free_dead_segments(&self, log: &LogInner) -> Result<()> {
         // Cursor updates leave dead segments even if nothing was ever purged.
-        let is_urgent = appender.is_volume_full() || core.reserve.is_low();
-        if !is_urgent && !core.metadata.read().any_purged() {
+        let is_urgent = is_urgent(log);
+        if !is_urgent && !log.metadata.read().any_purged() {
             return Ok(());
         }
-        let mut unremoved = calls::lock(&self.unremoved);
-        let mut dead = dead_segments(core)?;
+        let mut unremoved = deferred::lock(&self.pending_removals);
+        let mut dead = dead_segments(log)?;
         // A large one waits until it is due, unless much is freed.
         let bytes =
-            |segment: &Arc<Segment>| segment.end().map_or(core.options.segment_bytes, |end| end.position);
-        let is_worth = is_urgent || core.checkpoint_trigger.is_worth(dead.iter().map(bytes).sum());
+            |segment: &Arc<Segment>| segment.end().map_or(log.options.segment_bytes, |end| end.position);
+        let is_worth = is_urgent || log.checkpoint_trigger.is_worthwhile(dead.iter().map(bytes).sum());
         for _ in 0..2 {
-            if is_worth && dead.last().is_some_and(|last| checkpointer.passed() <= last.base()) {
-                checkpointer.write(core, appender, syncer, false)?;
+            if is_worth && dead.last().is_some_and(|last| log.checkpointer.min_scan_base() <= last.base()) {
+                log.checkpoint(false)?;
             }
         }
-        let passed = checkpointer.passed();
+        let passed = log.checkpointer.min_scan_base();
         dead.retain(|segment| segment.base() < passed);
         for run in dead.chunk_by(|a, b| a.end_seq() == b.base()) {
             if let (Some(first), Some(last)) = (run.first(), run.last()) {
-                appender.control(core, Control::Freed { first: first.base(), end: last.end_seq() })?;
+                log.appender
+                    .commit_control(log, Control::Freed { first: first.base(), end: last.end_seq() })?;
             }
         }
         if let Some(last) = dead.last() {
-            if core.syncs_each_group() {
+            if log.syncs_each_group() {
                 // Said again: only a later frame shows a reader in another process that what is said is
                 // durable, and the files must not go before that.
-                appender.control(core, Control::Freed { first: last.base(), end: last.end_seq() })?;
+                log.appender
+                    .commit_control(log, Control::Freed { first: last.base(), end: last.end_seq() })?;
             }
-            syncer.sync_all(core, appender)?;
+            log.sync_all()?;
             // Closed or poisoned meanwhile, a sync proves nothing; opening the log removes the files.
-            appender.check_running()?;
-            core.segments.remove(&dead);
-            core.metadata.purged_more();
+            log.appender.check_running()?;
+            log.segments.remove(&dead);
+            log.metadata.bump_purge_epoch();
             unremoved.append(&mut dead);
         }
-        remove_files(core, &mut unremoved)
+        remove_files(log, &mut unremoved)
     }
 }
 
 /// Segments in which everything is purged, but for the last one.
-fn dead_segments(core: &LogCore) -> Result<Vec<Arc<Segment>>> {
-    let segments = core.snapshot();
+fn dead_segments(log: &LogInner) -> Result<Vec<Arc<Segment>>> {
+    let segments = log.segments();
     let mut dead = Vec::new();
     for (segment, next) in segments.iter().zip(segments.iter().skip(1)) {
         // Nothing more is appended to a segment that has a successor; the scan may need the last one.
-        if is_dead(core, segment)? && segment.end_seq() <= next.base() {
+        if is_dead(log, segment)? && segment.end_seq() <= next.base() {
             dead.push(Arc::clone(segment));
         }
     }
     Ok(dead)
 }
 
-fn is_dead(core: &LogCore, segment: &Segment) -> Result<bool> {
-    match segment.is_dead(|stream| core.metadata.read().wanted(stream)) {
+fn is_dead(log: &LogInner, segment: &Segment) -> Result<bool> {
+    match segment.is_dead(|stream| log.metadata.read().live_ranges(stream)) {
         // Nothing says whose the records were.
         Err(Error::Corrupt(_)) => Ok(false),
         other => other,
@@ -125,19 +146,19 @@ fn is_dead(core: &LogCore, segment: &Segment) -> Result<bool> {
 
 /// Removes or keeps the files. A file that a power cut brings back is known to be freed, so the directory need
 /// not be synced.
-fn remove_files(core: &LogCore, unremoved: &mut Vec<Arc<Segment>>) -> Result<()> {
+fn remove_files(log: &LogInner, unremoved: &mut Vec<Arc<Segment>>) -> Result<()> {
     let mut outcome = Ok(());
-    let most = if core.options.recycles() { worth_keeping(core.snapshot().len()) } else { 0 };
-    let recycled = &core.preallocator.recycled;
+    let most = if log.options.recycles() { recycle_limit(log.segments().len()) } else { 0 };
+    let recycled = &log.allocator.recycled;
     unremoved.retain_mut(|segment| {
-        let gone = match recycled.keep(core.storage(), segment, core.options.segment_bytes, most) {
+        let gone = match recycled.try_recycle(log.storage(), segment, log.options.segment_bytes, most) {
             Ok(false) => segment.remove_files(),
             other => other.map(drop),
         };
         outcome = std::mem::replace(&mut outcome, Ok(())).and(gone.clone());
         gone.is_err()
     });
-    recycled.keep_only(core.storage(), worth_keeping(core.snapshot().len()));
+    recycled.truncate(log.storage(), recycle_limit(log.segments().len()));
     outcome
 }
 
@@ -145,7 +166,7 @@ fn remove_files(core: &LogCore, unremoved: &mut Vec<Arc<Segment>>) -> Result<()>
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::storage::{MemoryStorage, Storage as _};
+    use crate::storage::{MemoryStorage, Storage};
     use crate::{Batch, Maintenance, Options, StreamId};
 
     #[test]
@@ -162,13 +183,13 @@ mod tests {
         let stream = StreamId::from_u128(1);
         (0..9).for_each(|_| assert!(log.append(stream, &Batch::one(&[1; 20_000])).is_ok()));
         log.run_maintenance().unwrap();
-        let state = log.state();
-        let first = (state.core.snapshot()[0].base(), state.core.snapshot()[0].end_seq());
+        let state = log.inner();
+        let first = (state.segments()[0].base(), state.segments()[0].end_seq());
         let upto = crate::format::control::Point { seq: 9, log_offset: 9 };
-        state.appender.control(&state.core, Control::Purge { stream: *stream.as_bytes(), upto }).unwrap();
+        state.appender.commit_control(state, Control::Purge { stream: *stream.as_bytes(), upto }).unwrap();
         (0..2).for_each(|_| assert!(log.checkpoint().is_ok()));
         let freed = Control::Freed { first: first.0, end: first.1 };
-        state.appender.control(&state.core, freed).unwrap();
+        state.appender.commit_control(state, freed).unwrap();
 
         log.close().unwrap();
         let names: Vec<String> = storage.list().unwrap().into_iter().map(|entry| entry.name).collect();

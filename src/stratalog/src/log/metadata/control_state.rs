@@ -2,12 +2,16 @@
 //! any more. It changes by control records alone, in their order, when they are committed; a
 //! checkpoint may know of later ones than its place in the log, because to apply them again changes
 //! nothing.
+//!
+//! Streams that begin with records of others.
+//!
+//! No record is copied: those that a fork has from before stand in the frames of other streams. A fork of a fork
+//! names the same frames, so that nothing ever follows a chain.
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::format::control::{Control, Point};
-use crate::log::metadata::forks::{Forks, Part};
-use crate::segment::Wanted;
+use crate::format::control::{Control, Fork, Point};
+use crate::segment::{Inherited, Wanted};
 
 #[derive(Debug, Default)]
 pub(crate) struct ControlState {
@@ -15,7 +19,7 @@ pub(crate) struct ControlState {
     cursor_count: usize,
     purged: HashMap<[u8; 16], Point>,
     /// First SeqId and the one after the last; neither touch nor overlap.
-    holes: BTreeMap<u64, u64>,
+    freed: BTreeMap<u64, u64>,
     forks: Forks,
 }
 
@@ -48,9 +52,9 @@ impl ControlState {
                 self.purge(stream, *upto);
                 self.cursor_count -= self.cursors.remove(stream).map_or(0, |cursors| cursors.len());
             }
-            Control::Freed { first, end } => self.free(*first, *end),
+            Control::Freed { first, end } => self.mark_freed(*first, *end),
             Control::Produced(_) => {}
-            Control::Fork(fork) => self.forks.add(fork, self.purged(&fork.stream).unwrap_or_default()),
+            Control::Fork(fork) => self.forks.add(fork, self.purge_point(&fork.stream).unwrap_or_default()),
         }
     }
 
@@ -60,33 +64,33 @@ impl ControlState {
         self.forks.purge(stream, *held);
     }
 
-    fn free(&mut self, mut first: u64, mut end: u64) {
-        while let Some((held, held_end)) = self.holes.range(..=end).next_back().map(|(a, b)| (*a, *b)) {
+    fn mark_freed(&mut self, mut first: u64, mut end: u64) {
+        while let Some((held, held_end)) = self.freed.range(..=end).next_back().map(|(a, b)| (*a, *b)) {
             if held_end < first {
                 break;
             }
             (first, end) = (first.min(held), end.max(held_end));
-            self.holes.remove(&held);
+            self.freed.remove(&held);
         }
-        self.holes.insert(first, end);
+        self.freed.insert(first, end);
     }
 
     /// The SeqIds `first..end` were not freed, whatever was said.
-    pub(crate) fn keep(&mut self, first: u64, end: u64) {
-        let holes: Vec<(u64, u64)> = self.holes.range(..end).map(|(a, b)| (*a, *b)).collect();
+    pub(crate) fn unmark_freed(&mut self, first: u64, end: u64) {
+        let holes: Vec<(u64, u64)> = self.freed.range(..end).map(|(a, b)| (*a, *b)).collect();
         for (held, held_end) in holes.into_iter().filter(|(_, held_end)| *held_end > first) {
-            self.holes.remove(&held);
+            self.freed.remove(&held);
             for (a, b) in [(held, first), (end, held_end)] {
                 if a < b {
-                    self.holes.insert(a, b);
+                    self.freed.insert(a, b);
                 }
             }
         }
     }
 
     /// Sets every cursor and purge point of a stream no further than `most` says, and forgets forks that begin later.
-    pub(crate) fn limit(&mut self, most: impl Fn(&[u8; 16], Point) -> Point) {
-        self.forks.limit(&most);
+    pub(crate) fn clamp_points(&mut self, most: impl Fn(&[u8; 16], Point) -> Point) {
+        self.forks.clamp_points(&most);
         self.purged.iter_mut().for_each(|(stream, point)| *point = most(stream, *point));
         for (stream, cursors) in &mut self.cursors {
             cursors.values_mut().for_each(|point| *point = most(stream, *point));
@@ -97,7 +101,7 @@ impl ControlState {
         self.cursors.get(stream)?.get(name).copied()
     }
 
-    pub(crate) fn cursors_of(&self, stream: &[u8; 16]) -> impl Iterator<Item = (&str, Point)> {
+    pub(crate) fn stream_cursors(&self, stream: &[u8; 16]) -> impl Iterator<Item = (&str, Point)> {
         self.cursors.get(stream).into_iter().flatten().map(|(name, point)| (name.as_str(), *point))
     }
 
@@ -113,55 +117,55 @@ impl ControlState {
     }
 
     /// The cursor that stands furthest back.
-    pub(crate) fn least_cursor(&self, stream: &[u8; 16]) -> Option<(&str, Point)> {
-        self.cursors_of(stream).min_by_key(|(_, point)| *point)
+    pub(crate) fn slowest_cursor(&self, stream: &[u8; 16]) -> Option<(&str, Point)> {
+        self.stream_cursors(stream).min_by_key(|(_, point)| *point)
     }
 
     /// Everything of the stream up to here is purged.
-    pub(crate) fn purged(&self, stream: &[u8; 16]) -> Option<Point> {
+    pub(crate) fn purge_point(&self, stream: &[u8; 16]) -> Option<Point> {
         self.purged.get(stream).copied()
     }
 
-    pub(crate) fn all_purged(&self) -> impl Iterator<Item = ([u8; 16], Point)> {
+    pub(crate) fn purge_points(&self) -> impl Iterator<Item = ([u8; 16], Point)> {
         self.purged.iter().map(|(stream, upto)| (*stream, *upto))
     }
 
     /// Whether the stream has a cursor, or was ever purged or forked.
-    pub(crate) fn is_known(&self, stream: &[u8; 16]) -> bool {
+    pub(crate) fn contains_stream(&self, stream: &[u8; 16]) -> bool {
         self.cursors.contains_key(stream)
             || self.purged.contains_key(stream)
             || !self.forks.parts(stream).is_empty()
     }
 
     /// What is still wanted of the records in a stream's frames.
-    pub(crate) fn wanted(&self, stream: &[u8; 16]) -> Wanted {
-        self.wanted_after(stream, |_| Point::default())
+    pub(crate) fn live_ranges(&self, stream: &[u8; 16]) -> Wanted {
+        self.live_ranges_after(stream, |_| Point::default())
     }
 
     /// The same, once each stream is purged up to a place.
-    pub(crate) fn wanted_after(&self, stream: &[u8; 16], upto: impl Fn(&[u8; 16]) -> Point) -> Wanted {
-        let purged = |stream: &[u8; 16]| self.purged(stream).unwrap_or_default().max(upto(stream));
+    pub(crate) fn live_ranges_after(&self, stream: &[u8; 16], upto: impl Fn(&[u8; 16]) -> Point) -> Wanted {
+        let purged = |stream: &[u8; 16]| self.purge_point(stream).unwrap_or_default().max(upto(stream));
         Wanted { purged: purged(stream), forks: self.forks.inherited(stream, purged) }
     }
 
     /// The same, of every stream that is purged: of all others everything is.
-    pub(crate) fn all_wanted(&self) -> impl Iterator<Item = ([u8; 16], Wanted)> {
-        self.purged.keys().map(|stream| (*stream, self.wanted(stream)))
+    pub(crate) fn all_live_ranges(&self) -> impl Iterator<Item = ([u8; 16], Wanted)> {
+        self.purged.keys().map(|stream| (*stream, self.live_ranges(stream)))
     }
 
     /// Returns the streams that can read the record appended to `stream` at `log_offset`: the stream itself,
     /// followed by its forks in ID order.
-    pub(crate) fn streams_with(
+    pub(crate) fn streams_containing(
         &self,
         stream: &[u8; 16],
         log_offset: u64,
     ) -> impl DoubleEndedIterator<Item = [u8; 16]> {
-        let mut forks = self.forks.heirs(stream);
+        let mut forks = self.forks.descendants(stream);
         forks.retain(|(_, last)| log_offset <= last.log_offset);
         forks.sort_unstable();
-        std::iter::once(*stream)
-            .chain(forks.into_iter().map(|(fork, _)| fork))
-            .filter(move |stream| self.purged(stream).is_none_or(|purged| purged.log_offset < log_offset))
+        std::iter::once(*stream).chain(forks.into_iter().map(|(fork, _)| fork)).filter(move |stream| {
+            self.purge_point(stream).is_none_or(|purged| purged.log_offset < log_offset)
+        })
     }
 
     pub(crate) fn forks(&self) -> &Forks {
@@ -169,12 +173,12 @@ impl ControlState {
     }
 
     /// Where a stream's record with a log_offset stands, or is going to.
-    pub(crate) fn part(&self, stream: &[u8; 16], log_offset: u64) -> Part {
+    pub(crate) fn part(&self, stream: &[u8; 16], log_offset: u64) -> StreamPart {
         self.forks.part(stream, |last| last.log_offset < log_offset)
     }
 
     /// Where a stream's first record from a SeqId on stands, or is going to.
-    pub(crate) fn part_by_seq(&self, stream: &[u8; 16], seq: u64) -> Part {
+    pub(crate) fn part_by_seq(&self, stream: &[u8; 16], seq: u64) -> StreamPart {
         self.forks.part(stream, |last| last.seq < seq)
     }
 
@@ -183,38 +187,38 @@ impl ControlState {
     }
 
     pub(crate) fn any_freed(&self) -> bool {
-        !self.holes.is_empty()
+        !self.freed.is_empty()
     }
 
     /// First SeqId and the one after the last of each.
     pub(crate) fn freed_ranges(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        self.holes.iter().map(|(first, end)| (*first, *end))
+        self.freed.iter().map(|(first, end)| (*first, *end))
     }
 
     /// Whether the segment that began at `base` was freed.
     pub(crate) fn is_freed(&self, base: u64) -> bool {
-        self.hole_around(base).is_some()
+        self.freed_range_at(base).is_some()
     }
 
     /// The freed SeqIds around `seq`: the first one, and the one after the last.
-    pub(crate) fn hole_around(&self, seq: u64) -> Option<(u64, u64)> {
-        self.holes.range(..=seq).next_back().map(|(first, end)| (*first, *end)).filter(|(_, end)| seq < *end)
+    pub(crate) fn freed_range_at(&self, seq: u64) -> Option<(u64, u64)> {
+        self.freed.range(..=seq).next_back().map(|(first, end)| (*first, *end)).filter(|(_, end)| seq < *end)
     }
 
     /// Whether any of the SeqIds `first..end` was freed.
     pub(crate) fn any_freed_in(&self, first: u64, end: u64) -> bool {
-        self.hole_around(first).is_some() || self.next_hole(first).is_some_and(|hole| hole < end)
+        self.freed_range_at(first).is_some() || self.next_freed(first).is_some_and(|hole| hole < end)
     }
 
     /// Where the next freed SeqIds after `seq` begin.
-    fn next_hole(&self, seq: u64) -> Option<u64> {
-        self.holes.range(seq.saturating_add(1)..).next().map(|(first, _)| *first)
+    fn next_freed(&self, seq: u64) -> Option<u64> {
+        self.freed.range(seq.saturating_add(1)..).next().map(|(first, _)| *first)
     }
 
     /// Where a segment that begins at `base` ends at the latest: where the next one begins, or before
     /// that where what followed it was freed.
-    pub(crate) fn end_of(&self, base: u64, next: u64) -> u64 {
-        self.next_hole(base).map_or(next, |hole| hole.min(next))
+    pub(crate) fn segment_end(&self, base: u64, next: u64) -> u64 {
+        self.next_freed(base).map_or(next, |hole| hole.min(next))
     }
 
     /// All of it, as the control records that make it.
@@ -223,22 +227,140 @@ impl ControlState {
         for (stream, name, to) in self.cursors() {
             Control::Advance { stream, name: name.to_owned(), to }.encode_into(&mut bytes);
         }
-        let mut purged: Vec<_> = self.all_purged().collect();
+        let mut purged: Vec<_> = self.purge_points().collect();
         purged.sort_unstable();
         for (stream, upto) in purged {
             Control::Purge { stream, upto }.encode_into(&mut bytes);
         }
-        for fork in self.forks.all() {
+        for fork in self.forks.to_records() {
             Control::Fork(fork).encode_into(&mut bytes);
         }
-        for (first, end) in &self.holes {
+        for (first, end) in &self.freed {
             Control::Freed { first: *first, end: *end }.encode_into(&mut bytes);
         }
         bytes
     }
 }
 
+/// The frames in which a run of a stream's records stands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct StreamPart {
+    /// Of this stream.
+    pub(crate) stream: [u8; 16],
+    /// The last record of the run.
+    pub(crate) upto: Point,
+}
+
+impl StreamPart {
+    /// What a stream has in frames of its own: everything after its other parts.
+    pub(crate) fn own(stream: [u8; 16]) -> StreamPart {
+        StreamPart { stream, upto: Point::MAX }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Forks {
+    /// What each fork has in frames of others, oldest first, never none.
+    parts: HashMap<[u8; 16], Vec<StreamPart>>,
+    /// The forks that have records in the frames of a stream.
+    descendants: HashMap<[u8; 16], Vec<[u8; 16]>>,
+}
+
+impl Forks {
+    /// The parts of a stream in frames of others.
+    pub(crate) fn parts(&self, stream: &[u8; 16]) -> &[StreamPart] {
+        self.parts.get(stream).map_or(&[], Vec::as_slice)
+    }
+
+    /// The last record that a stream has in frames of others.
+    pub(crate) fn fork_point(&self, stream: &[u8; 16]) -> Option<Point> {
+        self.parts(stream).last().map(|part| part.upto)
+    }
+
+    /// The same, of every fork.
+    pub(crate) fn fork_points(&self) -> impl Iterator<Item = ([u8; 16], Point)> {
+        self.parts.iter().filter_map(|(stream, parts)| Some((*stream, parts.last()?.upto)))
+    }
+
+    /// The part in which the first record stands that is not before a place. `is_before` says so of a last record.
+    pub(crate) fn part(&self, stream: &[u8; 16], is_before: impl Fn(Point) -> bool) -> StreamPart {
+        let found = self.parts(stream).iter().find(|part| !is_before(part.upto)).copied();
+        found.unwrap_or_else(|| StreamPart::own(*stream))
+    }
+
+    /// A part of a stream, unless it is purged. They come in order, and one that is known changes nothing.
+    pub(crate) fn add(&mut self, fork: &Fork, purged: Point) {
+        let known = self.fork_point(&fork.stream).map_or(0, |last| last.log_offset);
+        if fork.upto.log_offset > known.max(purged.log_offset) {
+            self.descendants.entry(fork.source).or_default().push(fork.stream);
+            let part = StreamPart { stream: fork.source, upto: fork.upto };
+            self.parts.entry(fork.stream).or_default().push(part);
+        }
+    }
+
+    /// The stream is purged up to there.
+    pub(crate) fn purge(&mut self, stream: &[u8; 16], upto: Point) {
+        self.retain_parts(stream, |part| part.upto.log_offset > upto.log_offset);
+    }
+
+    /// Forgets the parts of a stream that are not to be kept.
+    fn retain_parts(&mut self, stream: &[u8; 16], is_kept: impl Fn(&StreamPart) -> bool) {
+        let Some(parts) = self.parts.get_mut(stream) else { return };
+        for gone in parts.extract_if(.., |part| !is_kept(part)) {
+            if let Some(heirs) = self.descendants.get_mut(&gone.stream) {
+                heirs.retain(|heir| heir != stream);
+                if heirs.is_empty() {
+                    self.descendants.remove(&gone.stream);
+                }
+            }
+        }
+        if parts.is_empty() {
+            self.parts.remove(stream);
+        }
+    }
+
+    /// Forgets what no stream can have: `most` says how far each one came.
+    pub(crate) fn clamp_points(&mut self, most: impl Fn(&[u8; 16], Point) -> Point) {
+        let forks: Vec<[u8; 16]> = self.parts.keys().copied().collect();
+        for fork in forks {
+            self.retain_parts(&fork, |part| most(&fork, part.upto).log_offset == part.upto.log_offset);
+        }
+    }
+
+    /// The forks that have records in the frames of a stream, and the last one that each has there.
+    pub(crate) fn descendants(&self, stream: &[u8; 16]) -> Vec<([u8; 16], Point)> {
+        let last = |fork| self.parts(fork).iter().find(|part| part.stream == *stream).map(|part| part.upto);
+        let heirs = self.descendants.get(stream).into_iter().flatten();
+        heirs.filter_map(|fork| Some((*fork, last(fork)?))).collect()
+    }
+
+    /// What forks have in the frames of a stream. `purged` says how far each of them is purged.
+    pub(crate) fn inherited(&self, stream: &[u8; 16], purged: impl Fn(&[u8; 16]) -> Point) -> Vec<Inherited> {
+        let heirs = self.descendants.get(stream).into_iter().flatten();
+        let inherited = heirs.filter_map(|fork| {
+            let parts = self.parts(fork);
+            let k = parts.iter().position(|part| part.stream == *stream)?;
+            let before = k.checked_sub(1).and_then(|k| parts.get(k)).map_or(0, |part| part.upto.log_offset);
+            let first = before.max(purged(fork).log_offset) + 1;
+            let last = parts.get(k)?.upto.log_offset;
+            (first <= last).then_some(Inherited { fork: *fork, first, last })
+        });
+        Inherited::in_order(inherited.collect())
+    }
+
+    /// All of it, as the control records that make it, sorted by stream.
+    pub(crate) fn to_records(&self) -> Vec<Fork> {
+        let of_each = self.parts.iter().flat_map(|(stream, parts)| {
+            parts.iter().map(|part| Fork { stream: *stream, source: part.stream, upto: part.upto })
+        });
+        let mut all: Vec<Fork> = of_each.collect();
+        all.sort_unstable_by_key(|fork| (fork.stream, fork.upto));
+        all
+    }
+}
+
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
@@ -262,7 +384,7 @@ mod tests {
     fn the_least_cursor_is_the_one_that_holds_a_purge() {
         let state = applied(&[advance("a", 9), advance("b", 4), advance("b", 6), advance("a", 2)]);
         assert_eq!(state.cursor(&STREAM, "a"), Some(at(9)));
-        assert_eq!(state.least_cursor(&STREAM), Some(("b", at(6))));
+        assert_eq!(state.slowest_cursor(&STREAM), Some(("b", at(6))));
     }
 
     #[test]
@@ -306,11 +428,11 @@ mod tests {
     fn freed_ranges_grow_together() {
         let freed = |first, end| Control::Freed { first, end };
         let state = applied(&[freed(1, 5), freed(9, 12), freed(5, 9), freed(20, 30), freed(22, 24)]);
-        assert_eq!(state.holes.into_iter().collect::<Vec<_>>(), [(1, 12), (20, 30)]);
+        assert_eq!(state.freed.into_iter().collect::<Vec<_>>(), [(1, 12), (20, 30)]);
         let state = applied(&[freed(5, 9), freed(20, 30)]);
-        assert_eq!(state.hole_around(8), Some((5, 9)));
-        assert_eq!(state.hole_around(9), None);
-        assert_eq!(state.next_hole(5), Some(20));
+        assert_eq!(state.freed_range_at(8), Some((5, 9)));
+        assert_eq!(state.freed_range_at(9), None);
+        assert_eq!(state.next_freed(5), Some(20));
         assert!(state.any_freed_in(8, 9) && state.any_freed_in(9, 21) && !state.any_freed_in(9, 20));
         assert!(state.is_freed(29) && !state.is_freed(30));
     }
@@ -322,9 +444,9 @@ mod tests {
             Control::Freed { first: 12, end: 20 },
             Control::Freed { first: 30, end: 40 },
         ]);
-        state.keep(5, 15);
-        state.keep(33, 35);
-        state.keep(50, 60);
-        assert_eq!(state.holes.into_iter().collect::<Vec<_>>(), [(1, 5), (15, 20), (30, 33), (35, 40)]);
+        state.unmark_freed(5, 15);
+        state.unmark_freed(33, 35);
+        state.unmark_freed(50, 60);
+        assert_eq!(state.freed.into_iter().collect::<Vec<_>>(), [(1, 5), (15, 20), (30, 33), (35, 40)]);
     }
 }

@@ -1,17 +1,24 @@
 //! Durable positions of consumers, by stream and name.
 
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::format::control::{Control, MAX_CURSOR_NAME_BYTES, Point};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Log;
-use crate::log::metadata::live::Metadata;
-use crate::log::reader::Reader;
-use crate::log::state::LogState;
+use crate::log::inner::LogInner;
+use crate::log::maintenance::reclaim;
+use crate::log::metadata::Metadata;
+use crate::log::metadata::purge::last_assigned_offset;
+use crate::log::read::reader::Reader;
+use crate::log::stats::known_streams;
 
 /// The most cursors in a log: all of them are in memory.
 const MAX_CURSORS: usize = 4 << 20;
+
+/// The most names of cursors for which the streams with a backlog are kept. For others, every stream is looked at.
+const MAX_INDEXED_CURSOR_NAMES: usize = 16;
 
 /// How far a consumer has applied a stream: everything up to `seq_id`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,7 +41,7 @@ impl Cursor {
         Cursor { stream, name: name.into(), seq_id, log_offset }
     }
 
-    fn of(stream: StreamId, name: &str, point: Point) -> Self {
+    pub(crate) fn from_point(stream: StreamId, name: &str, point: Point) -> Self {
         Cursor {
             stream,
             name: name.to_owned(),
@@ -44,106 +51,67 @@ impl Cursor {
     }
 }
 
-impl Log {
-    /// Says that the consumer `name` has applied everything of a stream up to `seq_id`; makes the
-    /// cursor if it is new. Returns when that is as durable as an append would be, so many calls
-    /// share one sync. Nothing is written if it stands there already.
-    ///
-    /// # Errors
-    /// [`Error::NotCommitted`] if `seq_id` is not committed yet; [`Error::CursorDirection`] if it is before
-    /// the cursor (see [`rollback_cursor`](Log::rollback_cursor)); [`Error::OutOfRange`] for an empty name;
-    /// [`Error::Limit`] for a name
-    /// over 255 bytes; [`Error::Purged`] for a place below the purge point, for a new cursor or one that retention
-    /// passed; and as [`append`](Log::append).
-    pub fn advance_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        let log = self.state();
-        let metadata = &log.core.metadata;
-        check_cursor(log, name, seq_id)?;
-        let kept = metadata.keep_cursors();
-        if let Some(known) = metadata.cursor(stream, name) {
-            move_forward(log, stream, name, known, seq_id)?;
-        } else {
-            let _excluded = metadata.exclude_cursors_and_purges();
-            match metadata.cursor(stream, name) {
-                Some(known) => move_forward(log, stream, name, known, seq_id)?,
-                None => make_cursor(log, stream, name, seq_id)?,
-            }
+/// Implements [`Log::advance_cursor`].
+pub(crate) fn advance_cursor(log: &Log, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
+    let inner = log.inner();
+    let metadata = &inner.metadata;
+    check_cursor(inner, name, seq_id)?;
+    let kept = metadata.lock_cursors_shared();
+    if let Some(known) = metadata.cursor(stream, name) {
+        move_forward(inner, stream, name, known, seq_id)?;
+    } else {
+        let _excluded = metadata.lock_purges();
+        match metadata.cursor(stream, name) {
+            Some(known) => move_forward(inner, stream, name, known, seq_id)?,
+            None => make_cursor(inner, stream, name, seq_id)?,
         }
-        drop(kept);
-        log.free_control_segments();
-        self.cursor(stream, name).ok_or_else(|| Error::NoCursor { stream, name: name.to_owned() })
     }
-
-    /// Sets a cursor back, so that its consumer gets the records after `seq_id` again.
-    ///
-    /// # Errors
-    /// [`Error::NoCursor`], [`Error::Purged`] below the purge point, [`Error::CursorDirection`] if `seq_id` is
-    /// after the cursor; and as [`append`](Log::append).
-    pub fn rollback_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        let log = self.state();
-        let metadata = &log.core.metadata;
-        check_cursor(log, name, seq_id)?;
-        let excluded = (metadata.keep_cursors(), metadata.exclude_cursors_and_purges());
-        let no_cursor = || Error::NoCursor { stream, name: name.to_owned() };
-        let known = metadata.cursor(stream, name).ok_or_else(no_cursor)?;
-        if seq_id.0 > known.seq {
-            return Err(Error::cursor_direction(stream, name, SeqId(known.seq), seq_id));
-        }
-        metadata.check_unpurged(stream, seq_id)?;
-        if seq_id.0 < known.seq {
-            let to = Point { seq: seq_id.0, log_offset: log_offset_at(log, stream, seq_id)? };
-            let rollback = Control::Rollback { stream: *stream.as_bytes(), name: name.to_owned(), to };
-            log.appender.control(&log.core, rollback)?;
-            log.appender.lock().numbers.streams.note_grown(stream.as_bytes());
-        }
-        let cursor = self.cursor(stream, name).ok_or_else(no_cursor);
-        drop(excluded);
-        log.free_control_segments();
-        cursor
-    }
-
-    /// Drops a cursor, which then holds up no purge any more; false if there was none.
-    ///
-    /// # Errors
-    /// As [`append`](Log::append).
-    pub fn drop_cursor(&self, stream: StreamId, name: &str) -> Result<bool> {
-        let log = self.state();
-        log.appender.check_running()?;
-        let excluded = log.core.metadata.exclude_cursor_moves();
-        let known = log.core.metadata.cursor(stream, name).is_some();
-        if known {
-            let drop = Control::Drop { stream: *stream.as_bytes(), name: name.to_owned() };
-            log.appender.control(&log.core, drop)?;
-            log.appender.lock().numbers.streams.note_grown(stream.as_bytes());
-        }
-        drop(excluded);
-        log.free_control_segments();
-        Ok(known)
-    }
-
-    /// A cursor, if it exists.
-    #[must_use]
-    pub fn cursor(&self, stream: StreamId, name: &str) -> Option<Cursor> {
-        self.state().core.metadata.cursor(stream, name).map(|point| Cursor::of(stream, name, point))
-    }
-
-    /// The cursors of a stream, by name.
-    #[must_use]
-    pub fn cursors_of(&self, stream: StreamId) -> Vec<Cursor> {
-        let state = self.state().core.metadata.read();
-        state.cursors_of(stream.as_bytes()).map(|(name, point)| Cursor::of(stream, name, point)).collect()
-    }
-
-    /// Every cursor, by stream and name.
-    #[must_use]
-    pub fn cursors(&self) -> Vec<Cursor> {
-        let state = self.state().core.metadata.read();
-        let all = state.cursors().filter(|(stream, ..)| stream != StreamId::NAMES.as_bytes());
-        all.map(|(stream, name, point)| Cursor::of(StreamId::from_bytes(stream), name, point)).collect()
-    }
+    drop(kept);
+    reclaim::reclaim_control_segments(inner);
+    log.cursor(stream, name).ok_or_else(|| Error::NoCursor { stream, name: name.to_owned() })
 }
 
-fn check_cursor(log: &LogState, name: &str, seq_id: SeqId) -> Result<()> {
+/// Implements [`Log::rollback_cursor`].
+pub(crate) fn rollback_cursor(log: &Log, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
+    let inner = log.inner();
+    let metadata = &inner.metadata;
+    check_cursor(inner, name, seq_id)?;
+    let excluded = (metadata.lock_cursors_shared(), metadata.lock_purges());
+    let no_cursor = || Error::NoCursor { stream, name: name.to_owned() };
+    let known = metadata.cursor(stream, name).ok_or_else(no_cursor)?;
+    if seq_id.0 > known.seq {
+        return Err(Error::cursor_direction(stream, name, SeqId(known.seq), seq_id));
+    }
+    metadata.check_not_purged(stream, seq_id)?;
+    if seq_id.0 < known.seq {
+        let to = Point { seq: seq_id.0, log_offset: log_offset_at(inner, stream, seq_id)? };
+        let rollback = Control::Rollback { stream: *stream.as_bytes(), name: name.to_owned(), to };
+        inner.appender.commit_control(inner, rollback)?;
+        inner.appender.lock().sequencer.streams.mark_dirty(stream.as_bytes());
+    }
+    let cursor = log.cursor(stream, name).ok_or_else(no_cursor);
+    drop(excluded);
+    reclaim::reclaim_control_segments(inner);
+    cursor
+}
+
+/// Implements [`Log::drop_cursor`].
+pub(crate) fn drop_cursor(log: &Log, stream: StreamId, name: &str) -> Result<bool> {
+    let inner = log.inner();
+    inner.appender.check_running()?;
+    let excluded = inner.metadata.lock_cursors_exclusive();
+    let known = inner.metadata.cursor(stream, name).is_some();
+    if known {
+        let drop = Control::Drop { stream: *stream.as_bytes(), name: name.to_owned() };
+        inner.appender.commit_control(inner, drop)?;
+        inner.appender.lock().sequencer.streams.mark_dirty(stream.as_bytes());
+    }
+    drop(excluded);
+    reclaim::reclaim_control_segments(inner);
+    Ok(known)
+}
+
+fn check_cursor(log: &LogInner, name: &str, seq_id: SeqId) -> Result<()> {
     log.appender.check_running()?;
     if name.is_empty() {
         return Err(Error::out_of_range("cursor", "a name", "an empty one"));
@@ -152,14 +120,14 @@ fn check_cursor(log: &LogState, name: &str, seq_id: SeqId) -> Result<()> {
     if size > limit {
         return Err(Error::Limit { what: "bytes of a cursor's name", size, limit });
     }
-    let newest = log.core.newest();
+    let newest = log.last_visible_seq();
     if seq_id.0 > newest {
         return Err(Error::NotCommitted { what: "cursor", seq_id, committed: SeqId(newest) });
     }
     Ok(())
 }
 
-fn move_forward(log: &Arc<LogState>, stream: StreamId, name: &str, known: Point, to: SeqId) -> Result<()> {
+fn move_forward(log: &Arc<LogInner>, stream: StreamId, name: &str, known: Point, to: SeqId) -> Result<()> {
     if to.0 < known.seq {
         return Err(Error::cursor_direction(stream, name, SeqId(known.seq), to));
     }
@@ -167,13 +135,13 @@ fn move_forward(log: &Arc<LogState>, stream: StreamId, name: &str, known: Point,
         return Ok(());
     }
     // Retention may have passed it.
-    log.core.metadata.check_unpurged(stream, to)?;
+    log.metadata.check_not_purged(stream, to)?;
     write_advance(log, stream, name, to)
 }
 
-fn make_cursor(log: &Arc<LogState>, stream: StreamId, name: &str, to: SeqId) -> Result<()> {
-    log.core.metadata.check_unpurged(stream, to)?;
-    check_cursor_count(&log.core.metadata)?;
+fn make_cursor(log: &Arc<LogInner>, stream: StreamId, name: &str, to: SeqId) -> Result<()> {
+    log.metadata.check_not_purged(stream, to)?;
+    check_cursor_count(&log.metadata)?;
     write_advance(log, stream, name, to)
 }
 
@@ -185,32 +153,32 @@ pub(crate) fn check_cursor_count(metadata: &Metadata) -> Result<()> {
     Ok(())
 }
 
-fn write_advance(log: &Arc<LogState>, stream: StreamId, name: &str, seq_id: SeqId) -> Result<()> {
+fn write_advance(log: &Arc<LogInner>, stream: StreamId, name: &str, seq_id: SeqId) -> Result<()> {
     let to = Point { seq: seq_id.0, log_offset: log_offset_at(log, stream, seq_id)? };
     let advance = Control::Advance { stream: *stream.as_bytes(), name: name.to_owned(), to };
-    log.appender.control(&log.core, advance).map(drop)
+    log.appender.commit_control(log, advance).map(drop)
 }
 
 /// The log_offset of a stream's last record up to a committed SeqId; 0 if it has none.
-pub(crate) fn log_offset_at(log: &Arc<LogState>, stream: StreamId, seq_id: SeqId) -> Result<u64> {
-    let state = log.stream(stream);
+pub(crate) fn log_offset_at(log: &Arc<LogInner>, stream: StreamId, seq_id: SeqId) -> Result<u64> {
+    let state = log.committed_stream(stream);
     let Some(state) = state.filter(|state| seq_id.0 >= state.first_seq) else { return Ok(0) };
     if seq_id.0 >= state.last_seq {
         return Ok(state.next_log_offset - 1);
     }
-    let purged = log.core.metadata.purged(stream);
+    let purged = log.metadata.purge_point(stream);
     if seq_id.0 <= purged.seq {
         return Ok(purged.log_offset);
     }
-    let mut reader = Reader::of_stream_by_seq(Arc::clone(log), stream, &(seq_id.next()..));
-    match reader.next_numbers() {
+    let mut reader = Reader::for_stream_by_seq(Arc::clone(log), stream, &(seq_id.next()..));
+    match reader.peek_position() {
         Ok(Some((_, log_offset))) => return Ok(log_offset - 1),
         Ok(None) | Err(Error::Corrupt(_) | Error::Gone { .. }) => {}
         Err(error) => return Err(error),
     }
     // Nothing good follows: the last good one up to there is found from the front. Too little is safe.
-    let mut found = log.core.metadata.purged(stream).log_offset;
-    let mut reader = Reader::of_stream(Arc::clone(log), stream, &..);
+    let mut found = log.metadata.purge_point(stream).log_offset;
+    let mut reader = Reader::for_stream(Arc::clone(log), stream, &..);
     loop {
         match reader.next_record() {
             Ok(Some(record)) if record.seq_id <= seq_id => found = record.log_offset.0,
@@ -219,4 +187,92 @@ pub(crate) fn log_offset_at(log: &Arc<LogState>, stream: StreamId, seq_id: SeqId
             Err(error) => return Err(error),
         }
     }
+}
+
+/// What a consumer of a stream has not applied yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Backlog {
+    /// The stream.
+    pub stream: StreamId,
+    /// How many records.
+    pub records: u64,
+    /// The log_offset of the first of them.
+    pub first_log_offset: LogOffset,
+    /// When the first of them was appended, in microseconds since 1970.
+    pub first_unix_micros: i64,
+}
+
+impl Backlog {
+    /// A backlog, for a backend that you write.
+    #[must_use]
+    pub fn new(stream: StreamId, records: u64, first_log_offset: LogOffset, first_unix_micros: i64) -> Self {
+        Backlog { stream, records, first_log_offset, first_unix_micros }
+    }
+}
+
+/// By names of cursors that were asked about: every stream with a record after the cursor of that name, and maybe
+/// others.
+pub(crate) type BacklogIndex = BTreeMap<String, HashSet<StreamId, foldhash::fast::RandomState>>;
+
+/// Implements [`Log::backlogs`].
+pub(crate) fn backlogs(log: &Log, name: &str, at_least: u64) -> Result<Vec<Backlog>> {
+    log.inner().check_open()?;
+    let mut found = Vec::new();
+    for stream in unapplied(log, name) {
+        found.extend(read_backlog(log, stream, name, at_least.max(1))?);
+    }
+    Ok(found)
+}
+
+/// What the cursor has not passed of a stream, if that is at least so many records.
+fn read_backlog(log: &Log, stream: StreamId, name: &str, at_least: u64) -> Result<Option<Backlog>> {
+    let passed = LogOffset(log.inner().metadata.consumed_point(stream, name).log_offset);
+    let newest = log.cached_stream_stats(stream).map_or(LogOffset(0), |known| known.last_log_offset);
+    if newest.0.saturating_sub(passed.0) < at_least {
+        return Ok(None);
+    }
+    let mut reader = log.stream_reader(stream, passed.next()..)?;
+    let (first, unix_micros) = loop {
+        match reader.next_record() {
+            // Purged meanwhile: what is left begins after that.
+            Err(Error::Purged { .. }) => {}
+            Err(Error::Closed) => return Err(Error::Closed),
+            // Its consumer has to be told why it can't be read.
+            Err(_) => break (passed.next(), 0),
+            Ok(None) => return Ok(None),
+            Ok(Some(first)) => break (first.log_offset, first.unix_micros),
+        }
+    };
+    let records = newest.next().0.saturating_sub(first.0);
+    Ok((records >= at_least).then(|| Backlog::new(stream, records, first, unix_micros)))
+}
+
+/// Every stream with a record after the cursor `name`, and maybe others, sorted.
+fn unapplied(log: &Log, name: &str) -> Vec<StreamId> {
+    if log.is_read_only() {
+        return known_streams(log).into_iter().map(|known| known.stream).collect();
+    }
+    let inner = log.inner();
+    let mut unapplied = inner.metadata.backlog_index();
+    let grown = inner.appender.lock().sequencer.streams.take_dirty().unwrap_or_default();
+    for streams in unapplied.values_mut() {
+        streams.extend(grown.iter().copied().map(StreamId::from_bytes));
+    }
+    if !unapplied.contains_key(name) {
+        let all = inner.appender.lock().sequencer.streams.all();
+        let all = all.into_iter().map(|(stream, _)| StreamId::from_bytes(stream));
+        if unapplied.len() >= MAX_INDEXED_CURSOR_NAMES {
+            return all.collect();
+        }
+        unapplied.insert(name.to_owned(), all.collect());
+    }
+    let Some(streams) = unapplied.get_mut(name) else { return Vec::new() };
+    // What is on its way counts too: it will not be noted again.
+    streams.retain(|stream| {
+        last_assigned_offset(inner, *stream) > inner.metadata.consumed_point(*stream, name).log_offset
+    });
+    let mut streams: Vec<_> = streams.iter().copied().collect();
+    streams.sort_unstable();
+    streams
 }

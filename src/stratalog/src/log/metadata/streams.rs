@@ -11,17 +11,18 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use crate::format::checkpoint::{StreamState, StreamTable};
+use crate::format::control::Point;
 
 /// Looked up twice for every append; the hash is seeded, as the names of streams may come from an attacker.
-pub(crate) type States = HashMap<[u8; 16], StreamState, foldhash::fast::RandomState>;
+pub(crate) type StreamStates = HashMap<[u8; 16], StreamState, foldhash::fast::RandomState>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Streams {
-    live: States,
-    frozen: Option<Arc<States>>,
+    live: StreamStates,
+    frozen: Option<Arc<StreamStates>>,
     table: StreamTable,
     /// Those that may have more after their cursors than when it was asked last. Nothing is noted until then.
-    grown: Option<HashSet<[u8; 16], foldhash::fast::RandomState>>,
+    dirty: Option<HashSet<[u8; 16], foldhash::fast::RandomState>>,
 }
 
 impl Streams {
@@ -58,7 +59,7 @@ impl Streams {
         count: u64,
     ) {
         let known = before.filter(|state| state.next_log_offset > 1);
-        self.note_grown(stream);
+        self.mark_dirty(stream);
         self.live.insert(
             *stream,
             StreamState {
@@ -70,15 +71,15 @@ impl Streams {
     }
 
     /// Notes that a stream may have more after one of its cursors than before.
-    pub(crate) fn note_grown(&mut self, stream: &[u8; 16]) {
-        if let Some(grown) = &mut self.grown {
+    pub(crate) fn mark_dirty(&mut self, stream: &[u8; 16]) {
+        if let Some(grown) = &mut self.dirty {
             grown.insert(*stream);
         }
     }
 
     /// The streams noted since the last call, and notes them from now on. `None` at the first call.
-    pub(crate) fn take_grown(&mut self) -> Option<HashSet<[u8; 16], foldhash::fast::RandomState>> {
-        self.grown.replace(HashSet::default())
+    pub(crate) fn take_dirty(&mut self) -> Option<HashSet<[u8; 16], foldhash::fast::RandomState>> {
+        self.dirty.replace(HashSet::default())
     }
 
     /// The stream holds nothing, and goes on at `next_log_offset`: as if the one before that had been given to
@@ -96,7 +97,7 @@ impl Streams {
     }
 
     /// Sets the changes so far apart, for a checkpoint. `None` while one is being written.
-    pub(crate) fn freeze(&mut self) -> Option<(Arc<States>, StreamTable)> {
+    pub(crate) fn freeze(&mut self) -> Option<(Arc<StreamStates>, StreamTable)> {
         if self.frozen.is_some() {
             return None;
         }
@@ -133,12 +134,21 @@ impl Streams {
 }
 
 /// A table with newer states laid over it; streams that never got a record are left out.
-pub(crate) fn merge(newer: &States, table: &StreamTable) -> Vec<([u8; 16], StreamState)> {
+pub(crate) fn merge(newer: &StreamStates, table: &StreamTable) -> Vec<([u8; 16], StreamState)> {
     let mut merged: Vec<_> = newer.iter().map(|(stream, state)| (*stream, *state)).collect();
     merged.extend(table.iter().filter(|(stream, _)| !newer.contains_key(stream)));
     merged.retain(|(_, state)| state.next_log_offset > 1);
     merged.sort_unstable_by_key(|(stream, _)| *stream);
     merged
+}
+
+/// A fork has records of others up to `last`. The numbers of its own frames go on after that.
+pub(crate) fn inherit(state: &mut Option<StreamState>, first_seq: u64, last: Point) {
+    let next_log_offset = last.log_offset + 1;
+    *state = match *state {
+        Some(own) if own.next_log_offset > next_log_offset => Some(StreamState { first_seq, ..own }),
+        _ => Some(StreamState { next_log_offset, first_seq, last_seq: last.seq }),
+    };
 }
 
 #[cfg(test)]

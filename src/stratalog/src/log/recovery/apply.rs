@@ -18,14 +18,14 @@
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
+use crate::format::DATA_START;
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::SeqId;
-use crate::log::maintenance::reserve::Reserve;
+use crate::log::files::reserve::SpaceReserve;
+use crate::log::files::segment_writer::SegmentWriter;
 use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::listing::DirectoryListing;
-use crate::log::recovery::log_end::Truncation;
-use crate::log::recovery::rewrite::rewrite_unsynced;
-use crate::log::recovery::scan::{Replay, Scanned, Start};
+use crate::log::recovery::scan::{Replay, ScanStart, ScannedSegment, Truncation, UnsyncedFrame};
 use crate::segment::scan::Scanner;
 use crate::segment::{FileEnd, LogContext, Segment, names};
 use crate::storage::atomic_file::copy_aside;
@@ -47,12 +47,12 @@ pub struct RecoveryReport {
     /// they were written again and synced.
     pub rewritten_records: u64,
     /// An unfinished last commit, cut off.
-    pub torn: Option<TornTail>,
+    pub torn_tail: Option<TornTail>,
     /// Checkpoints that could not be used, and why. They cost a longer scan. If the newest one is damaged, names that
     /// streams got since the one before are lost too, and producers that were forgotten since are known again.
-    pub damaged_checkpoints: Vec<String>,
+    pub corrupt_checkpoints: Vec<String>,
     /// Files of ours that a crash had left half made, removed.
-    pub debris: Vec<String>,
+    pub removed_files: Vec<String>,
 }
 
 /// An unfinished commit at the end of the log: never acknowledged, cut off, kept aside.
@@ -72,10 +72,10 @@ pub struct TornTail {
 /// Carries out what a replay found. Returns the segments in order.
 pub(crate) fn apply(
     context: &Arc<LogContext>,
-    reserve: &Reserve,
+    reserve: &SpaceReserve,
     listing: &DirectoryListing,
     control_state: &ControlState,
-    start: &Start,
+    start: &ScanStart,
     replay: &mut Replay,
     report: &mut RecoveryReport,
 ) -> Result<Vec<Arc<Segment>>> {
@@ -88,35 +88,35 @@ pub(crate) fn apply(
     }
     if !clean && reserve.is_low() {
         // These files hold nothing of value, and the copies below may need their space.
-        let unused = listing.temporary.iter().chain(&listing.free).map(String::as_str);
+        let unused = listing.temporary.iter().chain(&listing.recycled).map(String::as_str);
         for name in unused.chain([names::SPARE]) {
             let _ = storage.remove(name);
         }
     }
     if let Some(torn) = &replay.end.torn {
-        let copied_to = reserve.with_fallback(|| keep_torn(storage, torn))?;
+        let copied_to = reserve.with_fallback(|| quarantine_torn_tail(storage, torn))?;
         let (file, position, bytes) = (names::segment(torn.base), torn.position, torn.bytes);
-        report.torn = Some(TornTail { file, position, bytes, copied_to });
+        report.torn_tail = Some(TornTail { file, position, bytes, copied_to });
     }
-    let last = replay.scanned.last().filter(|_| !clean).map(|last| last.base);
-    clear_end(storage, last, replay.end.torn, &replay.end.unreachable)?;
+    let last = replay.segments.last().filter(|_| !clean).map(|last| last.base);
+    truncate_tail(storage, last, replay.end.torn, &replay.end.unreachable)?;
     report.rewritten_records = replay.end.unsynced.iter().map(|frame| frame.next_seq - frame.first_seq).sum();
     let rewritten = rewrite(context, reserve, replay)?;
-    quarantine(storage, &listing.unexplained)?;
+    quarantine(storage, &listing.unreadable_freed)?;
     trim(context, replay, &rewritten);
-    report.debris = remove_debris(context, listing, &rewritten, replay);
+    report.removed_files = remove_orphans(context, listing, &rewritten, replay);
 
     let before = listing.segments.iter().copied().take_while(|base| *base < start.base);
     let mut ends: Vec<(u64, Option<(u64, FileEnd)>)> = before.map(|base| (base, None)).collect();
     let first_rewritten = rewritten.first().map_or(u64::MAX, |file| file.base);
     // An empty segment before SeqIds that were passed over is one of them.
-    let kept = replay.scanned.iter().filter(|scanned| !control_state.is_freed(scanned.base));
+    let kept = replay.segments.iter().filter(|scanned| !control_state.is_freed(scanned.base));
     let kept = kept.filter(|scanned| scanned.base < first_rewritten);
     ends.extend(kept.chain(&rewritten).map(|file| (file.base, Some((file.end_seq, file.end())))));
     let mut segments = Vec::new();
     for (k, (base, end)) in ends.iter().enumerate() {
         let next = ends.get(k + 1).map_or(replay.end.next_seq, |(base, _)| *base);
-        let next = control_state.end_of(*base, next);
+        let next = control_state.segment_end(*base, next);
         let segment = Segment::sealed(context, *base, next);
         // What a segment holds beyond the next one's base has been written anew there.
         if let Some((end_seq, end)) = end
@@ -131,7 +131,7 @@ pub(crate) fn apply(
 
 /// The name under which bytes `start..end` of segment `base` are kept. If other bytes have it, which an earlier segment
 /// with the same name left, a checksum is added: a recovery that is run again finds the same name.
-pub(crate) fn aside_name(storage: &dyn Storage, base: u64, start: u64, end: u64) -> Result<String> {
+pub(crate) fn quarantine_name(storage: &dyn Storage, base: u64, start: u64, end: u64) -> Result<String> {
     let name = names::aside(base, start);
     if named::find(storage, &name)?.is_none() {
         return Ok(name);
@@ -142,25 +142,25 @@ pub(crate) fn aside_name(storage: &dyn Storage, base: u64, start: u64, end: u64)
 }
 
 /// As [`aside_name`], of a torn tail.
-pub(crate) fn torn_name(storage: &dyn Storage, torn: &Truncation) -> Result<String> {
-    aside_name(storage, torn.base, torn.position, torn.position + torn.bytes)
+pub(crate) fn torn_tail_name(storage: &dyn Storage, torn: &Truncation) -> Result<String> {
+    quarantine_name(storage, torn.base, torn.position, torn.position + torn.bytes)
 }
 
 /// Copies torn bytes into a file of their own, and returns its name.
-pub(crate) fn keep_torn(storage: &dyn Storage, torn: &Truncation) -> Result<String> {
-    let copied_to = torn_name(storage, torn)?;
+pub(crate) fn quarantine_torn_tail(storage: &dyn Storage, torn: &Truncation) -> Result<String> {
+    let copied_to = torn_tail_name(storage, torn)?;
     let end = torn.position + torn.bytes;
     copy_aside(storage, &names::segment(torn.base), torn.position, end, &copied_to)?;
     Ok(copied_to)
 }
 
 /// Writes the unsynced frames to new segments, one for each old one.
-fn rewrite(context: &LogContext, reserve: &Reserve, replay: &mut Replay) -> Result<Vec<Scanned>> {
+fn rewrite(context: &LogContext, reserve: &SpaceReserve, replay: &mut Replay) -> Result<Vec<ScannedSegment>> {
     let storage = context.storage.as_ref();
     let mut written = Vec::new();
     for run in replay.end.unsynced.make_contiguous().chunk_by(|a, b| a.base == b.base) {
         let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
-        let Some(old) = replay.scanned.iter().find(|scanned| scanned.base == first.base) else { continue };
+        let Some(old) = replay.segments.iter().find(|scanned| scanned.base == first.base) else { continue };
         let name = names::segment(old.base);
         let header = SegmentHeader {
             log_id: context.own_log_id(),
@@ -179,7 +179,7 @@ fn rewrite(context: &LogContext, reserve: &Reserve, replay: &mut Replay) -> Resu
         let (_, end_position) =
             reserve.with_fallback(|| rewrite_unsynced(storage, &mut scanner, &name, run, &header))?;
         let (base, salt, end_seq) = (header.base, header.salt, last.next_seq);
-        written.push(Scanned { base, salt, end_seq, end_position });
+        written.push(ScannedSegment { base, salt, end_seq, end_position });
         replay.end.durable = replay.end.durable.max(header.durable_upto);
     }
     Ok(written)
@@ -188,7 +188,7 @@ fn rewrite(context: &LogContext, reserve: &Reserve, replay: &mut Replay) -> Resu
 /// Leaves nothing after the end of the log, by the next power cut too: once the segment with a torn tail is freed, the
 /// tail would pass for records that were never purged. `last` is the segment in which the log ends, if it was not
 /// closed.
-pub(crate) fn clear_end(
+pub(crate) fn truncate_tail(
     storage: &dyn Storage,
     last: Option<u64>,
     torn: Option<Truncation>,
@@ -214,14 +214,14 @@ pub(crate) fn clear_end(
 
 /// Gives back what was preallocated after the end of segments that are never appended to again. A failure costs
 /// the space and nothing else.
-fn trim(context: &LogContext, replay: &Replay, rewritten: &[Scanned]) {
-    for scanned in &replay.scanned {
+fn trim(context: &LogContext, replay: &Replay, rewritten: &[ScannedSegment]) {
+    for scanned in &replay.segments {
         if rewritten.iter().any(|file| file.base == scanned.base) {
             continue;
         }
         let name = names::segment(scanned.base);
         let Ok(file) = context.storage.open(&name, Access::Read) else { continue };
-        let last = replay.scanned.last().is_some_and(|last| last.base == scanned.base);
+        let last = replay.segments.last().is_some_and(|last| last.base == scanned.base);
         let end = if last { scanned.end_position } else { whole_frames_end(scanned, file.as_ref(), &name) };
         if file.size().is_ok_and(|size| size > end)
             && let Ok(file) = context.storage.open(&name, Access::Write)
@@ -233,7 +233,7 @@ fn trim(context: &LogContext, replay: &Replay, rewritten: &[Scanned]) {
 
 /// Frames that were written anew, now or by an earlier recovery, stay where they stood first too: a
 /// follower may know them from there, and have them mapped.
-fn whole_frames_end(scanned: &Scanned, file: &dyn StorageFile, name: &str) -> u64 {
+fn whole_frames_end(scanned: &ScannedSegment, file: &dyn StorageFile, name: &str) -> u64 {
     let mut end = scanned.end_position;
     let Ok(mut scanner) = Scanner::new(file, name, scanned.salt) else { return u64::MAX };
     loop {
@@ -249,16 +249,16 @@ fn whole_frames_end(scanned: &Scanned, file: &dyn StorageFile, name: &str) -> u6
 /// still after the end.
 fn quarantine(storage: &dyn Storage, unreachable: &[u64]) -> Result<()> {
     for base in unreachable.iter().rev() {
-        named::rename(storage, &names::segment(*base), &aside_name(storage, *base, 0, u64::MAX)?)?;
+        named::rename(storage, &names::segment(*base), &quarantine_name(storage, *base, 0, u64::MAX)?)?;
     }
     if unreachable.is_empty() { Ok(()) } else { named::sync_directory(storage) }
 }
 
 /// Removes what is of no use any more. A failure leaves it for the next open.
-fn remove_debris(
+fn remove_orphans(
     context: &LogContext,
     listing: &DirectoryListing,
-    rewritten: &[Scanned],
+    rewritten: &[ScannedSegment],
     replay: &Replay,
 ) -> Vec<String> {
     let gone = |base: &u64| {
@@ -269,9 +269,32 @@ fn remove_debris(
     let indexes = listing.indexes.iter().filter(|base| gone(base)).map(|base| names::index(*base));
     let freed = listing.freed.iter().chain(&listing.superseded).map(|base| names::segment(*base));
     // Not reported as debris, and not adopted either: they are full-sized, and a log may be opened for little.
-    for name in &listing.free {
+    for name in &listing.recycled {
         let _ = context.storage.remove(name);
     }
     let debris: Vec<String> = listing.temporary.iter().cloned().chain(indexes).chain(freed).collect();
     debris.into_iter().filter(|name| context.storage.remove(name).is_ok()).collect()
+}
+
+/// Writes frames that may not be on the disk to a new segment with this `header`. They stand in the segment
+/// `name`, which `scanner` reads.
+pub(crate) fn rewrite_unsynced(
+    storage: &dyn Storage,
+    scanner: &mut Scanner<'_>,
+    name: &str,
+    frames: &[UnsyncedFrame],
+    header: &SegmentHeader,
+) -> Result<(Arc<dyn StorageFile>, u64)> {
+    let len = frames.first().zip(frames.last()).map_or(0, |(first, last)| last.end_position - first.position);
+    let mut writer = SegmentWriter::create(storage, header, DATA_START + len)?;
+    for unsynced in frames {
+        let frame = match scanner.frame_at(unsynced.position)? {
+            Ok(frame) => frame,
+            Err(invalid) => return Err(invalid.in_file(name, unsynced.position)),
+        };
+        writer.copy_frame(&frame, scanner.frame_content(unsynced.position, &frame)?)?;
+        // Gathered frames would be copied once more than a call for each costs.
+        writer.flush()?;
+    }
+    writer.finish()
 }

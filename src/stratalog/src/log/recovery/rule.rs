@@ -32,27 +32,27 @@ pub(crate) enum ScanMode {
 
 /// What stands at the place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum FrameProbe {
     /// A valid frame with this first SeqId, and the one after its last.
     Frame(u64, u64),
     /// No valid frame, but bytes that a frame of this use of the file may begin with.
-    Begun,
+    Partial,
     /// Zeros, or remains of an earlier use of the file.
-    Nothing,
+    Empty,
 }
 
 /// The place where a frame is due, and what is known before anything after it is read.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Place {
+pub(crate) struct ScanPoint {
     pub(crate) mode: ScanMode,
-    pub(crate) due: u64,
+    pub(crate) expected_seq: u64,
     /// Where the next segment begins, if there is one.
     pub(crate) next_base: Option<u64>,
     /// Records were cut out of this segment on purpose, so SeqIds may be missing in it, up to this end.
     pub(crate) rewritten: Option<u64>,
     /// It was compacted, so its file may go on with what the next segments hold.
     pub(crate) compacted: bool,
-    pub(crate) found: Found,
+    pub(crate) probe: FrameProbe,
     /// Every SeqId up to here is durable, as checkpoints, segment headers and earlier frames say.
     pub(crate) durable: u64,
     /// A checkpoint says that frames go on after this place.
@@ -61,10 +61,10 @@ pub(crate) struct Place {
 
 /// What was found after the place.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Beyond {
+pub(crate) struct Lookahead {
     pub(crate) witness: Option<Witness>,
     /// Bytes from the place on that this use of the file wrote.
-    pub(crate) written: u64,
+    pub(crate) written_bytes: u64,
 }
 
 /// What says that a SeqId was durable.
@@ -90,7 +90,7 @@ pub(crate) enum Witness {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Decision {
-    Take,
+    Accept,
     SegmentEnds,
     Gap,
     End,
@@ -99,7 +99,7 @@ pub(crate) enum Decision {
     },
     Corrupt(Witness),
     /// Nothing before the place decides: look at what stands after it, and ask again.
-    LookBeyond,
+    LookAhead,
 }
 
 impl std::fmt::Display for Witness {
@@ -130,42 +130,44 @@ pub(crate) fn may_be_missing(due: u64, found: u64, first_seq: u64) -> bool {
     found > due && found <= first_seq
 }
 
-impl Place {
+impl ScanPoint {
     /// Whether a valid frame with these SeqIds is the one due. None reaches into the next segment, and in a
     /// rewritten one none beyond the end that its header says.
-    pub(crate) fn is_due(&self, first_seq: u64, next_seq: u64) -> bool {
-        let skips = |end: u64| first_seq > self.due && next_seq <= end;
+    pub(crate) fn is_expected(&self, first_seq: u64, next_seq: u64) -> bool {
+        let skips = |end: u64| first_seq > self.expected_seq && next_seq <= end;
         let within = self.next_base.is_none_or(|next| next_seq <= next);
-        within && (first_seq == self.due || self.rewritten.is_some_and(skips))
+        within && (first_seq == self.expected_seq || self.rewritten.is_some_and(skips))
     }
 
     /// Whether a valid frame is one of what the next segment holds. Then nothing is left of what stood before that.
-    pub(crate) fn is_of_next(&self, first_seq: u64) -> bool {
+    pub(crate) fn belongs_to_next_segment(&self, first_seq: u64) -> bool {
         self.compacted && self.next_base.is_some_and(|next| first_seq >= next)
     }
 
     /// The rule. `beyond` is `None` as long as nothing after the place was read.
-    pub(crate) fn decide(&self, beyond: Option<&Beyond>) -> Decision {
-        if let Some(decision) = segment_end(self.due, self.next_base) {
+    pub(crate) fn decide(&self, beyond: Option<&Lookahead>) -> Decision {
+        if let Some(decision) = segment_end(self.expected_seq, self.next_base) {
             return decision;
         }
-        match self.found {
-            Found::Frame(first, next) if self.is_due(first, next) => return Decision::Take,
-            Found::Frame(first, _) if self.is_of_next(first) => return Decision::SegmentEnds,
-            Found::Nothing if self.mode == ScanMode::Poll => return Decision::End,
+        match self.probe {
+            FrameProbe::Frame(first, next) if self.is_expected(first, next) => return Decision::Accept,
+            FrameProbe::Frame(first, _) if self.belongs_to_next_segment(first) => {
+                return Decision::SegmentEnds;
+            }
+            FrameProbe::Empty if self.mode == ScanMode::Poll => return Decision::End,
             _ => {}
         }
-        if self.durable >= self.due {
+        if self.durable >= self.expected_seq {
             return Decision::Corrupt(Witness::Earlier);
         }
         if self.checkpoint_after {
             return Decision::Corrupt(Witness::Checkpoint);
         }
         match beyond {
-            None => Decision::LookBeyond,
-            Some(Beyond { witness: Some(witness), .. }) => Decision::Corrupt(witness.clone()),
-            Some(Beyond { written: 0, .. }) => Decision::End,
-            Some(Beyond { written, .. }) => Decision::Torn { bytes: *written },
+            None => Decision::LookAhead,
+            Some(Lookahead { witness: Some(witness), .. }) => Decision::Corrupt(witness.clone()),
+            Some(Lookahead { written_bytes: 0, .. }) => Decision::End,
+            Some(Lookahead { written_bytes: written, .. }) => Decision::Torn { bytes: *written },
         }
     }
 }
@@ -175,21 +177,25 @@ mod tests {
     use super::*;
 
     const DUE: u64 = 10;
+
     const DUE_AFTER: u64 = DUE + 1;
+
     const MODES: [ScanMode; 3] = [ScanMode::Recover, ScanMode::Follow, ScanMode::Poll];
+
     const NEXT: [Option<u64>; 4] = [None, Some(DUE - 1), Some(DUE), Some(DUE + 1)];
-    const FOUND: [Found; 7] = [
-        Found::Nothing,
-        Found::Begun,
-        Found::Frame(DUE - 1, DUE),
-        Found::Frame(DUE, DUE + 1),
-        Found::Frame(DUE, DUE + 2),
-        Found::Frame(DUE + 1, DUE + 2),
-        Found::Frame(DUE + 1, DUE + 3),
+
+    const FOUND: [FrameProbe; 7] = [
+        FrameProbe::Empty,
+        FrameProbe::Partial,
+        FrameProbe::Frame(DUE - 1, DUE),
+        FrameProbe::Frame(DUE, DUE + 1),
+        FrameProbe::Frame(DUE, DUE + 2),
+        FrameProbe::Frame(DUE + 1, DUE + 2),
+        FrameProbe::Frame(DUE + 1, DUE + 3),
     ];
 
     /// Every combination of what can be seen. Returns how many those are.
-    fn each(mut check: impl FnMut(&Place, Option<&Beyond>, Decision)) -> usize {
+    fn each(mut check: impl FnMut(&ScanPoint, Option<&Lookahead>, Decision)) -> usize {
         let total = 3 * 4 * 3 * 7 * 3 * 2 * 5;
         for case in 0..total {
             let mut rest = case;
@@ -198,13 +204,13 @@ mod tests {
                 rest /= choices;
                 picked
             };
-            let mut place = Place {
+            let mut place = ScanPoint {
                 mode: MODES[pick(3)],
-                due: DUE,
+                expected_seq: DUE,
                 next_base: NEXT[pick(4)],
                 rewritten: None,
                 compacted: false,
-                found: FOUND[pick(7)],
+                probe: FOUND[pick(7)],
                 durable: DUE - 1 + pick(3) as u64,
                 checkpoint_after: pick(2) == 1,
             };
@@ -213,7 +219,7 @@ mod tests {
             place.compacted = cut_out == 2;
             let witness = |there: usize| (there == 1).then_some(Witness::Frame { position: 4096 });
             let beyond = pick(5).checked_sub(1);
-            let beyond = beyond.map(|k| Beyond { witness: witness(k % 2), written: [0, 7][k / 2] });
+            let beyond = beyond.map(|k| Lookahead { witness: witness(k % 2), written_bytes: [0, 7][k / 2] });
             check(&place, beyond.as_ref(), place.decide(beyond.as_ref()));
         }
         total
@@ -223,24 +229,24 @@ mod tests {
     #[test]
     fn every_combination_is_decided_by_the_first_row_that_holds() {
         let cases = each(|place, beyond, decision| {
-            let in_order = match place.found {
-                Found::Frame(DUE, DUE_AFTER) => true,
+            let in_order = match place.probe {
+                FrameProbe::Frame(DUE, DUE_AFTER) => true,
                 // It would reach into the segment that begins at `DUE + 1`.
-                Found::Frame(DUE, _) => place.next_base.is_none(),
-                Found::Frame(first, next) => {
+                FrameProbe::Frame(DUE, _) => place.next_base.is_none(),
+                FrameProbe::Frame(first, next) => {
                     place.rewritten == Some(next) && first > DUE && place.next_base.is_none()
                 }
                 _ => false,
             };
             let of_next = place.compacted
-                && matches!(place.found, Found::Frame(first, _) if first > DUE && place.next_base == Some(first));
-            let polled = place.mode == ScanMode::Poll && place.found == Found::Nothing;
+                && matches!(place.probe, FrameProbe::Frame(first, _) if first > DUE && place.next_base == Some(first));
+            let polled = place.mode == ScanMode::Poll && place.probe == FrameProbe::Empty;
             let expected = if place.next_base == Some(DUE) {
                 Decision::SegmentEnds
             } else if place.next_base == Some(DUE - 1) {
                 Decision::Gap
             } else if in_order {
-                Decision::Take
+                Decision::Accept
             } else if of_next {
                 Decision::SegmentEnds
             } else if polled {
@@ -250,8 +256,8 @@ mod tests {
             } else if place.checkpoint_after {
                 Decision::Corrupt(Witness::Checkpoint)
             } else {
-                match beyond.map(|beyond| (&beyond.witness, beyond.written)) {
-                    None => Decision::LookBeyond,
+                match beyond.map(|beyond| (&beyond.witness, beyond.written_bytes)) {
+                    None => Decision::LookAhead,
                     Some((Some(witness), _)) => Decision::Corrupt(witness.clone()),
                     Some((None, 0)) => Decision::End,
                     Some((None, bytes)) => Decision::Torn { bytes },
@@ -281,7 +287,7 @@ mod tests {
     fn an_answer_is_always_reached_once_both_sides_were_read() {
         each(|place, beyond, decision| {
             if beyond.is_some() {
-                assert_ne!(decision, Decision::LookBeyond, "{place:?}");
+                assert_ne!(decision, Decision::LookAhead, "{place:?}");
             }
         });
     }

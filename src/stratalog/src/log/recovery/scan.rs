@@ -1,6 +1,7 @@
 //! Scanning from a checkpoint to the end of what is there. What it means that a frame is missing, the
 //! [rule](super::rule) decides.
 
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,21 +12,17 @@ use crate::format::control::{Control, Produced};
 use crate::format::frame::{FrameHeader, Kind};
 use crate::format::segment_header::SegmentHeader;
 use crate::format::{ALIGNMENT, DATA_START, FRAME_HEADER_BYTES, Invalid, Mismatch};
-use crate::log::append::producers::LastBatches;
+use crate::log::metadata::producers::LastBatches;
 use crate::log::metadata::streams::Streams;
-use crate::log::recovery::gap;
-use crate::log::recovery::log_end::{LogEnd, Truncation};
-use crate::log::recovery::rule::{self, Beyond, Decision, Found, Place, Witness};
+use crate::log::recovery::rule::{self, Decision, FrameProbe, Lookahead, ScanMode, ScanPoint, Witness};
 use crate::segment::frame_cursor::stored;
 use crate::segment::scan::{Scanner, read_header};
 use crate::segment::{FileEnd, LogContext, LogFiles, check_identity, names};
-use crate::storage::{StorageFile, named};
-
-pub(crate) use crate::log::recovery::rule::ScanMode;
+use crate::storage::{Storage, StorageFile, named};
 
 /// Where a scan begins.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Start {
+pub(crate) struct ScanStart {
     pub(crate) base: u64,
     pub(crate) position: u64,
     pub(crate) next_seq: u64,
@@ -36,15 +33,15 @@ pub(crate) struct Start {
     pub(crate) clean: bool,
 }
 
-impl Start {
+impl ScanStart {
     /// The beginning of the log.
-    pub(crate) const FIRST: Start =
-        Start { base: 1, position: DATA_START, next_seq: 1, last_micros: 0, durable: 0, clean: false };
+    pub(crate) const FIRST: ScanStart =
+        ScanStart { base: 1, position: DATA_START, next_seq: 1, last_micros: 0, durable: 0, clean: false };
 
     /// Where a checkpoint says to begin.
-    pub(crate) fn at(checkpoint: &Checkpoint) -> Start {
+    pub(crate) fn from_checkpoint(checkpoint: &Checkpoint) -> ScanStart {
         let head = &checkpoint.head;
-        Start {
+        ScanStart {
             base: head.scan_base,
             position: head.scan_position,
             next_seq: head.next_seq,
@@ -57,14 +54,14 @@ impl Start {
 
 /// A segment as the scan found it. There may be thousands: none of them stays open.
 #[derive(Debug)]
-pub(crate) struct Scanned {
+pub(crate) struct ScannedSegment {
     pub(crate) base: u64,
     pub(crate) salt: u32,
     pub(crate) end_seq: u64,
     pub(crate) end_position: u64,
 }
 
-impl Scanned {
+impl ScannedSegment {
     pub(crate) fn end(&self) -> FileEnd {
         FileEnd { salt: self.salt, position: self.end_position }
     }
@@ -73,13 +70,13 @@ impl Scanned {
 /// What a scan found.
 #[derive(Debug)]
 pub(crate) struct Replay {
-    pub(crate) scanned: Vec<Scanned>,
+    pub(crate) segments: Vec<ScannedSegment>,
     pub(crate) end: LogEnd,
     pub(crate) records: u64,
     pub(crate) bytes: u64,
     /// Control records and their SeqIds, in order.
     pub(crate) controls: Vec<(u64, Control)>,
-    pub(crate) produced: LastBatches,
+    pub(crate) last_batches: LastBatches,
 }
 
 pub(crate) struct Scan<'a> {
@@ -93,7 +90,7 @@ pub(crate) struct Scan<'a> {
 }
 
 /// The segment at hand.
-struct Current<'s> {
+struct CurrentSegment<'s> {
     index: usize,
     name: &'s str,
     header: SegmentHeader,
@@ -109,17 +106,17 @@ impl<'a> Scan<'a> {
         segments: &'a [u64],
         streams: Option<&'a mut Streams>,
         mode: ScanMode,
-        start: Start,
+        start: ScanStart,
     ) -> Self {
-        Scan::of(context.files(), segments, streams, mode, start)
+        Scan::with_files(context.files(), segments, streams, mode, start)
     }
 
-    pub(crate) fn of(
+    pub(crate) fn with_files(
         files: LogFiles<'a>,
         segments: &'a [u64],
         streams: Option<&'a mut Streams>,
         mode: ScanMode,
-        start: Start,
+        start: ScanStart,
     ) -> Self {
         let end = LogEnd {
             next_seq: start.next_seq,
@@ -129,12 +126,13 @@ impl<'a> Scan<'a> {
             ..LogEnd::default()
         };
         let (scanned, controls, produced) = (Vec::new(), Vec::new(), LastBatches::default());
-        let replay = Replay { scanned, end, records: 0, bytes: 0, controls, produced };
+        let replay =
+            Replay { segments: scanned, end, records: 0, bytes: 0, controls, last_batches: produced };
         Scan { files, segments, streams, mode, replay, lost: Vec::new() }
     }
 
     /// Scans from `start` on. `segments` are the bases of all segments there are.
-    pub(crate) fn run(mut self, start: Start) -> Result<Replay> {
+    pub(crate) fn run(mut self, start: ScanStart) -> Result<Replay> {
         let first = self.segments.partition_point(|base| *base < start.base);
         for (index, base) in self.segments.iter().copied().enumerate().skip(first) {
             let next_base =
@@ -155,7 +153,7 @@ impl<'a> Scan<'a> {
             self.replay.end.durable = self.replay.end.durable.max(header.durable_upto);
             let scanner = Scanner::new(file.as_ref(), &name, header.salt)?;
             let position = if index == first { start.position } else { DATA_START };
-            let mut current = Current { index, name: &name, header, next_base, scanner, position };
+            let mut current = CurrentSegment { index, name: &name, header, next_base, scanner, position };
             if index == first {
                 self.check_start(&current)?;
             }
@@ -166,7 +164,7 @@ impl<'a> Scan<'a> {
             } else {
                 self.frames(&mut current)?
             };
-            self.replay.scanned.push(Scanned {
+            self.replay.segments.push(ScannedSegment {
                 base,
                 salt: header.salt,
                 end_seq: self.replay.end.next_seq,
@@ -201,11 +199,11 @@ impl<'a> Scan<'a> {
 
     /// Where the segment before `base` ends: there, or where SeqIds begin that the log passed over.
     fn end_before(&self, base: u64) -> Result<u64> {
-        Ok(gap::before(self.files.storage, base)?.unwrap_or(base))
+        Ok(gap_before(self.files.storage, base)?.unwrap_or(base))
     }
 
     /// The first segment must reach the place where the scan begins.
-    fn check_start(&self, current: &Current<'_>) -> Result<()> {
+    fn check_start(&self, current: &CurrentSegment<'_>) -> Result<()> {
         let within = current.position > DATA_START && self.replay.end.next_seq < current.header.end;
         if self.mode != ScanMode::Recover && current.header.compacted && within {
             // The place is one in the file that had this name before.
@@ -225,7 +223,7 @@ impl<'a> Scan<'a> {
 
     /// Takes the frames of one segment. Returns why the frame due next is not there, or `None` if the next
     /// segment takes over.
-    fn frames(&mut self, current: &mut Current<'_>) -> Result<Option<Invalid>> {
+    fn frames(&mut self, current: &mut CurrentSegment<'_>) -> Result<Option<Invalid>> {
         loop {
             let due = self.replay.end.next_seq;
             if rule::segment_end(due, current.next_base).is_some() {
@@ -239,8 +237,8 @@ impl<'a> Scan<'a> {
                 return Err(left_out(current, due, header.first_seq));
             }
             // A rewritten segment ends with a witness of its end, so that a gap is never its last thing.
-            let found = Found::Frame(header.first_seq, header.next_seq());
-            if self.place(current, found).decide(None) != Decision::Take {
+            let found = FrameProbe::Frame(header.first_seq, header.next_seq());
+            if self.place(current, found).decide(None) != Decision::Accept {
                 return Ok(Some(out_of_order(due, header.first_seq)));
             }
             if header.first_seq > due {
@@ -251,34 +249,34 @@ impl<'a> Scan<'a> {
                 Kind::Control => self.take_controls(current, &header)?,
                 Kind::Witness => {}
             }
-            self.replay.end.pass(current.header.base, current.position, &header);
+            self.replay.end.advance(current.header.base, current.position, &header);
             self.replay.bytes += header.frame_bytes();
             current.position += header.frame_bytes();
         }
     }
 
-    fn place(&self, current: &Current<'_>, found: Found) -> Place {
-        Place {
+    fn place(&self, current: &CurrentSegment<'_>, found: FrameProbe) -> ScanPoint {
+        ScanPoint {
             mode: self.mode,
-            due: self.replay.end.next_seq,
+            expected_seq: self.replay.end.next_seq,
             next_base: current.next_base,
             rewritten: current.header.rewritten_end(),
             compacted: current.header.compacted,
-            found,
+            probe: found,
             durable: self.replay.end.durable,
             checkpoint_after: false,
         }
     }
 
     /// A frame of control records is read as soon as it is whole; they count once it is committed.
-    fn take_controls(&mut self, current: &mut Current<'_>, header: &FrameHeader) -> Result<()> {
+    fn take_controls(&mut self, current: &mut CurrentSegment<'_>, header: &FrameHeader) -> Result<()> {
         let content = current.scanner.frame_content(current.position, header)?;
         let (name, position) = (current.name, current.position);
         let mut after_gap = false;
         for (seq, (at, _, bytes)) in (header.first_seq..).zip(stored(header, content)) {
             let wrong = |invalid| wrong_control(name, position + at, invalid);
             let control = Control::decode_at(bytes, seq).map_err(wrong)?;
-            after_gap |= gap::said_by(header, Some(&control)).is_some();
+            after_gap |= declared_gap(header, Some(&control)).is_some();
             if let Some(streams) = &mut self.streams {
                 let (stream, point) = (control.stream(), control.point());
                 if after_gap && point.log_offset >= streams.next_log_offset(&stream) {
@@ -298,13 +296,13 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    fn take(&mut self, current: &mut Current<'_>, header: &FrameHeader) -> Result<()> {
+    fn take(&mut self, current: &mut CurrentSegment<'_>, header: &FrameHeader) -> Result<()> {
         let count = u64::from(header.count);
         self.replay.records += count;
         if header.note {
             let content = current.scanner.frame_content(current.position, header)?;
             let last = Produced::of_frame(header, content);
-            self.replay.produced.extend(last.map(|last| (last.note.producer, Some(last))));
+            self.replay.last_batches.extend(last.map(|last| (last.note.producer, Some(last))));
         }
         let Some(streams) = self.streams.as_deref_mut() else {
             return Ok(());
@@ -328,17 +326,27 @@ impl<'a> Scan<'a> {
     }
 
     /// The frame that is due is `missing`: says what that means.
-    fn end(&mut self, file: &dyn StorageFile, current: &mut Current<'_>, missing: &Invalid) -> Result<()> {
+    fn end(
+        &mut self,
+        file: &dyn StorageFile,
+        current: &mut CurrentSegment<'_>,
+        missing: &Invalid,
+    ) -> Result<()> {
         let begun = self.mode != ScanMode::Poll || begun(current, self.replay.end.next_seq)?;
-        let place = self.place(current, if begun { Found::Begun } else { Found::Nothing });
+        let place = self.place(current, if begun { FrameProbe::Partial } else { FrameProbe::Empty });
         let mut decision = place.decide(None);
-        if decision == Decision::LookBeyond {
+        if decision == Decision::LookAhead {
             let later = self.segments.iter().skip(current.index + 1).map(|base| {
                 let name = names::segment(*base);
-                named::open(self.files.storage, &name).map(|file| Later::File(name, file))
+                named::open(self.files.storage, &name).map(|file| LaterSegment::File(name, file))
             });
-            let beyond =
-                look_beyond(&mut current.scanner, current.position, place.due, &current.header, later);
+            let beyond = look_ahead(
+                &mut current.scanner,
+                current.position,
+                place.expected_seq,
+                &current.header,
+                later,
+            );
             decision = match beyond {
                 Ok(beyond) => place.decide(Some(&beyond)),
                 // A writer may have finished this frame while we looked at what follows it.
@@ -350,7 +358,7 @@ impl<'a> Scan<'a> {
             return Ok(());
         }
         if let Decision::Corrupt(witness) = decision {
-            return Err(corrupt(current, place.due, missing, &witness));
+            return Err(corrupt(current, place.expected_seq, missing, &witness));
         }
         if self.mode == ScanMode::Recover {
             if let Decision::Torn { bytes } = decision {
@@ -363,14 +371,14 @@ impl<'a> Scan<'a> {
     }
 
     /// Beside a writer, whether the frame is there by now.
-    fn finished(&self, file: &dyn StorageFile, current: &Current<'_>) -> Result<bool> {
+    fn finished(&self, file: &dyn StorageFile, current: &CurrentSegment<'_>) -> Result<bool> {
         Ok(self.mode != ScanMode::Recover
             && Scanner::new(file, current.name, current.header.salt)?.frame_at(current.position)?.is_ok())
     }
 }
 
 /// Whether a frame was begun at the place, as far as a look at it shows.
-fn begun(current: &mut Current<'_>, due: u64) -> Result<bool> {
+fn begun(current: &mut CurrentSegment<'_>, due: u64) -> Result<bool> {
     let head = current.scanner.bytes(current.position, FRAME_HEADER_BYTES as u64)?;
     if head.iter().all(|byte| *byte == 0) {
         return Ok(false);
@@ -379,20 +387,20 @@ fn begun(current: &mut Current<'_>, due: u64) -> Result<bool> {
 }
 
 /// A segment after the one at hand.
-pub(crate) enum Later {
+pub(crate) enum LaterSegment {
     File(String, Arc<dyn StorageFile>),
     /// It is there, and nothing in it can be read.
     Unreadable(String),
 }
 
 /// Reads what stands after `position`, where `due` was due and is not: the second half of what the rule asks.
-pub(crate) fn look_beyond(
+pub(crate) fn look_ahead(
     scanner: &mut Scanner<'_>,
     position: u64,
     due: u64,
     header: &SegmentHeader,
-    later: impl Iterator<Item = Result<Later>>,
-) -> Result<Beyond> {
+    later: impl Iterator<Item = Result<LaterSegment>>,
+) -> Result<Lookahead> {
     let witnesses = |frame: &FrameHeader| frame.durable_upto >= due;
     let mut witness =
         scanner.next_frame(position + ALIGNMENT, witnesses)?.map(|(position, _)| Witness::Frame { position });
@@ -402,8 +410,8 @@ pub(crate) fn look_beyond(
             break;
         }
         witness = match segment? {
-            Later::Unreadable(file) => Some(Witness::Unreadable { file }),
-            Later::File(name, file) => {
+            LaterSegment::Unreadable(file) => Some(Witness::Unreadable { file }),
+            LaterSegment::File(name, file) => {
                 let header = read_header(file.as_ref(), &name)?;
                 let mut scanner = Scanner::new(file.as_ref(), &name, header.salt)?;
                 if header.durable_upto >= due {
@@ -415,7 +423,7 @@ pub(crate) fn look_beyond(
             }
         };
     }
-    Ok(Beyond { witness, written })
+    Ok(Lookahead { witness, written_bytes: written })
 }
 
 /// A valid frame that is not the one due.
@@ -423,7 +431,7 @@ pub(crate) fn out_of_order(due: u64, first_seq: u64) -> Invalid {
     Invalid::new(16, format!("a frame of SeqId {due}"), format!("a frame of SeqId {first_seq}"))
 }
 
-fn corrupt(current: &Current<'_>, due: u64, missing: &Invalid, witness: &Witness) -> Error {
+fn corrupt(current: &CurrentSegment<'_>, due: u64, missing: &Invalid, witness: &Witness) -> Error {
     let expected = &missing.expected;
     Error::corrupt(
         current.name,
@@ -440,7 +448,7 @@ fn wrong_control(name: &str, position: u64, invalid: Invalid) -> Error {
 }
 
 /// What a compaction left out, checkpoints know, and those lie after it: a scan that comes here had none.
-fn left_out(current: &Current<'_>, due: u64, first_seq: u64) -> Error {
+fn left_out(current: &CurrentSegment<'_>, due: u64, first_seq: u64) -> Error {
     let last = first_seq - 1;
     let expected =
         format!("SeqIds {due} to {last}, because the log is read from here on without a good checkpoint");
@@ -466,4 +474,95 @@ fn missing_segment(name: &str, due: u64, base: u64) -> Error {
         format!("a segment that begins at SeqId {due}"),
         format!("one that begins at {base}; is a segment file missing?"),
     )
+}
+
+/// A valid frame of which nothing says that it is on the disk: the page cache may show what a failed or
+/// missing sync never wrote.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct UnsyncedFrame {
+    /// The segment in which it stands.
+    pub(crate) base: u64,
+    pub(crate) position: u64,
+    pub(crate) end_position: u64,
+    pub(crate) first_seq: u64,
+    pub(crate) next_seq: u64,
+}
+
+/// Bytes after the last frame that are no frames.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Truncation {
+    pub(crate) base: u64,
+    pub(crate) position: u64,
+    pub(crate) bytes: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct LogEnd {
+    /// The SeqId due next.
+    pub(crate) next_seq: u64,
+    pub(crate) last_micros: i64,
+    /// Every SeqId up to here is known to be durable.
+    pub(crate) durable: u64,
+    /// Every SeqId up to here was committed when it was written.
+    pub(crate) committed: u64,
+    /// In order.
+    pub(crate) unsynced: VecDeque<UnsyncedFrame>,
+    pub(crate) torn: Option<Truncation>,
+    /// Segments after the end: written, never synced, and of no use without what is missing before them.
+    pub(crate) unreachable: Vec<u64>,
+}
+
+impl LogEnd {
+    /// A valid frame stands at `position` of segment `base`.
+    pub(crate) fn advance(&mut self, base: u64, position: u64, header: &FrameHeader) {
+        self.durable = self.durable.max(header.durable_upto);
+        self.next_seq = header.next_seq();
+        // Not the largest: it may have been set back.
+        self.last_micros = header.unix_micros;
+        if header.committed_when_written {
+            self.committed = self.committed.max(self.next_seq - 1);
+        }
+        if header.kind != Kind::Witness {
+            self.unsynced.push_back(UnsyncedFrame {
+                base,
+                position,
+                end_position: position + header.frame_bytes(),
+                first_seq: header.first_seq,
+                next_seq: header.next_seq(),
+            });
+        }
+        while self.unsynced.front().is_some_and(|frame| frame.next_seq - 1 <= self.durable) {
+            self.unsynced.pop_front();
+        }
+    }
+}
+
+/// The first of the SeqIds that are freed right before segment `base`, if its first record says so. Then no
+/// segment is missing between the one before and this one.
+pub(crate) fn gap_before(storage: &dyn Storage, base: u64) -> Result<Option<u64>> {
+    let name = names::segment(base);
+    let Some(file) = named::find(storage, &name)? else { return Ok(None) };
+    let salt = match read_header(file.as_ref(), &name) {
+        Ok(header) if header.base == base => header.salt,
+        // Whatever is wrong with it is said when it is read itself.
+        Ok(_) | Err(Error::Corrupt(_) | Error::Version { .. }) => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let mut head = [0; FRAME_HEADER_BYTES];
+    named::read(file.as_ref(), &name, &mut head, DATA_START)?;
+    if !FrameHeader::peek(&head, u64::MAX).is_ok_and(|head| head.kind == Kind::Control) {
+        return Ok(None);
+    }
+    let mut scanner = Scanner::new(file.as_ref(), &name, salt)?;
+    let Ok(header) = scanner.frame_at(DATA_START)? else { return Ok(None) };
+    let (_, body) = header.split(scanner.frame_content(DATA_START, &header)?);
+    Ok(declared_gap(&header, Control::decode(body).ok().map(|(first, _)| first).as_ref()))
+}
+
+/// The same, of the first record in the first frame of a segment.
+pub(crate) fn declared_gap(header: &FrameHeader, first: Option<&Control>) -> Option<u64> {
+    match first {
+        Some(Control::Freed { first, end }) if *end == header.first_seq => Some(*first),
+        _ => None,
+    }
 }

@@ -3,24 +3,171 @@
 //! Crash order: `ORIGIN.tmp` says that the directory is no log yet, durably so; segments and checkpoints, each synced;
 //! their names; `ORIGIN.tmp` becomes `ORIGIN`, and the copy is whole; it gets its name. Cut off anywhere: what had the
 //! name has it still, and the next snapshot goes on with the files that are there.
+//!
+//! The file that says what a copy was made from, and gives it an id of its own.
+//!
+//! The log id in the files of a copy stays that of the original, in those that are written later too: it says that
+//! they belong together.
 
-pub(crate) mod build;
-mod options;
-pub(crate) mod origin;
-mod report;
+pub(crate) mod builder;
 pub(crate) mod target;
-mod transfer;
 
-pub use options::SnapshotOptions;
-pub use origin::Origin;
-pub use report::SnapshotReport;
+use crate::error::{Error, Result};
+use crate::format::origin::{ORIGIN_BYTES, OriginFile};
+use crate::ids::{LogId, SeqId};
+use crate::log::recovery::listing::DirectoryListing;
+use crate::log::recovery::random_log_id;
+use crate::segment::names::{self, Name, ORIGIN};
+use crate::storage::atomic_file::{self, temporary};
+use crate::storage::{Access, Storage, named, read_full};
 
-use crate::log::Log;
+/// Options of [`Log::snapshot_with`](crate::Log::snapshot_with).
+#[derive(Debug, Clone, Default)]
+pub struct SnapshotOptions {
+    pub(crate) files: Vec<String>,
+    pub(crate) create_new: bool,
+}
 
-impl Log {
-    /// What the log is a copy of, if [`snapshot`](Log::snapshot) made it.
+impl SnapshotOptions {
+    /// The defaults; each method names its own.
     #[must_use]
-    pub fn origin(&self) -> Option<Origin> {
-        self.state().origin.as_ref().map(Origin::of)
+    pub fn new() -> Self {
+        Self::default()
     }
+
+    /// Copies a file of the caller's in the log's directory too, if it is there. It is copied after the last record
+    /// of the snapshot was written, and must be replaced as a whole where it changes. Default: only the log's own files.
+    #[must_use]
+    pub fn file(mut self, name: impl Into<String>) -> Self {
+        self.files.push(name.into());
+        self
+    }
+
+    /// A path could lead out of both directories, and a name of the log's own would be written over.
+    pub(crate) fn validate(&self) -> Result<()> {
+        let is_theirs = |name: &str| {
+            !matches!(name, "" | "." | "..") && !name.contains('/') && names::parse(name) == Name::Foreign
+        };
+        match self.files.iter().find(|name| !is_theirs(name)) {
+            None => Ok(()),
+            Some(name) => {
+                let expected = "the name of a file of your own in the log's directory";
+                Err(Error::out_of_range("file", expected, format_args!("{name:?}")))
+            }
+        }
+    }
+
+    /// Refuses a directory with a snapshot in it, as any other that is not empty. Default: it is replaced.
+    #[must_use]
+    pub fn create_new(mut self) -> Self {
+        self.create_new = true;
+        self
+    }
+}
+
+/// What is in a snapshot, and what it took to make it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct SnapshotReport {
+    /// The newest SeqId in it; 0 if there is none.
+    pub seq_id: SeqId,
+    /// Its segments.
+    pub segments: u64,
+    /// Bytes of its files.
+    pub bytes: u64,
+    /// Bytes that were written for it. The others are in files that it shares with the log, or with the snapshot that
+    /// was there before.
+    pub written_bytes: u64,
+}
+
+/// What a log was copied from. Up to [`seq_id`](SnapshotOrigin::seq_id) both have the same records under the same numbers; what
+/// follows is each one's own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SnapshotOrigin {
+    /// The id of the log that was copied.
+    pub log_id: LogId,
+    /// The last SeqId that was copied.
+    pub seq_id: SeqId,
+    /// When, in microseconds since 1970.
+    pub unix_micros: i64,
+}
+
+impl SnapshotOrigin {
+    pub(crate) fn from_file(file: &OriginFile) -> Self {
+        SnapshotOrigin { log_id: file.source, seq_id: SeqId(file.last_seq), unix_micros: file.unix_micros }
+    }
+}
+
+impl OriginFile {
+    /// The id of the copy. Until it is opened for writing it is nothing but a part of the original.
+    pub(crate) fn log_id(&self) -> Option<LogId> {
+        [self.own, self.source].into_iter().find(|id| *id != LogId::default())
+    }
+
+    pub(crate) fn is_written_to(&self) -> bool {
+        self.own != LogId::default()
+    }
+}
+
+/// What the file says, if there is one.
+///
+/// # Errors
+/// Corruption, a newer version, and the I/O error reported by the operating system.
+pub(crate) fn read_origin(storage: &dyn Storage) -> Result<Option<OriginFile>> {
+    let Some(file) = named::find(storage, ORIGIN)? else { return Ok(None) };
+    let mut bytes = [0; ORIGIN_BYTES + 1];
+    let len = read_full(file.as_ref(), &mut bytes, 0).map_err(|e| Error::io("read", ORIGIN, e))?;
+    OriginFile::decode(bytes.get(..len).unwrap_or_default()).map(Some).map_err(|e| e.in_file(ORIGIN))
+}
+
+/// As [`read`], for an open. Where the file is damaged, nothing is known, and least of all an id.
+pub(crate) fn load_origin(storage: &dyn Storage, listing: &DirectoryListing) -> Result<Option<OriginFile>> {
+    match listing.origin {
+        false => Ok(None),
+        true => match read_origin(storage) {
+            Err(Error::Corrupt(_)) => Ok(Some(OriginFile::default())),
+            found => found,
+        },
+    }
+}
+
+/// Gives a copy an id of its own, durably, before anything is appended to it.
+pub(crate) fn assign_log_id(storage: &dyn Storage, found: Option<OriginFile>) -> Result<Option<OriginFile>> {
+    match found {
+        Some(origin) if !origin.is_written_to() => {
+            let owned = OriginFile { own: random_log_id(storage), ..origin };
+            atomic_file::write(storage, ORIGIN, &owned.encode())?;
+            named::sync_directory(storage)?;
+            Ok(Some(owned))
+        }
+        known => Ok(known),
+    }
+}
+
+/// From here on the storage holds an unfinished copy, durably so, whatever is in it.
+pub(crate) fn mark_incomplete(storage: &dyn Storage) -> Result<()> {
+    let unfinished = temporary(ORIGIN);
+    let whole = named::find(storage, ORIGIN)?.is_some();
+    if whole || named::find(storage, &unfinished)?.is_none() {
+        let created = storage.create(&unfinished, ORIGIN_BYTES as u64);
+        created.map_err(|e| Error::io("create", &unfinished, e))?;
+        named::sync_directory(storage)?;
+    }
+    if whole {
+        named::remove(storage, ORIGIN)?;
+        named::sync_directory(storage)?;
+    }
+    Ok(())
+}
+
+/// The copy is whole: everything else in it is durable, but for the names.
+pub(crate) fn mark_complete(storage: &dyn Storage, origin: &OriginFile) -> Result<()> {
+    named::sync_directory(storage)?;
+    let unfinished = temporary(ORIGIN);
+    let file = storage.open(&unfinished, Access::Write).map_err(|e| Error::io("open", &unfinished, e))?;
+    file.write_at(&origin.encode(), 0).map_err(|e| Error::io("write", &unfinished, e))?;
+    file.sync().map_err(|e| Error::io("sync", &unfinished, e))?;
+    named::rename(storage, &unfinished, ORIGIN)?;
+    named::sync_directory(storage)
 }

@@ -6,9 +6,8 @@ use std::path::Path;
 use crate::error::{Error, Result};
 use crate::format::origin::OriginFile;
 use crate::log::Log;
-use crate::log::recovery::listing::is_unfinished;
-use crate::log::snapshot::options::SnapshotOptions;
-use crate::log::snapshot::origin;
+use crate::log::recovery::listing::is_incomplete_snapshot;
+use crate::log::snapshot::{self, SnapshotOptions};
 use crate::segment::names::{self, Name};
 use crate::storage::atomic_file::temporary;
 use crate::storage::{
@@ -17,8 +16,10 @@ use crate::storage::{
 
 /// What the name of a copy ends with until it is whole.
 const PARTIAL: &str = ".partial";
+
 /// The mode of the staging directory until the copy is complete.
 const PRIVATE: u32 = 0o700;
+
 /// What a snapshot may go to.
 const SNAPSHOT: &str = "no such directory, an empty one, or a snapshot of this log";
 
@@ -53,7 +54,12 @@ enum Content {
 
 impl Target {
     /// Locks the directory in which `log`, which ends at `last_seq`, will be copied for `path`.
-    pub(crate) fn choose(log: &Log, last_seq: u64, path: &Path, options: &SnapshotOptions) -> Result<Target> {
+    pub(crate) fn prepare(
+        log: &Log,
+        last_seq: u64,
+        path: &Path,
+        options: &SnapshotOptions,
+    ) -> Result<Target> {
         let place = DirectoryPlace::of(path)?;
         check_name(log, &place)?;
         let files = options.files.clone();
@@ -78,7 +84,7 @@ impl Target {
             }
             Some(empty) => (empty, Naming::Has),
         };
-        let source = log.state().core.storage();
+        let source = log.inner().storage();
         let permissions = match (existing_permissions, source.os_directory()) {
             (Some(existing), _) => existing,
             (None, Some(directory)) => {
@@ -180,7 +186,7 @@ fn check_replaceable(place: &DirectoryPlace, previous: &LockedDirectory) -> Resu
 fn check_name(log: &Log, place: &DirectoryPlace) -> Result<()> {
     let path = place.path();
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let own = Path::new(&log.state().core.storage().name()).canonicalize();
+    let own = Path::new(&log.inner().storage().name()).canonicalize();
     let is_there = own.ok().zip(parent.canonicalize().ok()).is_some_and(|(own, parent)| own == parent);
     let name = path.file_name().and_then(OsStr::to_str);
     if !is_there || name.is_none_or(|name| names::parse(name) == Name::Foreign) {
@@ -197,11 +203,11 @@ fn check_name(log: &Log, place: &DirectoryPlace) -> Result<()> {
 fn has_snapshot(storage: &DiskStorage, log: &Log, last_seq: u64, options: &SnapshotOptions) -> Result<bool> {
     let refused = match content(storage, &options.files)? {
         Content::Nothing | Content::Unfinished => return Ok(false),
-        Content::Copy(_) if options.only_new => Some("a copy of a log".to_owned()),
+        Content::Copy(_) if options.create_new => Some("a copy of a log".to_owned()),
         Content::Copy(copy) => not_replaced(log, last_seq, &copy),
         Content::Other(found) => Some(found),
     };
-    let expected = if options.only_new { "no such directory or an empty one" } else { SNAPSHOT };
+    let expected = if options.create_new { "no such directory or an empty one" } else { SNAPSHOT };
     refused.map_or(Ok(true), |found| Err(occupied(storage, expected, found)))
 }
 
@@ -275,10 +281,10 @@ fn content(storage: &dyn Storage, files: &[String]) -> Result<Content> {
     if let Some(foreign) = entries.iter().find(|entry| !is_part(entry)) {
         return Ok(Content::Other(format!("{:?}", foreign.name)));
     }
-    if is_unfinished(entries.iter().map(|entry| entry.name.as_str())) {
+    if is_incomplete_snapshot(entries.iter().map(|entry| entry.name.as_str())) {
         return Ok(Content::Unfinished);
     }
-    Ok(match origin::read(storage) {
+    Ok(match snapshot::read_origin(storage) {
         Ok(Some(copy)) => Content::Copy(copy),
         Ok(None) => Content::Other(format!("{:?}", first.name)),
         Err(error) => Content::Other(error.to_string()),
@@ -290,7 +296,7 @@ fn is_ours(name: &str, files: &[String]) -> bool {
 }
 
 /// Removes the log's files that are no part of a copy with these segments.
-pub(super) fn keep_only(storage: &dyn Storage, segments: &[u64]) -> Result<()> {
+pub(crate) fn remove_unlisted(storage: &dyn Storage, segments: &[u64]) -> Result<()> {
     for name in list(storage)?.into_iter().filter(|entry| entry.is_file).map(|entry| entry.name) {
         let is_part = match names::parse(&name) {
             Name::Segment(base) | Name::Index(base) => segments.binary_search(&base).is_ok(),
@@ -305,14 +311,14 @@ pub(super) fn keep_only(storage: &dyn Storage, segments: &[u64]) -> Result<()> {
 }
 
 /// Returns the total size of the files in bytes.
-pub(super) fn size(storage: &dyn Storage) -> Result<u64> {
+pub(crate) fn size(storage: &dyn Storage) -> Result<u64> {
     let files = list(storage)?.into_iter().filter(|entry| entry.is_file);
     files.map(|entry| named::size(named::open(storage, &entry.name)?.as_ref(), &entry.name)).sum()
 }
 
 /// Removes a copy: from the first moment on it is an unfinished one. What came to it since stays.
 pub(crate) fn remove_all(storage: &dyn Storage, files: &[String]) -> Result<()> {
-    origin::begin(storage)?;
+    snapshot::mark_incomplete(storage)?;
     let last = temporary(names::ORIGIN);
     for DirectoryEntry { name, .. } in list(storage)? {
         if name != last && is_ours(&name, files) {

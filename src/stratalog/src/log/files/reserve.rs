@@ -1,0 +1,247 @@
+//! Disk space that appends may not use, so that a full volume can be emptied again.
+//!
+//! Freeing space takes space: recovery rewrites the unsynced tail, a purge writes control records and two
+//! checkpoints, and compaction copies a segment's live records. Two things provide it:
+//!
+//! * The *reserve file* holds a few megabytes that other programs cannot take. An operation that runs out of space
+//!   deletes it, retries, and then allocates as much of it as fits. Its content is never read, so it needs no
+//!   crash ordering.
+//! * *Headroom* is free space for rewriting two segments. A segment for appends is allocated only if the reserve
+//!   file is complete and the headroom remains.
+//!
+//! Both are disabled on a storage that does not report its [`Space`].
+
+use std::sync::Arc;
+
+use crate::error::{ALLOCATE_SEGMENT, Error, Result};
+use crate::format::MIN_SEGMENT_BYTES;
+use crate::log::files::allocator;
+use crate::segment::Segment;
+use crate::segment::names::RESERVE;
+use crate::storage::{self, Access, Space, Storage, named};
+use crate::sync::Mutex;
+use crate::sync::atomic::{AtomicBool, Ordering};
+
+/// Size of the reserve file for a log with small checkpoints on a volume of 32 MiB or more.
+const BASE_BYTES: u64 = 4 << 20;
+
+/// Granularity of the reserve file, so that small changes do not reallocate it.
+const STEP_BYTES: u64 = 16 << 10;
+
+/// A segment takes at most this fraction of the volume, which keeps the headroom proportionate.
+const SEGMENTS_PER_VOLUME: u64 = 32;
+
+/// Space is low when fewer segments than this would fit.
+const LOW_SEGMENTS: u64 = 6;
+
+#[derive(Debug)]
+pub(crate) struct SpaceReserve {
+    storage: Arc<dyn Storage>,
+    /// Size of the volume when the log was opened. `None` disables the reserve.
+    volume_bytes: Option<u64>,
+    segment_bytes: u64,
+    /// An innermost lock.
+    file: Mutex<ReserveFile>,
+    /// The volume has filled up since maintenance last looked for space to reclaim.
+    reclaim_requested: AtomicBool,
+    /// A control-only segment was started, so its predecessor can be freed.
+    control_segment_started: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct ReserveFile {
+    bytes: u64,
+    target_bytes: u64,
+    /// Operations that are using the space. The file is not reallocated until they finish.
+    borrowers: usize,
+    /// The directory may belong to another writer by now.
+    closed: bool,
+}
+
+impl SpaceReserve {
+    /// A reserve that does nothing, for a read-only log.
+    pub(crate) fn disabled(storage: Arc<dyn Storage>, segment_bytes: u64) -> Self {
+        SpaceReserve {
+            storage,
+            volume_bytes: None,
+            segment_bytes,
+            file: Mutex::default(),
+            reclaim_requested: AtomicBool::new(false),
+            control_segment_started: AtomicBool::new(false),
+        }
+    }
+
+    /// Adopts the reserve file of an earlier session, if there is one. The caller holds the directory lock.
+    pub(crate) fn open(storage: Arc<dyn Storage>, segment_bytes: u64, checkpoint_bytes: u64) -> Self {
+        let mut reserve = SpaceReserve::disabled(storage, segment_bytes);
+        let Some(Space { total_bytes, .. }) = reserve.storage.space() else { return reserve };
+        reserve.volume_bytes = Some(total_bytes);
+        let limit = round_down(total_bytes / SEGMENTS_PER_VOLUME).max(MIN_SEGMENT_BYTES);
+        reserve.segment_bytes = segment_bytes.min(limit);
+        reserve.set_checkpoint_bytes(checkpoint_bytes);
+        {
+            // In a copied directory the file may be hard-linked, which fails the open, or sparse, which
+            // `reclaim` repairs.
+            let (storage, mut file) = (&reserve.storage, reserve.file.lock());
+            let bytes = storage.open(RESERVE, Access::Write).and_then(|file| file.size()).unwrap_or(0);
+            if (1..=file.target_bytes).contains(&bytes) && storage.reclaim(RESERVE, RESERVE).is_ok() {
+                file.bytes = bytes;
+            }
+        }
+        reserve
+    }
+
+    /// The configured segment size, limited to suit the volume.
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        self.segment_bytes
+    }
+
+    /// Sizes the file for the two checkpoints that a purge writes, plus a replaced one that is still mapped.
+    pub(crate) fn set_checkpoint_bytes(&self, bytes: u64) {
+        let Some(volume) = self.volume_bytes else { return };
+        let target = BASE_BYTES.min(volume / 8).saturating_add(bytes.saturating_mul(3));
+        self.file.lock().target_bytes = round_down(target.min(volume / 4));
+    }
+
+    /// Whether `error` is a lack of space that the reserve may remedy.
+    pub(crate) fn can_recover_from(&self, error: &Error) -> bool {
+        self.volume_bytes.is_some() && error.is_out_of_space()
+    }
+
+    /// Runs `operation`, and runs it again with the reserve file released if it ran out of space.
+    pub(crate) fn with_fallback<T>(&self, mut operation: impl FnMut() -> Result<T>) -> Result<T> {
+        match operation() {
+            Err(error) if self.can_recover_from(&error) => {}
+            outcome => return outcome,
+        }
+        {
+            let mut file = self.file.lock();
+            file.borrowers += 1;
+            self.release(&mut file);
+        }
+        let outcome = operation();
+        self.file.lock().borrowers -= 1;
+        self.refill();
+        outcome
+    }
+
+    /// Grows the file as close to its target as possible. Returns false if there was not enough space.
+    pub(crate) fn refill(&self) -> bool {
+        if self.volume_bytes.is_none() {
+            return true;
+        }
+        let mut file = self.file.lock();
+        if file.bytes < file.target_bytes && file.borrowers == 0 && !file.closed {
+            let mut bytes = round_down(file.target_bytes.min(self.available().saturating_add(file.bytes)));
+            while bytes > file.bytes {
+                self.release(&mut file);
+                let Err(error) = self.storage.create(RESERVE, bytes) else {
+                    file.bytes = bytes;
+                    break;
+                };
+                self.release(&mut file);
+                if !Error::io("create", RESERVE, error).is_out_of_space() {
+                    // A limit on descriptors or file sizes is no reason to reject appends. The next segment
+                    // tries again.
+                    return true;
+                }
+                // Quotas and file system metadata are not part of the reported free space.
+                bytes = round_down(bytes - bytes / 8);
+            }
+        }
+        file.bytes >= file.target_bytes
+    }
+
+    /// Errors are ignored here because the operation that needs the space reports its own.
+    fn release(&self, file: &mut ReserveFile) {
+        if file.closed {
+            return;
+        }
+        // Unlinking alone frees nothing while another process has the file open, and a journaling file system
+        // reuses blocks only after a commit.
+        if let Ok(open) = self.storage.open(RESERVE, Access::Write) {
+            let _ = open.set_len(0).and_then(|()| open.sync());
+        }
+        let _ = self.storage.remove(RESERVE);
+        file.bytes = 0;
+    }
+
+    /// Checks that appends may have a new segment of `capacity` bytes after `segments`. If `is_allocated`, its file
+    /// exists already.
+    pub(crate) fn check_segment(
+        &self,
+        capacity: u64,
+        is_allocated: bool,
+        segments: &[Arc<Segment>],
+    ) -> Result<()> {
+        let has_headroom = |left: u64| {
+            // Recovery may have to copy a batch that is larger than a regular segment.
+            if left >= (2 * self.segment_bytes).max(capacity.saturating_sub(BASE_BYTES / 2)) {
+                return true;
+            }
+            // A small log never needs more than its own size.
+            let size = |segment: &Arc<Segment>| {
+                let file = named::open(self.storage.as_ref(), segment.name());
+                file.and_then(|file| named::size(file.as_ref(), segment.name())).unwrap_or(0)
+            };
+            [capacity].into_iter().chain(segments.iter().map(size)).try_fold(left, u64::checked_sub).is_some()
+        };
+        let needed = if is_allocated { 0 } else { capacity };
+        if self.refill() && self.available().checked_sub(needed).is_some_and(has_headroom) {
+            return Ok(());
+        }
+        let error = Error::io(ALLOCATE_SEGMENT, RESERVE, storage::no_space());
+        Err(error.in_directory(|| self.storage.name()))
+    }
+
+    /// Reduces `capacity` until appends may have a segment of that size. Returns `None` if no size is allowed.
+    pub(crate) fn fit_segment(&self, mut capacity: u64, segments: &[Arc<Segment>]) -> Option<u64> {
+        while self.check_segment(capacity, false, segments).is_err() {
+            if capacity <= MIN_SEGMENT_BYTES {
+                return None;
+            }
+            capacity = allocator::reduced_capacity(capacity);
+        }
+        Some(capacity)
+    }
+
+    /// Whether the volume is so nearly full that dead records should be reclaimed without delay.
+    pub(crate) fn is_low(&self) -> bool {
+        self.available() < LOW_SEGMENTS * self.segment_bytes
+    }
+
+    /// Whether a copy of `bytes` fits and still leaves space for concurrent control records.
+    pub(crate) fn can_copy(&self, bytes: u64) -> bool {
+        let file = self.file.lock();
+        bytes + 2 * MIN_SEGMENT_BYTES <= self.available().saturating_add(file.bytes)
+    }
+
+    fn available(&self) -> u64 {
+        self.volume_bytes.and_then(|_| self.storage.space()).map_or(u64::MAX, |space| space.available_bytes)
+    }
+
+    pub(crate) fn request_reclaim(&self) {
+        self.reclaim_requested.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn take_reclaim_request(&self) -> bool {
+        self.reclaim_requested.swap(false, Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_control_segment_started(&self) {
+        self.control_segment_started.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn take_control_segment_started(&self) -> bool {
+        self.control_segment_started.swap(false, Ordering::Relaxed)
+    }
+
+    /// Leaves the file alone from now on.
+    pub(crate) fn close(&self) {
+        self.file.lock().closed = true;
+    }
+}
+
+fn round_down(bytes: u64) -> u64 {
+    bytes - bytes % STEP_BYTES
+}
