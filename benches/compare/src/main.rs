@@ -1,225 +1,184 @@
-//! The same work on this log, on hand-written floors and on other logs and stores:
-//! `cargo run --release -p stratalog-compare -- --dir DIRECTORY`.
+//! Runs the `stratalog-bench` workloads on stratalog, the disk baselines and other storage engines.
 
-mod admission;
-mod appends;
-mod bench;
-mod children;
-mod combiner;
-mod contender;
-mod filled;
-mod floors;
-mod machine;
-mod ours;
-mod payload;
-mod place;
-mod report;
-mod rivals;
-mod rounds;
-mod row;
-mod rows;
-mod statistics;
-mod traced;
+mod crash;
+mod engines;
+mod sync_check;
 
-use std::io::Write as _;
+use std::fs;
+use std::io::{Write, stdout};
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
-use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use clap::builder::RangedU64ValueParser;
 use clap::{Parser, Subcommand};
+use stratalog_bench::engine::EngineInfo;
+use stratalog_bench::{Dataset, Machine, Report, Runner, Sample, Settings, Workload, read_csv, write_csv};
 
-use bench::{Bench, Settings};
-use contender::{Contender, Kind};
-use place::Place;
-use report::Results;
-use row::Spec;
-
-/// Compares this log with the limits of the disk and with its rivals.
+/// Compare stratalog with disk baselines and other storage engines.
 #[derive(Debug, Parser)]
-#[command(version, about)]
-struct Arguments {
-    /// Where data is written: a directory on a real disk. Removed afterwards, but for
-    /// what a run that is killed has left. [default: bench-data in the target directory]
-    #[arg(long)]
-    dir: Option<PathBuf>,
-    /// Rounds of every row; in each, everyone runs once.
-    #[arg(long, default_value_t = 5)]
-    rounds: usize,
-    /// Of one measurement.
-    #[arg(long, default_value_t = 1.0)]
-    seconds: f64,
-    /// Only rows whose name begins so; separated by commas.
-    #[arg(long, value_delimiter = ',')]
-    only: Vec<String>,
-    /// Only these rivals; separated by commas. `none` for floors alone.
-    #[arg(long, value_delimiter = ',')]
-    rivals: Vec<String>,
-    /// Says what rows and contenders there are, and measures nothing.
-    #[arg(long)]
-    list: bool,
-    /// Two rounds, little data, little time: to see that the tool works.
-    #[arg(long)]
-    quick: bool,
-    /// Takes it for granted that everyone syncs before it acknowledges.
-    #[arg(long)]
-    trust_syncs: bool,
-    /// Real records: JSON Lines, gzip.
-    #[arg(long, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/debian-packages-minilm-1000.jsonl.gz"))]
-    records: PathBuf,
-    /// Where the report goes: `benchmarks.md`, and `benchmarks` with raw values and plots.
+#[command(version)]
+struct Args {
+    /// Directory for temporary data, on the disk to measure
+    #[arg(long, default_value = "target/bench-data")]
+    dir: PathBuf,
+    /// Directory for rounds.csv, report.html and throughput.svg
     #[arg(long, default_value = "target/compare")]
     out: PathBuf,
-    /// Keeps the rows that an earlier run left in `--out` and that are not measured again.
+    /// Number of rounds per workload
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: u16,
+    /// Duration of one measurement
+    #[arg(long, default_value_t = 1.0)]
+    seconds: f64,
+    /// Include only workloads whose names start with one of these prefixes
+    #[arg(long, value_delimiter = ',')]
+    only: Vec<String>,
+    /// Include only these engines
+    #[arg(long, value_delimiter = ',', value_parser = engines::find)]
+    engines: Vec<EngineInfo>,
+    /// Record sizes in bytes
+    #[arg(long, value_delimiter = ',', default_value = "256,2048,6656",
+        value_parser = RangedU64ValueParser::<usize>::new().range(1..=262_144))]
+    record_bytes: Vec<usize>,
+    /// List the workloads and engines, then exit
     #[arg(long)]
-    keep: bool,
-    /// Measures nothing, and writes the report of what `--out` holds.
+    list: bool,
+    /// Run one short round as a smoke test
+    #[arg(long, conflicts_with_all = ["rounds", "seconds"])]
+    quick: bool,
+    /// Do not check with strace that engines sync before acknowledging
     #[arg(long)]
-    report_only: bool,
+    skip_sync_check: bool,
+    /// Render the samples of an earlier run instead of measuring
+    #[arg(long, value_name = "FILE")]
+    from_csv: Option<PathBuf>,
     #[command(subcommand)]
-    command: Option<Part>,
+    command: Option<InternalCommand>,
 }
 
+/// Entry points for child processes and tests.
 #[derive(Debug, Subcommand)]
-enum Part {
-    /// What the tool runs in a process of its own.
+enum InternalCommand {
     #[command(hide = true)]
-    Child { task: String, name: String, directory: PathBuf, numbers: Vec<u64> },
+    CheckSync { engine: String, dir: PathBuf, durability: sync_check::Durability },
+    #[command(hide = true)]
+    TracedAppends { engine: String, dir: PathBuf, durability: sync_check::Durability },
+    #[command(hide = true)]
+    FillAndCrash { engine: String, dir: PathBuf, record_bytes: usize, total_bytes: u64 },
 }
 
-fn main() -> ExitCode {
-    match run(Arguments::parse()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("{error:#}");
-            ExitCode::FAILURE
+impl Args {
+    fn includes_workload(&self, name: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|prefix| name.starts_with(prefix))
+    }
+
+    fn includes_engine(&self, name: &str) -> bool {
+        self.engines.is_empty() || self.engines.iter().any(|engine| engine.name == name)
+    }
+
+    fn settings(&self) -> Result<Settings> {
+        ensure!(self.seconds > 0.0 && self.seconds <= 3600.0, "--seconds must be between 0 and 3600");
+        let append_bytes = if self.quick { 8 << 20 } else { 1 << 30 };
+        Ok(Settings {
+            min_rounds: if self.quick { 1 } else { self.rounds.into() },
+            workload_time: Duration::ZERO,
+            measurement_time: Duration::from_secs_f64(if self.quick { 0.05 } else { self.seconds }),
+            warm_up_time: if self.quick { Duration::ZERO } else { Duration::MAX },
+            append_bytes,
+            read_bytes: append_bytes / 4,
+            sync_file_system: !self.quick,
+            keep_files: false,
+        })
+    }
+}
+
+fn main() -> Result<()> {
+    let args = Args::parse();
+    match args.command {
+        Some(InternalCommand::CheckSync { engine, dir, durability }) => {
+            sync_check::check(&engine, &dir, durability)
+        }
+        Some(InternalCommand::TracedAppends { engine, dir, durability }) => {
+            sync_check::traced_appends(&engines::find(&engine)?, &dir, durability)
+        }
+        Some(InternalCommand::FillAndCrash { engine, dir, record_bytes, total_bytes }) => {
+            crash::fill_and_crash(&engines::find(&engine)?, &dir, record_bytes, total_bytes)
+        }
+        None => run(&args),
+    }
+}
+
+fn run(args: &Args) -> Result<()> {
+    let mut workloads = Workload::standard(&[4, 16, 64]);
+    workloads.push(Workload::Recovery(crash::run_child));
+    for prefix in &args.only {
+        let is_known = workloads.iter().any(|workload| workload.to_string().starts_with(prefix));
+        ensure!(is_known, "no workload starts with {prefix:?}; see --list");
+    }
+    workloads.retain(|workload| args.includes_workload(&workload.to_string()));
+    let engines: Vec<_> =
+        engines::ALL.iter().copied().filter(|engine| args.includes_engine(engine.name)).collect();
+    if args.list {
+        workloads.iter().try_for_each(|workload| writeln!(stdout(), "workload  {workload}"))?;
+        engines.iter().try_for_each(|engine| writeln!(stdout(), "engine    {}", engine.name))?;
+        return Ok(());
+    }
+
+    create_dir(&args.out)?;
+    let mut report = if let Some(path) = &args.from_csv {
+        let mut samples = read_csv(path)?;
+        samples.retain(|sample| {
+            args.includes_workload(&sample.workload)
+                && args.includes_engine(&sample.engine)
+                && args.record_bytes.contains(&sample.record_bytes)
+        });
+        ensure!(!samples.is_empty(), "{} has no matching samples", path.display());
+        Report::new(None, &samples)
+    } else {
+        create_dir(&args.dir)?;
+        let machine = Machine::detect(&args.dir);
+        ensure!(!machine.in_memory, "{} is in memory; choose a disk with --dir", args.dir.display());
+        Report::new(Some(machine), &measure(args, &workloads, &engines)?)
+    };
+    report.warnings.extend(args.quick.then(|| "results from --quick are not meaningful".to_owned()));
+    report.warnings.extend(args.skip_sync_check.then(|| "the sync check was skipped".to_owned()));
+    for (name, contents) in [("report.html", report.to_html()?), ("throughput.svg", report.to_svg()?)] {
+        let path = args.out.join(name);
+        fs::write(&path, contents).with_context(|| format!("failed to write {}", path.display()))?;
+    }
+    Ok(write!(stdout(), "{report}")?)
+}
+
+fn measure(args: &Args, workloads: &[Workload], engines: &[EngineInfo]) -> Result<Vec<Sample>> {
+    let settings = args.settings()?;
+    // Tree-based engines store several copies of the data. Leave 1 GiB for other users of the disk.
+    let required_gib = (6 * settings.append_bytes).div_ceil(1 << 30) + 1;
+    let stat = rustix::fs::statvfs(&args.dir)?;
+    let free_gib = stat.f_bavail.saturating_mul(stat.f_frsize) >> 30;
+    ensure!(free_gib >= required_gib, "{} needs {required_gib} GiB of free space", args.dir.display());
+    let dir = tempfile::TempDir::with_prefix_in("stratalog-compare-", &args.dir)?;
+
+    if !args.skip_sync_check && workloads.iter().any(|workload| workload.is_durable()) {
+        for engine in engines.iter().filter(|engine| (engine.supports)(Workload::DurableBatches)) {
+            sync_check::check(engine.name, dir.path(), sync_check::Durability::Durable)
+                .with_context(|| format!("{} failed the sync check", engine.name))?;
         }
     }
-}
-
-/// Of one measurement: more is a slip.
-const MOST_SECONDS: f64 = 3_600.0;
-
-fn run(arguments: Arguments) -> Result<()> {
-    if let Some(Part::Child { task, name, directory, numbers }) = &arguments.command {
-        let contender = contenders().into_iter().find(|contender| contender.name() == name);
-        let Some(contender) = contender else { bail!("expected a contender, found {name:?}") };
-        return children::run(task, contender.as_ref(), directory, numbers);
-    }
-    let rows = chosen_rows(&arguments.only)?;
-    let contenders = chosen_contenders(&arguments.rivals)?;
-    if arguments.list {
-        return list(&rows, &contenders);
-    }
-    if arguments.report_only {
-        let results = Results::earlier(&arguments.out, &[])?;
-        ensure!(
-            !results.values.is_empty(),
-            "--out: expected what a run left in {}, found nothing",
-            arguments.out.display()
-        );
-        return report::write(&arguments.out, &rows::all(), &contenders, &results);
-    }
-    let settings = settings(&arguments);
-    ensure!(settings.rounds > 0, "--rounds: expected 1 or more, found 0");
-    ensure!(
-        settings.seconds > 0.0 && settings.seconds <= MOST_SECONDS,
-        "--seconds: expected more than 0 and up to {MOST_SECONDS}, found {}",
-        settings.seconds
-    );
-    let out = &arguments.out;
-    std::fs::create_dir_all(out).with_context(|| format!("--out: make the directory {}", out.display()))?;
-    let place = Place::new(&arguments.dir.clone().unwrap_or_else(default_directory))?;
-    let results = if arguments.keep { Results::earlier(&arguments.out, &rows)? } else { Results::default() };
-    measure(&Bench::new(place, settings, contenders), &rows, &arguments.out, results)
-}
-
-fn settings(arguments: &Arguments) -> Settings {
-    Settings {
-        rounds: if arguments.quick { 2 } else { arguments.rounds },
-        seconds: if arguments.quick { 0.1 } else { arguments.seconds },
-        quick: arguments.quick,
-        trust: arguments.trust_syncs,
-        records: arguments.records.clone(),
-    }
-}
-
-/// The report is written after each row: a run that is stopped leaves what it has.
-fn measure(bench: &Bench, rows: &[Spec], out: &Path, mut results: Results) -> Result<()> {
-    results.begin(facts(bench)?);
-    let mut failed = Vec::new();
-    for row in rows {
-        eprintln!("{}: {}", row.name, row.title);
-        match rounds::run(bench, row) {
-            Ok(values) => results.add(&row.name, values),
-            Err(error) => {
-                bench.leave_out(&row.name, "everyone", &format!("{error:#}"));
-                failed.push(row.name.as_str());
-            }
+    let mut samples = Vec::new();
+    for &record_bytes in &args.record_bytes {
+        let data = Dataset::new(record_bytes);
+        let runner = Runner { dir: dir.path(), data, settings, is_cancelled: &|| false };
+        for &workload in workloads {
+            eprintln!("Running {workload} with {record_bytes}-byte records");
+            samples.extend(runner.run(workload, engines)?);
+            // Save after every workload so that an interrupted run keeps its results.
+            write_csv(&args.out.join("rounds.csv"), &samples)?;
         }
-        results.add_left_out(bench.left_out());
-        report::write(out, &rows::all(), bench.contenders(), &results)?;
     }
-    println!("{}", out.join("benchmarks.md").display());
-    ensure!(failed.is_empty(), "could not be measured: {}", failed.join(", "));
-    Ok(())
+    Ok(samples)
 }
 
-fn facts(bench: &Bench) -> Result<machine::Facts> {
-    let settings = &bench.settings;
-    let mut facts = machine::facts(bench.place.path())?;
-    let how = format!("{} of every row, {} s per measurement", settings.rounds, settings.seconds);
-    facts.push(("rounds".to_owned(), how));
-    if settings.quick {
-        facts.push((
-            "**quick**".to_owned(),
-            "**shows that the tool works: the figures mean nothing**".to_owned(),
-        ));
-    }
-    if settings.trust {
-        facts.push(("**syncs**".to_owned(), "**not checked** (`--trust-syncs`)".to_owned()));
-    }
-    Ok(facts)
-}
-
-fn default_directory() -> PathBuf {
-    std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| "target".into(), PathBuf::from).join("bench-data")
-}
-
-/// This log first, then floors, then rivals.
-fn contenders() -> Vec<Arc<dyn Contender>> {
-    let ours: Arc<dyn Contender> = Arc::new(ours::Stratalog);
-    std::iter::once(ours).chain(floors::all()).chain(rivals::all()).collect()
-}
-
-fn chosen_contenders(rivals: &[String]) -> Result<Vec<Arc<dyn Contender>>> {
-    let mut all = contenders();
-    let names: Vec<&str> = all.iter().filter(|c| c.kind() == Kind::Peer).map(|c| c.name()).collect();
-    if let Some(unknown) = rivals.iter().find(|name| !names.contains(&name.as_str()) && *name != "none") {
-        bail!("expected one of {}, found the rival {unknown:?}", names.join(", "));
-    }
-    all.retain(|one| {
-        one.kind() != Kind::Peer || rivals.is_empty() || rivals.iter().any(|name| name == one.name())
-    });
-    Ok(all)
-}
-
-fn chosen_rows(only: &[String]) -> Result<Vec<Spec>> {
-    let mut all = rows::all();
-    if let Some(unknown) = only.iter().find(|prefix| !all.iter().any(|row| row.name.starts_with(*prefix))) {
-        bail!("expected the name of a row or how it begins, found {unknown:?}: see --list");
-    }
-    all.retain(|row| only.is_empty() || only.iter().any(|prefix| row.name.starts_with(prefix)));
-    Ok(all)
-}
-
-fn list(rows: &[Spec], contenders: &[Arc<dyn Contender>]) -> Result<()> {
-    let rows = rows.iter().map(|row| format!("{:<24} {}\n", row.name, row.title));
-    let contenders = contenders.iter().map(|one| format!("{:<24} {}\n", one.name(), one.how()));
-    let text: String = rows.chain(["\n".to_owned()]).chain(contenders).collect();
-    match std::io::stdout().write_all(text.as_bytes()) {
-        // Nobody reads on.
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-        written => Ok(written?),
-    }
+fn create_dir(dir: &Path) -> Result<()> {
+    fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))
 }

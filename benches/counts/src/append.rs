@@ -1,4 +1,4 @@
-//! Appends: each durability, alone and in batches, and by many at once.
+//! Append workloads: single records, batches, pipelining and concurrent producers.
 
 use std::path::Path;
 use std::sync::Barrier;
@@ -8,70 +8,78 @@ use anyhow::Result;
 use stratalog::{Batch, Durability, Log, Maintenance, Options};
 
 use crate::payload::{STREAMS, batch, payload, stream};
-use crate::region::region;
-use crate::work::{Bar, COMMIT, Count, Ground, Outcome, RECORD, Work};
+use crate::region::measure;
+use crate::workload::{COMMIT, Check, Metric, Outcome, Params, RECORD, Workload};
 
-const EACH: &[(Count, &str, Bar)] = &[
-    (Count::Instructions, RECORD, Bar::Held),
-    (Count::Allocations, COMMIT, Bar::Held),
-    (Count::SystemCalls, COMMIT, Bar::Held),
-    (Count::PageFaults, COMMIT, Bar::Held),
+const METRICS: &[(Metric, &str, Check)] = &[
+    (Metric::Instructions, RECORD, Check::Enforced),
+    (Metric::Allocations, COMMIT, Check::Enforced),
+    (Metric::SystemCalls, COMMIT, Check::Enforced),
+    (Metric::PageFaults, COMMIT, Check::Enforced),
 ];
 
-const FLYING: &[(Count, &str, Bar)] = &[
-    (Count::Instructions, RECORD, Bar::Held),
-    (Count::Allocations, RECORD, Bar::Held),
-    (Count::SystemCalls, RECORD, Bar::Held),
+const PIPELINED_METRICS: &[(Metric, &str, Check)] = &[
+    (Metric::Instructions, RECORD, Check::Enforced),
+    (Metric::Allocations, RECORD, Check::Enforced),
+    (Metric::SystemCalls, RECORD, Check::Enforced),
 ];
-const MANY_PRODUCERS: &[(Count, &str, Bar)] =
-    &[(Count::Allocations, RECORD, Bar::Shown), (Count::SystemCalls, RECORD, Bar::Shown)];
+const CONCURRENT_METRICS: &[(Metric, &str, Check)] = &[
+    (Metric::Allocations, RECORD, Check::Informational),
+    (Metric::SystemCalls, RECORD, Check::Informational),
+];
 
-pub(crate) const WORKS: &[Work] = &[
-    one("append sync 256", |g| append(g, Durability::Sync, 256)),
-    one("append sync 2048", |g| append(g, Durability::Sync, 2048)),
-    one("append every 2048", |g| append(g, EVERY, 2048)),
-    one("append buffered 256", |g| append(g, Durability::Buffered, 256)),
-    one("append buffered 2048", |g| append(g, Durability::Buffered, 2048)),
-    one("append buffered 6656", |g| append(g, Durability::Buffered, 6656)),
-    hundred("append 100 sync 2048", |g| append(g, Durability::Sync, 2048)),
-    hundred("append 100 every 2048", |g| append(g, EVERY, 2048)),
-    hundred("append 100 buffered 256", |g| append(g, Durability::Buffered, 256)),
-    hundred("append 100 buffered 2048", |g| append(g, Durability::Buffered, 2048)),
-    Work { name: "submit 256 in flight sync 256", times: 8, counts: FLYING, records: FLIGHT, run: in_flight },
-    Work {
+pub(crate) const WORKLOADS: &[Workload] = &[
+    single("append sync 256", |params| append(params, Durability::Sync, 256)),
+    single("append sync 2048", |params| append(params, Durability::Sync, 2048)),
+    single("append periodic 2048", |params| append(params, PERIODIC_SYNC, 2048)),
+    single("append buffered 256", |params| append(params, Durability::Buffered, 256)),
+    single("append buffered 2048", |params| append(params, Durability::Buffered, 2048)),
+    single("append buffered 6656", |params| append(params, Durability::Buffered, 6656)),
+    batched("append 100 sync 2048", |params| append(params, Durability::Sync, 2048)),
+    batched("append 100 periodic 2048", |params| append(params, PERIODIC_SYNC, 2048)),
+    batched("append 100 buffered 256", |params| append(params, Durability::Buffered, 256)),
+    batched("append 100 buffered 2048", |params| append(params, Durability::Buffered, 2048)),
+    Workload {
+        name: "submit 256 in flight sync 256",
+        iterations: 8,
+        metrics: PIPELINED_METRICS,
+        records: MAX_IN_FLIGHT,
+        run: in_flight,
+    },
+    Workload {
         name: "append with maintenance 2048",
-        times: 8_000,
-        counts: MAINTENANCE,
+        iterations: 8_000,
+        metrics: MAINTENANCE_METRICS,
         records: 1,
         run: with_maintenance,
     },
-    many_producers("64 producers sync 2048", |g| producers(g, Durability::Sync)),
-    many_producers("64 producers buffered 2048", |g| producers(g, Durability::Buffered)),
+    concurrent("64 producers sync 2048", |params| append_concurrently(params, Durability::Sync)),
+    concurrent("64 producers buffered 2048", |params| append_concurrently(params, Durability::Buffered)),
 ];
 
-/// With all that the log's own threads would do: segments, indexes, checkpoints.
-const MAINTENANCE: &[(Count, &str, Bar)] = &[(Count::Instructions, RECORD, Bar::Held)];
+/// Includes the work of the background threads: allocating segments, indexing and checkpointing.
+const MAINTENANCE_METRICS: &[(Metric, &str, Check)] = &[(Metric::Instructions, RECORD, Check::Enforced)];
 
-const EVERY: Durability = Durability::SyncEvery(Duration::from_millis(200));
-const FLIGHT: u64 = 256;
+const PERIODIC_SYNC: Durability = Durability::SyncEvery(Duration::from_millis(200));
+const MAX_IN_FLIGHT: u64 = 256;
 const PRODUCERS: u64 = 64;
 
-const fn one(name: &'static str, run: fn(&Ground<'_>) -> Result<Outcome>) -> Work {
-    Work { name, times: 1_000, counts: EACH, records: 1, run }
+const fn single(name: &'static str, run: fn(&Params<'_>) -> Result<Outcome>) -> Workload {
+    Workload { name, iterations: 1_000, metrics: METRICS, records: 1, run }
 }
 
-const fn hundred(name: &'static str, run: fn(&Ground<'_>) -> Result<Outcome>) -> Work {
-    Work { name, times: 30, counts: EACH, records: 100, run }
+const fn batched(name: &'static str, run: fn(&Params<'_>) -> Result<Outcome>) -> Workload {
+    Workload { name, iterations: 30, metrics: METRICS, records: 100, run }
 }
 
-const fn many_producers(name: &'static str, run: fn(&Ground<'_>) -> Result<Outcome>) -> Work {
-    Work { name, times: 50 * PRODUCERS, counts: MANY_PRODUCERS, records: 1, run }
+const fn concurrent(name: &'static str, run: fn(&Params<'_>) -> Result<Outcome>) -> Workload {
+    Workload { name, iterations: 50 * PRODUCERS, metrics: CONCURRENT_METRICS, records: 1, run }
 }
 
-/// A log without threads that stands at the beginning of a segment with room for a region.
+/// Opens a log without background threads, whose active segment can hold a whole workload.
 pub(crate) fn open(directory: &Path, durability: Durability) -> Result<Log> {
     let log = options(durability).open(directory)?;
-    grow(&log)?;
+    warm_up(&log)?;
     Ok(log)
 }
 
@@ -79,9 +87,9 @@ pub(crate) fn options(durability: Durability) -> Options {
     Options::new().durability(durability).maintenance(Maintenance::Caller).segment_bytes(16 << 20)
 }
 
-/// Through the small segments with which a session begins: 1 MiB, 4 MiB.
-fn grow(log: &Log) -> Result<()> {
-    let filler = Batch::one(&payload(256 << 10));
+/// Fills the 1 MiB and 4 MiB segments that a new log starts with.
+fn warm_up(log: &Log) -> Result<()> {
+    let filler = Batch::single(&payload(256 << 10));
     for _ in 0..24 {
         log.append(stream(0), &filler)?;
         log.run_maintenance()?;
@@ -89,31 +97,31 @@ fn grow(log: &Log) -> Result<()> {
     Ok(())
 }
 
-fn append(ground: &Ground<'_>, durability: Durability, len: usize) -> Result<Outcome> {
-    let log = open(ground.directory, durability)?;
+fn append(params: &Params<'_>, durability: Durability, len: usize) -> Result<Outcome> {
+    let log = open(params.directory, durability)?;
     let record = payload(len);
     let mut batch = Batch::new();
-    let mut times = |times: u64| -> Result<()> {
-        for n in 0..times {
+    let mut run = |iterations: u64| -> Result<()> {
+        for n in 0..iterations {
             batch.clear();
-            (0..ground.records).for_each(|_| batch.push(&record));
+            (0..params.records).for_each(|_| batch.push(&record));
             log.append(stream(n % STREAMS), &batch)?;
         }
         Ok(())
     };
-    times(ground.times.min(STREAMS * 4))?;
-    Ok(region(|| times(ground.times))?.into())
+    run(params.iterations.min(STREAMS * 4))?;
+    Ok(measure(|| run(params.iterations))?.into())
 }
 
-/// One thread that waits for none of its batches before all are on their way.
-fn in_flight(ground: &Ground<'_>) -> Result<Outcome> {
-    let log = open(ground.directory, Durability::Sync)?;
+/// Submits many appends from one thread before waiting for any of them.
+fn in_flight(params: &Params<'_>) -> Result<Outcome> {
+    let log = open(params.directory, Durability::Sync)?;
     let record = payload(256);
     let mut batch = Batch::new();
-    let mut pending = Vec::with_capacity(ground.records as usize);
-    let mut times = |times: u64| -> Result<()> {
-        for _ in 0..times {
-            for n in 0..ground.records {
+    let mut pending = Vec::with_capacity(params.records as usize);
+    let mut run = |iterations: u64| -> Result<()> {
+        for _ in 0..iterations {
+            for n in 0..params.records {
                 batch.clear();
                 batch.push(&record);
                 pending.push(log.submit(stream(n % STREAMS), &batch)?);
@@ -124,18 +132,18 @@ fn in_flight(ground: &Ground<'_>) -> Result<Outcome> {
         }
         Ok(())
     };
-    times(2)?;
-    Ok(region(|| times(ground.times))?.into())
+    run(2)?;
+    Ok(measure(|| run(params.iterations))?.into())
 }
 
-fn with_maintenance(ground: &Ground<'_>) -> Result<Outcome> {
+fn with_maintenance(params: &Params<'_>) -> Result<Outcome> {
     let log = options(Durability::Buffered)
         .segment_bytes(1 << 20)
         .checkpoint_bytes(2 << 20)
-        .open(ground.directory)?;
+        .open(params.directory)?;
     let batch = batch(1, 2048);
-    let times = |times: u64| -> Result<()> {
-        for n in 0..times {
+    let run = |iterations: u64| -> Result<()> {
+        for n in 0..iterations {
             log.append(stream(n % STREAMS), &batch)?;
             if n % 100 == 0 {
                 log.run_maintenance()?;
@@ -143,43 +151,42 @@ fn with_maintenance(ground: &Ground<'_>) -> Result<Outcome> {
         }
         Ok(())
     };
-    times(ground.times / 4)?;
-    Ok(region(|| times(ground.times))?.into())
+    run(params.iterations / 4)?;
+    Ok(measure(|| run(params.iterations))?.into())
 }
 
-/// A log with threads of its own, as users have it.
-fn producers(ground: &Ground<'_>, durability: Durability) -> Result<Outcome> {
+/// Appends concurrently to a log with the default background threads.
+fn append_concurrently(params: &Params<'_>, durability: Durability) -> Result<Outcome> {
     let options = Options::new().durability(durability).segment_bytes(16 << 20);
-    let log = options.open(ground.directory)?;
-    grow(&log)?;
-    let each = ground.times / PRODUCERS;
-    let [ready, begin, end, leave] = [(); 4].map(|()| Barrier::new(PRODUCERS as usize + 1));
-    let work = |producer: u64| -> Result<()> {
+    let log = options.open(params.directory)?;
+    warm_up(&log)?;
+    let per_producer = params.iterations / PRODUCERS;
+    let [ready, begin, end, exit] = [(); 4].map(|()| Barrier::new(PRODUCERS as usize + 1));
+    let produce = |producer: u64| -> Result<()> {
         let batch = batch(1, 2048);
-        let times = |times: u64| {
-            (0..times).try_for_each(|_| log.append(stream(producer % STREAMS), &batch).map(drop))
+        let run = |iterations: u64| {
+            (0..iterations).try_for_each(|_| log.append(stream(producer % STREAMS), &batch).map(drop))
         };
-        let warm = times(each / 4);
+        let warm_up_result = run(per_producer / 4);
         ready.wait();
         begin.wait();
-        let done = times(each);
+        let result = run(per_producer);
         end.wait();
-        leave.wait();
-        Ok(warm.and(done)?)
+        exit.wait();
+        Ok(warm_up_result.and(result)?)
     };
-    let work = &work;
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..PRODUCERS).map(|n| scope.spawn(move || work(n))).collect();
+        let threads: Vec<_> = (0..PRODUCERS).map(|n| scope.spawn(move || produce(n))).collect();
         ready.wait();
-        let told = region(|| {
+        let stats = measure(|| {
             begin.wait();
             end.wait();
             Ok(())
         });
-        leave.wait();
+        exit.wait();
         for thread in threads {
             thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         }
-        Ok(told?.into())
+        Ok(stats?.into())
     })
 }

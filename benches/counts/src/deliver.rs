@@ -1,4 +1,4 @@
-//! Deliveries: to subscribers, and to pulls.
+//! Delivery workloads for push and pull subscriptions.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -13,57 +13,89 @@ use stratalog::{
 
 use crate::append::open;
 use crate::payload::{batch, stream};
-use crate::region::region;
-use crate::work::{Bar, COMMIT, Count, DELIVERY, Ground, Outcome, Work};
+use crate::region::measure;
+use crate::workload::{COMMIT, Check, DELIVERY, Metric, Outcome, Params, Workload};
 
-const EACH: &[(Count, &str, Bar)] = &[
-    (Count::Instructions, DELIVERY, Bar::Held),
-    (Count::Allocations, DELIVERY, Bar::Held),
-    (Count::SystemCalls, DELIVERY, Bar::Held),
+const METRICS: &[(Metric, &str, Check)] = &[
+    (Metric::Instructions, DELIVERY, Check::Enforced),
+    (Metric::Allocations, DELIVERY, Check::Enforced),
+    (Metric::SystemCalls, DELIVERY, Check::Enforced),
 ];
-/// Beside a thread of the hub's, which now and then is woken.
-const INLINE: &[(Count, &str, Bar)] = &[
-    (Count::Instructions, DELIVERY, Bar::Held),
-    (Count::Allocations, DELIVERY, Bar::Held),
-    (Count::SystemCalls, DELIVERY, Bar::Shown),
+/// System calls vary because a hub worker wakes up occasionally.
+const INLINE_METRICS: &[(Metric, &str, Check)] = &[
+    (Metric::Instructions, DELIVERY, Check::Enforced),
+    (Metric::Allocations, DELIVERY, Check::Enforced),
+    (Metric::SystemCalls, DELIVERY, Check::Informational),
 ];
-/// By threads that wait for one another: how often one finds the other still awake is chance.
-const THREADS: &[(Count, &str, Bar)] =
-    &[(Count::Allocations, DELIVERY, Bar::Shown), (Count::SystemCalls, DELIVERY, Bar::Shown)];
-const BESIDE: &[(Count, &str, Bar)] = &[
-    (Count::Instructions, COMMIT, Bar::Held),
-    (Count::Allocations, COMMIT, Bar::Held),
-    (Count::SystemCalls, COMMIT, Bar::Shown),
+/// These counts depend on thread scheduling.
+const LIVE_METRICS: &[(Metric, &str, Check)] = &[
+    (Metric::Allocations, DELIVERY, Check::Informational),
+    (Metric::SystemCalls, DELIVERY, Check::Informational),
 ];
-
-pub(crate) const WORKS: &[Work] = &[
-    Work { name: "backfill to 1 subscriber", times: 5_000, counts: EACH, records: 1, run: backfill },
-    Work { name: "backfill by pulling", times: 5_000, counts: EACH, records: 1, run: pull },
-    Work { name: "append to 1 inline", times: 1_000, counts: INLINE, records: 1, run: inline },
-    Work { name: "append to 100 inline", times: 100, counts: INLINE, records: 100, run: inline },
-    Work { name: "append beside 1000 idle", times: 1_000, counts: BESIDE, records: 1, run: idle },
-    Work { name: "append and await 1 subscriber", times: 500, counts: THREADS, records: 1, run: live },
+const IDLE_METRICS: &[(Metric, &str, Check)] = &[
+    (Metric::Instructions, COMMIT, Check::Enforced),
+    (Metric::Allocations, COMMIT, Check::Enforced),
+    (Metric::SystemCalls, COMMIT, Check::Informational),
 ];
 
-const RECORD: usize = 512;
+pub(crate) const WORKLOADS: &[Workload] = &[
+    Workload {
+        name: "backfill to 1 subscriber",
+        iterations: 5_000,
+        metrics: METRICS,
+        records: 1,
+        run: backfill,
+    },
+    Workload { name: "backfill by pulling", iterations: 5_000, metrics: METRICS, records: 1, run: pull },
+    Workload {
+        name: "append to 1 inline",
+        iterations: 1_000,
+        metrics: INLINE_METRICS,
+        records: 1,
+        run: inline,
+    },
+    Workload {
+        name: "append to 100 inline",
+        iterations: 100,
+        metrics: INLINE_METRICS,
+        records: 100,
+        run: inline,
+    },
+    Workload {
+        name: "append with 1000 idle",
+        iterations: 1_000,
+        metrics: IDLE_METRICS,
+        records: 1,
+        run: idle,
+    },
+    Workload {
+        name: "append and await 1 subscriber",
+        iterations: 500,
+        metrics: LIVE_METRICS,
+        records: 1,
+        run: live,
+    },
+];
 
-/// What subscribers took.
+const RECORD_BYTES: usize = 512;
+
+/// Counts the records delivered to its subscribers.
 #[derive(Debug, Clone, Default)]
-struct Taken(Arc<AtomicU64>);
+struct DeliveryCounter(Arc<AtomicU64>);
 
-impl Taken {
+impl DeliveryCounter {
     fn subscribe(&self, hub: &Hub, options: SubscribeOptions) -> Result<()> {
-        let taken = Arc::clone(&self.0);
+        let delivered = Arc::clone(&self.0);
         hub.subscribe(stream(0), options, move |records| {
-            taken.fetch_add(black_box(records).len() as u64, Ordering::Relaxed);
+            delivered.fetch_add(black_box(records).len() as u64, Ordering::Relaxed);
             Ok(())
         })?;
         Ok(())
     }
 
-    fn expect(&self, due: u64) -> Result<()> {
-        let taken = self.0.load(Ordering::Relaxed);
-        ensure!(taken == due, "expected {due} deliveries, found {taken}");
+    fn verify(&self, expected: u64) -> Result<()> {
+        let delivered = self.0.load(Ordering::Relaxed);
+        ensure!(delivered == expected, "expected {expected} deliveries, found {delivered}");
         Ok(())
     }
 }
@@ -72,95 +104,95 @@ fn hub(log: Log) -> Result<Hub> {
     Ok(Hub::new(log, HubOptions::new())?)
 }
 
-fn filled(ground: &Ground<'_>) -> Result<Hub> {
-    let log = open(ground.directory, Durability::Buffered)?;
-    let batch = batch(1, RECORD);
-    for _ in 0..ground.times {
+fn populated_hub(params: &Params<'_>) -> Result<Hub> {
+    let log = open(params.directory, Durability::Buffered)?;
+    let batch = batch(1, RECORD_BYTES);
+    for _ in 0..params.iterations {
         log.append(stream(0), &batch)?;
     }
     hub(log)
 }
 
-/// An inline subscriber is given what is there inside `subscribe`, by the code that serves all of them.
-fn backfill(ground: &Ground<'_>) -> Result<Outcome> {
-    let hub = filled(ground)?;
-    let taken = Taken::default();
+/// Uses an inline subscriber, so that the backfill runs on the calling thread.
+fn backfill(params: &Params<'_>) -> Result<Outcome> {
+    let hub = populated_hub(params)?;
+    let delivered = DeliveryCounter::default();
     let newest = hub.log().committed().0;
     let from_start = || {
-        let start = SeqId(newest - ground.times);
+        let start = SeqId(newest - params.iterations);
         SubscribeOptions::new().start(Start::After(start)).delivery(Delivery::Inline)
     };
-    taken.subscribe(&hub, from_start())?;
-    let told = region(|| taken.subscribe(&hub, from_start()))?;
-    taken.expect(2 * ground.times)?;
-    Ok(told.into())
+    delivered.subscribe(&hub, from_start())?;
+    let stats = measure(|| delivered.subscribe(&hub, from_start()))?;
+    delivered.verify(2 * params.iterations)?;
+    Ok(stats.into())
 }
 
-fn pull(ground: &Ground<'_>) -> Result<Outcome> {
-    let hub = filled(ground)?;
-    let start = Start::After(SeqId(hub.log().committed().0 - ground.times));
+fn pull(params: &Params<'_>) -> Result<Outcome> {
+    let hub = populated_hub(params)?;
+    let start = Start::After(SeqId(hub.log().committed().0 - params.iterations));
     let drain = || -> Result<()> {
-        let (mut pull, mut taken) = (hub.pull(stream(0), PullOptions::new().start(start.clone()))?, 0);
-        while taken < ground.times {
-            taken += black_box(pull.next_batch(Some(Duration::ZERO))?).len() as u64;
+        let (mut pull, mut delivered) = (hub.pull(stream(0), PullOptions::new().start(start.clone()))?, 0);
+        while delivered < params.iterations {
+            delivered += black_box(pull.next_batch(Some(Duration::ZERO))?).len() as u64;
         }
         Ok(())
     };
     drain()?;
-    Ok(region(drain)?.into())
+    Ok(measure(drain)?.into())
 }
 
-fn inline(ground: &Ground<'_>) -> Result<Outcome> {
-    let hub = hub(open(ground.directory, Durability::Buffered)?)?;
-    // Readers are kept between deliveries where the hub has a thread that takes them away again. It has
-    // one for this subscription, and without it for chance reasons only.
+fn inline(params: &Params<'_>) -> Result<Outcome> {
+    let hub = hub(open(params.directory, Durability::Buffered)?)?;
+    // The hub caches readers between deliveries only while it has a thread to evict them. This
+    // subscription ensures that the thread exists.
     hub.subscribe(stream(1), SubscribeOptions::new(), |_| Ok(()))?;
-    let taken = Taken::default();
-    for _ in 0..ground.records {
-        taken.subscribe(&hub, SubscribeOptions::new().delivery(Delivery::Inline))?;
+    let delivered = DeliveryCounter::default();
+    for _ in 0..params.records {
+        delivered.subscribe(&hub, SubscribeOptions::new().delivery(Delivery::Inline))?;
     }
-    let batch = batch(1, RECORD);
-    let append = |times: u64| -> Result<()> {
-        (0..times).try_for_each(|_| hub.append(stream(0), &batch).map(drop))?;
+    let batch = batch(1, RECORD_BYTES);
+    let append = |iterations: u64| -> Result<()> {
+        (0..iterations).try_for_each(|_| hub.append(stream(0), &batch).map(drop))?;
         Ok(())
     };
     append(20)?;
-    let told = region(|| append(ground.times))?;
-    taken.expect((ground.times + 20) * ground.records)?;
-    Ok(told.into())
+    let stats = measure(|| append(params.iterations))?;
+    delivered.verify((params.iterations + 20) * params.records)?;
+    Ok(stats.into())
 }
 
-/// Subscriptions of other streams, which get nothing.
-fn idle(ground: &Ground<'_>) -> Result<Outcome> {
-    let hub = hub(open(ground.directory, Durability::Buffered)?)?;
+/// Appends while other streams have idle subscriptions.
+fn idle(params: &Params<'_>) -> Result<Outcome> {
+    let hub = hub(open(params.directory, Durability::Buffered)?)?;
     for n in 0..1_000 {
         hub.subscribe(stream(1_000 + n), SubscribeOptions::new(), |_| Ok(()))?;
     }
-    let batch = batch(1, RECORD);
-    let append = |times: u64| -> Result<()> {
-        (0..times).try_for_each(|_| hub.append(stream(0), &batch).map(drop))?;
+    let batch = batch(1, RECORD_BYTES);
+    let append = |iterations: u64| -> Result<()> {
+        (0..iterations).try_for_each(|_| hub.append(stream(0), &batch).map(drop))?;
         Ok(())
     };
     append(100)?;
-    Ok(region(|| append(ground.times))?.into())
+    Ok(measure(|| append(params.iterations))?.into())
 }
 
-/// A log with threads of its own, and a subscriber in one of the hub's.
-fn live(ground: &Ground<'_>) -> Result<Outcome> {
-    let log = Options::new().durability(Durability::Buffered).open(ground.directory)?;
+/// Waits for each record to reach a subscriber on a worker thread.
+fn live(params: &Params<'_>) -> Result<Outcome> {
+    let log = Options::new().durability(Durability::Buffered).open(params.directory)?;
     let hub = hub(log)?;
-    let (tell, told) = mpsc::sync_channel(16);
+    let (tx, rx) = mpsc::sync_channel(16);
     hub.subscribe(stream(0), SubscribeOptions::new(), move |records| {
-        Ok(tell.send(records.last().map(|record| record.seq_id))?)
+        Ok(tx.send(records.last().map(|record| record.seq_id))?)
     })?;
-    let batch = batch(1, RECORD);
-    let append = |times: u64| -> Result<()> {
-        for _ in 0..times {
+    let batch = batch(1, RECORD_BYTES);
+    let append = |iterations: u64| -> Result<()> {
+        for _ in 0..iterations {
             let appended = hub.append(stream(0), &batch)?;
-            while told.recv()? != appended.last_seq_id() {}
+            while rx.recv()? != appended.last_seq_id() {}
         }
         Ok(())
     };
     append(100)?;
-    Ok(region(|| append(ground.times))?.into())
+    Ok(measure(|| append(params.iterations))?.into())
 }

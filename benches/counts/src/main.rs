@@ -1,65 +1,62 @@
-//! What an append, a read and a delivery cost, counted and not timed, so that a busy machine says the
-//! same: instructions under callgrind, system calls, page faults, allocations, bytes written.
+//! Detects performance regressions by counting instructions, system calls, page faults, allocations and
+//! bytes written. Unlike timings, these counts are reproducible on a busy machine.
 //!
-//! Prints a table beside recorded values. Fails where a count grew by more than a tenth, where a rule is
-//! broken that holds whatever was recorded, and where a tool to count with is not there.
+//! Exits with an error if a count exceeds `recorded.csv` by more than 10%, if one of the fixed [`rules`]
+//! is violated, or if valgrind or strace is unavailable.
 
 mod append;
-mod bytes;
 mod deliver;
 mod heap;
 mod payload;
-#[path = "../../micro/benches/support/place.rs"]
-mod place;
 mod read;
 mod recorded;
 mod region;
 mod rules;
 mod run;
 mod table;
-mod work;
+mod workload;
+mod write_amplification;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use anyhow::{Error, Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
 
-use place::Place;
 use run::Tools;
-use work::{Ground, Work};
+use workload::{Params, Workload};
 
 #[derive(Debug, Parser)]
-#[command(about = "Counts what appends, reads and deliveries cost, and compares with recorded values")]
+#[command(about = "Count the cost of appends, reads and deliveries, and compare it with recorded values")]
 #[command(args_conflicts_with_subcommands = true)]
-struct Arguments {
+struct Args {
     #[command(subcommand)]
-    command: Option<Inside>,
-    /// Write the file of recorded values again
+    command: Option<InternalCommand>,
+    /// Replace the recorded values with the current counts
     #[arg(long, conflicts_with = "only")]
     record: bool,
-    /// Only works whose name has this in it
+    /// Run only workloads whose names contain this text
     #[arg(long)]
     only: Option<String>,
-    /// Print the functions in which one work spends its instructions
-    #[arg(long, value_name = "WORK")]
+    /// Print a workload's instruction counts by function
+    #[arg(long, value_name = "WORKLOAD")]
     profile: Option<String>,
-    /// List the works
+    /// List the workloads
     #[arg(long)]
     list: bool,
-    /// A directory on a disk, for the logs; by default STRATALOG_BENCH_DIR, or one in the target directory
+    /// Directory for temporary logs [default: $STRATALOG_BENCH_DIR, or next to this executable]
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// The file of recorded values
+    /// File that holds the recorded values
     #[arg(long, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/recorded.csv"))]
     file: PathBuf,
 }
 
 #[derive(Debug, Subcommand)]
-enum Inside {
-    /// Do one work and say what it can count itself; the other commands start this
+enum InternalCommand {
+    /// Run one workload and print its in-process counts
     #[command(hide = true)]
-    Work {
+    Workload {
         name: String,
         #[arg(long = "in")]
         directory: PathBuf,
@@ -67,7 +64,7 @@ enum Inside {
 }
 
 fn main() -> ExitCode {
-    match run(Arguments::parse()) {
+    match run(Args::parse()) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -77,34 +74,47 @@ fn main() -> ExitCode {
     }
 }
 
-/// True if nothing has grown.
-fn run(arguments: Arguments) -> Result<bool> {
-    if let Some(Inside::Work { name, directory }) = &arguments.command {
-        let work = work::named(name)?;
-        let outcome = (work.run)(&Ground { directory, times: work.times, records: work.records })?;
+/// Returns whether all checks passed.
+fn run(args: Args) -> Result<bool> {
+    if let Some(InternalCommand::Workload { name, directory }) = &args.command {
+        let workload = workload::find(name)?;
+        let outcome = (workload.run)(&Params {
+            directory,
+            iterations: workload.iterations,
+            records: workload.records,
+        })?;
         outcome.totals.iter().for_each(|(count, total)| println!("{count}\t{total}"));
         return Ok(true);
     }
-    let wanted = |work: &&Work| arguments.only.as_ref().is_none_or(|part| work.name.contains(part));
-    let works: Vec<&Work> = work::all().filter(wanted).collect();
-    ensure!(!works.is_empty(), "--only: expected part of a work's name; see --list");
-    if arguments.list {
-        works.iter().for_each(|work| println!("{}", work.name));
+    let is_selected =
+        |workload: &&Workload| args.only.as_ref().is_none_or(|pattern| workload.name.contains(pattern));
+    let workloads: Vec<&Workload> = workload::all().filter(is_selected).collect();
+    ensure!(!workloads.is_empty(), "no workload matches --only; see --list");
+    if args.list {
+        workloads.iter().for_each(|workload| println!("{}", workload.name));
         return Ok(true);
     }
-    let place = Place::find(arguments.dir).map_err(Error::msg)?;
-    println!("{place}");
-    match arguments.profile {
-        Some(name) => profile(work::named(&name)?, &place),
-        None => table::run(&works, &place, &Tools::find(), &arguments.file, arguments.record),
+    let root = match args.dir.or_else(|| std::env::var_os("STRATALOG_BENCH_DIR").map(PathBuf::from)) {
+        Some(dir) => dir,
+        None => std::env::current_exe()?.with_file_name("bench-data"),
+    };
+    std::fs::create_dir_all(&root).with_context(|| format!("failed to create {}", root.display()))?;
+    match args.profile {
+        Some(name) => profile(workload::find(&name)?, &root),
+        None => table::run(&workloads, &root, &Tools::find(), &args.file, args.record),
     }
 }
 
-fn profile(work: &Work, place: &Place) -> Result<bool> {
-    let files = place.fresh()?;
-    let into = files.path().join("callgrind");
-    let total = run::callgrind(work, place, &into)?;
-    println!("{}: {} instructions, {} times", work.name, total, work.times * work.records);
-    let status = Command::new("callgrind_annotate").arg("--threshold=98").arg(&into).status()?;
+fn profile(workload: &Workload, root: &Path) -> Result<bool> {
+    let output_dir = tempfile::tempdir_in(root)?;
+    let profile = output_dir.path().join("callgrind");
+    let total = run::callgrind(workload, root, &profile)?;
+    println!(
+        "{}: {} instructions for {} records",
+        workload.name,
+        total,
+        workload.iterations * workload.records
+    );
+    let status = Command::new("callgrind_annotate").arg("--threshold=98").arg(&profile).status()?;
     Ok(status.success())
 }

@@ -1,18 +1,19 @@
-//! The same records in every run.
+//! Deterministic inputs.
 
 use stratalog::{Batch, StreamId};
 
 pub(crate) const STREAMS: u64 = 16;
 
-pub(crate) fn stream(n: u64) -> StreamId {
-    StreamId::from_u128(u128::from(n) + 1)
+pub(crate) fn stream(index: u64) -> StreamId {
+    StreamId::from_u128(u128::from(index) + 1)
 }
 
-/// SplitMix64.
+/// A random number generator with a fixed algorithm. It runs inside measured regions and selects the
+/// records to read, so replacing it would change the recorded counts.
 #[derive(Debug, Clone)]
-pub(crate) struct Chance(pub(crate) u64);
+pub(crate) struct SplitMix64(pub(crate) u64);
 
-impl Chance {
+impl SplitMix64 {
     pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
@@ -27,8 +28,8 @@ impl Chance {
 }
 
 pub(crate) fn payload(len: usize) -> Vec<u8> {
-    let mut chance = Chance(len as u64);
-    (0..len).map(|_| chance.next() as u8).collect()
+    let mut rng = SplitMix64(len as u64);
+    (0..len).map(|_| rng.next() as u8).collect()
 }
 
 pub(crate) fn batch(records: u64, len: usize) -> Batch {

@@ -1,4 +1,4 @@
-//! Reads: all of a log, one stream of many, one record, and what a crash leaves to be read.
+//! Read, recovery and codec workloads.
 
 use std::hint::black_box;
 use std::path::Path;
@@ -10,49 +10,55 @@ use stratalog::storage::MemoryStorage;
 use stratalog::{Durability, Log, LogOffset, Reader, SeqId};
 
 use crate::append::options;
-use crate::payload::{Chance, batch, stream};
-use crate::region::region;
-use crate::work::{Bar, Count, Ground, Outcome, RECORD, Work};
+use crate::payload::{SplitMix64, batch, stream};
+use crate::region::measure;
+use crate::workload::{Check, Metric, Outcome, Params, RECORD, Workload};
 
-const EACH: &[(Count, &str, Bar)] = &[
-    (Count::Instructions, RECORD, Bar::Held),
-    (Count::Allocations, RECORD, Bar::Held),
-    (Count::SystemCalls, RECORD, Bar::Held),
-    (Count::PageFaults, RECORD, Bar::Held),
+const METRICS: &[(Metric, &str, Check)] = &[
+    (Metric::Instructions, RECORD, Check::Enforced),
+    (Metric::Allocations, RECORD, Check::Enforced),
+    (Metric::SystemCalls, RECORD, Check::Enforced),
+    (Metric::PageFaults, RECORD, Check::Enforced),
 ];
-const PLAIN: &[(Count, &str, Bar)] =
-    &[(Count::Instructions, RECORD, Bar::Held), (Count::Allocations, RECORD, Bar::Held)];
+const CPU_METRICS: &[(Metric, &str, Check)] =
+    &[(Metric::Instructions, RECORD, Check::Enforced), (Metric::Allocations, RECORD, Check::Enforced)];
 
-pub(crate) const WORKS: &[Work] = &[
-    work("full read 256", 10_000, EACH, |g| full_read(g, 1, 256)),
-    work("full read 2048", 10_000, EACH, |g| full_read(g, 1, 2048)),
-    work("full read of batches 2048", 10_000, EACH, |g| full_read(g, 100, 2048)),
-    work("full read lent 2048", 10_000, EACH, lent),
-    work("full read 6656", 4_000, EACH, |g| full_read(g, 1, 6656)),
-    work("backfill of 1 stream in 100", 200, EACH, one_stream),
-    work("point read 256", 5_000, EACH, |g| point(g, 1, 256)),
-    work("point read 2048", 5_000, EACH, |g| point(g, 1, 2048)),
-    work("point read in batches 2048", 5_000, EACH, |g| point(g, 100, 2048)),
-    work("point read by offset 2048", 1_000, EACH, by_offset),
-    work("recovery 2048", 8_000, PLAIN, recovery),
-    work("encode 384 dimensions", 2_000, PLAIN, encode),
-    work("decode 384 dimensions", 2_000, PLAIN, decode),
+pub(crate) const WORKLOADS: &[Workload] = &[
+    workload("full read 256", 10_000, METRICS, |params| full_read(params, 1, 256)),
+    workload("full read 2048", 10_000, METRICS, |params| full_read(params, 1, 2048)),
+    workload("full read of batches 2048", 10_000, METRICS, |params| full_read(params, 100, 2048)),
+    workload("full read borrowed 2048", 10_000, METRICS, borrowed_read),
+    workload("full read 6656", 4_000, METRICS, |params| full_read(params, 1, 6656)),
+    workload("backfill of 1 stream in 100", 200, METRICS, one_stream),
+    workload("point read 256", 5_000, METRICS, |params| point_read(params, 1, 256)),
+    workload("point read 2048", 5_000, METRICS, |params| point_read(params, 1, 2048)),
+    workload("point read in batches 2048", 5_000, METRICS, |params| point_read(params, 100, 2048)),
+    workload("point read by offset 2048", 1_000, METRICS, by_offset),
+    workload("recovery 2048", 8_000, CPU_METRICS, recovery),
+    workload("encode 384 dimensions", 2_000, CPU_METRICS, encode),
+    workload("decode 384 dimensions", 2_000, CPU_METRICS, decode),
 ];
 
-const fn work(
+const fn workload(
     name: &'static str,
-    times: u64,
-    counts: &'static [(Count, &'static str, Bar)],
-    run: fn(&Ground<'_>) -> Result<Outcome>,
-) -> Work {
-    Work { name, times, counts, records: 1, run }
+    iterations: u64,
+    metrics: &'static [(Metric, &'static str, Check)],
+    run: fn(&Params<'_>) -> Result<Outcome>,
+) -> Workload {
+    Workload { name, iterations, metrics, records: 1, run }
 }
 
-/// A log of sealed segments with indexes, and a last one.
-fn filled(directory: &Path, records: u64, in_a_batch: u64, len: usize, streams: u64) -> Result<Log> {
+/// Creates a log with several sealed, indexed segments and an active one.
+fn populated_log(
+    directory: &Path,
+    records: u64,
+    batch_records: u64,
+    len: usize,
+    streams: u64,
+) -> Result<Log> {
     let log = options(Durability::Buffered).segment_bytes(4 << 20).open(directory)?;
-    let batch = batch(in_a_batch, len);
-    for n in 0..records / in_a_batch {
+    let batch = batch(batch_records, len);
+    for n in 0..records / batch_records {
         log.append(stream(n % streams), &batch)?;
         if n % 50 == 0 {
             log.run_maintenance()?;
@@ -61,99 +67,103 @@ fn filled(directory: &Path, records: u64, in_a_batch: u64, len: usize, streams: 
     Ok(log)
 }
 
-fn drain(reader: Reader, due: u64) -> Result<()> {
-    let mut taken = 0;
+fn drain(reader: Reader, expected: u64) -> Result<()> {
+    let mut count = 0;
     for record in reader {
         black_box(&record?.payload);
-        taken += 1;
+        count += 1;
     }
-    ensure!(taken == due, "expected {due} records, found {taken}");
+    ensure!(count == expected, "expected {expected} records, found {count}");
     Ok(())
 }
 
-fn full_read(ground: &Ground<'_>, in_a_batch: u64, len: usize) -> Result<Outcome> {
-    let log = filled(ground.directory, ground.times, in_a_batch, len, 16)?;
-    drain(log.reader(..)?, ground.times)?;
-    Ok(region(|| drain(log.reader(..)?, ground.times))?.into())
+fn full_read(params: &Params<'_>, batch_records: u64, len: usize) -> Result<Outcome> {
+    let log = populated_log(params.directory, params.iterations, batch_records, len, 16)?;
+    drain(log.reader(..)?, params.iterations)?;
+    Ok(measure(|| drain(log.reader(..)?, params.iterations))?.into())
 }
 
-/// Without a record of one's own for each.
-fn lent(ground: &Ground<'_>) -> Result<Outcome> {
-    let log = filled(ground.directory, ground.times, 1, 2048, 16)?;
-    let all = || -> Result<()> {
-        let (mut reader, mut taken) = (log.reader(..)?, 0);
+/// Borrows each record instead of creating an owned copy.
+fn borrowed_read(params: &Params<'_>) -> Result<Outcome> {
+    let log = populated_log(params.directory, params.iterations, 1, 2048, 16)?;
+    let read_all = || -> Result<()> {
+        let (mut reader, mut count) = (log.reader(..)?, 0);
         while let Some(record) = reader.next_ref()? {
             black_box(&record);
-            taken += 1;
+            count += 1;
         }
-        ensure!(taken == ground.times, "expected {} records, found {taken}", ground.times);
+        ensure!(count == params.iterations, "expected {} records, found {count}", params.iterations);
         Ok(())
     };
-    all()?;
-    Ok(region(all)?.into())
+    read_all()?;
+    Ok(measure(read_all)?.into())
 }
 
-fn one_stream(ground: &Ground<'_>) -> Result<Outcome> {
-    let log = filled(ground.directory, ground.times * 100, 1, 256, 100)?;
-    drain(log.stream_reader(stream(7), ..)?, ground.times)?;
-    Ok(region(|| drain(log.stream_reader(stream(7), ..)?, ground.times))?.into())
+fn one_stream(params: &Params<'_>) -> Result<Outcome> {
+    let log = populated_log(params.directory, params.iterations * 100, 1, 256, 100)?;
+    drain(log.stream_reader(stream(7), ..)?, params.iterations)?;
+    Ok(measure(|| drain(log.stream_reader(stream(7), ..)?, params.iterations))?.into())
 }
 
-fn point(ground: &Ground<'_>, in_a_batch: u64, len: usize) -> Result<Outcome> {
-    let held = 10_000;
-    let log = filled(ground.directory, held, in_a_batch, len, 16)?;
+fn point_read(params: &Params<'_>, batch_records: u64, len: usize) -> Result<Outcome> {
+    let records = 10_000;
+    let log = populated_log(params.directory, records, batch_records, len, 16)?;
     let read = || -> Result<()> {
-        let mut chance = Chance(1);
-        for _ in 0..ground.times {
-            let record = log.record(SeqId(1 + chance.below(held)))?;
-            ensure!(black_box(record).is_some(), "expected a record, found none");
+        let mut rng = SplitMix64(1);
+        for _ in 0..params.iterations {
+            let record = log.record(SeqId(1 + rng.below(records)))?;
+            ensure!(black_box(record).is_some(), "record not found");
         }
         Ok(())
     };
     read()?;
-    Ok(region(read)?.into())
+    Ok(measure(read)?.into())
 }
 
-fn by_offset(ground: &Ground<'_>) -> Result<Outcome> {
-    // Many streams: what is allocated for a read is then small, and the allocator's work repeats exactly.
-    let (held, streams) = (10_000, 100);
-    let log = filled(ground.directory, held, 1, 2048, streams)?;
+fn by_offset(params: &Params<'_>) -> Result<Outcome> {
+    // With many streams, each read allocates little, which keeps the allocator's work reproducible.
+    let (records, streams) = (10_000, 100);
+    let log = populated_log(params.directory, records, 1, 2048, streams)?;
     let read = || -> Result<()> {
-        let mut chance = Chance(1);
-        for _ in 0..ground.times {
-            let offset = LogOffset(1 + chance.below(held / streams));
-            let record = log.record_at(stream(chance.below(streams)), offset)?;
-            ensure!(black_box(record).is_some(), "expected a record, found none");
+        let mut rng = SplitMix64(1);
+        for _ in 0..params.iterations {
+            let offset = LogOffset(1 + rng.below(records / streams));
+            let record = log.record_at(stream(rng.below(streams)), offset)?;
+            ensure!(black_box(record).is_some(), "record not found");
         }
         Ok(())
     };
     read()?;
-    Ok(region(read)?.into())
+    Ok(measure(read)?.into())
 }
 
-/// Opens what a killed process left: no checkpoint covers any of it.
-fn recovery(ground: &Ground<'_>) -> Result<Outcome> {
+/// Opens a crash image whose records are not covered by any checkpoint.
+fn recovery(params: &Params<'_>) -> Result<Outcome> {
     let storage = MemoryStorage::new();
     let options = options(Durability::Buffered);
     let log = options.open_storage(Arc::new(storage.clone()))?;
     let batch = batch(1, 2048);
-    for n in 0..ground.times {
+    for n in 0..params.iterations {
         log.append(stream(n % 16), &batch)?;
     }
-    let left = storage.copy()?;
-    let mut opened = None;
-    let told = region(|| {
-        opened = Some(options.open_storage(Arc::new(left.clone()))?);
+    let crash_image = storage.copy()?;
+    let mut recovered = None;
+    let stats = measure(|| {
+        recovered = Some(options.open_storage(Arc::new(crash_image.clone()))?);
         Ok(())
     })?;
-    let found = opened.map_or(SeqId(0), |log| log.committed());
-    ensure!(found == SeqId(ground.times), "expected {} records, found {found}", ground.times);
-    Ok(told.into())
+    let committed = recovered.map_or(SeqId(0), |log| log.committed());
+    ensure!(
+        committed == SeqId(params.iterations),
+        "expected {} records, found {committed}",
+        params.iterations
+    );
+    Ok(stats.into())
 }
 
 fn record() -> OperationRecord {
-    let mut chance = Chance(3);
-    let embedding: Vec<f32> = (0..384).map(|_| chance.below(2_000) as f32 / 1_000.0 - 1.0).collect();
+    let mut rng = SplitMix64(3);
+    let embedding: Vec<f32> = (0..384).map(|_| rng.below(2_000) as f32 / 1_000.0 - 1.0).collect();
     OperationRecord::upsert("libc6")
         .embedding(embedding)
         .document("GNU C Library: shared libraries")
@@ -162,12 +172,12 @@ fn record() -> OperationRecord {
         .metadata_entry("installed_kib", 12_988i64)
 }
 
-fn encode(ground: &Ground<'_>) -> Result<Outcome> {
+fn encode(params: &Params<'_>) -> Result<Outcome> {
     let record = record();
     let mut bytes = Vec::new();
     record.encode_into(&mut bytes)?;
-    Ok(region(|| {
-        for _ in 0..ground.times {
+    Ok(measure(|| {
+        for _ in 0..params.iterations {
             bytes.clear();
             black_box(&record).encode_into(&mut bytes)?;
             black_box(&bytes);
@@ -177,20 +187,19 @@ fn encode(ground: &Ground<'_>) -> Result<Outcome> {
     .into())
 }
 
-/// From a record of a log, whose payload is a slice of it.
-fn decode(ground: &Ground<'_>) -> Result<Outcome> {
-    let log = options(Durability::Buffered).open(ground.directory)?;
+/// Decodes a payload that is a slice of a log's segment.
+fn decode(params: &Params<'_>) -> Result<Outcome> {
+    let log = options(Durability::Buffered).open(params.directory)?;
     let mut batch = stratalog::Batch::new();
     batch.try_push_with(|bytes| record().encode_into(bytes))?;
     log.append(stream(0), &batch)?;
-    let held = log.record(SeqId(1))?;
-    let payload = held.map(|record| record.payload).unwrap_or_default();
-    let decode = |times: u64| -> Result<()> {
-        for _ in 0..times {
+    let payload = log.record(SeqId(1))?.map(|record| record.payload).unwrap_or_default();
+    let decode = |iterations: u64| -> Result<()> {
+        for _ in 0..iterations {
             black_box(RecordView::decode(payload.clone())?.embedding().map(|view| view.dimensions()));
         }
         Ok(())
     };
     decode(10)?;
-    Ok(region(|| decode(ground.times))?.into())
+    Ok(measure(|| decode(params.iterations))?.into())
 }

@@ -1,63 +1,75 @@
-//! The counts that were found good once, and what is held against them.
+//! The recorded counts in `recorded.csv`, and the tolerance for comparing with them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
+use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
-use crate::place::Place;
-use crate::work::Count;
+use crate::workload::Metric;
 
-/// A count may grow by this share of the recorded one...
-const GROWTH: f64 = 0.10;
-/// ... and by this much, so that a single page fault in a region is no tenth of none.
-const SLACK: f64 = 0.01;
+const RELATIVE_TOLERANCE: f64 = 0.10;
+/// Allows for an occasional page fault or system call where the recorded count is zero.
+const ABSOLUTE_TOLERANCE: f64 = 0.01;
 
-pub(crate) type Key = (String, Count, String);
+/// A workload name, a metric and a unit.
+pub(crate) type Key = (String, Metric, String);
 
-/// Where counts were made: some of them hold only on the same kind of machine.
+/// The properties of a machine that affect the counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Machine {
     pub(crate) architecture: String,
     pub(crate) file_system: String,
-    /// The first two numbers.
+    /// The major and minor version.
     pub(crate) kernel: String,
 }
 
 impl Machine {
-    pub(crate) fn here(place: &Place) -> Machine {
-        Machine {
+    pub(crate) fn detect(dir: &Path) -> Result<Machine> {
+        let output =
+            Command::new("df").arg("--output=fstype").arg(dir).output().context("failed to run df")?;
+        let stdout = String::from_utf8(output.stdout)?;
+        let file_system = stdout.lines().nth(1).context("df did not report a file system type")?.trim();
+        let in_memory = ["tmpfs", "ramfs", "devtmpfs"].contains(&file_system);
+        ensure!(
+            !in_memory || std::env::var_os("STRATALOG_BENCH_IN_MEMORY").is_some(),
+            "{} is in memory; choose a disk with --dir, or set STRATALOG_BENCH_IN_MEMORY",
+            dir.display()
+        );
+        let release = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
+        Ok(Machine {
             architecture: std::env::consts::ARCH.to_owned(),
-            file_system: place.file_system.clone(),
-            kernel: place.kernel.split('.').take(2).collect::<Vec<_>>().join("."),
-        }
+            file_system: file_system.to_owned(),
+            kernel: release.split('.').take(2).collect::<Vec<_>>().join("."),
+        })
     }
 
-    /// What differs in a way that such a count depends on.
-    pub(crate) fn differs(&self, other: &Machine, count: Count) -> Option<String> {
+    /// Describes a difference from `other` that makes `metric` incomparable, if there is one.
+    pub(crate) fn mismatch(&self, other: &Machine, metric: Metric) -> Option<String> {
         let architecture = ("architecture", &self.architecture, &other.architecture);
         let file_system = ("file system", &self.file_system, &other.file_system);
         let kernel = ("kernel", &self.kernel, &other.kernel);
-        let matters: &[_] = match count {
-            Count::Instructions => &[architecture],
-            Count::SystemCalls => &[file_system],
-            Count::PageFaults | Count::Written => &[file_system, kernel],
-            Count::Allocations | Count::Syncs | Count::HandedOver => &[],
+        let relevant: &[_] = match metric {
+            Metric::Instructions => &[architecture],
+            Metric::SystemCalls => &[file_system],
+            Metric::PageFaults | Metric::DeviceBytes => &[file_system, kernel],
+            Metric::Allocations | Metric::Syncs | Metric::StorageBytes => &[],
         };
-        let (what, here, there) = matters.iter().find(|(_, here, there)| here != there)?;
-        Some(format!("{what} {here}, recorded on {there}"))
+        let (property, current, recorded) =
+            relevant.iter().find(|(_, current, recorded)| current != recorded)?;
+        Some(format!("{property} {current}, recorded on {recorded}"))
     }
 }
 
-/// The file: `work,count,per,value`, and a line on the machine.
+/// The contents of `recorded.csv`.
 #[derive(Debug)]
 pub(crate) struct Recorded {
     pub(crate) machine: Machine,
     pub(crate) values: BTreeMap<Key, f64>,
 }
 
-const HEAD: &str = "# machine: ";
+const MACHINE_PREFIX: &str = "# machine: ";
 
 impl Recorded {
     pub(crate) fn read(file: &Path) -> Result<Recorded> {
@@ -65,49 +77,49 @@ impl Recorded {
         let mut machine = None;
         let mut values = BTreeMap::new();
         for (n, line) in text.lines().enumerate() {
-            let wrong = || format!("{}, line {}: expected other than {line:?}", file.display(), n + 1);
-            if let Some(found) = line.strip_prefix(HEAD) {
-                let fields: Vec<&str> = found.split(", ").collect();
-                let [architecture, file_system, kernel] = fields[..] else { bail!(wrong()) };
+            let malformed = || format!("{}:{}: malformed line {line:?}", file.display(), n + 1);
+            if let Some(header) = line.strip_prefix(MACHINE_PREFIX) {
+                let fields: Vec<&str> = header.split(", ").collect();
+                let [architecture, file_system, kernel] = fields[..] else { bail!(malformed()) };
                 let [architecture, file_system, kernel] =
                     [architecture, file_system, kernel].map(str::to_owned);
                 machine = Some(Machine { architecture, file_system, kernel });
-            } else if !line.starts_with('#') && !line.starts_with("work,") {
+            } else if !line.starts_with('#') && !line.starts_with("workload,") {
                 let fields: Vec<&str> = line.split(',').collect();
-                let [work, count, per, value] = fields[..] else { bail!(wrong()) };
-                let count = Count::from_name(count).with_context(wrong)?;
-                values.insert((work.into(), count, per.into()), value.parse().with_context(wrong)?);
+                let [workload, metric, unit, value] = fields[..] else { bail!(malformed()) };
+                let metric = Metric::from_name(metric).with_context(malformed)?;
+                values.insert((workload.into(), metric, unit.into()), value.parse().with_context(malformed)?);
             }
         }
-        let machine = machine.with_context(|| format!("{}: expected a line {HEAD}", file.display()))?;
+        let machine = machine.with_context(|| format!("{} does not name its machine", file.display()))?;
         Ok(Recorded { machine, values })
     }
 
-    /// In the order in which the rows are given.
+    /// Writes `rows` in the given order.
     pub(crate) fn write(file: &Path, machine: &Machine, rows: &[(Key, f64)]) -> Result<()> {
         let Machine { architecture, file_system, kernel } = machine;
-        let mut text = String::from("# Written by `cargo run --release -p stratalog-counted -- --record`.\n");
-        writeln!(text, "{HEAD}{architecture}, {file_system}, {kernel}")?;
-        text.push_str("work,count,per,value\n");
-        for ((work, count, per), value) in rows {
-            writeln!(text, "{work},{count},{per},{}", shown(*value))?;
+        let mut text = String::from("# Written by `cargo run --release -p stratalog-counts -- --record`.\n");
+        writeln!(text, "{MACHINE_PREFIX}{architecture}, {file_system}, {kernel}")?;
+        text.push_str("workload,metric,per,value\n");
+        for ((workload, metric, unit), value) in rows {
+            writeln!(text, "{workload},{metric},{unit},{}", format_count(*value))?;
         }
         std::fs::write(file, text).with_context(|| file.display().to_string())
     }
 }
 
-/// As it stands in the file and in the table: what is left out is below what repeats.
-pub(crate) fn shown(value: f64) -> String {
+/// Formats a count, omitting digits that are not reproducible.
+pub(crate) fn format_count(value: f64) -> String {
     if value >= 1_000.0 { format!("{value:.0}") } else { format!("{value:.3}") }
 }
 
-pub(crate) fn has_grown(found: f64, recorded: f64) -> bool {
-    found > recorded * (1.0 + GROWTH) + SLACK
+pub(crate) fn is_regression(actual: f64, recorded: f64) -> bool {
+    actual > recorded * (1.0 + RELATIVE_TOLERANCE) + ABSOLUTE_TOLERANCE
 }
 
-/// Enough that the recorded value would hide the next growth.
-pub(crate) fn has_shrunk(found: f64, recorded: f64) -> bool {
-    found < recorded * (1.0 - GROWTH) - SLACK
+/// Returns whether a count improved so much that the recorded value could hide a regression.
+pub(crate) fn is_improvement(actual: f64, recorded: f64) -> bool {
+    actual < recorded * (1.0 - RELATIVE_TOLERANCE) - ABSOLUTE_TOLERANCE
 }
 
 #[cfg(test)]
@@ -115,31 +127,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tenth_may_be_added_and_no_more() {
-        assert!(!has_grown(1_099.0, 1_000.0));
-        assert!(has_grown(1_101.0, 1_000.0));
-        assert!(!has_grown(0.005, 0.0));
-        assert!(has_grown(1.0, 0.0));
-        assert!(has_shrunk(880.0, 1_000.0) && !has_shrunk(920.0, 1_000.0));
+    fn tolerance_is_ten_percent() {
+        assert!(!is_regression(1_099.0, 1_000.0));
+        assert!(is_regression(1_101.0, 1_000.0));
+        assert!(!is_regression(0.005, 0.0));
+        assert!(is_regression(1.0, 0.0));
+        assert!(is_improvement(880.0, 1_000.0) && !is_improvement(920.0, 1_000.0));
     }
 
     #[test]
-    fn what_is_written_is_read_back() -> Result<()> {
+    fn file_round_trips() -> Result<()> {
         let directory = tempfile::tempdir()?;
         let file = directory.path().join("recorded.csv");
         let machine =
             Machine { architecture: "x86_64".into(), file_system: "ext4".into(), kernel: "6.18".into() };
         let rows = [
-            (("append".to_owned(), Count::SystemCalls, "commit".to_owned()), 2.0),
-            (("append".to_owned(), Count::Instructions, "record".to_owned()), 1_234.4),
+            (("append".to_owned(), Metric::SystemCalls, "commit".to_owned()), 2.0),
+            (("append".to_owned(), Metric::Instructions, "record".to_owned()), 1_234.4),
         ];
         Recorded::write(&file, &machine, &rows)?;
         let read = Recorded::read(&file)?;
         assert_eq!(read.machine, machine);
         assert_eq!(read.values.into_values().collect::<Vec<_>>(), [1_234.0, 2.0]);
         let other = Machine { kernel: "5.4".into(), ..machine.clone() };
-        assert!(machine.differs(&other, Count::PageFaults).is_some());
-        assert!(machine.differs(&other, Count::Instructions).is_none());
+        assert!(machine.mismatch(&other, Metric::PageFaults).is_some());
+        assert!(machine.mismatch(&other, Metric::Instructions).is_none());
         Ok(())
     }
 }

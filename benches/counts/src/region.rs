@@ -1,4 +1,4 @@
-//! The part of a work that is counted. What stands before it readies and warms up.
+//! Delimits the measured region of a workload, which excludes its setup and warm-up.
 
 use std::hint::black_box;
 
@@ -6,46 +6,46 @@ use anyhow::{Context, Result};
 
 use crate::heap;
 
-/// Names of files that are not there: a reader of a list of system calls finds the region between them.
-pub(crate) const BEGIN: &str = "/stratalog-counted-begin";
-pub(crate) const END: &str = "/stratalog-counted-end";
+/// Nonexistent paths that mark the region's boundaries in a system call trace.
+pub(crate) const BEGIN: &str = "/stratalog-counts-begin";
+pub(crate) const END: &str = "/stratalog-counts-end";
 
-/// callgrind counts inside this function alone.
-pub(crate) const SYMBOL: &str = "*stratalog_counted::region::counted*";
+/// The function in which callgrind collects events.
+pub(crate) const SYMBOL: &str = concat!("*", module_path!(), "::run_measured*");
 
-/// What the program itself can tell of a region.
+/// Counts that need no external tool.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Told {
+pub(crate) struct RegionStats {
     pub(crate) allocations: u64,
     pub(crate) faults: u64,
 }
 
-pub(crate) fn region(mut work: impl FnMut() -> Result<()>) -> Result<Told> {
+pub(crate) fn measure(mut body: impl FnMut() -> Result<()>) -> Result<RegionStats> {
     let faults_before = faults()?;
     let before = heap::allocations();
     mark(BEGIN);
-    let done = counted(&mut work);
+    let result = run_measured(&mut body);
     mark(END);
     let allocations = heap::allocations() - before;
     let faults = faults()? - faults_before;
-    done.map(|()| Told { allocations, faults })
+    result.map(|()| RegionStats { allocations, faults })
 }
 
 #[inline(never)]
-fn counted(work: &mut dyn FnMut() -> Result<()>) -> Result<()> {
-    // Looked at after the call, which is no jump then.
-    black_box(work())
+fn run_measured(body: &mut dyn FnMut() -> Result<()>) -> Result<()> {
+    // `black_box` prevents a tail call, which would remove this frame from callgrind's call stack.
+    black_box(body())
 }
 
 fn mark(name: &str) {
     let _ = black_box(std::fs::metadata(name));
 }
 
-/// Minor ones of this process.
+/// Returns the number of minor page faults of this process.
 fn faults() -> Result<u64> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
-    // The name before the last bracket may hold anything.
+    // Skip the command name, which may contain spaces and parentheses.
     let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
-    let minor = fields.split_whitespace().nth(7).context("/proc/self/stat: expected minflt")?;
+    let minor = fields.split_whitespace().nth(7).context("/proc/self/stat has no minflt field")?;
     Ok(minor.parse()?)
 }

@@ -1,145 +1,161 @@
-//! What holds whatever was recorded: bars that no new record moves.
+//! Fixed limits that apply regardless of the recorded values.
 
 use crate::run::Totals;
-use crate::work::{Count, Work};
+use crate::workload::{Metric, Workload};
 
-/// Calls that make something durable, by any name.
+/// System calls that flush data to the disk.
 const SYNCS: [&str; 5] = ["fdatasync", "fsync", "msync", "sync_file_range", "syncfs"];
-/// Calls that put something into a file. A group is written by one of them.
+/// System calls that write to a file. A group commit makes one such call.
 const WRITES: [&str; 4] = ["pwrite64", "pwritev", "pwritev2", "write"];
-/// How threads wait for one another: how often they have to is chance, and no matter of the disk.
+/// System calls for thread synchronization, whose number depends on scheduling.
 const WAITS: [&str; 3] = ["futex", "sched_yield", "restart_syscall"];
 
 pub(crate) struct Rule {
-    pub(crate) says: &'static str,
-    /// What has to be counted for it.
-    pub(crate) needs: Count,
-    /// Beginnings of names.
-    works: &'static [&'static str],
-    most: f64,
-    found: fn(&Work, &Totals) -> f64,
+    pub(crate) description: &'static str,
+    /// The metric that must be collected to evaluate this rule.
+    pub(crate) metric: Metric,
+    /// Name prefixes of the workloads that this rule applies to.
+    workloads: &'static [&'static str],
+    max: f64,
+    evaluate: fn(&Workload, &Totals) -> f64,
 }
 
 pub(crate) const RULES: &[Rule] = &[
     Rule {
-        says: "no allocation in a steady-state append",
-        needs: Count::Allocations,
-        works: &[
+        description: "allocations in steady-state appends",
+        metric: Metric::Allocations,
+        workloads: &[
             "append sync",
-            "append every",
+            "append periodic",
             "append buffered",
             "append 100 sync",
-            "append 100 every",
+            "append 100 periodic",
             "append 100 buffered",
             "submit 256 in flight",
         ],
-        most: 0.0,
-        found: |_, totals| totals.counts.get(&Count::Allocations).copied().unwrap_or(f64::INFINITY),
+        max: 0.0,
+        evaluate: |_, totals| totals.counts.get(&Metric::Allocations).copied().unwrap_or(f64::INFINITY),
     },
-    // Threads grow lists as many of them wait at once: how many is chance.
+    // Wait lists grow with the number of simultaneous waiters, which depends on scheduling.
     Rule {
-        says: "of 64 producers, at most one append in ten allocates",
-        needs: Count::Allocations,
-        works: &["64 producers"],
-        most: 0.1,
-        found: |work, totals| {
-            totals.counts.get(&Count::Allocations).map_or(f64::INFINITY, |n| n / work.times as f64)
+        description: "allocations per concurrent append",
+        metric: Metric::Allocations,
+        workloads: &["64 producers"],
+        max: 0.1,
+        evaluate: |workload, totals| {
+            totals.counts.get(&Metric::Allocations).map_or(f64::INFINITY, |n| n / workload.iterations as f64)
         },
     },
     Rule {
-        says: "at most one sync for an append that is a group of its own",
-        needs: Count::SystemCalls,
-        works: &["append sync", "append 100 sync"],
-        most: 1.0,
-        found: |work, totals| named(totals, &SYNCS) / work.times as f64,
+        description: "syncs per append",
+        metric: Metric::SystemCalls,
+        workloads: &["append sync", "append 100 sync"],
+        max: 1.0,
+        evaluate: |workload, totals| count_calls(totals, &SYNCS) / workload.iterations as f64,
     },
     Rule {
-        says: "at most one sync for a group: syncs for each write, of which a group takes one",
-        needs: Count::SystemCalls,
-        works: &["submit 256 in flight sync", "64 producers sync"],
-        most: 1.0,
-        // One more may be of a write from before the region.
-        found: |_, totals| (named(totals, &SYNCS) - 1.0).max(0.0) / named(totals, &WRITES).max(1.0),
+        description: "syncs per group commit",
+        metric: Metric::SystemCalls,
+        workloads: &["submit 256 in flight sync", "64 producers sync"],
+        max: 1.0,
+        // One sync may belong to a write from before the measured region.
+        evaluate: |_, totals| {
+            (count_calls(totals, &SYNCS) - 1.0).max(0.0) / count_calls(totals, &WRITES).max(1.0)
+        },
     },
     Rule {
-        says: "fewer syncs than records where many append at once",
-        needs: Count::SystemCalls,
-        works: &["submit 256 in flight sync", "64 producers sync"],
-        most: 0.5,
-        found: |work, totals| named(totals, &SYNCS) / (work.times * work.records) as f64,
+        description: "syncs per concurrent append",
+        metric: Metric::SystemCalls,
+        workloads: &["submit 256 in flight sync", "64 producers sync"],
+        max: 0.5,
+        evaluate: |workload, totals| {
+            count_calls(totals, &SYNCS) / (workload.iterations * workload.records) as f64
+        },
     },
     Rule {
-        says: "no system call for a record where nobody waits for a sync: calls but waits, a record",
-        needs: Count::SystemCalls,
-        works: &[
+        description: "system calls per unsynced record, excluding waits",
+        metric: Metric::SystemCalls,
+        workloads: &[
             "append buffered",
-            "append every",
+            "append periodic",
             "append 100 buffered",
-            "append 100 every",
-            "append beside 1000 idle",
+            "append 100 periodic",
+            "append with 1000 idle",
             "64 producers buffered",
             "append to ",
         ],
-        most: 0.05,
-        found: |work, totals| {
-            let all: u64 = totals.calls.values().sum();
-            (all as f64 - named(totals, &WAITS)) / (work.times * work.records) as f64
+        max: 0.05,
+        evaluate: |workload, totals| {
+            let total: u64 = totals.calls.values().sum();
+            (total as f64 - count_calls(totals, &WAITS)) / (workload.iterations * workload.records) as f64
         },
     },
 ];
 
 impl Rule {
-    pub(crate) fn is_for(&self, work: &Work) -> bool {
-        self.works.iter().any(|begin| work.name.starts_with(begin))
+    pub(crate) fn applies_to(&self, workload: &Workload) -> bool {
+        self.workloads.iter().any(|prefix| workload.name.starts_with(prefix))
     }
 
-    /// What is wrong, if anything is.
-    pub(crate) fn broken(&self, work: &Work, totals: &Totals) -> Option<String> {
-        let found = (self.found)(work, totals);
-        let Rule { says, most, .. } = self;
-        (found > *most).then(|| format!("{}: {says}: expected at most {most}, found {found:.3}", work.name))
+    /// Returns a description of the violation, if there is one.
+    pub(crate) fn check(&self, workload: &Workload, totals: &Totals) -> Option<String> {
+        let actual = (self.evaluate)(workload, totals);
+        let Rule { description, max, .. } = self;
+        (actual > *max)
+            .then(|| format!("{}: {description}: expected at most {max}, found {evaluate:.3}", workload.name))
     }
 }
 
-fn named(totals: &Totals, names: &[&str]) -> f64 {
+fn count_calls(totals: &Totals, names: &[&str]) -> f64 {
     names.iter().filter_map(|name| totals.calls.get(*name)).sum::<u64>() as f64
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::work;
+    use crate::workload;
 
     #[test]
-    fn every_rule_is_looked_at_where_its_count_is_made() {
+    fn workloads_collect_the_metrics_that_rules_need() {
         for rule in RULES {
-            for begin in rule.works {
-                let mut works = work::all().filter(|work| work.name.starts_with(begin)).peekable();
-                assert!(works.peek().is_some(), "{}: no work is named {begin}", rule.says);
-                for work in works {
-                    let counted = work.counts.iter().any(|(count, ..)| *count == rule.needs);
-                    assert!(counted, "{}: {} isn't counted for {}", rule.says, rule.needs, work.name);
+            for prefix in rule.workloads {
+                let mut workloads =
+                    workload::total().filter(|workload| workload.name.starts_with(prefix)).peekable();
+                assert!(workloads.peek().is_some(), "{}: no workload starts with {prefix}", rule.description);
+                for workload in workloads {
+                    let counted = workload.metrics.iter().any(|(metric, ..)| *metric == rule.metric);
+                    assert!(
+                        counted,
+                        "{}: {} isn't counted for {}",
+                        rule.description, rule.metric, workload.name
+                    );
                 }
             }
         }
     }
 
     #[test]
-    fn a_rule_breaks_by_what_it_forbids() {
-        let broken = |name: &str, calls: &[(&str, u64)], allocations: f64| {
-            let work = work::named(name).unwrap_or_else(|error| panic!("{error}"));
+    fn rules_detect_violations() {
+        let violations = |name: &str, calls: &[(&str, u64)], allocations: f64| {
+            let workload = workload::find(name).unwrap_or_else(|error| panic!("{error}"));
             let calls = calls.iter().map(|(name, n)| ((*name).to_owned(), *n)).collect();
-            let counts = [(Count::Allocations, allocations)].into();
+            let counts = [(Metric::Allocations, allocations)].into();
             let totals = Totals { counts, calls };
-            RULES.iter().filter(|rule| rule.is_for(work) && rule.broken(work, &totals).is_some()).count()
+            RULES
+                .iter()
+                .filter(|rule| rule.applies_to(workload) && rule.check(workload, &totals).is_some())
+                .count()
         };
-        assert_eq!(broken("append sync 256", &[("fdatasync", 1_000), ("pwrite64", 1_000)], 0.0), 0);
-        assert_eq!(broken("append sync 256", &[("fdatasync", 1_001), ("pwrite64", 1_000)], 0.0), 1);
-        assert_eq!(broken("append sync 256", &[("fdatasync", 1_000), ("pwrite64", 1_000)], 1.0), 1);
-        assert_eq!(broken("append buffered 256", &[("pwrite64", 1_000)], 0.0), 1);
-        assert_eq!(broken("append 100 buffered 256", &[("pwrite64", 30)], 0.0), 0);
-        assert_eq!(broken("64 producers sync 2048", &[("fdatasync", 70), ("pwrite64", 69)], 9.0), 0);
-        assert_eq!(broken("64 producers sync 2048", &[("fdatasync", 138), ("pwrite64", 69)], 9.0), 1);
-        assert_eq!(broken("64 producers sync 2048", &[("fdatasync", 3_200), ("pwrite64", 3_200)], 9.0), 1);
+        assert_eq!(violations("append sync 256", &[("fdatasync", 1_000), ("pwrite64", 1_000)], 0.0), 0);
+        assert_eq!(violations("append sync 256", &[("fdatasync", 1_001), ("pwrite64", 1_000)], 0.0), 1);
+        assert_eq!(violations("append sync 256", &[("fdatasync", 1_000), ("pwrite64", 1_000)], 1.0), 1);
+        assert_eq!(violations("append buffered 256", &[("pwrite64", 1_000)], 0.0), 1);
+        assert_eq!(violations("append 100 buffered 256", &[("pwrite64", 30)], 0.0), 0);
+        assert_eq!(violations("64 producers sync 2048", &[("fdatasync", 70), ("pwrite64", 69)], 9.0), 0);
+        assert_eq!(violations("64 producers sync 2048", &[("fdatasync", 138), ("pwrite64", 69)], 9.0), 1);
+        assert_eq!(
+            violations("64 producers sync 2048", &[("fdatasync", 3_200), ("pwrite64", 3_200)], 9.0),
+            1
+        );
     }
 }

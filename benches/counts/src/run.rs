@@ -1,24 +1,23 @@
-//! A work in a process of its own: as it is, under callgrind, under strace.
+//! Runs a workload in a child process: natively, under callgrind or under strace.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::place::Place;
 use crate::region::{BEGIN, END, SYMBOL};
-use crate::work::{Count, Work};
+use crate::workload::{Metric, Workload};
 
-/// What a work costs in all its repetitions, count by count.
+/// A workload's counts, summed over all iterations.
 #[derive(Debug, Default)]
 pub(crate) struct Totals {
-    pub(crate) counts: BTreeMap<Count, f64>,
+    pub(crate) counts: BTreeMap<Metric, f64>,
     /// System calls by name.
     pub(crate) calls: BTreeMap<String, u64>,
 }
 
-/// Tools beside the program, or why one is of no use here.
+/// The availability of the external tools. An error explains why a tool is unusable.
 #[derive(Debug)]
 pub(crate) struct Tools {
     pub(crate) callgrind: Result<(), String>,
@@ -27,7 +26,7 @@ pub(crate) struct Tools {
 
 impl Tools {
     pub(crate) fn find() -> Tools {
-        // A container may have strace and not let it look.
+        // Trace a real process, because containers may forbid `ptrace`.
         let strace = ["-o", "/dev/null", "true"];
         Tools {
             callgrind: probe("valgrind", &["--tool=none", "-q", "true"]),
@@ -35,10 +34,10 @@ impl Tools {
         }
     }
 
-    pub(crate) fn lack(&self, count: Count) -> Option<&str> {
-        match count {
-            Count::Instructions => self.callgrind.as_ref().err().map(String::as_str),
-            Count::SystemCalls => self.strace.as_ref().err().map(String::as_str),
+    pub(crate) fn error_for(&self, metric: Metric) -> Option<&str> {
+        match metric {
+            Metric::Instructions => self.callgrind.as_ref().err().map(String::as_str),
+            Metric::SystemCalls => self.strace.as_ref().err().map(String::as_str),
             _ => None,
         }
     }
@@ -50,64 +49,69 @@ fn probe(tool: &str, arguments: &[&str]) -> Result<(), String> {
         Err(error) => Err(format!("{tool}: {error}")),
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => {
-            let said = String::from_utf8_lossy(&output.stderr);
-            Err(format!("{tool}: {}", said.lines().next().unwrap_or("it failed without a word")))
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            Err(format!("{tool}: {}", stderr.lines().next().unwrap_or("failed without output")))
         }
     }
 }
 
-/// All that is counted of a work and that the tools here can count.
-pub(crate) fn count(work: &Work, place: &Place, tools: &Tools) -> Result<Totals> {
-    let wants = |wanted: Count| work.counts.iter().any(|(count, ..)| *count == wanted);
+/// Collects the workload's metrics, skipping those whose tool is unavailable.
+pub(crate) fn collect(workload: &Workload, root: &Path, tools: &Tools) -> Result<Totals> {
+    let collects = |target: Metric| workload.metrics.iter().any(|(metric, ..)| *metric == target);
     let mut totals = Totals::default();
-    if work.counts.iter().any(|(count, ..)| !matches!(count, Count::Instructions | Count::SystemCalls)) {
-        totals.counts = alone(work, place)?;
+    if workload
+        .metrics
+        .iter()
+        .any(|(metric, ..)| !matches!(metric, Metric::Instructions | Metric::SystemCalls))
+    {
+        totals.counts = run_native(workload, root)?;
     }
-    let files = place.fresh()?;
-    if wants(Count::Instructions) && tools.callgrind.is_ok() {
-        let instructions = callgrind(work, place, &files.path().join("callgrind"))?;
-        totals.counts.insert(Count::Instructions, instructions as f64);
+    let output_dir = tempfile::tempdir_in(root)?;
+    if collects(Metric::Instructions) && tools.callgrind.is_ok() {
+        let instructions = callgrind(workload, root, &output_dir.path().join("callgrind"))?;
+        totals.counts.insert(Metric::Instructions, instructions as f64);
     }
-    if wants(Count::SystemCalls) && tools.strace.is_ok() {
-        totals.calls = strace(work, place, &files.path().join("strace"))?;
-        totals.counts.insert(Count::SystemCalls, totals.calls.values().sum::<u64>() as f64);
+    if collects(Metric::SystemCalls) && tools.strace.is_ok() {
+        totals.calls = strace(workload, root, &output_dir.path().join("strace"))?;
+        totals.counts.insert(Metric::SystemCalls, totals.calls.values().sum::<u64>() as f64);
     }
     Ok(totals)
 }
 
-fn alone(work: &Work, place: &Place) -> Result<BTreeMap<Count, f64>> {
-    let said = run(Command::new(program()?), work, place)?;
+fn run_native(workload: &Workload, root: &Path) -> Result<BTreeMap<Metric, f64>> {
+    let stdout = run(Command::new(std::env::current_exe()?), workload, root)?;
     let parse = |line: &str| {
         let (name, total) = line.split_once('\t')?;
-        Some((Count::from_name(name)?, total.parse().ok()?))
+        Some((Metric::from_name(name)?, total.parse().ok()?))
     };
-    said.lines()
-        .map(|line| parse(line).with_context(|| format!("expected a count and its total, found {line}")))
+    stdout
+        .lines()
+        .map(|line| parse(line).with_context(|| format!("malformed workload output: {line}")))
         .collect()
 }
 
-/// Instructions in the region; `into` has them by function.
-pub(crate) fn callgrind(work: &Work, place: &Place, into: &Path) -> Result<u64> {
+/// Returns the instructions executed in the measured region and writes a profile to `output`.
+pub(crate) fn callgrind(workload: &Workload, root: &Path, output: &Path) -> Result<u64> {
     let mut command = Command::new("valgrind");
     command.args(["--tool=callgrind", "-q"]).arg(format!("--toggle-collect={SYMBOL}"));
-    command.arg(format!("--callgrind-out-file={}", into.display())).arg(program()?);
-    run(command, work, place)?;
-    let found = std::fs::read_to_string(into).with_context(|| into.display().to_string())?;
-    let totals = found.lines().find_map(|line| line.strip_prefix("totals: "));
-    let totals: u64 = totals.context("callgrind: expected a line of totals")?.trim().parse()?;
-    ensure!(totals > 0, "callgrind: expected instructions in {SYMBOL}, found none; is it still there?");
+    command.arg(format!("--callgrind-out-file={}", output.display())).arg(std::env::current_exe()?);
+    run(command, workload, root)?;
+    let contents = std::fs::read_to_string(output).with_context(|| output.display().to_string())?;
+    let totals = contents.lines().find_map(|line| line.strip_prefix("totals: "));
+    let totals: u64 = totals.context("the callgrind profile has no totals")?.trim().parse()?;
+    ensure!(totals > 0, "callgrind counted no instructions in {SYMBOL}; was it renamed or stripped?");
     Ok(totals)
 }
 
-fn strace(work: &Work, place: &Place, into: &Path) -> Result<BTreeMap<String, u64>> {
+fn strace(workload: &Workload, root: &Path, output: &Path) -> Result<BTreeMap<String, u64>> {
     let mut command = Command::new("strace");
-    command.args(["-f", "-qq", "-s", "64", "-o"]).arg(into).arg(program()?);
-    run(command, work, place)?;
-    let found = std::fs::read(into).with_context(|| into.display().to_string())?;
-    calls(&String::from_utf8_lossy(&found))
+    command.args(["-f", "-qq", "-s", "64", "-o"]).arg(output).arg(std::env::current_exe()?);
+    run(command, workload, root)?;
+    let contents = std::fs::read(output).with_context(|| output.display().to_string())?;
+    calls(&String::from_utf8_lossy(&contents))
 }
 
-/// Calls begun between the marks.
+/// Counts, by name, the system calls that start between the region's markers.
 fn calls(trace: &str) -> Result<BTreeMap<String, u64>> {
     let quoted = |name: &str| format!("\"{name}\"");
     let (begin, end) = (quoted(BEGIN), quoted(END));
@@ -117,10 +121,10 @@ fn calls(trace: &str) -> Result<BTreeMap<String, u64>> {
         if line.contains(&begin) {
             inside = true;
         } else if line.contains(&end) {
-            ensure!(inside, "strace: expected the begin of the region before its end");
+            ensure!(inside, "the trace has no begin marker");
             return Ok(calls);
         } else if inside
-            // A number of a thread, then the call; or what became of one that is listed already.
+            // Match `<thread> <name>(`, which excludes resumed calls and exit notices.
             && let Some((_, call)) = line.split_once(' ')
             && let Some((name, _)) = call.trim_start().split_once('(')
             && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
@@ -128,20 +132,16 @@ fn calls(trace: &str) -> Result<BTreeMap<String, u64>> {
             *calls.entry(name.to_owned()).or_default() += 1;
         }
     }
-    bail!("strace: expected the begin and the end of the region, found one of them at most")
+    bail!("the trace has no end marker")
 }
 
-fn program() -> Result<PathBuf> {
-    Ok(std::env::current_exe()?)
-}
-
-/// Runs a work in a fresh directory; what it said.
-fn run(mut command: Command, work: &Work, place: &Place) -> Result<String> {
-    let directory = place.fresh()?;
-    command.arg("work").arg(work.name).arg("--in").arg(directory.path());
+/// Runs a workload in a new directory and returns its standard output.
+fn run(mut command: Command, workload: &Workload, root: &Path) -> Result<String> {
+    let directory = tempfile::tempdir_in(root)?;
+    command.arg("workload").arg(workload.name).arg("--in").arg(directory.path());
     let output = command.stdin(Stdio::null()).output().with_context(|| format!("{command:?}"))?;
     if !output.status.success() {
-        bail!("{}: {}\n{}", work.name, output.status, String::from_utf8_lossy(&output.stderr));
+        bail!("{}: {}\n{}", workload.name, output.status, String::from_utf8_lossy(&output.stderr));
     }
     Ok(String::from_utf8(output.stdout)?)
 }
@@ -151,16 +151,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_calls_begun_between_the_marks_count() {
+    fn counts_only_calls_between_markers() {
         let trace = "7 write(1, \"\", 0) = 0\n\
-             7 statx(AT_FDCWD, \"/stratalog-counted-begin\", 0) = -1 ENOENT (No such file)\n\
+             7 statx(AT_FDCWD, \"/stratalog-counts-begin\", 0) = -1 ENOENT (No such file)\n\
              7 pwrite64(3, \"ab\", 2, 0) = 2\n\
              8 futex(0x1, FUTEX_WAIT <unfinished ...>\n\
              7 fdatasync(3) = 0\n\
              8 <... futex resumed>) = 0\n\
              7 pwrite64(3, \"(\", 1, 2) = 1\n\
              7 +++ exited with 0 +++\n\
-             7 statx(AT_FDCWD, \"/stratalog-counted-end\", 0) = -1 ENOENT (No such file)\n\
+             7 statx(AT_FDCWD, \"/stratalog-counts-end\", 0) = -1 ENOENT (No such file)\n\
              7 fdatasync(3) = 0\n";
         let expected = [("fdatasync", 1), ("futex", 1), ("pwrite64", 2)];
         let expected: BTreeMap<String, u64> = expected.map(|(name, n)| (name.to_owned(), n)).into();

@@ -1,153 +1,160 @@
-//! The table: each count beside the recorded one.
+//! Compares the current counts with the recorded ones and prints them as a table.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Result, bail};
 
-use crate::place::Place;
-use crate::recorded::{Key, Machine, Recorded, has_grown, has_shrunk, shown};
+use crate::recorded::{Key, Machine, Recorded, format_count, is_improvement, is_regression};
 use crate::rules::RULES;
 use crate::run::{self, Tools, Totals};
-use crate::work::{Bar, Count, Work};
+use crate::workload::{Check, Metric, Workload};
 
-/// How the file of recorded values is written again.
-const RECORD_COMMAND: &str = "cargo run --release -p stratalog-counted -- --record";
+const RECORD_COMMAND: &str = "cargo run --release -p stratalog-counts -- --record";
 
-/// True if all was counted, nothing has grown and no rule is broken. With `record` the file is written again instead.
-pub(crate) fn run(works: &[&Work], place: &Place, tools: &Tools, file: &Path, record: bool) -> Result<bool> {
-    let machine = Machine::here(place);
-    let lacking: Vec<&str> = Count::ALL.into_iter().filter_map(|count| tools.lack(count)).collect();
-    if record && !lacking.is_empty() {
-        bail!("to record, expected all tools, found {}", lacking.join("; "));
+/// Returns whether all checks passed. With `record`, rewrites `file` instead of comparing with it.
+pub(crate) fn run(
+    workloads: &[&Workload],
+    root: &Path,
+    tools: &Tools,
+    file: &Path,
+    record: bool,
+) -> Result<bool> {
+    let machine = Machine::detect(root)?;
+    println!("Directory: {} ({}, Linux {})", root.display(), machine.file_system, machine.kernel);
+    let tool_errors: Vec<&str> =
+        Metric::ALL.into_iter().filter_map(|metric| tools.error_for(metric)).collect();
+    if record && !tool_errors.is_empty() {
+        bail!("recording requires valgrind and strace: {}", tool_errors.join("; "));
     }
     let mut table = Table {
         machine,
-        recorded: None,
+        recorded: if record { None } else { Some(Recorded::read(file)?) },
         rows: Vec::new(),
-        grown: Vec::new(),
-        broken: Vec::new(),
-        shrunk: 0,
-        apart: BTreeSet::new(),
+        regressions: Vec::new(),
+        violations: Vec::new(),
+        improvements: 0,
+        skipped: BTreeSet::new(),
     };
-    if !record {
-        table.recorded = Some(Recorded::read(file)?);
-    }
     println!(
         "{:<30} {:<18} {:<9} {:>10} {:>10} {:>8}",
-        "work", "count", "of one", "found", "recorded", "change"
+        "workload", "metric", "per", "actual", "recorded", "change"
     );
-    for work in works {
-        let totals = run::count(work, place, tools)?;
-        table.add(work, &totals);
-        let rules = RULES.iter().filter(|rule| rule.is_for(work) && tools.lack(rule.needs).is_none());
-        table.broken.extend(rules.filter_map(|rule| rule.broken(work, &totals)));
+    for workload in workloads {
+        let totals = run::collect(workload, root, tools)?;
+        table.add(workload, &totals);
+        let rules =
+            RULES.iter().filter(|rule| rule.applies_to(workload) && tools.error_for(rule.metric).is_none());
+        table.violations.extend(rules.filter_map(|rule| rule.check(workload, &totals)));
     }
-    for lacking in &lacking {
-        println!("\n!!! NOT COUNTED: expected a tool that works, found {lacking}; install it and try again");
+    for error in &tool_errors {
+        println!("\n!!! NOT COUNTED: {error}; install the tool and allow it to trace processes");
     }
-    for apart in &table.apart {
-        println!("\n!!! NOT COMPARED: {apart}");
+    for reason in &table.skipped {
+        println!("\n!!! NOT COMPARED: {reason}");
     }
-    if !table.broken.is_empty() {
-        println!("\n{} times a rule is broken, which no new record changes:", table.broken.len());
-        table.broken.iter().for_each(|broken| println!("    {broken}"));
+    if !table.violations.is_empty() {
+        println!("\nViolations of fixed limits:\n    {}", table.violations.join("\n    "));
     }
     if record {
-        if !table.broken.is_empty() {
-            bail!("nothing is recorded while a rule is broken");
+        if !table.violations.is_empty() {
+            bail!("cannot record counts that violate a fixed limit");
         }
         Recorded::write(file, &table.machine, &table.rows)?;
         println!("\nrecorded in {}", file.display());
         return Ok(true);
     }
-    if table.shrunk > 0 {
+    if table.improvements > 0 {
         println!(
-            "\n{} shrank by over a tenth: write the file again with\n    {RECORD_COMMAND}",
-            table.shrunk
+            "\n{} counts improved by more than 10%. Record them with:\n    {RECORD_COMMAND}",
+            table.improvements
         );
     }
-    if !table.grown.is_empty() {
-        println!("\n{} grew by over a tenth, or are new:", table.grown.len());
-        table.grown.iter().for_each(|grown| println!("    {grown}"));
-        println!("see where instructions go with --profile WORK; if it is as it must be, record it with");
+    if !table.regressions.is_empty() {
+        println!("\nCounts that are new or grew by more than 10%:\n    {}", table.regressions.join("\n    "));
+        println!("Investigate with --profile WORKLOAD. If the change is intended, record it with:");
         println!("    {RECORD_COMMAND}");
     }
-    Ok(table.grown.is_empty() && table.broken.is_empty() && lacking.is_empty())
+    Ok(table.regressions.is_empty() && table.violations.is_empty() && tool_errors.is_empty())
 }
 
 struct Table {
     machine: Machine,
     recorded: Option<Recorded>,
     rows: Vec<(Key, f64)>,
-    /// What was recorded and what was found.
-    grown: Vec<String>,
-    /// Rules.
-    broken: Vec<String>,
-    shrunk: usize,
-    /// Why counts were not compared.
-    apart: BTreeSet<String>,
+    regressions: Vec<String>,
+    violations: Vec<String>,
+    improvements: usize,
+    /// The reasons why some counts could not be compared.
+    skipped: BTreeSet<String>,
 }
 
 impl Table {
-    fn add(&mut self, work: &Work, totals: &Totals) {
-        for (count, per, bar) in work.counts {
-            let Some(total) = totals.counts.get(count) else { continue };
-            let found = work.share(*total, per);
-            let key = (work.name.to_owned(), *count, (*per).to_owned());
-            let note = match count {
-                Count::SystemCalls => names(work, per, totals),
+    fn add(&mut self, workload: &Workload, totals: &Totals) {
+        for (metric, unit, check) in workload.metrics {
+            let Some(total) = totals.counts.get(metric) else { continue };
+            let actual = workload.normalize(*total, unit);
+            let key = (workload.name.to_owned(), *metric, (*unit).to_owned());
+            let note = match metric {
+                Metric::SystemCalls => top_calls(workload, unit, totals),
                 _ => String::new(),
             };
-            let (recorded, verdict) = self.compare(&key, found, *bar);
+            let (recorded, status) = self.compare(&key, actual, *check);
             let change = recorded
                 .filter(|recorded| *recorded > 0.0)
-                .map_or(String::new(), |recorded| format!("{:+.1} %", (found / recorded - 1.0) * 100.0));
+                .map_or(String::new(), |recorded| format!("{:+.1} %", (actual / recorded - 1.0) * 100.0));
             let line = format!(
-                "{:<30} {count:<18} {per:<9} {:>10} {:>10} {change:>8}  {verdict}{note}",
-                work.name,
-                shown(found),
-                recorded.map_or(String::new(), shown),
+                "{:<30} {metric:<18} {unit:<9} {:>10} {:>10} {change:>8}  {status}{note}",
+                workload.name,
+                format_count(actual),
+                recorded.map_or(String::new(), format_count),
             );
             println!("{}", line.trim_end());
-            if *bar == Bar::Held {
-                self.rows.push((key, found));
+            if *check == Check::Enforced {
+                self.rows.push((key, actual));
             }
         }
     }
 
-    /// The recorded value, and what is to be said.
-    fn compare(&mut self, key: &Key, found: f64, bar: Bar) -> (Option<f64>, &'static str) {
-        let Some(recorded) = self.recorded.as_ref().filter(|_| bar == Bar::Held) else { return (None, "") };
-        if let Some(apart) = self.machine.differs(&recorded.machine, key.1) {
-            self.apart.insert(format!("{}: {apart}", key.1));
+    /// Returns the recorded value and a status label.
+    fn compare(&mut self, key: &Key, actual: f64, check: Check) -> (Option<f64>, &'static str) {
+        let Some(recorded) = self.recorded.as_ref().filter(|_| check == Check::Enforced) else {
+            return (None, "");
+        };
+        if let Some(reason) = self.machine.mismatch(&recorded.machine, key.1) {
+            self.skipped.insert(format!("{}: {reason}", key.1));
             return (None, "");
         }
         let Some(recorded) = recorded.values.get(key).copied() else {
-            self.grown.push(format!("{}: expected a recorded value, found none", named(key)));
+            self.regressions.push(format!("{}: no recorded value", describe(key)));
             return (None, "NEW ");
         };
-        if has_grown(found, recorded) {
-            self.grown.push(format!("{}: recorded {}, found {}", named(key), shown(recorded), shown(found)));
-            (Some(recorded), "GREW ")
-        } else if has_shrunk(found, recorded) {
-            self.shrunk += 1;
-            (Some(recorded), "less ")
+        if is_regression(actual, recorded) {
+            self.regressions.push(format!(
+                "{}: recorded {}, found {}",
+                describe(key),
+                format_count(recorded),
+                format_count(actual)
+            ));
+            (Some(recorded), "REGRESSED ")
+        } else if is_improvement(actual, recorded) {
+            self.improvements += 1;
+            (Some(recorded), "improved ")
         } else {
             (Some(recorded), "")
         }
     }
 }
 
-fn named((work, count, per): &Key) -> String {
-    format!("{work}, {count} for each {per}")
+fn describe((workload, metric, unit): &Key) -> String {
+    format!("{workload}, {metric} per {unit}")
 }
 
-/// The calls that are made most.
-fn names(work: &Work, per: &str, totals: &Totals) -> String {
+/// Lists the most frequent system calls.
+fn top_calls(workload: &Workload, unit: &str, totals: &Totals) -> String {
     let mut calls: Vec<(&String, f64)> =
-        totals.calls.iter().map(|(name, calls)| (name, work.share(*calls as f64, per))).collect();
+        totals.calls.iter().map(|(name, calls)| (name, workload.normalize(*calls as f64, unit))).collect();
     calls.sort_by(|a, b| b.1.total_cmp(&a.1));
-    let named = calls.iter().filter(|(_, calls)| *calls >= 0.005).take(4);
-    named.map(|(name, calls)| format!("{calls:.2} {name}")).collect::<Vec<_>>().join(", ")
+    let top = calls.iter().filter(|(_, calls)| *calls >= 0.005).take(4);
+    top.map(|(name, calls)| format!("{calls:.2} {name}")).collect::<Vec<_>>().join(", ")
 }

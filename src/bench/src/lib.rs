@@ -1,1 +1,24 @@
-//! The benchmark harness behind `stratalog bench` and `benches/compare`.
+//! The benchmark harness behind `stratalog bench` and `stratalog-compare`.
+//!
+//! A [`Runner`] measures a [`Workload`] on several [engines](engine::Engine) in interleaved rounds, so
+//! that drift in disk speed affects all of them alike. A [`Report`] reduces the resulting [`Sample`]s to
+//! medians and ratios, and renders them as text, HTML or SVG.
+
+pub mod baseline;
+mod dataset;
+mod diagnosis;
+pub mod engine;
+pub mod group_commit;
+pub mod log;
+mod machine;
+mod measurement;
+mod render;
+mod report;
+mod runner;
+mod workload;
+
+pub use dataset::Dataset;
+pub use machine::Machine;
+pub use report::{Metric, Report, Sample, read_csv, write_csv};
+pub use runner::{Runner, Settings};
+pub use workload::{CrashFn, Workload};

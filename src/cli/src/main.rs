@@ -7,7 +7,6 @@ mod collection;
 mod commands;
 mod error;
 mod formatting;
-mod latency_histogram;
 mod log_directory;
 mod output;
 mod parse;

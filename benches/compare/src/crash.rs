@@ -1,0 +1,35 @@
+//! Produces the files of a crashed engine for the recovery workload.
+
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use rustix::process::{Signal, getpid, kill_process};
+use stratalog_bench::Dataset;
+use stratalog_bench::engine::{Config, EngineInfo};
+
+/// Runs [`fill_and_crash`] in a child process.
+pub(crate) fn run_child(info: &EngineInfo, dir: &Path, config: Config) -> Result<()> {
+    let status = Command::new(std::env::current_exe()?)
+        .args(["fill-and-crash", info.name])
+        .arg(dir)
+        .args([config.record_bytes.to_string(), config.capacity_bytes.to_string()])
+        .status()?;
+    ensure!(status.signal() == Some(Signal::KILL.as_raw()), "failed to fill the engine: {status}");
+    Ok(())
+}
+
+/// Appends `total_bytes` of durable records, then kills this process with the engine still open.
+pub(crate) fn fill_and_crash(
+    info: &EngineInfo,
+    dir: &Path,
+    record_bytes: usize,
+    total_bytes: u64,
+) -> Result<()> {
+    let config =
+        Config { durable: true, record_bytes, producers: 1, capacity_bytes: total_bytes, retain_all: true };
+    let engine = (info.open)(dir, config)?;
+    Dataset::new(record_bytes).fill(&*engine, total_bytes as usize / record_bytes)?;
+    Ok(kill_process(getpid(), Signal::KILL)?)
+}

@@ -1,0 +1,43 @@
+//! Adapters for other storage engines, each configured as its documentation recommends for a log.
+//!
+//! Compression is disabled everywhere because the records are random.
+
+mod fjall;
+mod okaywal;
+mod open_wal;
+mod raft_engine;
+mod redb;
+#[cfg(rocksdb)]
+mod rocksdb;
+mod sqlite;
+
+use anyhow::{Context, Result};
+use stratalog_bench::engine::EngineInfo;
+use stratalog_bench::{Workload, baseline, log};
+
+/// All engines in report order.
+pub(crate) const ALL: &[EngineInfo] = &[
+    log::STRATALOG,
+    log::RECYCLING,
+    okaywal::INFO,
+    raft_engine::INFO,
+    open_wal::INFO,
+    fjall::INFO,
+    redb::INFO,
+    sqlite::INFO,
+    #[cfg(rocksdb)]
+    rocksdb::INFO,
+    baseline::OVERWRITE,
+    baseline::NEW_BLOCKS,
+    baseline::MEMORY,
+];
+
+pub(crate) fn find(name: &str) -> Result<EngineInfo> {
+    let engine = ALL.iter().find(|engine| engine.name == name);
+    engine.copied().with_context(|| format!("unknown engine {name:?}; see --list"))
+}
+
+/// Returns whether an engine whose appends always wait for a sync can run `workload`.
+fn allows_blocking_sync(workload: Workload) -> bool {
+    !workload.is_buffered() && !matches!(workload, Workload::Pipelined)
+}

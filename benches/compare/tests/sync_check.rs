@@ -1,0 +1,24 @@
+//! End-to-end tests of the sync check. They require `strace`.
+
+use std::io;
+use std::process::{Command, Output};
+
+fn check_sync(engine: &str, durability: &str) -> io::Result<Output> {
+    Command::new(env!("CARGO_BIN_EXE_stratalog-compare"))
+        .args(["check-sync", engine, env!("CARGO_TARGET_TMPDIR"), durability])
+        .output()
+}
+
+#[test]
+fn durable_log_passes() {
+    let output = check_sync("stratalog", "durable").unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn engine_that_never_syncs_fails() {
+    let output = check_sync("baseline", "buffered").unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success());
+    assert!(stderr.contains("100 of 100 appends returned without a sync"), "{stderr}");
+}

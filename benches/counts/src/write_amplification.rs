@@ -1,0 +1,232 @@
+//! Write amplification over many segments.
+//!
+//! Device writes come from the kernel's per-device statistics. Other processes affect them, so they are
+//! informational. `/proc/self/io` is unsuitable because it counts a whole large folio when one byte
+//! becomes dirty, although ext4 writes back only the dirty blocks.
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use anyhow::Result;
+use stratalog::storage::{Access, DirectoryEntry, DiskStorage, Mapping, Storage, StorageFile, StorageLock};
+use stratalog::{Durability, SeqId};
+
+use crate::append::options;
+use crate::payload::{batch, stream};
+use crate::region::measure;
+use crate::workload::{BYTE, COMMIT, Check, Metric, Outcome, Params, Workload};
+
+const METRICS: &[(Metric, &str, Check)] = &[
+    (Metric::StorageBytes, BYTE, Check::Enforced),
+    (Metric::DeviceBytes, BYTE, Check::Informational),
+    (Metric::Syncs, COMMIT, Check::Enforced),
+];
+
+pub(crate) const WORKLOADS: &[Workload] = &[
+    Workload {
+        name: "storage writes 100 sync 2048",
+        iterations: 500,
+        metrics: METRICS,
+        records: 100,
+        run: without_purge,
+    },
+    Workload {
+        name: "storage writes with purge",
+        iterations: 500,
+        metrics: METRICS,
+        records: 100,
+        run: with_purge,
+    },
+    Workload {
+        name: "storage writes sync 2048",
+        iterations: 2_000,
+        metrics: METRICS,
+        records: 1,
+        run: without_purge,
+    },
+];
+
+const RECORD_BYTES: usize = 2048;
+
+fn without_purge(params: &Params<'_>) -> Result<Outcome> {
+    count_writes(params, false)
+}
+
+fn with_purge(params: &Params<'_>) -> Result<Outcome> {
+    count_writes(params, true)
+}
+
+/// With `purge`, only the most recent few segments are retained.
+fn count_writes(params: &Params<'_>, purge: bool) -> Result<Outcome> {
+    let counters = Arc::new(Counters::default());
+    let storage =
+        CountingStorage { inner: DiskStorage::create(params.directory)?, counters: counters.clone() };
+    let log = options(Durability::Sync)
+        .segment_bytes(4 << 20)
+        .checkpoint_bytes(8 << 20)
+        .open_storage(Arc::new(storage))?;
+    let batch = batch(params.records, RECORD_BYTES);
+    let bytes = params.records * RECORD_BYTES as u64;
+    let retained_records = (12 << 20) / RECORD_BYTES as u64;
+    let mut since_maintenance = 0;
+    let mut run = |iterations: u64| -> Result<()> {
+        for _ in 0..iterations {
+            let appended = log.append(stream(0), &batch)?;
+            since_maintenance += bytes;
+            if since_maintenance >= 1 << 20 {
+                since_maintenance = 0;
+                log.run_maintenance()?;
+                let purge_point = SeqId(appended.first_seq_id.0.saturating_sub(retained_records));
+                if purge && purge_point > SeqId(0) {
+                    log.purge(stream(0), purge_point)?;
+                }
+            }
+        }
+        Ok(())
+    };
+    run(params.iterations.max((16 << 20) / bytes))?;
+    let (before, disk_before) = (counters.snapshot(), disk_count_writes(params.directory));
+    measure(|| run(params.iterations))?;
+    let ((storage_bytes, syncs), disk) = (counters.snapshot(), disk_count_writes(params.directory));
+    let appended = (params.iterations * bytes) as f64;
+    let mut totals = vec![
+        (Metric::StorageBytes, (storage_bytes - before.0) as f64 / appended),
+        (Metric::Syncs, (syncs - before.1) as f64),
+    ];
+    let written = disk.zip(disk_before).map(|(after, before)| (after - before) as f64 / appended);
+    totals.extend(written.map(|written| (Metric::DeviceBytes, written)));
+    Ok(Outcome { totals })
+}
+
+/// Returns the bytes written since boot to the directory's block device, if it has exactly one.
+fn device_bytes_written(directory: &Path) -> Option<u64> {
+    let device = std::fs::metadata(directory).ok()?.dev();
+    let major = (device >> 8) & 0xfff | (device >> 32) & !0xfff;
+    let minor = device & 0xff | (device >> 12) & !0xff;
+    let stat = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
+    let sectors: u64 = stat.split_whitespace().nth(6)?.parse().ok()?;
+    Some(sectors * 512)
+}
+
+#[derive(Debug, Default)]
+struct Counters {
+    bytes: AtomicU64,
+    syncs: AtomicU64,
+}
+
+impl Counters {
+    fn snapshot(&self) -> (u64, u64) {
+        (self.bytes.load(Ordering::Relaxed), self.syncs.load(Ordering::Relaxed))
+    }
+
+    fn record_sync(&self) {
+        self.syncs.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn record_write(&self, bytes: u64) {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+/// Disk storage that counts writes and syncs.
+#[derive(Debug)]
+struct CountingStorage {
+    inner: DiskStorage,
+    counters: Arc<Counters>,
+}
+
+impl CountingStorage {
+    fn file(&self, inner: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
+        Arc::new(CountingFile { inner, counters: Arc::clone(&self.counters) })
+    }
+}
+
+impl Storage for CountingStorage {
+    fn name(&self) -> String {
+        self.inner.name()
+    }
+
+    fn lock(&self) -> stratalog::Result<Box<dyn StorageLock>> {
+        self.inner.lock()
+    }
+
+    fn list(&self) -> io::Result<Vec<DirectoryEntry>> {
+        self.inner.list()
+    }
+
+    /// Preallocation writes no data, so it is not counted.
+    fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn StorageFile>> {
+        self.inner.create(name, len).map(|file| self.file(file))
+    }
+
+    fn open(&self, name: &str, access: Access) -> io::Result<Arc<dyn StorageFile>> {
+        self.inner.open(name, access).map(|file| self.file(file))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.inner.rename(from, to)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.inner.remove(name)
+    }
+
+    fn sync_directory(&self) -> io::Result<()> {
+        self.counters.record_sync();
+        self.inner.sync_directory()
+    }
+
+    fn unix_micros(&self) -> i64 {
+        self.inner.unix_micros()
+    }
+
+    fn random(&self) -> u64 {
+        self.inner.random()
+    }
+}
+
+#[derive(Debug)]
+struct CountingFile {
+    inner: Arc<dyn StorageFile>,
+    counters: Arc<Counters>,
+}
+
+impl StorageFile for CountingFile {
+    fn size(&self) -> io::Result<u64> {
+        self.inner.size()
+    }
+
+    fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        self.inner.read_at(buffer, position)
+    }
+
+    fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
+        self.counters.record_write(bytes.len() as u64);
+        self.inner.write_at(bytes, position)
+    }
+
+    fn store_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
+        self.counters.record_write(bytes.len() as u64);
+        self.inner.store_at(bytes, position)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.inner.set_len(len)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.counters.record_sync();
+        self.inner.sync()
+    }
+
+    fn wants_zeros(&self) -> bool {
+        self.inner.wants_zeros()
+    }
+
+    fn map(&self, len: u64) -> io::Result<Option<Mapping>> {
+        self.inner.map(len)
+    }
+}

@@ -1,0 +1,75 @@
+//! Append throughput by durability, concurrency, batch size and stream count.
+
+use std::cell::LazyCell;
+use std::sync::Barrier;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use criterion::{Criterion, Throughput};
+use stratalog::{Batch, Durability, Log, Options};
+
+use crate::fixture::{DURABILITIES, TempLog, batch, scaled, stream};
+
+/// `(producers, records per batch, record bytes)`, varying one parameter at a time.
+const CASES: [(u64, u64, usize); 8] = [
+    (1, 1, 256),
+    (1, 1, 2048),
+    (1, 1, 6656),
+    (4, 1, 2048),
+    (16, 1, 2048),
+    (64, 1, 2048),
+    (1, 100, 2048),
+    (1, 1000, 2048),
+];
+
+pub(crate) fn benches(c: &mut Criterion) {
+    let mut group = c.benchmark_group("append");
+    let periodic = ("sync_every", Durability::SyncEvery(Duration::from_millis(200)));
+    for (name, durability) in DURABILITIES.into_iter().chain([periodic]) {
+        let options = Options::new().durability(durability);
+        for (producers, records, bytes) in CASES {
+            let log = LazyCell::new(|| TempLog::warm(&options));
+            let batch = batch(records, bytes);
+            group.throughput(Throughput::Elements(producers * records));
+            group.bench_function(format!("{name}/producers={producers}/{records}x{bytes}B"), |b| {
+                let log = &*log;
+                b.iter_custom(|iterations| {
+                    let elapsed = append_concurrently(log, producers, iterations, &batch);
+                    // Purge between samples to bound disk use.
+                    for producer in 0..producers {
+                        log.purge(stream(producer), log.committed()).unwrap();
+                    }
+                    elapsed
+                });
+            });
+        }
+        group.throughput(Throughput::Elements(1));
+        for streams in [1_000, 1_000_000] {
+            let (batch, count) = (batch(1, 256), scaled(streams, 10));
+            let log = LazyCell::new(|| TempLog::with_size(64, &batch, count).reopen(&options));
+            let mut rng = fastrand::Rng::with_seed(1);
+            group.bench_function(format!("{name}/streams={streams}"), |b| {
+                let log = &*log;
+                b.iter(|| log.append(stream(rng.u64(..count)), &batch).unwrap());
+            });
+        }
+    }
+}
+
+/// Times `iterations` appends by each of `producers` threads, each to its own stream.
+pub(crate) fn append_concurrently(log: &Log, producers: u64, iterations: u64, batch: &Batch) -> Duration {
+    let barrier = Barrier::new(producers as usize);
+    let produce = |producer| {
+        barrier.wait();
+        let start = Instant::now();
+        for _ in 0..iterations {
+            log.append(stream(producer), batch).unwrap();
+        }
+        (start, Instant::now())
+    };
+    let (starts, ends): (Vec<_>, Vec<_>) = thread::scope(|scope| {
+        let threads: Vec<_> = (0..producers).map(|producer| scope.spawn(move || produce(producer))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).unzip()
+    });
+    ends.into_iter().max().unwrap() - starts.into_iter().min().unwrap()
+}

@@ -1,0 +1,157 @@
+//! Delivery latency and throughput, and the overhead of subscriptions for producers.
+
+use std::cell::LazyCell;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use criterion::{Criterion, SamplingMode, Throughput};
+use stratalog::{Delivery, Hub, HubOptions, Log, Options, SeqId, Start, SubscribeOptions};
+
+use crate::append::append_concurrently;
+use crate::fixture::{DURABILITIES, TempLog, batch, buffered, iter_timed, scaled, stream, time};
+
+const SUBSCRIBERS: [u64; 4] = [1, 10, 100, 1_000];
+const RECORD_BYTES: usize = 512;
+
+pub(crate) fn benches(c: &mut Criterion) {
+    latency(c);
+    throughput(c);
+    producer_overhead(c);
+    subscribe_to_empty_stream(c);
+}
+
+fn new_hub(log: &Log) -> Hub {
+    Hub::new(log.clone(), HubOptions::new()).unwrap()
+}
+
+/// Adds `subscribers` subscriptions. The returned channel yields the current time whenever all of them
+/// have received another `records` records.
+fn subscribe(hub: &Hub, subscribers: u64, after: SeqId, records: u64) -> mpsc::Receiver<Instant> {
+    let (tx, rx) = mpsc::channel();
+    let delivered = Arc::new(AtomicU64::new(0));
+    for _ in 0..subscribers {
+        let (tx, delivered) = (tx.clone(), Arc::clone(&delivered));
+        hub.subscribe(stream(0), SubscribeOptions::new().start(Start::After(after)), move |batch| {
+            let count = batch.len() as u64;
+            if (delivered.fetch_add(count, Ordering::Relaxed) + count).is_multiple_of(subscribers * records) {
+                tx.send(Instant::now())?;
+            }
+            Ok(())
+        })
+        .unwrap();
+    }
+    rx
+}
+
+/// Measures the time from the return of an append until its delivery to the last subscriber.
+fn latency(c: &mut Criterion) {
+    let mut group = c.benchmark_group("delivery_latency");
+    let batch = batch(1, RECORD_BYTES);
+    for (name, durability) in DURABILITIES {
+        let log = LazyCell::new(|| TempLog::warm(&Options::new().durability(durability)));
+        for subscribers in SUBSCRIBERS {
+            group.bench_function(format!("{name}/subscribers={subscribers}"), |b| {
+                let hub = new_hub(&log);
+                let rx = subscribe(&hub, subscribers, log.committed(), 1);
+                let deliver = || {
+                    hub.append(stream(0), &batch).unwrap();
+                    let acknowledged = Instant::now();
+                    rx.recv().unwrap().saturating_duration_since(acknowledged)
+                };
+                // The first delivery includes starting the workers.
+                deliver();
+                iter_timed(b, deliver);
+                hub.close();
+            });
+        }
+    }
+}
+
+fn throughput(c: &mut Criterion) {
+    let mut group = c.benchmark_group("delivery_throughput");
+    group.sampling_mode(SamplingMode::Flat).sample_size(10);
+    let batch = batch(100, RECORD_BYTES);
+    for subscribers in SUBSCRIBERS {
+        let records = scaled((1_000_000 / subscribers).min(100_000), 100);
+        let log = LazyCell::new(|| TempLog::warm(&buffered()));
+        let append = || log.fill(&batch, records / batch.len() as u64, 1);
+        group.throughput(Throughput::Elements(records * subscribers));
+        for (name, live) in [("backfill", false), ("live", true)] {
+            group.bench_function(format!("{name}/subscribers={subscribers}"), |b| {
+                append();
+                iter_timed(b, || {
+                    let hub = new_hub(&log);
+                    let after = SeqId(log.committed().0 - if live { 0 } else { records });
+                    let start = Instant::now();
+                    let rx = subscribe(&hub, subscribers, after, records);
+                    if live {
+                        append();
+                    }
+                    let elapsed = rx.recv().unwrap() - start;
+                    hub.close();
+                    elapsed
+                });
+            });
+        }
+    }
+}
+
+fn producer_overhead(c: &mut Criterion) {
+    const PRODUCERS: u64 = 4;
+    let mut group = c.benchmark_group("subscription_overhead");
+    let batch = batch(1, RECORD_BYTES);
+    let default = SubscribeOptions::new();
+    let inline = SubscribeOptions::new().delivery(Delivery::Inline);
+    group.throughput(Throughput::Elements(PRODUCERS));
+    for (name, durability) in DURABILITIES {
+        for (case, streams, options, delay_ms) in [
+            ("none", 0..0, &default, 0),
+            ("fast", 0..PRODUCERS, &default, 0),
+            ("slow", 0..PRODUCERS, &default, 100),
+            ("idle", 1_000..2_000, &default, 0),
+            ("idle_inline", 1_000..2_000, &inline, 0),
+        ] {
+            let log = LazyCell::new(|| TempLog::warm(&Options::new().durability(durability)));
+            group.bench_function(format!("{name}/{case}"), |b| {
+                let hub = new_hub(&log);
+                for index in streams.clone() {
+                    hub.subscribe(stream(index), options.clone(), move |_| {
+                        std::thread::sleep(Duration::from_millis(delay_ms));
+                        Ok(())
+                    })
+                    .unwrap();
+                }
+                b.iter_custom(|iterations| append_concurrently(&log, PRODUCERS, iterations, &batch));
+                hub.close();
+            });
+        }
+    }
+    group.throughput(Throughput::Elements(1));
+    for subscribers in [0, 1, 10, 100] {
+        let log = LazyCell::new(|| TempLog::warm(&buffered()));
+        group.bench_function(format!("inline/subscribers={subscribers}"), |b| {
+            let hub = new_hub(&log);
+            for _ in 0..subscribers {
+                hub.subscribe(stream(0), inline.clone(), |_| Ok(())).unwrap();
+            }
+            b.iter(|| hub.append(stream(0), &batch).unwrap());
+            hub.close();
+        });
+    }
+}
+
+/// The cost of subscribing should not depend on the records in other streams.
+fn subscribe_to_empty_stream(c: &mut Criterion) {
+    let log = LazyCell::new(|| TempLog::with_size(64, &batch(1_000, 64), 1));
+    c.bench_function("subscribe_to_empty_stream", |b| {
+        let hub = new_hub(&log);
+        let mut index = 0;
+        iter_timed(b, || {
+            index += 1;
+            let options = SubscribeOptions::new().start(Start::After(SeqId(0)));
+            time(|| hub.subscribe(stream(index), options, |_| Ok(())).unwrap())
+        });
+        hub.close();
+    });
+}

@@ -1,0 +1,139 @@
+//! Opening, recovering, forking and purging a log, and the effect of purges on appends.
+
+use std::cell::LazyCell;
+use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use criterion::{Criterion, SamplingMode};
+use stratalog::{LogOffset, Options, Retention, SeqId};
+use tempfile::TempDir;
+
+use crate::fixture::{TempLog, batch, buffered, iter_timed, log_sizes, scaled, stream, temp_dir, time};
+
+const SEGMENT_BYTES: u64 = 4 << 20;
+
+pub(crate) fn benches(c: &mut Criterion) {
+    open(c);
+    fork(c);
+    purge(c);
+    purge_overhead(c);
+}
+
+fn open(c: &mut Criterion) {
+    let mut group = c.benchmark_group("open");
+    group.sampling_mode(SamplingMode::Flat).sample_size(10);
+    for mib in log_sizes() {
+        for streams in [100, 1_000_000] {
+            let log = LazyCell::new(|| {
+                let log = TempLog::with_size(mib, &batch(1, 256), scaled(streams, 10));
+                log.close().unwrap();
+                log
+            });
+            group.bench_function(format!("clean/{mib}MiB/streams={streams}"), |b| {
+                iter_timed(b, || time_open(log.dir.path(), log.committed()));
+            });
+        }
+        for bytes in [256, 2048] {
+            let log = LazyCell::new(|| {
+                // A process that crashes under load has had no idle period in which to sync.
+                let options = buffered().idle_sync_delay(Duration::from_secs(3_600));
+                let batch = batch(1, bytes);
+                let log = TempLog::with_size(mib, &batch, 100).reopen(&options);
+                // Leave 30 MiB after the checkpoint for recovery to scan.
+                log.fill(&batch, scaled(30 << 20, 64 << 10) / batch.frame_bytes() as u64, 100);
+                // Let background work finish before the files are copied.
+                thread::sleep(Duration::from_millis(scaled(500, 10)));
+                log
+            });
+            group.bench_function(format!("crashed/{mib}MiB/{bytes}B"), |b| {
+                iter_timed(b, || time_open(crash_image(log.dir.path()).path(), log.committed()));
+            });
+        }
+    }
+}
+
+fn time_open(dir: &Path, expected: SeqId) -> Duration {
+    let start = Instant::now();
+    let log = buffered().open(dir).unwrap();
+    let elapsed = start.elapsed();
+    assert_eq!(log.committed(), expected);
+    log.close().unwrap();
+    elapsed
+}
+
+/// Copies the files of an open log, as a crash would leave them.
+fn crash_image(dir: &Path) -> TempDir {
+    // Recovery writes only to the segments after the checkpoint, so older ones can be hard links.
+    const COPIED_SEGMENTS: usize = 5;
+    let image = temp_dir();
+    let mut names: Vec<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    names.sort_unstable();
+    let segments = names.iter().filter(|name| name.to_string_lossy().ends_with(".segment"));
+    let old_segments: Vec<_> = segments.rev().skip(COPIED_SEGMENTS).collect();
+    for name in &names {
+        let (from, to) = (dir.join(name), image.path().join(name));
+        if old_segments.contains(&name) {
+            fs::hard_link(from, to).unwrap();
+        } else if let Err(error) = fs::copy(from, to) {
+            // The log may rename a temporary file at any time.
+            assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
+        }
+    }
+    image
+}
+
+fn fork(c: &mut Criterion) {
+    let log = LazyCell::new(|| TempLog::with_size(200, &batch(10, 200), 1).reopen(&Options::new()));
+    let mut index = 0;
+    c.bench_function("fork", |b| {
+        let log = &*log;
+        b.iter(|| {
+            index += 1;
+            log.fork(stream(0), stream(index), LogOffset(1)).unwrap()
+        });
+    });
+}
+
+fn purge(c: &mut Criterion) {
+    let mut group = c.benchmark_group("purge");
+    group.sampling_mode(SamplingMode::Flat).sample_size(10);
+    let batch = batch(100, 2048);
+    let log = LazyCell::new(|| TempLog::warm(&buffered().segment_bytes(SEGMENT_BYTES)));
+    for segments in [1, 10] {
+        group.bench_function(format!("segments={segments}"), |b| {
+            iter_timed(b, || {
+                log.fill(&batch, scaled(segments * SEGMENT_BYTES, 0) / batch.frame_bytes() as u64 + 1, 1);
+                time(|| log.purge(stream(0), log.committed()).unwrap())
+            });
+        });
+    }
+}
+
+/// Measures durable appends while another thread or a retention limit removes old segments.
+fn purge_overhead(c: &mut Criterion) {
+    let mut group = c.benchmark_group("purge_overhead");
+    let batch = batch(10, 2048);
+    for (name, purging, max_bytes) in
+        [("none", false, None), ("explicit", true, None), ("retention", false, Some(8 * SEGMENT_BYTES))]
+    {
+        let retention = Retention::new().max_log_bytes(max_bytes);
+        let options = Options::new().segment_bytes(SEGMENT_BYTES).retention_past_cursors(retention);
+        let log = LazyCell::new(|| TempLog::warm(&options));
+        group.bench_function(name, |b| {
+            let log = &*log;
+            thread::scope(|scope| {
+                let (_stop_tx, stop_rx) = mpsc::channel::<()>();
+                scope.spawn(move || {
+                    while purging
+                        && stop_rx.recv_timeout(Duration::from_millis(20)) == Err(RecvTimeoutError::Timeout)
+                    {
+                        log.purge(stream(0), log.committed()).unwrap();
+                    }
+                });
+                b.iter(|| log.append(stream(0), &batch).unwrap());
+            });
+        });
+    }
+}

@@ -1,0 +1,95 @@
+//! Sequential, single-stream and random reads from the page cache.
+
+use std::cell::LazyCell;
+use std::hint::black_box;
+
+use criterion::{Criterion, Throughput};
+use stratalog::{LogOffset, ReadMode, Reader, SeqId};
+
+use crate::fixture::{RECORD_SIZES, TempLog, batch, buffered, log_sizes, scaled, stream};
+
+pub(crate) fn benches(c: &mut Criterion) {
+    sequential(c);
+    single_stream(c);
+    random(c);
+}
+
+fn drain(reader: Reader, expected: u64) {
+    let mut count = 0;
+    for record in reader {
+        black_box(record.unwrap());
+        count += 1;
+    }
+    assert_eq!(count, expected);
+}
+
+fn sequential(c: &mut Criterion) {
+    let mut group = c.benchmark_group("sequential_read");
+    for (name, mode) in [("mapped", ReadMode::Mapped), ("positioned", ReadMode::Positioned)] {
+        for (records, bytes) in RECORD_SIZES.into_iter().flat_map(|bytes| [(1, bytes), (100, bytes)]) {
+            let batches = scaled((64 << 20) / (records * bytes as u64), 1);
+            let log = LazyCell::new(|| {
+                let log = TempLog::new(&buffered());
+                log.fill(&batch(records, bytes), batches, 16);
+                log.reopen(&buffered().read_mode(mode))
+            });
+            group.throughput(Throughput::Elements(batches * records));
+            group.bench_function(format!("{name}/{records}x{bytes}B"), |b| {
+                let log = &*log;
+                b.iter(|| drain(log.reader(..).unwrap(), batches * records));
+            });
+        }
+    }
+}
+
+/// Reads one stream, and a fork of it, whose records are interleaved with those of other streams.
+fn single_stream(c: &mut Criterion) {
+    const RECORDS: u64 = 100;
+    let mut group = c.benchmark_group("stream_read");
+    for streams in [1, scaled(10_000, 10)] {
+        let (source, fork) = (stream(streams / 2), stream(streams));
+        let log = LazyCell::new(|| {
+            let log = TempLog::new(&buffered());
+            log.fill(&batch(1, 256), streams * RECORDS, streams);
+            log.fork(source, fork, LogOffset(1)).unwrap();
+            log.checkpoint().unwrap();
+            log
+        });
+        group.throughput(Throughput::Elements(RECORDS));
+        for (name, stream) in [("source", source), ("fork", fork)] {
+            group.bench_function(format!("{name}/streams={streams}"), |b| {
+                let log = &*log;
+                b.iter(|| drain(log.stream_reader(stream, ..).unwrap(), RECORDS));
+            });
+        }
+        group.throughput(Throughput::Elements(1));
+        group.bench_function(format!("seek/streams={streams}"), |b| {
+            let log = &*log;
+            b.iter(|| log.stream_reader(source, LogOffset(RECORDS / 2)..).unwrap().next().unwrap().unwrap());
+        });
+    }
+}
+
+fn random(c: &mut Criterion) {
+    const STREAMS: u64 = 100;
+    let mut group = c.benchmark_group("random_read");
+    let mut rng = fastrand::Rng::with_seed(1);
+    for (mib, bytes) in log_sizes().flat_map(|mib| RECORD_SIZES.map(|bytes| (mib, bytes))) {
+        let log = LazyCell::new(|| TempLog::with_size(mib, &batch(1, bytes), STREAMS));
+        group.bench_function(format!("seq_id/{mib}MiB/{bytes}B"), |b| {
+            let records = log.committed().0;
+            b.iter(|| log.record(SeqId(rng.u64(1..=records))).unwrap().unwrap());
+        });
+        group.bench_function(format!("log_offset/{mib}MiB/{bytes}B"), |b| {
+            let records = log.committed().0 / STREAMS;
+            b.iter(|| {
+                log.record_at(stream(rng.u64(..STREAMS)), LogOffset(rng.u64(1..=records))).unwrap().unwrap()
+            });
+        });
+        group.bench_function(format!("timestamp/{mib}MiB/{bytes}B"), |b| {
+            let [first, last] =
+                [SeqId(1), log.committed()].map(|seq_id| log.record(seq_id).unwrap().unwrap().unix_micros);
+            b.iter(|| log.first_seq_id_since(rng.i64(first..=last)).unwrap());
+        });
+    }
+}

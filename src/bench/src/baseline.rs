@@ -1,0 +1,184 @@
+//! Baselines: the minimum I/O and checksum work that each workload requires.
+//!
+//! A baseline has no file format, index or recovery, so it shows what the disk, kernel and CPU allow.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::{Context, Result, bail, ensure};
+use memmap2::MmapMut;
+use parking_lot::Mutex;
+use rustix::fs::{FallocateFlags, fallocate};
+
+use crate::Workload;
+use crate::engine::{Config, Engine, EngineInfo, IoStats, Lookup, OpenFn, Producer, Visitor};
+use crate::group_commit::GroupCommit;
+
+const CHECKSUM_BYTES: usize = size_of::<u32>();
+/// Durable overwrites wrap around at this size, which bounds the time spent zero-filling.
+const MAX_RING_BYTES: u64 = 256 << 20;
+/// Large writes give the page cache large folios, which makes later overwrites cheaper.
+const ZERO_FILL_BYTES: usize = 1 << 20;
+
+/// Overwrites a zero-filled file, which is the best case for the file system.
+pub const OVERWRITE: EngineInfo = baseline(
+    "baseline",
+    |workload| !matches!(workload, Workload::Open | Workload::Recovery(_)),
+    |dir, config| open(dir, config, true),
+);
+
+/// Writes to preallocated blocks that were never written before, as a growing log does.
+pub const NEW_BLOCKS: EngineInfo =
+    baseline("baseline-new-blocks", Workload::is_append, |dir, config| open(dir, config, false));
+
+/// Checksums records and copies them to resident memory, which isolates the CPU cost of an append.
+pub const MEMORY: EngineInfo = baseline("memory-copy", Workload::is_buffered, |_, config| {
+    let mut map = MmapMut::map_anon(buffered_capacity(config) as usize)?;
+    map.fill(1);
+    Ok(Box::new(Buffered::new(None, map, config)))
+});
+
+const fn baseline(name: &'static str, supports: fn(Workload) -> bool, open: OpenFn) -> EngineInfo {
+    EngineInfo { name, is_baseline: true, warm_up_bytes: 1 << 20, supports, open }
+}
+
+fn buffered_capacity(config: Config) -> u64 {
+    config.capacity_bytes.div_ceil(config.record_bytes as u64) * (CHECKSUM_BYTES + config.record_bytes) as u64
+}
+
+fn open(dir: &Path, config: Config, zero_fill: bool) -> Result<Box<dyn Engine>> {
+    let capacity = match (config.durable, zero_fill) {
+        (true, true) => config.capacity_bytes.min(MAX_RING_BYTES),
+        (true, false) => config.capacity_bytes,
+        (false, _) => buffered_capacity(config),
+    };
+    let file = File::create_new(dir.join("data"))?;
+    if zero_fill {
+        let zeros = vec![0; ZERO_FILL_BYTES];
+        for position in (0..capacity).step_by(ZERO_FILL_BYTES) {
+            file.write_all_at(&zeros, position)?;
+        }
+    } else {
+        fallocate(&file, FallocateFlags::empty(), 0, capacity)?;
+    }
+    file.sync_all()?;
+    if config.durable {
+        let ring = RingFile { file, capacity, position: 0, stats: IoStats::default() };
+        return Ok(Box::new(Durable(GroupCommit::new(ring, |ring, group| ring.commit(&group.bytes)))));
+    }
+    #[allow(unsafe_code)]
+    // SAFETY: The file is private to this run and is never truncated. It is only written under the
+    // mutex that guards the mapping, while no slice of the mapping is borrowed.
+    let map = unsafe { MmapMut::map_mut(&file)? };
+    Ok(Box::new(Buffered::new(Some(file), map, config)))
+}
+
+/// Commits the records of all waiting producers with one `pwrite` and one `fdatasync`.
+struct Durable(GroupCommit<RingFile>);
+
+impl Engine for Durable {
+    fn producer(&self, _id: usize) -> Result<Producer<'_>> {
+        Ok(Box::new(|records| self.0.append(records)))
+    }
+
+    fn scan(&mut self, _visit: Visitor<'_>) -> Result<()> {
+        bail!("the durable baseline is write-only")
+    }
+
+    fn io_stats(&self) -> IoStats {
+        self.0.writer().stats
+    }
+}
+
+struct RingFile {
+    file: File,
+    capacity: u64,
+    position: u64,
+    stats: IoStats,
+}
+
+impl RingFile {
+    fn commit(&mut self, bytes: &[u8]) -> Result<()> {
+        if self.position + bytes.len() as u64 > self.capacity {
+            self.position = 0;
+        }
+        let write_start = Instant::now();
+        self.file.write_all_at(bytes, self.position)?;
+        let sync_start = Instant::now();
+        self.file.sync_data()?;
+        self.stats.sync_time += sync_start.elapsed();
+        self.stats.write_time += sync_start - write_start;
+        self.stats.syncs += 1;
+        self.position += bytes.len() as u64;
+        Ok(())
+    }
+}
+
+/// Stores fixed-size entries, each a CRC-32 followed by a record, without syncing.
+///
+/// Single records are copied into a memory map and batches are written with one `pwrite`, since that
+/// is the faster method in each case. Supports one producer at a time.
+struct Buffered {
+    file: Option<File>,
+    entry_bytes: usize,
+    /// The mapping and the number of bytes in use.
+    data: Mutex<(MmapMut, usize)>,
+}
+
+impl Buffered {
+    fn new(file: Option<File>, map: MmapMut, config: Config) -> Self {
+        Self { file, entry_bytes: CHECKSUM_BYTES + config.record_bytes, data: Mutex::new((map, 0)) }
+    }
+}
+
+impl Engine for Buffered {
+    fn producer(&self, _id: usize) -> Result<Producer<'_>> {
+        let mut data = self.data.lock();
+        let mut buffer = Vec::new();
+        Ok(Box::new(move |records| {
+            let (map, len) = &mut *data;
+            let end = *len + records.len() * self.entry_bytes;
+            ensure!(end <= map.len(), "the baseline's file is full");
+            match &self.file {
+                Some(file) if records.len() > 1 => {
+                    buffer.resize(end - *len, 0);
+                    encode(records, &mut buffer);
+                    file.write_all_at(&buffer, *len as u64)?;
+                }
+                _ => encode(records, &mut map[*len..end]),
+            }
+            *len = end;
+            Ok(())
+        }))
+    }
+
+    fn scan(&mut self, visit: Visitor<'_>) -> Result<()> {
+        let (map, len) = self.data.get_mut();
+        map[..*len].chunks_exact(self.entry_bytes).try_for_each(|entry| decode(entry).map(&mut *visit))
+    }
+
+    fn lookup(&self) -> Result<Lookup<'_>> {
+        let data = self.data.lock();
+        Ok(Box::new(move |index, visit| {
+            let start = index as usize * self.entry_bytes;
+            decode(data.0.get(start..start + self.entry_bytes).context("record not found")?).map(visit)
+        }))
+    }
+}
+
+fn encode(records: &[&[u8]], mut output: &mut [u8]) {
+    for record in records {
+        let (entry, rest) = output.split_at_mut(CHECKSUM_BYTES + record.len());
+        entry[..CHECKSUM_BYTES].copy_from_slice(&crc32fast::hash(record).to_ne_bytes());
+        entry[CHECKSUM_BYTES..].copy_from_slice(record);
+        output = rest;
+    }
+}
+
+fn decode(entry: &[u8]) -> Result<&[u8]> {
+    let (checksum, record) = entry.split_at(CHECKSUM_BYTES);
+    ensure!(crc32fast::hash(record).to_ne_bytes() == checksum, "checksum mismatch");
+    Ok(record)
+}

@@ -1,0 +1,101 @@
+//! The interface between the harness and a storage engine.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use stratalog::Log;
+
+use crate::Workload;
+
+/// Describes an engine and how to open it.
+#[derive(Debug, Clone, Copy)]
+pub struct EngineInfo {
+    /// The name used in reports, directory names and command-line arguments.
+    pub name: &'static str,
+    /// Whether this is a [baseline](crate::baseline). Baselines cannot be reopened.
+    pub is_baseline: bool,
+    /// Number of bytes to append before the engine reaches its steady state.
+    pub warm_up_bytes: u64,
+    /// Returns whether the engine can run a workload.
+    pub supports: fn(Workload) -> bool,
+    /// Opens or creates the engine in an existing directory.
+    pub open: OpenFn,
+}
+
+/// The type of [`EngineInfo::open`].
+pub type OpenFn = fn(&Path, Config) -> Result<Box<dyn Engine>>;
+
+impl EngineInfo {
+    /// Describes an engine that needs 8 MiB of warm-up and supports all blocking workloads.
+    pub const fn new(name: &'static str, open: OpenFn) -> Self {
+        let supports = |workload| !matches!(workload, Workload::Pipelined);
+        Self { name, is_baseline: false, warm_up_bytes: 8 << 20, supports, open }
+    }
+}
+
+/// The parameters that an engine is opened with.
+#[derive(Debug, Clone, Copy)]
+pub struct Config {
+    /// Whether acknowledged appends must survive a power failure, rather than only a process crash.
+    pub durable: bool,
+    /// Size of every record in bytes.
+    pub record_bytes: usize,
+    /// Number of threads that append concurrently.
+    pub producers: usize,
+    /// Upper bound on the payload bytes that will be appended.
+    pub capacity_bytes: u64,
+    /// Whether every record must stay readable, which rules out recycling files.
+    pub retain_all: bool,
+}
+
+/// Appends one batch and blocks until it is acknowledged.
+pub type Producer<'a> = Box<dyn FnMut(&[&[u8]]) -> Result<()> + 'a>;
+
+/// Receives the payload of each record that is read.
+pub type Visitor<'a> = &'a mut dyn FnMut(&[u8]);
+
+/// Reads the record with the given zero-based index. The records must come from a single producer.
+pub type Lookup<'a> = Box<dyn FnMut(u64, Visitor<'_>) -> Result<()> + 'a>;
+
+/// An open log or database. Fallible methods pass on the underlying engine's errors.
+pub trait Engine: Sync {
+    /// Creates a producer for the calling thread. Concurrent producers have distinct IDs.
+    fn producer(&self, id: usize) -> Result<Producer<'_>>;
+
+    /// Reads all retained records, verifying their checksums if the engine can.
+    fn scan(&mut self, visit: Visitor<'_>) -> Result<()>;
+
+    /// Prepares for random reads.
+    fn lookup(&self) -> Result<Lookup<'_>> {
+        bail!("this engine does not support random reads")
+    }
+
+    /// Returns whether [`scan`](Self::scan) may omit old records because their files were recycled.
+    fn discards_records(&self) -> bool {
+        false
+    }
+
+    /// Returns the I/O statistics since the engine was opened.
+    fn io_stats(&self) -> IoStats {
+        IoStats::default()
+    }
+
+    /// Returns the underlying log if this is stratalog, the only engine with non-blocking appends.
+    fn as_log(&self) -> Option<&Log> {
+        None
+    }
+
+    /// Shuts the engine down cleanly.
+    fn close(self: Box<Self>) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// Cumulative I/O statistics. Values that an engine does not track are zero.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct IoStats {
+    pub(crate) syncs: u64,
+    pub(crate) write_time: Duration,
+    pub(crate) sync_time: Duration,
+}

@@ -1,0 +1,99 @@
+//! Describes the machine and file system that a benchmark runs on.
+
+use std::path::Path;
+use std::{fmt, fs};
+
+use serde::Serialize;
+
+/// The `statfs` magic numbers of tmpfs, ramfs and hugetlbfs, from `linux/magic.h`.
+const MEMORY_FILE_SYSTEMS: [u32; 3] = [0x0102_1994, 0x8584_58f6, 0x9584_58f6];
+const UNKNOWN: &str = "unknown";
+
+/// The environment of a run. `Display` gives a two-line summary.
+#[derive(Debug, Clone, Serialize)]
+pub struct Machine {
+    measured_at: String,
+    directory: String,
+    file_system: String,
+    device: String,
+    /// Whether the file system is backed by memory, where syncs do nothing.
+    pub in_memory: bool,
+    kernel: String,
+    cpu: String,
+    pub(crate) cores: usize,
+    pub(crate) load_average: Option<f64>,
+}
+
+impl Machine {
+    /// Inspects this machine and the file system that contains `dir`.
+    pub fn detect(dir: &Path) -> Self {
+        let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
+        let [mountinfo, cpuinfo, loadavg] = ["/proc/self/mountinfo", "/proc/cpuinfo", "/proc/loadavg"]
+            .map(|path| fs::read_to_string(path).unwrap_or_default());
+        let (file_system, device) = find_mount(&dir, &mountinfo).unwrap_or((UNKNOWN, UNKNOWN));
+        let cpu = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
+        Self {
+            measured_at: format!("{:.0}", jiff::Timestamp::now()),
+            directory: dir.display().to_string(),
+            file_system: file_system.to_owned(),
+            device: unescape(device),
+            in_memory: rustix::fs::statfs(&dir)
+                .is_ok_and(|stat| MEMORY_FILE_SYSTEMS.contains(&(stat.f_type as u32))),
+            kernel: format!("Linux {}", rustix::system::uname().release().to_string_lossy()),
+            cpu: cpu.map_or(std::env::consts::ARCH, |(_, name)| name.trim()).to_owned(),
+            cores: std::thread::available_parallelism().map_or(1, usize::from),
+            load_average: loadavg.split(' ').next().and_then(|load| load.parse().ok()),
+        }
+    }
+}
+
+impl fmt::Display for Machine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "Directory: {} ({} on {})", self.directory, self.file_system, self.device)?;
+        write!(f, "Machine:   {} x {}, {}, {}", self.cores, self.cpu, self.kernel, self.measured_at)
+    }
+}
+
+/// Returns the file system type and device of the mount that contains `dir`. See
+/// `proc_pid_mountinfo(5)` for the format.
+fn find_mount<'a>(dir: &Path, mountinfo: &'a str) -> Option<(&'a str, &'a str)> {
+    let mounts = mountinfo.lines().filter_map(|line| {
+        let mount_point = unescape(line.split(' ').nth(4)?);
+        let mut fields = line.split_once(" - ")?.1.split(' ');
+        dir.starts_with(&mount_point).then_some((mount_point.len(), (fields.next()?, fields.next()?)))
+    });
+    // On a tie, `max_by_key` returns the last mount, which is the visible one.
+    mounts.max_by_key(|(len, _)| *len).map(|(_, mount)| mount)
+}
+
+fn unescape(field: &str) -> String {
+    field.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd;
+
+    use super::*;
+
+    #[test]
+    fn finds_innermost_visible_mount() {
+        let mountinfo = "22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n\
+            23 22 0:5 / /data rw - tmpfs tmpfs rw\n\
+            24 22 8:2 / /data rw master:1 shared:7 - xfs /dev/sdb rw\n\
+            25 22 8:3 / /my\\040disk rw - btrfs /dev/sdc rw\n\
+            malformed line\n";
+        let device = |dir| find_mount(Path::new(dir), mountinfo).unwrap().1;
+        assert_eq!(device("/home"), "/dev/sda1");
+        assert_eq!(device("/data/logs"), "/dev/sdb");
+        assert_eq!(device("/data2"), "/dev/sda1");
+        assert_eq!(device("/my disk/a"), "/dev/sdc");
+        assert_eq!(find_mount(Path::new("/"), ""), None);
+    }
+
+    #[test]
+    fn detects_memory_file_system() {
+        let file = rustix::fs::memfd_create("bench", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
+        assert!(Machine::detect(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref()).in_memory);
+    }
+}

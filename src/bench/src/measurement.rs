@@ -1,0 +1,240 @@
+//! The timed loops: one measurement of one workload on one engine.
+
+use std::collections::VecDeque;
+use std::hint::black_box;
+use std::ops::Range;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use hdrhistogram::Histogram;
+use parking_lot::RwLock;
+use rustix::time::{ClockId, clock_gettime};
+use stratalog::{Batch, Log, PendingAppend};
+
+use crate::engine::{Engine, IoStats};
+use crate::workload::MAX_IN_FLIGHT;
+use crate::{Dataset, Metric, log};
+
+/// The result of a timed loop.
+pub(crate) struct Measurement {
+    start: Instant,
+    start_cpu_seconds: f64,
+    elapsed: Duration,
+    busy_cores: f64,
+    /// Number of records appended or read, or number of opens.
+    count: usize,
+    latency_nanos: Histogram<u64>,
+    io: IoStats,
+    /// The dataset indexes that each producer appended.
+    pub(crate) appended: Vec<Range<usize>>,
+}
+
+impl Measurement {
+    fn start() -> Result<Self> {
+        Ok(Self {
+            latency_nanos: Histogram::new(2)?,
+            start_cpu_seconds: cpu_seconds(),
+            start: Instant::now(),
+            elapsed: Duration::ZERO,
+            busy_cores: 0.0,
+            count: 0,
+            io: IoStats::default(),
+            appended: Vec::new(),
+        })
+    }
+
+    fn record_latency(&mut self, latency: Duration) -> Result<()> {
+        Ok(self.latency_nanos.record(latency.as_nanos() as u64)?)
+    }
+
+    fn finish(mut self) -> Self {
+        self.elapsed = self.start.elapsed();
+        self.busy_cores = (cpu_seconds() - self.start_cpu_seconds) / self.elapsed.as_secs_f64();
+        self
+    }
+
+    pub(crate) fn metrics(&self) -> Vec<(Metric, f64)> {
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let mut metrics = vec![
+            (Metric::Rate, self.count as f64 / self.elapsed.as_secs_f64()),
+            (Metric::CpuFraction, self.busy_cores / cores as f64),
+        ];
+        if !self.latency_nanos.is_empty() {
+            let micros = |quantile| self.latency_nanos.value_at_quantile(quantile) as f64 / 1e3;
+            metrics.extend(Metric::LATENCIES.map(|(metric, _, quantile)| (metric, micros(quantile))));
+        }
+        let IoStats { syncs, write_time, sync_time } = self.io;
+        if syncs > 0 {
+            metrics.push((Metric::RecordsPerSync, self.count as f64 / syncs as f64));
+        }
+        if !sync_time.is_zero() {
+            metrics.push((Metric::WriteFraction, write_time.div_duration_f64(self.elapsed)));
+            metrics.push((Metric::SyncFraction, sync_time.div_duration_f64(self.elapsed)));
+            metrics.push((Metric::SyncMicros, sync_time.as_secs_f64() * 1e6 / syncs as f64));
+        }
+        metrics
+    }
+
+    pub(crate) fn set_io_stats(&mut self, before: IoStats, after: IoStats) {
+        self.io = IoStats {
+            syncs: after.syncs - before.syncs,
+            write_time: after.write_time - before.write_time,
+            sync_time: after.sync_time - before.sync_time,
+        };
+    }
+}
+
+/// Returns the CPU time used by all threads of this process.
+fn cpu_seconds() -> f64 {
+    let time = clock_gettime(ClockId::ProcessCPUTime);
+    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
+}
+
+/// Repeats an operation, at least once, until a time limit or a record limit is reached.
+#[derive(Clone, Copy)]
+pub(crate) struct TimedLoop<'a> {
+    pub(crate) data: &'a Dataset,
+    pub(crate) duration: Duration,
+    pub(crate) max_records: usize,
+    pub(crate) sampling_interval: usize,
+    pub(crate) is_cancelled: &'a (dyn Fn() -> bool + Sync),
+}
+
+impl TimedLoop<'_> {
+    fn is_finished(&self, measurement: &Measurement, now: Instant) -> Result<bool> {
+        ensure!(!(self.is_cancelled)(), "the benchmark was interrupted");
+        Ok(measurement.count >= self.max_records || now - measurement.start >= self.duration)
+    }
+
+    /// Runs `operation`, which handles `records` records per call.
+    fn run(&self, records: usize, mut operation: impl FnMut() -> Result<()>) -> Result<Measurement> {
+        let mut measurement = Measurement::start()?;
+        loop {
+            (1..self.sampling_interval).try_for_each(|_| operation())?;
+            let start = Instant::now();
+            operation()?;
+            let end = Instant::now();
+            measurement.record_latency(end - start)?;
+            measurement.count += records * self.sampling_interval;
+            if self.is_finished(&measurement, end)? {
+                return Ok(measurement.finish());
+            }
+        }
+    }
+
+    /// Measures blocking appends, with one thread per producer.
+    pub(crate) fn append(
+        &self,
+        engine: &dyn Engine,
+        producers: usize,
+        batch_records: usize,
+    ) -> Result<Measurement> {
+        // Unlike a barrier, a lock also releases the waiting threads if a later one fails to spawn.
+        let start_gate = RwLock::new(());
+        let produce = |id: usize| {
+            let mut append = engine.producer(id)?;
+            let mut batch = Vec::with_capacity(batch_records);
+            // A prime stride makes each producer start at a different record.
+            let mut indexes = id * 7_919..id * 7_919;
+            drop(start_gate.read());
+            let timed_loop = TimedLoop { max_records: self.max_records / producers, ..*self };
+            let measurement = timed_loop.run(batch_records, || {
+                batch.clear();
+                batch.extend((indexes.end..).take(batch_records).map(|index| self.data.record(index)));
+                indexes.end += batch_records;
+                append(&batch)
+            })?;
+            anyhow::Ok((measurement, indexes))
+        };
+        thread::scope(|scope| {
+            let guard = start_gate.write();
+            let threads: Vec<_> = (0..producers)
+                .map(|id| thread::Builder::new().spawn_scoped(scope, move || produce(id)))
+                .collect::<Result<_, _>>()
+                .context("failed to start a producer thread")?;
+            let mut total = Measurement::start()?;
+            drop(guard);
+            let results: Vec<_> = threads.into_iter().map(|thread| thread.join()).collect();
+            total = total.finish();
+            for result in results {
+                let (measurement, indexes) = result.map_err(|_| anyhow!("a producer panicked"))??;
+                total.count += measurement.count;
+                total.latency_nanos.add(measurement.latency_nanos)?;
+                total.appended.push(indexes);
+            }
+            Ok(total)
+        })
+    }
+
+    /// Measures non-blocking appends. Latency runs from submission until the result is collected.
+    pub(crate) fn append_pipelined(&self, log: &Log) -> Result<Measurement> {
+        let mut in_flight: VecDeque<(PendingAppend, Instant)> = VecDeque::with_capacity(MAX_IN_FLIGHT);
+        let mut batch = Batch::new();
+        let mut measurement = Measurement::start()?;
+        let mut draining = false;
+        loop {
+            while !draining && in_flight.len() < MAX_IN_FLIGHT {
+                batch.clear();
+                batch.push(self.data.record(measurement.count));
+                let now = Instant::now();
+                in_flight.push_back((log.submit(log::stream(0), &batch)?, now));
+                measurement.count += 1;
+                draining = self.is_finished(&measurement, now)?;
+            }
+            let Some((pending, start)) = in_flight.pop_front() else { break };
+            pending.wait()?;
+            measurement.record_latency(start.elapsed())?;
+        }
+        measurement.appended.push(0..measurement.count);
+        Ok(measurement.finish())
+    }
+
+    pub(crate) fn sequential_read(&self, engine: &mut dyn Engine, records: usize) -> Result<Measurement> {
+        let mut measurement = self.run(records, || {
+            let mut count = 0;
+            engine.scan(&mut |record| {
+                black_box(record.first().copied());
+                count += 1;
+            })?;
+            ensure!(count == records, "expected {records} records, found {count}");
+            Ok(())
+        })?;
+        // The duration of a whole scan is not comparable with the other workloads' latencies.
+        measurement.latency_nanos.reset();
+        Ok(measurement)
+    }
+
+    pub(crate) fn random_read(&self, engine: &dyn Engine, records: usize, seed: u64) -> Result<Measurement> {
+        let mut lookup = engine.lookup()?;
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let expected = self.data.record_bytes;
+        self.run(1, || {
+            let mut len = 0;
+            lookup(rng.u64(..records as u64), &mut |record| {
+                black_box(record.first().copied());
+                len = record.len();
+            })?;
+            ensure!(len == expected, "expected a record of {expected} bytes, found {len}");
+            Ok(())
+        })
+    }
+
+    /// Measures `open`, excluding the time needed to close the engine again.
+    pub(crate) fn open(&self, open: &dyn Fn() -> Result<Box<dyn Engine>>) -> Result<Measurement> {
+        let mut measurement = Measurement::start()?;
+        let mut elapsed = Duration::ZERO;
+        loop {
+            let start = Instant::now();
+            let engine = open()?;
+            let latency = start.elapsed();
+            engine.close()?;
+            elapsed += latency;
+            measurement.record_latency(latency)?;
+            measurement.count += 1;
+            if self.is_finished(&measurement, Instant::now())? {
+                return Ok(Measurement { elapsed, ..measurement.finish() });
+            }
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Renders a [`Report`] as text, HTML or SVG.
+
+use std::fmt::{self, Write};
+
+use anyhow::Result;
+use comfy_table::{CellAlignment, Table, presets};
+use plotters::prelude::*;
+use plotters::style::text_anchor::{HPos, Pos, VPos};
+
+use crate::log::STRATALOG;
+use crate::report::{Summary, WorkloadStats};
+use crate::{Metric, Report};
+
+const LEGEND: &str = "Values are medians over the rounds. Latencies are per call, in microseconds.\n\
+    The ratio is stratalog's rate divided by the other rate, with its range in parentheses.";
+const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:60rem;margin:2rem auto;padding:1rem}\
+    table{border-collapse:collapse;width:100%}svg{max-width:100%;height:auto}pre{white-space:pre-wrap}\
+    th,td{padding:.2rem .6rem;border-bottom:1px solid #ddd;text-align:right}tr :first-child{text-align:left}";
+
+// Chart dimensions in pixels.
+const PANEL_WIDTH: u32 = 450;
+const LABEL_WIDTH: i32 = 140;
+const MAX_BAR_WIDTH: f64 = 220.0;
+const ROW_HEIGHT: i32 = 20;
+
+pub(crate) fn text(report: &Report, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    if let Some(machine) = &report.machine {
+        writeln!(f, "{machine}\n")?;
+    }
+    for workload in &report.workloads {
+        let mut table = Table::new();
+        table.load_style(presets::NOTHING).add_rows(rows(workload));
+        table.column_iter_mut().skip(1).for_each(|column| column.set_cell_alignment(CellAlignment::Right));
+        writeln!(f, "{}, {} rounds\n{}", title(workload), workload.rounds, table.trim_fmt())?;
+        if let Some(diagnosis) = &workload.diagnosis {
+            writeln!(f, " Bottleneck: {diagnosis}")?;
+        }
+        writeln!(f)?;
+    }
+    writeln!(f, "{LEGEND}")?;
+    report.warnings.iter().try_for_each(|warning| writeln!(f, "warning: {warning}"))
+}
+
+pub(crate) fn html(report: &Report) -> Result<String> {
+    let mut page = format!(
+        "<!DOCTYPE html><html lang=\"en\"><head><meta charset=\"utf-8\"/><title>stratalog benchmark</title>\
+         <style>{STYLE}</style></head><body><h1>stratalog benchmark</h1>\n"
+    );
+    if let Some(machine) = &report.machine {
+        page += &element("pre", &machine.to_string());
+    }
+    for warning in &report.warnings {
+        page += &element("p", &format!("Warning: {warning}"));
+    }
+    for (heading, metric) in [("Throughput", Metric::Rate), ("p99 latency", Metric::P99Micros)] {
+        page += &element("h2", heading);
+        // Inline SVG needs no namespace declaration.
+        page += &chart(report, metric)?.replace(" xmlns=\"http://www.w3.org/2000/svg\"", "");
+    }
+    write!(page, "<h2>Details</h2><p>{LEGEND}</p>")?;
+    for workload in &report.workloads {
+        page += &element("h3", &format!("{}, {} rounds", title(workload), workload.rounds));
+        page += "<table>";
+        for (index, row) in rows(workload).iter().enumerate() {
+            let tag = if index == 0 { "th" } else { "td" };
+            writeln!(page, "<tr>{}</tr>", row.iter().map(|cell| element(tag, cell)).collect::<String>())?;
+        }
+        page += "</table>";
+        if let Some(diagnosis) = &workload.diagnosis {
+            page += &element("p", &format!("Bottleneck: {diagnosis}"));
+        }
+    }
+    Ok(page + "</body></html>\n")
+}
+
+fn element(tag: &str, text: &str) -> String {
+    format!("<{tag}>{}</{tag}>", text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"))
+}
+
+/// Draws one panel per workload, with a bar for each engine's median and a line for its range.
+pub(crate) fn chart(report: &Report, metric: Metric) -> Result<String> {
+    let panels: Vec<_> = report
+        .workloads
+        .iter()
+        .map(|workload| (workload, bars(workload, metric)))
+        .filter(|(_, bars)| !bars.is_empty())
+        .collect();
+    let grid_rows = panels.len().div_ceil(2).max(1);
+    let max_bars = panels.iter().map(|(_, bars)| bars.len()).max().unwrap_or(0);
+    let height = (grid_rows * (max_bars + 2)) as u32 * ROW_HEIGHT as u32;
+    let font = |anchor| TextStyle::from(("sans-serif", 15)).pos(Pos::new(anchor, VPos::Center));
+
+    let mut svg = String::new();
+    let root = SVGBackend::with_string(&mut svg, (2 * PANEL_WIDTH, height)).into_drawing_area();
+    root.fill(&WHITE)?;
+    for (area, (workload, bars)) in root.split_evenly((grid_rows, 2)).into_iter().zip(panels) {
+        let unit = if metric == Metric::Rate { rate_unit(workload) } else { "µs" };
+        let heading = format!("{} ({unit})", title(workload));
+        area.draw_text(&heading, &("sans-serif", 16, FontStyle::Bold).into(), (10, 12))?;
+        let scale = MAX_BAR_WIDTH / bars.iter().map(|(_, summary)| summary.max).fold(0.0, f64::max);
+        let x = |value: f64| LABEL_WIDTH + (value * scale) as i32;
+        for (row, (name, Summary { min, median, max })) in (2..).zip(bars) {
+            let y = row * ROW_HEIGHT;
+            let color = if name == STRATALOG.name { RGBColor(66, 139, 224) } else { RGBColor(184, 191, 199) };
+            area.draw_text(name, &font(HPos::Right), (LABEL_WIDTH - 8, y))?;
+            area.draw(&Rectangle::new([(x(0.0), y - 7), (x(median), y + 7)], color.filled()))?;
+            area.draw(&PathElement::new([(x(min), y), (x(max), y)], BLACK))?;
+            area.draw_text(&format_number(median), &font(HPos::Left), (x(max) + 6, y))?;
+        }
+    }
+    root.present()?;
+    drop(root);
+    Ok(svg)
+}
+
+fn bars(workload: &WorkloadStats, metric: Metric) -> Vec<(&str, Summary)> {
+    workload
+        .engines
+        .iter()
+        .filter_map(|engine| Some((&*engine.name, *engine.metrics.get(&metric)?)))
+        .collect()
+}
+
+fn title(workload: &WorkloadStats) -> String {
+    format!("{}, {} B", workload.name, workload.record_bytes)
+}
+
+fn rate_unit(workload: &WorkloadStats) -> &'static str {
+    if matches!(workload.name.as_str(), "open" | "recovery") { "opens/s" } else { "records/s" }
+}
+
+/// Returns a header row followed by one row per engine.
+fn rows(workload: &WorkloadStats) -> Vec<Vec<String>> {
+    let mut header = vec!["engine", rate_unit(workload), "ratio"];
+    header.extend(Metric::LATENCIES.map(|(_, label, _)| label));
+    let mut rows = vec![header.into_iter().map(str::to_owned).collect()];
+    for engine in &workload.engines {
+        let cell = |metric| engine.median(metric).map_or("-".to_owned(), format_number);
+        let ratio =
+            engine.ratio.map(|Summary { min, median, max }| format!("{median:.2} ({min:.2}-{max:.2})"));
+        let mut row = vec![engine.name.clone(), cell(Metric::Rate), ratio.unwrap_or_default()];
+        row.extend(Metric::LATENCIES.map(|(metric, ..)| cell(metric)));
+        rows.push(row);
+    }
+    rows
+}
+
+/// Formats a non-negative number, for example as `0.42`, `61.3` or `1,234`.
+fn format_number(value: f64) -> String {
+    match value {
+        ..10.0 => format!("{value:.2}"),
+        10.0..100.0 => format!("{value:.1}"),
+        _ => {
+            let mut digits = format!("{value:.0}");
+            for index in (1..digits.len().saturating_sub(2)).rev().step_by(3) {
+                digits.insert(index, ',');
+            }
+            digits
+        }
+    }
+}

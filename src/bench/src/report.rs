@@ -1,0 +1,268 @@
+//! Raw samples, their CSV format, and the statistics derived from them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+
+use crate::diagnosis::{self, Diagnosis};
+use crate::log::STRATALOG;
+use crate::{Machine, render};
+
+/// A measured quantity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Metric {
+    /// Records per second, or opens per second for the open and recovery workloads.
+    Rate,
+    /// Median latency.
+    P50Micros,
+    /// 90th percentile latency.
+    P90Micros,
+    /// 99th percentile latency.
+    P99Micros,
+    /// 99.9th percentile latency.
+    P999Micros,
+    /// Highest sampled latency.
+    MaxMicros,
+    /// CPU usage as a fraction of all cores.
+    CpuFraction,
+    /// Mean size of a group commit.
+    RecordsPerSync,
+    /// Fraction of the time spent in `pwrite`.
+    WriteFraction,
+    /// Fraction of the time spent in `fdatasync`.
+    SyncFraction,
+    /// Mean duration of an `fdatasync`.
+    SyncMicros,
+}
+
+impl Metric {
+    /// The latency metrics with their labels and quantiles.
+    pub(crate) const LATENCIES: [(Self, &str, f64); 5] = [
+        (Self::P50Micros, "p50", 0.5),
+        (Self::P90Micros, "p90", 0.9),
+        (Self::P99Micros, "p99", 0.99),
+        (Self::P999Micros, "p99.9", 0.999),
+        (Self::MaxMicros, "max", 1.0),
+    ];
+}
+
+/// The value of one metric in one round.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Sample {
+    /// Name of the workload.
+    pub workload: String,
+    /// Size of each record in bytes.
+    pub record_bytes: usize,
+    /// Name of the engine.
+    pub engine: String,
+    pub(crate) round: usize,
+    pub(crate) metric: Metric,
+    pub(crate) value: f64,
+}
+
+/// Reads a file written by [`write_csv`].
+///
+/// # Errors
+/// Fails if the file is unreadable or malformed.
+pub fn read_csv(path: &Path) -> Result<Vec<Sample>> {
+    csv::Reader::from_path(path)
+        .and_then(|reader| reader.into_deserialize().collect())
+        .with_context(|| format!("failed to read {}", path.display()))
+}
+
+/// Writes a header and one row per sample, replacing any existing file.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn write_csv(path: &Path, samples: &[Sample]) -> Result<()> {
+    let context = || format!("failed to write {}", path.display());
+    let mut writer = csv::Writer::from_path(path).with_context(context)?;
+    samples.iter().try_for_each(|sample| writer.serialize(sample)).with_context(context)?;
+    writer.flush().with_context(context)
+}
+
+/// The results of a run. `Display` renders them as text.
+#[derive(Debug, Serialize)]
+pub struct Report {
+    version: &'static str,
+    pub(crate) machine: Option<Machine>,
+    pub(crate) workloads: Vec<WorkloadStats>,
+    /// Conditions that may make the results misleading.
+    pub warnings: Vec<String>,
+}
+
+impl Report {
+    /// Summarizes `samples`, listing workloads and engines in order of first appearance.
+    pub fn new(machine: Option<Machine>, samples: &[Sample]) -> Self {
+        let workloads: Vec<_> = group_by(samples, |sample| (&sample.workload, sample.record_bytes))
+            .into_iter()
+            .map(|((name, record_bytes), samples)| WorkloadStats::new(name, record_bytes, &samples))
+            .collect();
+        let warnings = diagnosis::warnings(machine.as_ref(), &workloads);
+        Self { version: env!("CARGO_PKG_VERSION"), machine, workloads, warnings }
+    }
+
+    /// Renders a self-contained HTML page.
+    ///
+    /// # Errors
+    /// Fails if a chart cannot be drawn.
+    pub fn to_html(&self) -> Result<String> {
+        render::html(self)
+    }
+
+    /// Renders the throughput chart as an SVG document.
+    ///
+    /// # Errors
+    /// Fails if the chart cannot be drawn.
+    pub fn to_svg(&self) -> Result<String> {
+        render::chart(self, Metric::Rate)
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        render::text(self, f)
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct WorkloadStats {
+    pub(crate) name: String,
+    pub(crate) record_bytes: usize,
+    pub(crate) rounds: usize,
+    pub(crate) engines: Vec<EngineStats>,
+    pub(crate) diagnosis: Option<Diagnosis>,
+}
+
+impl WorkloadStats {
+    fn new(name: &str, record_bytes: usize, samples: &[&Sample]) -> Self {
+        let log_rates = samples
+            .iter()
+            .filter(|sample| sample.engine == STRATALOG.name && sample.metric == Metric::Rate)
+            .map(|sample| (sample.round, sample.value))
+            .collect();
+        let engines = group_by(samples.iter().copied(), |sample| &sample.engine)
+            .into_iter()
+            .map(|(name, samples)| EngineStats::new(name, &samples, &log_rates))
+            .collect();
+        let rounds = group_by(samples.iter().copied(), |sample| sample.round).len();
+        let mut stats = Self { name: name.to_owned(), record_bytes, rounds, engines, diagnosis: None };
+        stats.diagnosis = diagnosis::diagnose(&stats);
+        stats
+    }
+
+    pub(crate) fn engine(&self, name: &str) -> Option<&EngineStats> {
+        self.engines.iter().find(|engine| engine.name == name)
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct EngineStats {
+    pub(crate) name: String,
+    pub(crate) metrics: BTreeMap<Metric, Summary>,
+    /// Stratalog's rate divided by this engine's rate in the same round.
+    pub(crate) ratio: Option<Summary>,
+}
+
+impl EngineStats {
+    fn new(name: &str, samples: &[&Sample], log_rates: &BTreeMap<usize, f64>) -> Self {
+        let metrics = group_by(samples.iter().copied(), |sample| sample.metric)
+            .into_iter()
+            .filter_map(|(metric, samples)| {
+                Some((metric, Summary::new(samples.iter().map(|sample| sample.value).collect())?))
+            })
+            .collect();
+        let ratios = samples
+            .iter()
+            .filter(|sample| sample.metric == Metric::Rate && name != STRATALOG.name)
+            .filter_map(|sample| Some(log_rates.get(&sample.round)? / sample.value));
+        Self { name: name.to_owned(), metrics, ratio: Summary::new(ratios.collect()) }
+    }
+
+    pub(crate) fn median(&self, metric: Metric) -> Option<f64> {
+        self.metrics.get(&metric).map(|summary| summary.median)
+    }
+}
+
+/// The median and range of a value over all rounds.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub(crate) struct Summary {
+    pub(crate) min: f64,
+    pub(crate) median: f64,
+    pub(crate) max: f64,
+}
+
+impl Summary {
+    fn new(mut values: Vec<f64>) -> Option<Self> {
+        values.sort_by(f64::total_cmp);
+        let (min, max) = (*values.first()?, *values.last()?);
+        Some(Self { min, median: values[(values.len() - 1) / 2].midpoint(values[values.len() / 2]), max })
+    }
+}
+
+/// Groups samples by key, in order of first appearance.
+fn group_by<'a, K: PartialEq>(
+    samples: impl IntoIterator<Item = &'a Sample>,
+    key: fn(&'a Sample) -> K,
+) -> Vec<(K, Vec<&'a Sample>)> {
+    let mut groups: Vec<(K, Vec<_>)> = Vec::new();
+    for sample in samples {
+        match groups.iter_mut().find(|(group_key, _)| *group_key == key(sample)) {
+            Some((_, group)) => group.push(sample),
+            None => groups.push((key(sample), vec![sample])),
+        }
+    }
+    groups
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// Builds the samples of one workload from `(engine, metric, value per round)` rows.
+    pub(crate) fn samples(rows: &[(&str, Metric, &[f64])]) -> Vec<Sample> {
+        let mut samples = Vec::new();
+        for &(engine, metric, values) in rows {
+            for (round, &value) in values.iter().enumerate() {
+                let (workload, engine) = ("test".to_owned(), engine.to_owned());
+                samples.push(Sample { workload, record_bytes: 2048, engine, round, metric, value });
+            }
+        }
+        samples
+    }
+
+    #[test]
+    fn summary_handles_odd_even_and_empty_input() {
+        assert_eq!(Summary::new(vec![9.0, 1.0, 2.0]), Some(Summary { min: 1.0, median: 2.0, max: 9.0 }));
+        assert_eq!(Summary::new(vec![4.0, 1.0, 2.0, 9.0]).unwrap().median, 3.0);
+        assert_eq!(Summary::new(vec![]), None);
+    }
+
+    #[test]
+    fn ratios_are_computed_within_each_round() {
+        let samples = samples(&[
+            ("stratalog", Metric::Rate, &[2.0, 4.0, 12.0]),
+            ("other", Metric::Rate, &[1.0, 8.0, 4.0]),
+        ]);
+        let report = Report::new(None, &samples);
+        assert_eq!(report.workloads[0].engines[1].ratio, Some(Summary { min: 0.5, median: 2.0, max: 3.0 }));
+    }
+
+    #[test]
+    fn csv_round_trips() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let samples = samples(&[("a, \"b\"", Metric::P999Micros, &[0.1, 1e9])]);
+        write_csv(file.path(), &samples).unwrap();
+        assert_eq!(read_csv(file.path()).unwrap(), samples);
+    }
+
+    #[test]
+    fn html_escapes_engine_names() {
+        let html = Report::new(None, &samples(&[("<script>", Metric::Rate, &[1.0])])).to_html().unwrap();
+        assert!(html.contains("&lt;script&gt;") && !html.contains("<script>"));
+    }
+}

@@ -1,0 +1,100 @@
+//! Workload definitions.
+
+use std::fmt;
+use std::path::Path;
+
+use anyhow::Result;
+
+use crate::engine::{Config, EngineInfo};
+
+pub(crate) const BATCH_RECORDS: usize = 100;
+pub(crate) const MAX_IN_FLIGHT: usize = 256;
+
+/// [Fills](crate::Dataset::fill) an engine to its capacity in a child process, then kills the child.
+pub type CrashFn = fn(&EngineInfo, &Path, Config) -> Result<()>;
+
+/// An access pattern to measure. `Display` gives the name used in reports.
+#[derive(Debug, Clone, Copy)]
+pub enum Workload {
+    /// Each producer appends one record at a time and waits for it to be synced.
+    Durable {
+        /// Number of concurrent threads.
+        producers: usize,
+    },
+    /// One producer appends batches of 100 records and waits for each to be synced.
+    DurableBatches,
+    /// One producer keeps 256 durable appends in flight. Baselines write them as one batch.
+    Pipelined,
+    /// One producer appends one record at a time without syncing.
+    Buffered,
+    /// One producer appends batches of 100 records without syncing.
+    BufferedBatches,
+    /// Reads all records in order from the page cache.
+    SequentialRead,
+    /// Reads uniformly random records from the page cache.
+    RandomRead,
+    /// Opens the engine after a clean shutdown.
+    Open,
+    /// Opens the engine after the given function has crashed it.
+    Recovery(CrashFn),
+}
+
+impl Workload {
+    /// Returns all workloads except recovery, with durable appends by one and by each of `producers`.
+    pub fn standard(producers: &[usize]) -> Vec<Self> {
+        let counts: std::collections::BTreeSet<_> = producers.iter().copied().chain([1]).collect();
+        let mut workloads: Vec<_> = counts.into_iter().map(|producers| Self::Durable { producers }).collect();
+        workloads.extend([Self::DurableBatches, Self::Pipelined, Self::Buffered, Self::BufferedBatches]);
+        workloads.extend([Self::SequentialRead, Self::RandomRead, Self::Open]);
+        workloads
+    }
+
+    /// Returns whether this workload measures synced appends.
+    pub fn is_durable(self) -> bool {
+        matches!(self, Self::Durable { .. } | Self::DurableBatches | Self::Pipelined)
+    }
+
+    /// Returns whether this workload measures unsynced appends.
+    pub fn is_buffered(self) -> bool {
+        matches!(self, Self::Buffered | Self::BufferedBatches)
+    }
+
+    pub(crate) fn is_append(self) -> bool {
+        self.is_durable() || self.is_buffered()
+    }
+
+    pub(crate) fn producers(self) -> usize {
+        if let Self::Durable { producers } = self { producers.max(1) } else { 1 }
+    }
+
+    pub(crate) fn batch_records(self) -> usize {
+        match self {
+            Self::DurableBatches | Self::BufferedBatches => BATCH_RECORDS,
+            Self::Pipelined => MAX_IN_FLIGHT,
+            _ => 1,
+        }
+    }
+
+    /// Returns the number of operations per latency sample. Reading the clock around every operation
+    /// would distort those that take less than a microsecond.
+    pub(crate) fn sampling_interval(self) -> usize {
+        if matches!(self, Self::Buffered | Self::RandomRead) { 64 } else { 1 }
+    }
+}
+
+impl fmt::Display for Workload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Durable { producers: 1 } => "durable-1-producer",
+            Self::Durable { producers } => return write!(f, "durable-{producers}-producers"),
+            Self::DurableBatches => "durable-batches",
+            Self::Pipelined => "durable-pipelined",
+            Self::Buffered => "buffered",
+            Self::BufferedBatches => "buffered-batches",
+            Self::SequentialRead => "sequential-read",
+            Self::RandomRead => "random-read",
+            Self::Open => "open",
+            Self::Recovery(_) => "recovery",
+        })
+    }
+}
