@@ -89,7 +89,7 @@ pub(crate) fn options(durability: Durability) -> Options {
 
 /// Fills the 1 MiB and 4 MiB segments that a new log starts with.
 fn warm_up(log: &Log) -> Result<()> {
-    let filler = Batch::single(&payload(256 << 10));
+    let filler = Batch::one(&payload(256 << 10));
     for _ in 0..24 {
         log.append(stream(0), &filler)?;
         log.run_maintenance()?;

@@ -102,7 +102,7 @@ impl Rule {
         let actual = (self.evaluate)(workload, totals);
         let Rule { description, max, .. } = self;
         (actual > *max)
-            .then(|| format!("{}: {description}: expected at most {max}, found {evaluate:.3}", workload.name))
+            .then(|| format!("{}: {description}: expected at most {max}, found {actual:.3}", workload.name))
     }
 }
 

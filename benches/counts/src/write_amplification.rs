@@ -88,9 +88,9 @@ fn count_writes(params: &Params<'_>, purge: bool) -> Result<Outcome> {
         Ok(())
     };
     run(params.iterations.max((16 << 20) / bytes))?;
-    let (before, disk_before) = (counters.snapshot(), disk_count_writes(params.directory));
+    let (before, disk_before) = (counters.snapshot(), device_bytes_written(params.directory));
     measure(|| run(params.iterations))?;
-    let ((storage_bytes, syncs), disk) = (counters.snapshot(), disk_count_writes(params.directory));
+    let ((storage_bytes, syncs), disk) = (counters.snapshot(), device_bytes_written(params.directory));
     let appended = (params.iterations * bytes) as f64;
     let mut totals = vec![
         (Metric::StorageBytes, (storage_bytes - before.0) as f64 / appended),
