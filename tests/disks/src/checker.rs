@@ -154,13 +154,8 @@ fn check_purge_points(log: &Log, expected: &Expected, report: &mut Report) -> Ha
     let mut purged = HashMap::new();
     for stream in 1..=STREAMS {
         let position = log.purge_point(StreamId::from_u128(stream)).map_or(0, |point| point.seq_id.0);
-        check_bounds(
-            "the purge point",
-            stream,
-            position,
-            expected.purges.get(&stream).copied().unwrap_or_default(),
-            report,
-        );
+        let bounds = expected.purges.get(&stream).copied().unwrap_or_default();
+        check_bounds("the purge point", stream, position, bounds, report);
         purged.insert(stream, position);
     }
     purged
@@ -169,13 +164,8 @@ fn check_purge_points(log: &Log, expected: &Expected, report: &mut Report) -> Ha
 fn check_cursors(log: &Log, expected: &Expected, report: &mut Report) {
     for stream in 1..=STREAMS {
         let position = log.cursor(StreamId::from_u128(stream), CURSOR).map_or(0, |cursor| cursor.seq_id.0);
-        check_bounds(
-            "the cursor",
-            stream,
-            position,
-            expected.cursors.get(&stream).copied().unwrap_or_default(),
-            report,
-        );
+        let bounds = expected.cursors.get(&stream).copied().unwrap_or_default();
+        check_bounds("the cursor", stream, position, bounds, report);
         if position > log.committed().0 {
             report.add_violation(format!("the cursor of stream {stream} is ahead of the log: {position}"));
         }

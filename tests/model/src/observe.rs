@@ -80,12 +80,8 @@ pub(crate) fn observe(log: &Log, codec: Codec) -> Result<State, ObserveError> {
                 Some(slot) => *slot = Some(entry),
                 None => {
                     let expected = format!("log offset {next_offset} of stream {n}, up to {last_offset}");
-                    return Err(Violation::new(
-                        "P3",
-                        expected,
-                        format!("log offset {} of stream {owner}", record.log_offset),
-                    )
-                    .into());
+                    let actual = format!("log offset {} of stream {owner}", record.log_offset);
+                    return Err(Violation::new("P3", expected, actual).into());
                 }
             }
             next_offset += 1;

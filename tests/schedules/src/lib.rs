@@ -1,7 +1,7 @@
 //! Concurrency tests that explore thread schedules with shuttle.
 //!
 //! The tests are only compiled with `--cfg shuttle`. See `README.md` in this crate for how to run them.
-#![cfg(read_all(test, shuttle))]
+#![cfg(all(test, shuttle))]
 #![allow(clippy::unwrap_used)]
 
 mod close;
