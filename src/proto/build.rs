@@ -1,4 +1,4 @@
-//! Compiles the interfaces without protoc.
+//! Compiles the `.proto` files with `protox`, so that building does not require `protoc`.
 
 use std::env;
 use std::error::Error;
@@ -11,10 +11,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let interfaces = ["chromadb/proto/logservice.proto", "stratalog/v1/ingest.proto"];
     let files = protox::compile(interfaces, ["proto"])?;
-    // Clients can ask a service for its interface.
+    // The service exposes these descriptors through gRPC reflection.
     fs::write(Path::new(&env::var("OUT_DIR")?).join("descriptors.bin"), files.encode_to_vec())?;
     let mut config = prost_build::Config::new();
-    // Not copied out of the message that brings them.
+    // `Bytes` fields share the receive buffer instead of copying from it.
     config.bytes([".chroma.Vector", ".stratalog.v1"]);
     Ok(tonic_prost_build::configure().compile_fds_with_config(files, config)?)
 }

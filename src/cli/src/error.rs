@@ -155,11 +155,11 @@ impl From<Error> for CliError {
                 ),
             )
             .help("nothing was changed; choose a different directory"),
-            Error::Occupied { directory, expected, found } => {
+            Error::InvalidDestination { directory, expected, found } => {
                 CliError::new(Exit::Usage, format!("{directory}: expected {expected}, found {found}"))
                     .help("nothing was changed; choose a different directory, or move this one")
             }
-            Error::Version { file, found, supported } => CliError::new(
+            Error::UnsupportedVersion { file, found, supported } => CliError::new(
                 Exit::NotALog,
                 format!("{file}: expected format version {supported} or lower, found format version {found}"),
             )
@@ -174,7 +174,9 @@ impl From<Error> for CliError {
                 let failed = CliError::from_os(format!("{operation} {file}: {source}"), source);
                 failed.map_failure(|failure| failure.needs_directory = Path::new(file).is_relative())
             }
-            Error::Limit { .. } => failed(Exit::BadInput),
+            Error::Limit { resource, .. } if *resource != stratalog::Resource::Producers => {
+                failed(Exit::BadInput)
+            }
             Error::CursorDirection { .. } => {
                 let flags = [("advance_cursor", "--advance"), ("rollback_cursor", "--rollback")];
                 let text = error.to_string();
@@ -185,15 +187,16 @@ impl From<Error> for CliError {
             | Error::OutOfRange { .. }
             | Error::NotCommitted { .. }
             | Error::ReadOnly
-            | Error::NameInUse { .. }
-            | Error::CursorInUse { .. } => failed(Exit::Usage).suggest("stat", "shows the state of the log"),
-            Error::TooManyProducers { .. } => {
+            | Error::SubscriptionConflict { .. } => {
+                failed(Exit::Usage).suggest("stat", "shows the state of the log")
+            }
+            Error::Limit { .. } => {
                 failed(Exit::Failed).help("remove unused producers with Log::forget_producers")
             }
-            Error::Held { .. } => failed(Exit::Failed)
+            Error::BlockedByCursor { .. } => failed(Exit::Failed)
                 .help("nothing was purged")
                 .suggest("cursors", "lists every cursor and its lag"),
-            Error::NoCursor { .. } => failed(Exit::Failed).suggest("cursors", "lists the cursors of the log"),
+            Error::CursorNotFound { .. } => failed(Exit::Failed).suggest("cursors", "lists the cursors of the log"),
             Error::Purged { seq_id, .. } => {
                 failed(Exit::Failed).help(format!("start at SeqId {} or later", seq_id.next()))
             }

@@ -18,9 +18,9 @@ use tonic::transport::Channel;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
 use crate::history::{History, MAX_INSTANCES};
-use stratalog_proto::once::CallId;
+use stratalog_proto::idempotency::RequestId;
 use stratalog_proto::v1::ingest_client::IngestClient;
-use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, failure};
+use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, status};
 
 /// Between two tries, at first; then twice as long each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
@@ -157,7 +157,7 @@ impl Calls {
     {
         let end = Instant::now() + self.deadline;
         let (mut pause, mut may_have_arrived) = (FIRST_PAUSE, false);
-        let id = (repeated == Repeated::Harmful).then(CallId::new);
+        let id = (repeated == Repeated::Harmful).then(RequestId::random);
         // The instances that may have executed the call, as of the first attempt with an unknown outcome.
         let mut recipients = String::new();
         loop {
@@ -169,7 +169,7 @@ impl Calls {
                         request.metadata().get(INSTANCES_HEADER).and_then(|names| names.to_str().ok());
                     instances.unwrap_or_default().clone_into(&mut recipients);
                 }
-                id.say(request.metadata_mut(), may_have_arrived.then_some(&recipients));
+                id.insert_into(request.metadata_mut(), may_have_arrived.then_some(&recipients));
             }
             let answer = self.checked(call(self.client(), request));
             let status = match time::timeout(left, answer).await {
@@ -177,7 +177,7 @@ impl Calls {
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded(format!("no answer within {:?}", self.deadline)),
             };
-            match failure::from_status(&status) {
+            match status::from_status(&status) {
                 // The log stopped. The service will be started again.
                 Some(error) if error.kind() == ErrorKind::Reopen && repeated == Repeated::Harmless => {}
                 Some(error) => return Err(error),
@@ -212,7 +212,7 @@ impl Calls {
             ),
             _ => format!("{}: {}", self.address, status.message()),
         };
-        LogError::Remote { kind: ErrorKind::InvalidCall, text }.into()
+        stratalog::ingest::Error::Remote { kind: ErrorKind::InvalidArgument, message: text }.into()
     }
 
     /// Awaits a call. If a service instance rejects it as unverified, verifies that instance so that a retry can succeed.
@@ -220,7 +220,7 @@ impl Calls {
         self: &Arc<Self>,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let check = || self.history.check().map_err(|error| failure::to_status(&error.into()));
+        let check = || self.history.check().map_err(|error| status::to_status(&error.into()));
         check()?;
         let status = match call.await {
             Ok(response) => return Ok(response),
@@ -268,24 +268,23 @@ impl Calls {
     fn unanswered(&self, status: &Status, may_have_arrived: bool) -> Error {
         let (address, why) = (self.address.clone(), said(status));
         match may_have_arrived {
-            true => LogError::OutcomeUnknown { address, why }.into(),
-            false => LogError::Unreachable { address, why }.into(),
+            true => stratalog::ingest::Error::OutcomeUnknown { address, reason: why }.into(),
+            false => stratalog::ingest::Error::Unreachable { address, reason: why }.into(),
         }
     }
 
     /// An error of a call that writes nothing.
     pub(crate) fn unreachable(error: Error) -> LogError {
-        match Calls::of_log(error) {
-            LogError::OutcomeUnknown { address, why } => LogError::Unreachable { address, why },
-            error => error,
+        match error {
+            Error::OutcomeUnknown { address, reason: why } => {
+                stratalog::ingest::Error::Unreachable { address, reason: why }.into()
+            }
+            error => error.into(),
         }
     }
 
     pub(crate) fn of_log(error: Error) -> LogError {
-        match error {
-            Error::Log(error) => error,
-            other => LogError::Remote { kind: other.kind(), text: other.to_string() },
-        }
+        error.into()
     }
 }
 

@@ -94,7 +94,7 @@ impl Consumer for RemoteIngest {
             at(collection, name, seq_id),
             |mut client, request| async move { client.advance_cursor(request).await },
         )?;
-        Ok(moved.into_cursor())
+        moved.try_into()
     }
 
     fn rollback_cursor(&self, collection: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
@@ -103,7 +103,7 @@ impl Consumer for RemoteIngest {
             at(collection, name, seq_id),
             |mut client, request| async move { client.rollback_cursor(request).await },
         )?;
-        Ok(moved.into_cursor())
+        moved.try_into()
     }
 
     fn drop_cursor(&self, collection: StreamId, name: &str) -> Result<bool> {
@@ -111,7 +111,7 @@ impl Consumer for RemoteIngest {
         let dropped = self.0.calls.call(Repeated::Harmful, message, |mut client, request| async move {
             client.drop_cursor(request).await
         })?;
-        Ok(dropped.was_there)
+        Ok(dropped.existed)
     }
 
     fn cursors(&self, collection: StreamId) -> Result<Vec<Cursor>> {
@@ -129,16 +129,16 @@ impl Consumer for RemoteIngest {
 }
 
 impl RemoteIngest {
-    fn locate(&self, collection: StreamId, at: At) -> Result<Option<v1::Place>> {
+    fn locate(&self, collection: StreamId, at: At) -> Result<Option<v1::Position>> {
         let message = v1::LocateRequest { collection: collection.to_string(), at: Some(at) };
         let ask = |mut client: v1::ingest_client::IngestClient<_>, request| async move {
             client.locate(request).await
         };
-        Ok(self.0.feed.ask(message, ask)?.place)
+        Ok(self.0.feed.ask(message, ask)?.position)
     }
 
     fn list_backlogs(&self, name: &str, at_least: u64, collection: String) -> Result<Vec<Backlog>> {
-        let message = v1::ListBacklogsRequest { cursor: name.to_owned(), at_least, collection };
+        let message = v1::ListBacklogsRequest { cursor: name.to_owned(), min_records: at_least, collection };
         let found = self
             .0
             .feed

@@ -13,7 +13,6 @@ use tokio::sync::mpsc;
 
 use crate::calls::{Calls, Repeated};
 use crate::known::Known;
-use stratalog_proto::once::random;
 use stratalog_proto::v1::{self, read_request::Start};
 
 /// Records of one answer, at most, and their bytes.
@@ -40,7 +39,7 @@ impl RemoteFeed {
         }
         if !self.known.wait_for(id, until) {
             let (address, why) = (self.calls.address.clone(), "no word of the collection".to_owned());
-            return Err(Error::Unreachable { address, why }.into());
+            return Err(stratalog::ingest::Error::Unreachable { address, reason: why }.into());
         }
         // Others may have written to it a moment ago.
         let offsets = self.look(id, false)?.0.log_offsets;
@@ -60,7 +59,7 @@ impl RemoteFeed {
         let status = found.status();
         self.calls.history.record_collection(id, &status);
         self.known.looked(id, status.clone());
-        Ok((status, found.cursors.into_iter().map(v1::Cursor::into_cursor).collect()))
+        Ok((status, found.cursors.into_iter().map(stratalog::Cursor::try_from).collect::<Result<_, _>>()?))
     }
 
     /// A call that writes nothing.
@@ -145,7 +144,7 @@ impl Feed for FeedHandle {
                 self.0.calls.call(Repeated::Harmless, message.clone(), |mut client, request| async move {
                     client.advance_cursor(request).await
                 });
-            moved.map(v1::Cursor::into_cursor).map_err(Calls::of_log)
+            moved.and_then(Cursor::try_from).map_err(Calls::of_log)
         })
     }
 
@@ -166,7 +165,7 @@ impl Feed for FeedHandle {
     }
 
     fn random(&self) -> u64 {
-        random()
+        uuid::Uuid::new_v4().as_u64_pair().1
     }
 }
 
@@ -236,10 +235,12 @@ impl RemoteFeed {
     /// so the subscription waits as it does for a lost connection.
     fn call_for_subscription<T>(&self, id: StreamId, call: impl Fn() -> Result<T>) -> Result<T> {
         match call() {
-            Err(error) if error.kind() == ErrorKind::InvalidCall => match self.look(id, false) {
-                Err(refused) => {
-                    Err(Error::Unreachable { address: self.calls.address.clone(), why: refused.to_string() })
+            Err(error) if error.kind() == ErrorKind::InvalidArgument => match self.look(id, false) {
+                Err(refused) => Err(stratalog::ingest::Error::Unreachable {
+                    address: self.calls.address.clone(),
+                    reason: refused.to_string(),
                 }
+                .into()),
                 // The token may have become valid between the two calls.
                 Ok(_) => call(),
             },

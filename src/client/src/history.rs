@@ -113,7 +113,9 @@ impl History {
             "the log at {address} was replaced or rolled back to an older copy ({reason}); reconcile your consumers \
              with its contents, then connect again"
         );
-        self.failure.send_replace(Some(Error::Remote { kind: ErrorKind::Repair, text }));
+        self.failure.send_replace(Some(
+            stratalog::ingest::Error::Remote { kind: ErrorKind::Repair, message: text }.into(),
+        ));
     }
 
     pub(crate) fn check(&self) -> Result<()> {

@@ -11,7 +11,7 @@ use parking_lot::{Condvar, Mutex};
 use stratalog::ingest::CollectionStatus;
 use stratalog::{Appended, CommitObserver, Error, Observers, Result, SeqId, StreamId};
 
-use stratalog_proto::MOST_WATCHED;
+use stratalog_proto::MAX_WATCHED_COLLECTIONS;
 
 #[derive(Debug, Default)]
 pub(crate) struct Known {
@@ -51,9 +51,9 @@ impl Known {
     /// A subscription to it is being made. True if nobody has asked for it yet.
     pub(crate) fn begin(&self, id: StreamId) -> Result<bool> {
         let mut all = self.collections.lock();
-        let (size, limit) = (all.watched.len() as u64 + 1, MOST_WATCHED as u64);
+        let (size, limit) = (all.watched.len() as u64 + 1, MAX_WATCHED_COLLECTIONS as u64);
         if size > limit && !all.watched.contains_key(&id) {
-            return Err(Error::Limit { what: "collections with subscriptions", size, limit });
+            return Err(Error::Limit { resource: stratalog::Resource::WatchedCollections, size, limit });
         }
         let mut is_new = false;
         let watched = all.watched.entry(id).or_insert_with(|| {

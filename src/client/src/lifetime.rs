@@ -22,7 +22,8 @@ impl Ingest for RemoteIngest {
         let mut status = IngestStatus::new(SeqId(found.newest_seq_id));
         status.subscriptions = subscriptions;
         status.forgotten_subscriptions = self.0.subscriptions.evicted_statuses();
-        status.cursors = found.cursors.into_iter().map(v1::Cursor::into_cursor).collect();
+        status.cursors =
+            found.cursors.into_iter().map(stratalog::Cursor::try_from).collect::<Result<_, _>>()?;
         status.log_id = found.log_id;
         status.copy_of =
             Some((found.copy_of, SeqId(found.copied_upto_seq_id))).filter(|(log, _)| !log.is_empty());
@@ -58,7 +59,7 @@ impl Ingest for RemoteIngest {
             false => {
                 let (address, why) =
                     (self.0.calls.address.clone(), "batches were still on their way".to_owned());
-                Err(stratalog::Error::OutcomeUnknown { address, why }.into())
+                Err(stratalog::ingest::Error::OutcomeUnknown { address, reason: why }.into())
             }
         }
     }

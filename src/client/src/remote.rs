@@ -16,7 +16,6 @@ use crate::pipe::{Entrance, Pipe};
 use crate::producers::Producers;
 use crate::room::{MOST_BATCHES, Room};
 use crate::watch;
-use stratalog_proto::once::random;
 use stratalog_proto::v1::GetStatusRequest;
 
 /// [`Ingest`](stratalog::ingest::Ingest) over a connection to a log service.
@@ -84,7 +83,7 @@ impl RemoteIngest {
             )?;
         calls.history.record_status(&status);
         let subscriptions = Subscriptions::new(Arc::new(FeedHandle(Arc::clone(&feed))), &options.hub)?;
-        let producers = Arc::new(Producers::new(random()));
+        let producers = Arc::new(Producers::new(uuid::Uuid::new_v4().as_u64_pair().1));
         let (pipe, entrance) = Pipe::new(&calls, &producers);
         calls.run(pipe.run());
         let inner = Arc::new(ClientState {

@@ -50,7 +50,7 @@ impl Room {
         if self.freed.wait_while_until(&mut taken, is_full, deadline.into_std()).timed_out() {
             let (address, why) =
                 (calls.address.clone(), "the batches before it have no answer yet".to_owned());
-            return Err(LogError::Unreachable { address, why }.into());
+            return Err(stratalog::ingest::Error::Unreachable { address, reason: why }.into());
         }
         if taken.is_closed {
             return Err(LogError::Closed.into());

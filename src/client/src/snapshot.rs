@@ -11,8 +11,7 @@ use stratalog::stats::SnapshotReport;
 use stratalog::{Error as LogError, Log};
 
 use crate::calls::{Calls, is_of_the_way, said};
-use stratalog_proto::failure;
-use stratalog_proto::once::random;
+use stratalog_proto::status;
 use stratalog_proto::v1::SnapshotRequest;
 
 /// Downloads the files and takes a local snapshot of them, which verifies them before `target` is replaced.
@@ -29,7 +28,7 @@ pub(crate) fn fetch(calls: &Arc<Calls>, target: &Path) -> Result<SnapshotReport>
 /// system's temporary directory if `target` exists but its parent is not writable.
 fn create_download_directory(target: &Path) -> Result<PathBuf> {
     let mut name = target.file_name().unwrap_or_default().to_owned();
-    name.push(format!(".received-{:016x}", random()));
+    name.push(format!(".received-{:016x}", uuid::Uuid::new_v4().as_u64_pair().1));
     let create = |path: &Path| DirBuilder::new().mode(0o700).create(path);
     let is_denied =
         |e: &io::Error| matches!(e.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem);
@@ -44,8 +43,9 @@ fn create_download_directory(target: &Path) -> Result<PathBuf> {
 }
 
 async fn receive(calls: &Calls, place: &Path) -> Result<()> {
-    let unreachable = |why: String| LogError::Unreachable { address: calls.address.clone(), why };
-    let failed = |status: &tonic::Status| match failure::from_status(status) {
+    let unreachable =
+        |why: String| stratalog::ingest::Error::Unreachable { address: calls.address.clone(), reason: why };
+    let failed = |status: &tonic::Status| match status::from_status(status) {
         Some(error) => error,
         None if is_of_the_way(status.code()) => unreachable(said(status)).into(),
         None => calls.refused(status),

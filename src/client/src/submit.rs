@@ -147,7 +147,7 @@ impl RemoteIngest {
         };
         let (size, limit) = (request.encoded_len() as u64, inner.max_message_bytes);
         if size > limit {
-            return Err(LogError::Limit { what: "batch bytes", size, limit }.into());
+            return Err(LogError::Limit { resource: stratalog::Resource::BatchBytes, size, limit }.into());
         }
         let (tell, told) = oneshot::channel();
         let batch = Batch {
@@ -160,7 +160,10 @@ impl RemoteIngest {
         };
         inner.pipe.submit(&inner.calls, batch)?;
         let (address, why) = (inner.calls.address.clone(), "the client was closed".to_owned());
-        Ok(Some((Spawned { told, lost: LogError::OutcomeUnknown { address, why } }, place)))
+        Ok(Some((
+            Spawned { told, lost: stratalog::ingest::Error::OutcomeUnknown { address, reason: why }.into() },
+            place,
+        )))
     }
 
     fn check_size(&self, batch: &Records) -> Result<()> {
@@ -170,7 +173,7 @@ impl RemoteIngest {
         }
         let (size, limit) = (batch.frame_bytes() as u64, self.0.max_batch_bytes);
         if size > limit {
-            return Err(LogError::Limit { what: "batch bytes", size, limit }.into());
+            return Err(LogError::Limit { resource: stratalog::Resource::BatchBytes, size, limit }.into());
         }
         Ok(())
     }

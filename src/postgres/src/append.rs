@@ -321,7 +321,7 @@ fn appended(id: StreamId, batch: &Submitted, outcome: Outcome) -> Result<Appende
         ))
         .into()),
         (Outcome::Later(last), Some((producer, found))) => {
-            Err(LogError::OldSequence { producer, last: unordered(last), found }.into())
+            Err(LogError::StaleSequence { producer, last: unordered(last), found }.into())
         }
         (Outcome::OtherCollection, Some((producer, number))) => Err(LogError::Invalid(format!(
             "producer {producer} submitted its batch {number} to another collection, a retry must go there: found {id}"

@@ -63,7 +63,7 @@ impl Consumer for PostgresIngest {
     fn log_offset_at(&self, collection: StreamId, seq_id: SeqId) -> Result<LogOffset> {
         let committed = SeqId(self.newest(collection)?);
         if seq_id > committed {
-            return Err(LogError::NotCommitted { what: "log_offset", seq_id, committed }.into());
+            return Err(LogError::NotCommitted { seq_id, committed }.into());
         }
         Ok(LogOffset(seq_id.0))
     }

@@ -34,9 +34,11 @@ fn check_name(name: &str) -> Result<()> {
     match name {
         "" => {
             let (expected, found) = ("a name of 1 to 255 bytes".to_owned(), "an empty one".to_owned());
-            Err(Error::OutOfRange { what: "cursor", expected, found })
+            Err(Error::out_of_range("cursor", expected, found))
         }
-        _ if size > limit => Err(Error::Limit { what: "bytes of a cursor's name", size, limit }),
+        _ if size > limit => {
+            Err(Error::Limit { resource: stratalog::Resource::CursorNameBytes, size, limit })
+        }
         _ => Ok(()),
     }
 }
@@ -144,14 +146,14 @@ impl Core {
 
 fn refused(stream: StreamId, name: String, asked: SeqId, why: Outcome) -> Error {
     match why {
-        Outcome::NotThere(newest) => {
-            Error::NotCommitted { what: "cursor", seq_id: asked, committed: SeqId(newest) }
-        }
+        Outcome::NotThere(newest) => Error::NotCommitted { seq_id: asked, committed: SeqId(newest) },
         Outcome::Purged(upto) => {
             Error::Purged { stream, seq_id: SeqId(upto), log_offset: LogOffset(upto), past_cursor: false }
         }
-        Outcome::Elsewhere(at) => Error::CursorDirection { stream, cursor: name, at: SeqId(at), asked },
-        _ => Error::NoCursor { stream, name },
+        Outcome::Elsewhere(at) => {
+            Error::CursorDirection { stream, cursor: name, current: SeqId(at), requested: asked }
+        }
+        _ => Error::CursorNotFound { stream, name },
     }
 }
 

@@ -83,8 +83,8 @@ impl Database {
         let address = self.address().to_owned();
         let why = format!("{why} (after {tries} tries in {:.1} s)", begun.elapsed().as_secs_f64());
         Err(match is_repeated {
-            true => Error::OutcomeUnknown { address, why },
-            false => Error::Unreachable { address, why },
+            true => stratalog::ingest::Error::OutcomeUnknown { address, reason: why }.into(),
+            false => stratalog::ingest::Error::Unreachable { address, reason: why }.into(),
         })
     }
 
@@ -125,10 +125,12 @@ impl Database {
         // It leaves nothing but its place in the server's own log.
         let emit = "select pg_logical_emit_message(true, 'stratalog', '')::text";
         let commit = async {
-            match self.call(&Query::write(emit, Vec::new()), until).await {
+            match self.call(&Query::write(emit, Vec::new()), until).await.map_err(Into::into) {
                 Ok(answer) => Ok(answer.timeline),
-                Err(Error::OutcomeUnknown { address, why }) => Err(Error::Unreachable { address, why }),
-                Err(error) => Err(error),
+                Err(stratalog::ingest::Error::OutcomeUnknown { address, reason: why }) => {
+                    Err(stratalog::ingest::Error::Unreachable { address, reason: why }.into())
+                }
+                Err(error) => Err(Error::from(error)),
             }
         };
         let passed = time::timeout_at(until, self.barrier.pass(commit)).await;
@@ -137,7 +139,7 @@ impl Database {
                 self.address().to_owned(),
                 "a commit timed out; the server may be down or waiting for a synchronous standby".to_owned(),
             );
-            Err(Error::Unreachable { address, why })
+            Err(stratalog::ingest::Error::Unreachable { address, reason: why }.into())
         })?;
         *self.proven.lock() = Some((Instant::now(), timeline));
         Ok(timeline)

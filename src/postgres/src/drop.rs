@@ -39,13 +39,11 @@ impl Core {
                 self.run(async move { drop(core.free(id).await) });
                 Ok(Some(PurgePoint::new(SeqId(purged), LogOffset(purged))))
             }
-            Outcome::NotThere(newest) => {
-                Err(Error::NotCommitted { what: "purge", seq_id: asked, committed: SeqId(newest) })
-            }
+            Outcome::NotThere(newest) => Err(Error::NotCommitted { seq_id: asked, committed: SeqId(newest) }),
             Outcome::Elsewhere(at) => {
                 let name: Option<Vec<u8>> = answer.rows.first().and_then(|row| row.try_get(1).ok());
                 let cursor = String::from_utf8_lossy(&name.unwrap_or_default()).into_owned();
-                Err(Error::Held { stream: id, cursor, at: SeqId(at), asked })
+                Err(Error::BlockedByCursor { stream: id, cursor, current: SeqId(at), requested: asked })
             }
             _ => Err(unexpected("a purge point")),
         }
@@ -130,7 +128,7 @@ impl Core {
             }
             Outcome::Due(due) => {
                 let (expected, found) = (format!("a log_offset from {due} on"), next.to_string());
-                Err(Error::OutOfRange { what: "log_offset", expected, found })
+                Err(Error::out_of_range("log_offset", expected, found))
             }
             _ => Err(Error::Invalid(format!(
                 "collection {id}: expected one without records, found some; nothing was changed"
@@ -146,5 +144,5 @@ fn delete_all(id: Option<StreamId>, caller: Uuid, number: i64) -> Query {
 
 pub(crate) fn out_of_range(what: &'static str, next: u64, found: LogOffset) -> Error {
     let (expected, found) = (format!("a log_offset up to {next}"), found.to_string());
-    Error::OutOfRange { what, expected, found }
+    Error::out_of_range(what, expected, found)
 }

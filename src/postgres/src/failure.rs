@@ -15,11 +15,16 @@ pub(crate) enum Failure {
 
 impl Failure {
     pub(crate) fn of(error: &tokio_postgres::Error) -> Self {
-        let remote = |kind| Failure::Refused(Error::Remote { kind, text: said(error) });
+        let remote =
+            |kind| Failure::Refused(stratalog::ingest::Error::Remote { kind, message: said(error) }.into());
         let Some(code) = error.code() else {
             let cause = std::error::Error::source(error);
             let is_of_the_way = error.is_closed() || cause.is_some_and(|cause| cause.is::<std::io::Error>());
-            return if is_of_the_way { Failure::Lost(said(error)) } else { remote(ErrorKind::InvalidCall) };
+            return if is_of_the_way {
+                Failure::Lost(said(error))
+            } else {
+                remote(ErrorKind::InvalidArgument)
+            };
         };
         match code.code() {
             // Two transactions in each other's way, a lock that others hold, a leader that became a standby, a server that
@@ -36,7 +41,7 @@ impl Failure {
             code if ["53", "58", "XX"].iter().any(|class| code.starts_with(class)) => {
                 remote(ErrorKind::Retry)
             }
-            _ => remote(ErrorKind::InvalidCall),
+            _ => remote(ErrorKind::InvalidArgument),
         }
     }
 }

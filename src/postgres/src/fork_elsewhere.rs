@@ -39,7 +39,9 @@ impl Core {
         let address = || database.address().to_owned();
         let not_now = |failure| match failure {
             Failure::Refused(error) => error,
-            Failure::NotNow(why) | Failure::Lost(why) => Error::Unreachable { address: address(), why },
+            Failure::NotNow(why) | Failure::Lost(why) => {
+                stratalog::ingest::Error::Unreachable { address: address(), reason: why }.into()
+            }
         };
         let found = self.collection(source).await?;
         if from.0 > found.next {
@@ -62,7 +64,9 @@ impl Core {
             Ok(()) => database.pool.put_back(taken),
             Err(Failure::Refused(error)) => return Err(error),
             Err(Failure::NotNow(why) | Failure::Lost(why)) => {
-                return Err(Error::OutcomeUnknown { address: address(), why });
+                return Err(
+                    stratalog::ingest::Error::OutcomeUnknown { address: address(), reason: why }.into()
+                );
             }
         }
         // Where no standby is named any more, a commit waits for none, and says nothing. What this finds is on one.
@@ -71,7 +75,7 @@ impl Core {
             Ok(_) => "the next leader does not have the fork".to_owned(),
             Err(error) => error.to_string(),
         };
-        Err(Error::OutcomeUnknown { address: address(), why })
+        Err(stratalog::ingest::Error::OutcomeUnknown { address: address(), reason: why }.into())
     }
 
     /// Does all but the commit. False if the target exists.

@@ -63,9 +63,12 @@ impl Ingest for PostgresIngest {
         let longest = self.0.options.deadline + Duration::from_secs(1);
         let ended = self.0.core.wait(move |core| async move {
             let ended = time::timeout(longest, core.queue.end()).await;
-            ended.map_err(|_| stratalog::Error::OutcomeUnknown {
-                address: "the databases".to_owned(),
-                why: "batches were still on their way".to_owned(),
+            ended.map_err(|_| {
+                stratalog::ingest::Error::OutcomeUnknown {
+                    address: "the databases".to_owned(),
+                    reason: "batches were still on their way".to_owned(),
+                }
+                .into()
             })
         });
         self.0.core.known.observers.closed();

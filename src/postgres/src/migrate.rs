@@ -60,7 +60,7 @@ impl Shard {
             found.rows.first().and_then(Shard::from_row).ok_or_else(|| unexpected("a log in its schema"))?;
         let address = database.address();
         if shard.is_active() && shard.version != VERSION {
-            return Err(Error::Version {
+            return Err(Error::UnsupportedVersion {
                 file: format!("schema {} of {address}", database.pool.way.schema),
                 found: shard.version as u32,
                 supported: VERSION as u32,
@@ -232,7 +232,7 @@ async fn create(database: &Database, names: &str, until: Instant) -> Result<()> 
             Err(Failure::Refused(error)) => return Err(error),
             Err(Failure::NotNow(why) | Failure::Lost(why)) if Instant::now() + PAUSE > until => {
                 let address = database.address().to_owned();
-                return Err(Error::Unreachable { address, why });
+                return Err(stratalog::ingest::Error::Unreachable { address, reason: why }.into());
             }
             Err(_) => time::sleep(PAUSE).await,
         }

@@ -147,7 +147,7 @@ impl Core {
             }
             let damaged = |why: String| {
                 let text = format!("collection {id}, log_offset {due}: {why}; restore it from a copy");
-                Error::Remote { kind: ErrorKind::Repair, text }
+                stratalog::ingest::Error::Remote { kind: ErrorKind::Repair, message: text }.into()
             };
             let (first, count, micros, payload) =
                 found.ok_or_else(|| damaged("expected a row that has this record, found none".to_owned()))?;
@@ -174,7 +174,7 @@ pub(crate) fn lost(id: StreamId, known: Collection, found: Collection) -> Error 
         "collection {id}: expected records up to log_offset {expected}, found them up to {found}: the database lost what it \
          had acknowledged; was it made from an older copy?"
     );
-    Error::Remote { kind: ErrorKind::Repair, text }
+    stratalog::ingest::Error::Remote { kind: ErrorKind::Repair, message: text }.into()
 }
 
 pub(crate) fn collection(row: &Row) -> Result<Collection> {

@@ -330,5 +330,5 @@ where
 /// What is wrong with an answer that does not have the expected form.
 pub(crate) fn unexpected(what: &str) -> Error {
     let text = format!("expected {what}, found another answer; is the schema of this version?");
-    Error::Remote { kind: ErrorKind::InvalidCall, text }
+    stratalog::ingest::Error::Remote { kind: ErrorKind::InvalidArgument, message: text }.into()
 }

@@ -102,7 +102,7 @@ impl PostgresIngest {
         }
         let (size, limit) = (batch.frame_bytes() as u64, MAX_BATCH_BYTES);
         if size > limit {
-            return Err(LogError::Limit { what: "batch bytes", size, limit }.into());
+            return Err(LogError::Limit { resource: stratalog::Resource::BatchBytes, size, limit }.into());
         }
         let (records, until) = (payload::encode(batch), core.deadline());
         let bytes = records.len();
@@ -172,7 +172,7 @@ impl Core {
         if since.0 > newest {
             let expected = format!("a log_offset up to {newest}, the newest of collection {id}");
             let found = since.to_string();
-            return Err(LogError::OutOfRange { what: "none written since", expected, found }.into());
+            return Err(LogError::out_of_range("since", expected, found).into());
         }
         let (mut seen, mut found) = (since, None);
         let refused = loop {

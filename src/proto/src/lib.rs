@@ -1,29 +1,30 @@
-//! What goes over the wire: the generated interfaces, and how records and errors are said in them.
+//! Generated gRPC bindings for stratalog and Chroma's log service, and conversions to the library's types.
 
-pub mod failure;
-pub mod once;
+pub mod idempotency;
 pub mod record;
+pub mod status;
 
-use stratalog::ingest::CollectionStatus;
-use stratalog::{Cursor, LogOffset, PurgePoint, SeqId, StreamId};
+use stratalog::ingest::{CollectionStatus, Error};
+use stratalog::{Cursor, ErrorKind, LogOffset, PurgePoint, SeqId, StreamId};
 
-/// Chroma's interface.
+/// Bindings for `chroma.LogService`.
 pub mod chroma {
     #![allow(missing_docs, unreachable_pub, clippy::all)]
     tonic::include_proto!("chroma");
 }
 
-mod own {
-    /// This log's own interface, `stratalog.v1`.
+// The generated code refers to `super::super::chroma`, so it must be nested two levels deep.
+mod generated {
+    /// Bindings for `stratalog.v1.Ingest`.
     pub mod v1 {
         #![allow(missing_docs, unreachable_pub, clippy::all)]
         tonic::include_proto!("stratalog.v1");
     }
 }
 
-pub use own::v1;
+pub use generated::v1;
 
-/// The descriptors of both, for reflection.
+/// The encoded `FileDescriptorSet` of both services, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 /// Request metadata: the service instances that may execute the request, separated by commas.
@@ -35,18 +36,18 @@ pub const INSTANCE_HEADER: &str = "stratalog-instance";
 /// The maximum number of observations in a `VerifyHistory` request.
 pub const MAX_OBSERVATIONS: usize = 1_024;
 
-/// Collections that one client may watch.
-pub const MOST_WATCHED: usize = 100_000;
+/// The maximum number of collections in one `Watch` stream.
+pub const MAX_WATCHED_COLLECTIONS: usize = 100_000;
 
-impl From<PurgePoint> for v1::Place {
+impl From<PurgePoint> for v1::Position {
     fn from(point: PurgePoint) -> Self {
-        v1::Place { seq_id: point.seq_id.0, log_offset: point.log_offset.0 }
+        v1::Position { seq_id: point.seq_id.0, log_offset: point.log_offset.0 }
     }
 }
 
-impl From<v1::Place> for PurgePoint {
-    fn from(place: v1::Place) -> Self {
-        PurgePoint::new(SeqId(place.seq_id), LogOffset(place.log_offset))
+impl From<v1::Position> for PurgePoint {
+    fn from(position: v1::Position) -> Self {
+        PurgePoint::new(SeqId(position.seq_id), LogOffset(position.log_offset))
     }
 }
 
@@ -61,19 +62,22 @@ impl From<Cursor> for v1::Cursor {
     }
 }
 
-impl v1::Cursor {
-    /// As the contract has it.
-    #[must_use]
-    pub fn into_cursor(self) -> Cursor {
-        let collection = self.collection.parse().unwrap_or_default();
-        Cursor::new(collection, self.name, SeqId(self.seq_id), LogOffset(self.log_offset))
+impl TryFrom<v1::Cursor> for Cursor {
+    type Error = Error;
+
+    fn try_from(cursor: v1::Cursor) -> Result<Self, Error> {
+        let collection = cursor.collection.parse().map_err(|error| Error::Remote {
+            kind: ErrorKind::InvalidArgument,
+            message: format!("the server returned an invalid collection ID: {error}"),
+        })?;
+        Ok(Cursor::new(collection, cursor.name, SeqId(cursor.seq_id), LogOffset(cursor.log_offset)))
     }
 }
 
 impl v1::Collection {
-    /// How far a collection is, without its cursors.
+    /// Creates the message from a collection's status, leaving `cursors` empty.
     #[must_use]
-    pub fn of(collection: StreamId, status: &CollectionStatus) -> Self {
+    pub fn new(collection: StreamId, status: &CollectionStatus) -> Self {
         v1::Collection {
             collection: collection.to_string(),
             committed: status.committed.0,
@@ -86,7 +90,7 @@ impl v1::Collection {
         }
     }
 
-    /// As the contract has it.
+    /// Returns the collection's status as the library's type.
     #[must_use]
     pub fn status(&self) -> CollectionStatus {
         let mut status = CollectionStatus::new(SeqId(self.committed));

@@ -1,6 +1,6 @@
-//! Records on the wire and records of the log.
+//! Converts between Chroma's protobuf records and the log's operation records.
 //!
-//! The log keeps all that the wire can say. Keys of metadata have no order on the wire; the log has them sorted.
+//! The conversion is lossless. Protobuf maps are unordered, so metadata is sorted by key before it is stored.
 
 use std::collections::HashMap;
 
@@ -14,25 +14,25 @@ use super::chroma::{
     UpdateMetadataValue, Vector,
 };
 
-const DOCUMENT: &str = "chroma:document";
-const URI: &str = "chroma:uri";
+const DOCUMENT_KEY: &str = "chroma:document";
+const URI_KEY: &str = "chroma:uri";
 
-/// A record as the log stores it.
+/// Converts a protobuf record into an operation record.
 ///
 /// # Errors
-/// What was expected and what was found.
+/// Returns a message for the client if the operation, vector or metadata is invalid.
 pub fn from_wire(record: chroma::OperationRecord) -> Result<OperationRecord, String> {
     let operation = u8::try_from(record.operation).ok().and_then(Operation::from_code);
     let operation =
         operation.ok_or_else(|| format!("operation: expected 0 to 4, found {}", record.operation))?;
     let mut stored = OperationRecord::new(operation, record.id);
     if let Some(vector) = record.vector {
-        stored = stored.embedding(embedding(&vector)?);
+        stored = stored.embedding(embedding_from_wire(&vector)?);
     }
     let Some(UpdateMetadata { metadata: mut entries }) = record.metadata else { return Ok(stored) };
-    for (key, text) in [(DOCUMENT, &mut stored.document), (URI, &mut stored.uri)] {
+    for (key, field) in [(DOCUMENT_KEY, &mut stored.document), (URI_KEY, &mut stored.uri)] {
         match entries.remove(key) {
-            Some(UpdateMetadataValue { value: Some(Value::StringValue(found)) }) => *text = Some(found),
+            Some(UpdateMetadataValue { value: Some(Value::StringValue(value)) }) => *field = Some(value),
             Some(other) => drop(entries.insert(key.to_owned(), other)),
             None => {}
         }
@@ -41,22 +41,22 @@ pub fn from_wire(record: chroma::OperationRecord) -> Result<OperationRecord, Str
     Ok(stored)
 }
 
-/// Metadata as the log stores it.
+/// Converts a protobuf map into metadata sorted by key.
 ///
 /// # Errors
-/// What was expected and what was found.
+/// Returns a message for the client if a value is invalid.
 pub fn metadata(entries: HashMap<String, UpdateMetadataValue>) -> Result<Metadata, String> {
-    let entries = entries.into_iter().map(|(key, entry)| Ok((key, value(entry.value)?)));
+    let entries = entries.into_iter().map(|(key, entry)| Ok((key, value_from_wire(entry.value)?)));
     let mut entries = entries.collect::<Result<Vec<_>, String>>()?;
     entries.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
     Metadata::try_from(entries).map_err(|error| error.to_string())
 }
 
-fn embedding(vector: &Vector) -> Result<Embedding, String> {
+fn embedding_from_wire(vector: &Vector) -> Result<Embedding, String> {
     let (numbers, rest) = vector.vector.as_chunks::<4>();
     if !rest.is_empty() || i32::try_from(numbers.len()) != Ok(vector.dimension) {
-        let (dimension, found) = (vector.dimension, vector.vector.len());
-        return Err(format!("vector: expected {dimension} numbers of 4 bytes, found {found} bytes"));
+        let (dimension, len) = (vector.dimension, vector.vector.len());
+        return Err(format!("vector: expected {dimension} numbers of 4 bytes, found {len} bytes"));
     }
     match vector.encoding() {
         ScalarEncoding::Float32 if vector.encoding == 0 => {
@@ -71,13 +71,13 @@ fn embedding(vector: &Vector) -> Result<Embedding, String> {
     }
 }
 
-fn value(value: Option<Value>) -> Result<MetadataValue, String> {
+fn value_from_wire(value: Option<Value>) -> Result<MetadataValue, String> {
     Ok(match value {
         None => MetadataValue::Null,
         Some(Value::StringValue(text)) => MetadataValue::Str(text),
         Some(Value::IntValue(number)) => MetadataValue::Int(number),
         Some(Value::FloatValue(number)) => MetadataValue::Float(number),
-        Some(Value::BoolValue(is)) => MetadataValue::Bool(is),
+        Some(Value::BoolValue(flag)) => MetadataValue::Bool(flag),
         Some(Value::SparseVectorValue(sparse)) => {
             let tokens = Some(sparse.tokens).filter(|tokens| !tokens.is_empty());
             let sparse = SparseVector::from_parts(sparse.indices, sparse.values, tokens);
@@ -90,7 +90,7 @@ fn value(value: Option<Value>) -> Result<MetadataValue, String> {
     })
 }
 
-/// A record as it goes over the wire. The embedding is not copied.
+/// Converts a stored record into a protobuf record without copying its embedding.
 #[must_use]
 pub fn to_wire(view: &RecordView) -> chroma::OperationRecord {
     let vector = view.embedding().map(|embedding| Vector {
@@ -101,13 +101,13 @@ pub fn to_wire(view: &RecordView) -> chroma::OperationRecord {
             _ => ScalarEncoding::Float32.into(),
         },
     });
-    let texts = [(DOCUMENT, view.document()), (URI, view.uri())];
-    let texts =
-        texts.into_iter().filter_map(|(key, text)| Some((key.to_owned(), MetadataValue::from(text?))));
+    let reserved = [(DOCUMENT_KEY, view.document()), (URI_KEY, view.uri())];
+    let reserved =
+        reserved.into_iter().filter_map(|(key, text)| Some((key.to_owned(), MetadataValue::from(text?))));
     let metadata = view.metadata();
     let has_metadata = metadata.is_some() || view.document().is_some() || view.uri().is_some();
-    let entries = metadata.unwrap_or_default().into_iter().chain(texts);
-    let entries = entries.map(|(key, value)| (key, UpdateMetadataValue { value: wire(value) }));
+    let entries = metadata.unwrap_or_default().into_iter().chain(reserved);
+    let entries = entries.map(|(key, value)| (key, UpdateMetadataValue { value: value_to_wire(value) }));
     chroma::OperationRecord {
         id: view.id().to_owned(),
         vector,
@@ -116,12 +116,12 @@ pub fn to_wire(view: &RecordView) -> chroma::OperationRecord {
     }
 }
 
-fn wire(value: MetadataValue) -> Option<Value> {
+fn value_to_wire(value: MetadataValue) -> Option<Value> {
     Some(match value {
         MetadataValue::Str(text) => Value::StringValue(text),
         MetadataValue::Int(number) => Value::IntValue(number),
         MetadataValue::Float(number) => Value::FloatValue(number),
-        MetadataValue::Bool(is) => Value::BoolValue(is),
+        MetadataValue::Bool(flag) => Value::BoolValue(flag),
         MetadataValue::StrList(values) => Value::StringListValue(StringListValue { values }),
         MetadataValue::IntList(values) => Value::IntListValue(IntListValue { values }),
         MetadataValue::FloatList(values) => Value::DoubleListValue(DoubleListValue { values }),
@@ -131,7 +131,7 @@ fn wire(value: MetadataValue) -> Option<Value> {
             values: sparse.values().to_vec(),
             tokens: sparse.tokens().unwrap_or_default().to_vec(),
         }),
-        // Without a value: remove the key.
+        // A null is sent as an absent value, which deletes the key.
         _ => return None,
     })
 }

@@ -1,4 +1,4 @@
-//! Errors of the log as exceptions of `stratalog.errors`.
+//! Converts Rust errors into the exceptions defined in `stratalog.errors`.
 
 use std::fmt::Display;
 
@@ -7,23 +7,23 @@ use pyo3::types::{IntoPyDict, PyDict};
 use stratalog::ingest::{DecodeError, Error};
 use stratalog::{Error as LogError, ErrorKind, SeqId};
 
-/// The exception for an error: its class is named after the variant, and has the variant's fields.
+/// Converts an error into the matching exception, with the variant's fields as attributes.
 pub(crate) fn exception(error: impl Into<Error>) -> PyErr {
     let error = error.into();
     Python::attach(|py| build(py, &error)).unwrap_or_else(|failure| failure)
 }
 
-/// An argument of the wrong kind.
-pub(crate) fn wrong(what: &str, expected: &str, found: impl Display) -> PyErr {
-    raised("InvalidCallError", format!("{what}: expected {expected}, found {found}"), &[])
+/// Returns the exception for an argument with the wrong type or value.
+pub(crate) fn wrong(name: &str, expected: &str, found: impl Display) -> PyErr {
+    raised("InvalidArgumentError", format!("{name}: expected {expected}, found {found}"), &[])
 }
 
-/// What stands in a collection is no record of it.
+/// Returns the exception for a stored payload that is not a valid operation record.
 pub(crate) fn undecodable(seq_id: SeqId, error: &DecodeError) -> PyErr {
     raised("DecodeError", format!("SeqId {seq_id}: {error}"), &[("seq_id", seq_id.0)])
 }
 
-/// An exception of a class of `stratalog.errors`, with such fields.
+/// Instantiates `class` from `stratalog.errors` with the given attributes.
 pub(crate) fn raised(class: &str, message: String, fields: &[(&str, u64)]) -> PyErr {
     let raise = |py: Python<'_>| -> PyResult<PyErr> {
         let class = py.import("stratalog.errors")?.getattr(class)?;
@@ -35,8 +35,8 @@ pub(crate) fn raised(class: &str, message: String, fields: &[(&str, u64)]) -> Py
 fn build(py: Python<'_>, error: &Error) -> PyResult<PyErr> {
     let fields = PyDict::new(py);
     let name = match error {
-        Error::Log(error) => of_log(error, &fields)?,
-        other => of_ingest(other, &fields)?,
+        Error::Log(error) => log_class(error, &fields)?,
+        other => ingest_class(other, &fields)?,
     };
     let class = py.import("stratalog.errors")?.getattr(name)?;
     let exception = PyErr::from_value(class.call1((error.to_string(), fields))?);
@@ -46,7 +46,7 @@ fn build(py: Python<'_>, error: &Error) -> PyResult<PyErr> {
     Ok(exception)
 }
 
-/// Puts the fields that stand after the variant's name into `$fields`, and gives the name of the class.
+/// Stores the attributes in `$fields` and evaluates to the class name.
 macro_rules! class {
     ($fields:ident, $class:literal $(, $key:literal = $value:expr)*) => {{
         $($fields.set_item($key, $value)?;)*
@@ -54,7 +54,7 @@ macro_rules! class {
     }};
 }
 
-fn of_ingest(error: &Error, fields: &Bound<'_, PyDict>) -> PyResult<&'static str> {
+fn ingest_class(error: &Error, fields: &Bound<'_, PyDict>) -> PyResult<&'static str> {
     Ok(match error {
         Error::BatchSize { size, limit } => class!(fields, "BatchSizeError", "size" = size, "limit" = limit),
         Error::IdConflict { stream, id, log_offset, seq_id } => class!(
@@ -66,45 +66,47 @@ fn of_ingest(error: &Error, fields: &Bound<'_, PyDict>) -> PyResult<&'static str
             "seq_id" = seq_id.0
         ),
         Error::Record { index, id, .. } => class!(fields, "RecordError", "index" = index, "id" = id),
+        Error::Unreachable { address, reason } => {
+            class!(fields, "UnreachableError", "address" = address, "reason" = reason)
+        }
+        Error::OutcomeUnknown { address, reason } => {
+            class!(fields, "OutcomeUnknownError", "address" = address, "reason" = reason)
+        }
+        Error::Remote { kind, .. } => base_class(*kind),
         _ => "Error",
     })
 }
 
-fn of_log(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static str> {
+fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static str> {
     use LogError::*;
     Ok(match error {
-        Limit { what, size, limit } => {
-            class!(fields, "LimitError", "what" = what, "size" = size, "limit" = limit)
+        Limit { resource, size, limit } => {
+            class!(fields, "LimitError", "resource" = format!("{resource:?}"), "size" = size, "limit" = limit)
         }
-        OutOfRange { what, expected, found } => {
-            class!(fields, "OutOfRangeError", "what" = what, "expected" = expected, "found" = found)
+        OutOfRange { name, expected, found } => {
+            class!(fields, "OutOfRangeError", "name" = &**name, "expected" = expected, "found" = found)
         }
-        Invalid(_) => "InvalidCallError",
+        Invalid(_) => "InvalidArgumentError",
         ReadOnly => "ReadOnlyError",
-        NameInUse { name } => class!(fields, "NameInUseError", "name" = name),
-        CursorInUse { stream, cursor, subscription } => class!(
-            fields,
-            "CursorInUseError",
-            "stream" = stream.to_string(),
-            "cursor" = cursor,
-            "subscription" = subscription
-        ),
-        NotCommitted { what, seq_id, committed } => {
-            class!(fields, "NotCommittedError", "what" = what, "seq_id" = seq_id.0, "committed" = committed.0)
+        SubscriptionConflict { subscription, cursor } => {
+            class!(fields, "SubscriptionConflictError", "subscription" = subscription, "cursor" = cursor)
         }
-        CursorDirection { stream, cursor, at, asked } => class!(
+        NotCommitted { seq_id, committed } => {
+            class!(fields, "NotCommittedError", "seq_id" = seq_id.0, "committed" = committed.0)
+        }
+        CursorDirection { stream, cursor, current, requested } => class!(
             fields,
             "CursorDirectionError",
             "stream" = stream.to_string(),
             "cursor" = cursor,
-            "at" = at.0,
-            "asked" = asked.0
+            "current" = current.0,
+            "requested" = requested.0
         ),
         QueueFull { queued_bytes, limit } => {
             class!(fields, "QueueFullError", "queued_bytes" = queued_bytes, "limit" = limit)
         }
-        OutOfTurn { expected, next } => {
-            class!(fields, "OutOfTurnError", "expected" = expected.0, "next" = next.0)
+        SeqIdMismatch { expected, next } => {
+            class!(fields, "SeqIdMismatchError", "expected" = expected.0, "next" = next.0)
         }
         Conflict { stream, expected, next } => class!(
             fields,
@@ -114,9 +116,9 @@ fn of_log(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static str
             "next" = next.0
         ),
         StreamExists { stream } => class!(fields, "StreamExistsError", "stream" = stream.to_string()),
-        OldSequence { producer, last, found } => class!(
+        StaleSequence { producer, last, found } => class!(
             fields,
-            "OldSequenceError",
+            "StaleSequenceError",
             "producer" = producer.to_string(),
             "last" = last,
             "found" = found
@@ -128,19 +130,16 @@ fn of_log(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static str
             "expected" = expected,
             "last" = last
         ),
-        TooManyProducers { producer, limit } => {
-            class!(fields, "TooManyProducersError", "producer" = producer.to_string(), "limit" = limit)
-        }
-        Held { stream, cursor, at, asked } => class!(
+        BlockedByCursor { stream, cursor, current, requested } => class!(
             fields,
-            "HeldError",
+            "BlockedByCursorError",
             "stream" = stream.to_string(),
             "cursor" = cursor,
-            "at" = at.0,
-            "asked" = asked.0
+            "current" = current.0,
+            "requested" = requested.0
         ),
-        NoCursor { stream, name } => {
-            class!(fields, "NoCursorError", "stream" = stream.to_string(), "name" = name)
+        CursorNotFound { stream, name } => {
+            class!(fields, "CursorNotFoundError", "stream" = stream.to_string(), "name" = name)
         }
         Exhausted => "ExhaustedError",
         Closed => "ClosedError",
@@ -151,11 +150,17 @@ fn of_log(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static str
         NotALog { directory, found } => {
             class!(fields, "NotALogError", "directory" = directory, "found" = found)
         }
-        Occupied { directory, expected, found } => {
-            class!(fields, "OccupiedError", "directory" = directory, "expected" = expected, "found" = found)
+        InvalidDestination { directory, expected, found } => {
+            class!(
+                fields,
+                "InvalidDestinationError",
+                "directory" = directory,
+                "expected" = expected,
+                "found" = found
+            )
         }
-        Version { file, found, supported } => {
-            class!(fields, "VersionError", "file" = file, "found" = found, "supported" = supported)
+        UnsupportedVersion { file, found, supported } => {
+            class!(fields, "UnsupportedVersionError", "file" = file, "found" = found, "supported" = supported)
         }
         Corrupt(corruption) => class!(
             fields,
@@ -174,11 +179,6 @@ fn of_log(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static str
             "past_cursor" = past_cursor
         ),
         Gone { first, next } => class!(fields, "GoneError", "first" = first.0, "next" = next.0),
-        Unreachable { address, why } => class!(fields, "UnreachableError", "address" = address, "why" = why),
-        OutcomeUnknown { address, why } => {
-            class!(fields, "OutcomeUnknownError", "address" = address, "why" = why)
-        }
-        Remote { kind, .. } => of_kind(*kind),
         Io { operation, file, source } => {
             class!(fields, "IoError", "operation" = operation, "file" = file, "errno" = source.raw_os_error())
         }
@@ -186,10 +186,10 @@ fn of_log(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static str
     })
 }
 
-/// The class for an error of which only this is known.
-fn of_kind(kind: ErrorKind) -> &'static str {
+/// Returns the base class for an error kind.
+fn base_class(kind: ErrorKind) -> &'static str {
     match kind {
-        ErrorKind::InvalidCall => "InvalidCallError",
+        ErrorKind::InvalidArgument => "InvalidArgumentError",
         ErrorKind::Conflict => "ConflictError",
         ErrorKind::Retry => "RetryError",
         ErrorKind::Reopen => "ReopenError",

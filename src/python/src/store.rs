@@ -227,7 +227,7 @@ impl Store {
     fn cursor(&self, py: Python<'_>, stream: &Bound<'_, PyAny>, name: &str) -> PyResult<CursorTuple> {
         let found = self.cursors(py, stream)?.into_iter().find(|cursor| cursor.0 == name);
         let stream = stream_id(stream)?;
-        found.ok_or_else(|| exception(LogError::NoCursor { stream, name: name.to_owned() }))
+        found.ok_or_else(|| exception(LogError::CursorNotFound { stream, name: name.to_owned() }))
     }
 
     fn cursors(&self, py: Python<'_>, stream: &Bound<'_, PyAny>) -> PyResult<Vec<CursorTuple>> {

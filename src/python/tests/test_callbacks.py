@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from stratalog import Ingest
-from stratalog.errors import InvalidCallError
+from stratalog.errors import InvalidArgumentError
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 
@@ -48,7 +48,7 @@ RETURNED = [
 
 def test_asynchronous_callbacks_are_rejected(ingest: Ingest) -> None:
     for callback in DECLARED:
-        with pytest.raises(InvalidCallError, match="before it returns"):
+        with pytest.raises(InvalidArgumentError, match="before it returns"):
             ingest.subscribe("notes", callback, "index", advance_cursor=True)
     assert ingest.cursors("notes") == []
 

@@ -93,7 +93,7 @@ def test_a_start_beyond_the_newest_record_is_an_error(ingest: Ingest) -> None:
 
 def test_an_id_in_use_is_refused(ingest: Ingest) -> None:
     with ingest.subscribe("notes", print, id="indexer"):
-        with pytest.raises(errors.NameInUseError):
+        with pytest.raises(errors.SubscriptionConflictError):
             ingest.subscribe("notes", print, id="indexer")
 
 
@@ -161,7 +161,7 @@ def test_a_retry_with_the_same_number_writes_nothing_twice(ingest: Ingest) -> No
     assert ingest.submit("notes", ids("a"), producer=(mine, 1)) == first
     assert len(list(ingest.read("notes"))) == 1
     ingest.submit("notes", ids("b"), producer=(mine, 2))
-    with pytest.raises(errors.OldSequenceError):
+    with pytest.raises(errors.StaleSequenceError):
         ingest.submit("notes", ids("a"), producer=(mine, 1))
 
 
@@ -179,7 +179,7 @@ def test_a_purge_waits_for_every_cursor(ingest: Ingest) -> None:
     ingest.advance_cursor("notes", "fast", 3)
     assert ingest.purge("notes") == 1
     assert [record.id for record in ingest.read("notes")] == ["b", "c"]
-    with pytest.raises(errors.HeldError) as held:
+    with pytest.raises(errors.BlockedByCursorError) as held:
         ingest.purge("notes", 3)
     assert held.value.cursor == "slow"
     assert ingest.backlog("notes", "slow") == 2

@@ -183,17 +183,17 @@ def test_what_stands_before_damage_is_read(tmp_path: Path) -> None:
     "options", [{"durability": "often"}, {"durability": -1.0}, {"segment_bytes": 1}, {"segment_size": 1 << 20}]
 )
 def test_an_option_that_is_none_is_refused(options: dict[str, object]) -> None:
-    with pytest.raises(errors.InvalidCallError, match="expected"):
+    with pytest.raises(errors.InvalidArgumentError, match="expected"):
         Log.ephemeral(**options)  # type: ignore[arg-type]
 
 
 def test_every_error_says_what_to_do() -> None:
-    kinds = {"InvalidCall", "Conflict", "Retry", "Reopen", "Repair", "Skip"}
+    kinds = {"InvalidArgument", "Conflict", "Retry", "Reopen", "Repair", "Skip"}
     kinds = {getattr(errors, f"{kind}Error") for kind in kinds}
     classes = [one for one in vars(errors).values() if isinstance(one, type) and issubclass(one, errors.Error)]
     assert len(classes) > 35
     for one in classes:
         assert one is errors.Error or one in kinds or len(kinds & set(one.__mro__)) == 1
         assert one.__doc__
-    error = errors.HeldError("text", {"cursor": "slow"})
+    error = errors.BlockedByCursorError("text", {"cursor": "slow"})
     assert pickle.loads(pickle.dumps(error)).cursor == "slow"

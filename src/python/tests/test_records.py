@@ -99,7 +99,7 @@ def test_vectors_of_ints_stay_ints() -> None:
 )
 def test_what_is_no_record_is_refused_with_what_was_expected(record: Any, text: str) -> None:
     with Ingest.ephemeral() as ingest:
-        with pytest.raises(errors.InvalidCallError, match="expected .*" + text.replace('"', '"')):
+        with pytest.raises(errors.InvalidArgumentError, match="expected .*" + text.replace('"', '"')):
             ingest.submit("notes", [{"id": "good"}, record])
         assert ingest.newest_seq_id == 0
 
@@ -150,7 +150,7 @@ def test_a_record_without_a_vector_is_a_row_of_nan() -> None:
 def test_columns_of_different_lengths_are_refused() -> None:
     with Ingest.ephemeral() as ingest:
         for columns in ({"embeddings": np.zeros((1, 2))}, {"embeddings": np.zeros(2)}, {"documents": ["one"]}):
-            with pytest.raises(errors.InvalidCallError):
+            with pytest.raises(errors.InvalidArgumentError):
                 ingest.submit_columns("notes", ["a", "b"], **columns)  # type: ignore[arg-type]
         assert ingest.newest_seq_id == 0
 

@@ -7,12 +7,12 @@ from uuid import uuid4
 
 import pytest
 import stratalog
-from stratalog.errors import InvalidCallError
+from stratalog.errors import InvalidArgumentError
 
 
 @pytest.mark.parametrize("options", [{"root_certificate": b"a"}, {"certificate": b"a", "key": b"b"}])
 def test_tls_options_are_refused_on_a_plaintext_address(options: dict[str, Any]) -> None:
-    with pytest.raises(InvalidCallError, match="use https://"):
+    with pytest.raises(InvalidArgumentError, match="use https://"):
         stratalog.connect("http://127.0.0.1:1", deadline=0, **options)
 
 
@@ -22,7 +22,7 @@ def test_tls_options_are_refused_on_a_plaintext_address(options: dict[str, Any])
 def test_exceptions_hide_the_password(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for call in (lambda: stratalog.connect(address, deadline=0), lambda: stratalog.Ingest.open(Path(address))):
-        with pytest.raises(InvalidCallError) as raised:
+        with pytest.raises(InvalidArgumentError) as raised:
             call()
         assert "hunter2" not in f"{raised.value} {raised.value!r} {vars(raised.value)}"
     assert list(tmp_path.iterdir()) == []

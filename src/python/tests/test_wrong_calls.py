@@ -77,7 +77,7 @@ WRONG: dict[str, tuple[str, Callable[[Any], object]]] = {
 @pytest.mark.parametrize("what", WRONG)
 def test_a_wrong_call_is_refused(ingest: Ingest, what: str) -> None:
     expected, call = WRONG[what]
-    with pytest.raises(errors.InvalidCallError, match=expected):
+    with pytest.raises(errors.InvalidArgumentError, match=expected):
         call(ingest)
     assert (ingest.newest_seq_id, ingest.cursors("notes")) == (4, [])
 

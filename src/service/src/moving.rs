@@ -224,9 +224,7 @@ fn copy(from: &dyn Ingest, to: &dyn Ingest, id: StreamId, end: LogOffset) -> Res
         let options = SubmitOptions::new().condition(Condition::NextOffset(next));
         match to.submit_batch(id, &batch, &options) {
             Ok(_) => failures = 0,
-            Err(Error::Log(LogError::OutcomeUnknown { .. } | LogError::Conflict { .. }))
-                if failures < TRIES =>
-            {
+            Err(Error::OutcomeUnknown { .. } | Error::Log(LogError::Conflict { .. })) if failures < TRIES => {
                 failures += 1;
             }
             Err(error) => return Err(error),

@@ -5,7 +5,7 @@
 
 use stratalog::ErrorKind;
 use stratalog::ingest::Error;
-use stratalog_proto::failure;
+use stratalog_proto::status;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
@@ -45,23 +45,23 @@ pub(crate) fn status(error: &Error) -> Status {
     match error {
         Error::Log(stratalog::Error::QueueFull { .. }) => return busy(text),
         Error::Log(cause) if cause.is_volume_full() => {
-            return Status::resource_exhausted(failure::to_status(error).message());
+            return status::to_status(error);
         }
         Error::Log(stratalog::Error::Purged { .. } | stratalog::Error::Gone { .. }) => return purged(text),
         Error::Log(stratalog::Error::StreamExists { .. }) => return Status::already_exists(text),
-        Error::Log(stratalog::Error::NoCursor { .. }) => return Status::not_found(text),
+        Error::Log(stratalog::Error::CursorNotFound { .. }) => return Status::not_found(text),
         Error::Log(stratalog::Error::ReadOnly) => {
             return Status::permission_denied(format!("service is in read-only mode: {text}"));
         }
         // Nothing was written.
-        Error::Log(stratalog::Error::Closed | stratalog::Error::Unreachable { .. }) => {
+        Error::Log(stratalog::Error::Closed) | Error::Unreachable { .. } => {
             return Status::unavailable(text);
         }
         Error::NotARecord(_) => return Status::data_loss(text),
         _ => {}
     }
     let code = match error.kind() {
-        ErrorKind::InvalidCall => Code::InvalidArgument,
+        ErrorKind::InvalidArgument => Code::InvalidArgument,
         ErrorKind::Conflict => Code::FailedPrecondition,
         ErrorKind::Repair => Code::DataLoss,
         _ => Code::Internal,
@@ -79,13 +79,10 @@ pub(crate) fn of_push(error: &Error) -> Status {
         Error::Log(stratalog::Error::Purged { .. }) => Status::failed_precondition(format!(
             "observed_log_offset: expected one that can still be read: {error}"
         )),
-        Error::Log(
-            stratalog::Error::QueueFull { .. }
-            | stratalog::Error::Closed
-            | stratalog::Error::Unreachable { .. },
-        ) => status(error),
+        Error::Log(stratalog::Error::QueueFull { .. } | stratalog::Error::Closed)
+        | Error::Unreachable { .. } => status(error),
         Error::Log(cause) if cause.is_volume_full() => status(error),
-        Error::Log(stratalog::Error::OutcomeUnknown { .. }) => Status::internal(error.to_string()),
+        Error::OutcomeUnknown { .. } => Status::internal(error.to_string()),
         _ if matches!(error.kind(), ErrorKind::Retry | ErrorKind::Reopen) => {
             Status::internal(format!("the outcome is not known: {error}"))
         }

@@ -1,302 +1,462 @@
-//! What can go wrong, split where a caller would act differently.
+//! The log's error type.
 
-use std::fmt;
-use std::io;
 use std::sync::Arc;
+use std::{fmt, io, iter};
 
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 
-/// The result of every fallible call of this crate.
+/// A `Result` whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What a caller should do about an [`Error`]. See [`Error::kind`].
+/// The I/O operation that fails when only reserved space is left on the volume.
+pub(crate) const ALLOCATE_SEGMENT: &str = "allocate a segment without the space reserved by";
+
+/// Classifies an [`Error`] by how the caller should recover from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// Change the call: an argument, an option, the directory or the build. The same call fails again.
-    InvalidCall,
-    /// Read what the log holds now, and decide again: the call no longer fits it. [`Error::Conflict`] is one of
-    /// several such errors.
+    /// An argument, option or directory is invalid. Retrying the same call will fail again.
+    InvalidArgument,
+    /// The call conflicts with the current state of the log. Read that state before retrying.
     Conflict,
-    /// Try again later: the log goes on, and the cause may pass (a full queue, a full disk, another writer).
+    /// The failure may be temporary, such as a full queue or disk. The log is still usable.
     Retry,
-    /// Close the log and open it again: this one acknowledges nothing more.
+    /// The log no longer accepts writes. Close it and open it again.
     Reopen,
-    /// Run [`check::verify`](crate::check::verify), then restore a copy or run
-    /// [`check::repair`](crate::check::repair): committed bytes are damaged.
+    /// Committed data is corrupt. Run [`check::verify`](crate::check::verify), then restore a backup or run
+    /// [`check::repair`](crate::check::repair).
     Repair,
-    /// Read on after what the error names: those records were dropped on purpose.
+    /// The requested records were deliberately removed. Resume reading after them.
     Skip,
 }
 
-/// The operation that fails when only reserved space is left on the volume.
-pub(crate) const ALLOCATE_SEGMENT: &str = "allocate a segment without the space reserved by";
+/// The quantity that exceeded its limit in an [`Error::Limit`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Resource {
+    /// The size of a record.
+    RecordBytes,
+    /// The size of a batch.
+    BatchBytes,
+    /// The number of records in a batch.
+    BatchRecords,
+    /// The length of a cursor name.
+    CursorNameBytes,
+    /// The length of a stream name.
+    StreamNameBytes,
+    /// The number of cursors in the log.
+    Cursors,
+    /// The number of cursors on one stream.
+    StreamCursors,
+    /// The length of a chain of forks.
+    ForkDepth,
+    /// The number of producers tracked for deduplication. Raise
+    /// [`Options::max_producers`](crate::Options::max_producers) or remove idle producers.
+    Producers,
+    /// The number of collections to which one remote client is subscribed.
+    WatchedCollections,
+}
 
-/// An error of the log. Cheap to clone: every waiter gets the failed sync that it waited for.
+impl fmt::Display for Resource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Resource::RecordBytes => "bytes per record",
+            Resource::BatchBytes => "bytes per batch",
+            Resource::BatchRecords => "records per batch",
+            Resource::CursorNameBytes => "bytes per cursor name",
+            Resource::StreamNameBytes => "bytes per stream name",
+            Resource::Cursors => "cursors",
+            Resource::StreamCursors => "cursors per stream",
+            Resource::ForkDepth => "nested forks",
+            Resource::Producers => "producers (max_producers)",
+            Resource::WatchedCollections => "subscribed collections",
+        })
+    }
+}
+
+/// An error returned by the log.
 ///
-/// The text names what was expected, what was found, and what to do. It includes the text of the cause, so
-/// [`source`](std::error::Error::source) returns what lies below that cause: no text of a chain appears
-/// twice.
-#[derive(Debug, Clone)]
+/// Use [`kind`](Error::kind) to decide how to recover. Errors can be cloned because a failed sync is reported
+/// to every append in the group. Each message already includes its causes, so
+/// [`source`](std::error::Error::source) returns `None`.
+#[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// An argument is larger than a limit. Nothing was written.
+    /// A size or count exceeds its limit. Nothing was written.
+    #[error("limit exceeded: expected at most {limit} {resource}, found {size}; nothing was written")]
     Limit {
-        /// What is limited, in words: "record bytes".
-        what: &'static str,
-        /// What was asked for.
+        /// The limited quantity.
+        resource: Resource,
+        /// The requested amount.
         size: u64,
-        /// The most that is allowed.
+        /// The maximum allowed.
         limit: u64,
     },
-    /// An option or argument is outside its range. Nothing was written.
+    /// An option or argument is outside its valid range. Nothing was written.
+    #[error("invalid {name}: expected {expected}, found {found}")]
     OutOfRange {
-        /// The option or argument.
-        what: &'static str,
-        /// The range, in words: "1 to 1024".
+        /// The name of the option or argument.
+        name: Box<str>,
+        /// A description of the valid range, such as "1 to 1024".
         expected: String,
-        /// The value.
+        /// The rejected value.
         found: String,
     },
-    /// Options or arguments contradict each other. Nothing was written.
+    /// An option or argument is invalid or contradicts another. Nothing was written.
+    #[error("{0}")]
     Invalid(String),
-    /// The log was opened for reading only. Nothing was written.
+    /// A write was attempted on a read-only log.
+    #[error("the log is read-only; open it for writing to modify it")]
     ReadOnly,
-    /// A subscription with this name exists.
-    NameInUse {
-        /// The name.
-        name: String,
-    },
-    /// Another subscription of the hub advances the cursor.
-    CursorInUse {
-        /// The stream.
-        stream: StreamId,
-        /// The cursor.
-        cursor: String,
-        /// The name of the other subscription.
+    /// Another subscription has the same ID or advances the same cursor.
+    #[error("subscription {subscription:?} already {}; unsubscribe it first", match cursor {
+        Some(cursor) => format!("advances cursor {cursor:?}"),
+        None => "exists".to_owned(),
+    })]
+    SubscriptionConflict {
+        /// The ID of the existing subscription.
         subscription: String,
+        /// The cursor that both would advance, or `None` if the IDs conflict.
+        cursor: Option<String>,
     },
-    /// The SeqId is after the newest committed one. Nothing was written.
+    /// An argument refers to a SeqId that has not been committed. Nothing was written.
+    #[error("position is not committed yet: expected at most SeqId {committed}, found {seq_id}")]
     NotCommitted {
-        /// What was to go there: "purge", "start".
-        what: &'static str,
-        /// The SeqId.
+        /// The requested SeqId.
         seq_id: SeqId,
         /// The newest committed SeqId.
         committed: SeqId,
     },
-    /// An advance would move the cursor back, or a rollback would move it forward. Nothing was written.
+    /// An advance would move the cursor backward, or a rollback would move it forward.
+    #[error("cannot move cursor {cursor:?} of stream {stream}: {}", if requested < current {
+        format!("expected at least SeqId {current}, found {requested}; use rollback_cursor")
+    } else {
+        format!("expected at most SeqId {current}, found {requested}; use advance_cursor")
+    })]
     CursorDirection {
-        /// The stream.
+        /// The cursor's stream.
         stream: StreamId,
-        /// The cursor.
+        /// The cursor's name.
         cursor: String,
-        /// The SeqId of the cursor.
-        at: SeqId,
-        /// The SeqId that was asked for.
-        asked: SeqId,
+        /// The cursor's position.
+        current: SeqId,
+        /// The requested position.
+        requested: SeqId,
     },
-    /// The queue of batches that wait for their commit is full, and the caller asked not to wait.
+    /// The write queue is full and the caller chose not to wait. Nothing was written.
+    #[error("the write queue is full ({queued_bytes} of {limit} bytes); retry later or raise queue_bytes")]
     QueueFull {
-        /// Bytes that wait already.
+        /// The number of bytes waiting to be committed.
         queued_bytes: u64,
-        /// The most that may wait: [`Options::queue_bytes`](crate::Options::queue_bytes).
+        /// The value of [`Options::queue_bytes`](crate::Options::queue_bytes).
         limit: u64,
     },
-    /// The batch was to get a certain SeqId, and another one is due. Nothing was written.
-    OutOfTurn {
-        /// The SeqId that was asked for.
+    /// A conditional append expected a different next SeqId. Nothing was written.
+    #[error(
+        "conditional append failed: expected next SeqId {expected}, found {next}; another producer appended \
+         or an earlier batch failed"
+    )]
+    SeqIdMismatch {
+        /// The SeqId required by the condition.
         expected: SeqId,
-        /// The SeqId that is due.
+        /// The log's next SeqId.
         next: SeqId,
     },
-    /// The batch was to get a certain log_offset, and another one is due: another producer appended to the
-    /// stream. Nothing was written.
+    /// A conditional append expected a different next log offset. Nothing was written.
+    #[error(
+        "conditional append to stream {stream} failed: expected next log offset {expected}, found {next}; \
+         read the latest records before retrying"
+    )]
     Conflict {
-        /// The stream.
+        /// The target stream.
         stream: StreamId,
-        /// The log_offset that was asked for.
+        /// The offset required by the condition.
         expected: LogOffset,
-        /// The log_offset that is due.
+        /// The stream's next offset.
         next: LogOffset,
     },
-    /// A new stream was to be begun, and this one has records or cursors, or had some. Nothing was written.
+    /// The target of a fork has, or once had, records or cursors. Nothing was written.
+    #[error("stream {stream} already exists; fork to a stream that has never been used")]
     StreamExists {
-        /// The stream.
+        /// The existing stream.
         stream: StreamId,
     },
-    /// The producer has appended later batches than this one. Nothing was written.
-    OldSequence {
-        /// The producer.
+    /// The producer has already appended a batch with a higher sequence number. Nothing was written.
+    #[error(
+        "batch {found} of producer {producer} is stale: batch {last} was already appended, and only the \
+         latest batch can be retried"
+    )]
+    StaleSequence {
+        /// The batch's producer.
         producer: ProducerId,
-        /// The number of its newest batch.
+        /// The sequence number of the producer's latest batch.
         last: u64,
-        /// The number of the refused batch.
+        /// The sequence number of the rejected batch.
         found: u64,
     },
-    /// The batch was to follow a certain batch of its producer, and the producer's newest one is another.
-    /// Nothing was written.
+    /// The producer's latest batch is not the expected predecessor of this one. Nothing was written.
+    #[error(
+        "sequence gap for producer {producer}: expected previous batch {}, found {}; resume after the \
+         producer's latest batch",
+        or_none(*expected),
+        or_none(*last)
+    )]
     SequenceGap {
-        /// The producer.
+        /// The batch's producer.
         producer: ProducerId,
-        /// The sequence number that its newest batch was to have.
+        /// The sequence number of the expected predecessor.
         expected: Option<u64>,
-        /// The sequence number of its newest batch.
+        /// The sequence number of the producer's latest batch.
         last: Option<u64>,
     },
-    /// The log knows as many producers as it may, and the batch is of a new one: a retry of it could not be
-    /// recognized. Nothing was written.
-    TooManyProducers {
-        /// The new producer.
-        producer: ProducerId,
-        /// The most that are remembered: [`Options::max_producers`](crate::Options::max_producers).
-        limit: u64,
-    },
-    /// A purge would have dropped records that a cursor has not passed. Nothing was purged.
-    Held {
-        /// The stream.
+    /// A purge would remove records that a cursor has not consumed. Nothing was purged.
+    #[error(
+        "cannot purge stream {stream} up to SeqId {requested}: blocked by cursor {cursor:?} at {current}; \
+         advance or drop the cursor, or purge fewer records"
+    )]
+    BlockedByCursor {
+        /// The cursor's stream.
         stream: StreamId,
-        /// The cursor with the smallest SeqId.
+        /// The name of the cursor that is furthest behind.
         cursor: String,
-        /// The SeqId of that cursor.
-        at: SeqId,
-        /// The SeqId that was asked for.
-        asked: SeqId,
+        /// The cursor's position.
+        current: SeqId,
+        /// The requested purge point.
+        requested: SeqId,
     },
-    /// The stream has no such cursor.
-    NoCursor {
-        /// The stream.
+    /// The cursor does not exist.
+    #[error("stream {stream} has no cursor {name:?}; a cursor is created when it is first advanced")]
+    CursorNotFound {
+        /// The requested stream.
         stream: StreamId,
-        /// The name that was asked for.
+        /// The requested cursor name.
         name: String,
     },
-    /// The last SeqId or log_offset is in use. Nothing was written.
+    /// The log has run out of SeqIds, or the stream has run out of offsets. Nothing was written.
+    #[error("SeqIds or log offsets are exhausted; create a new log")]
     Exhausted,
-    /// The log was closed.
+    /// The log has been closed.
+    // Chroma's callers match on "not running".
+    #[error("the log is not running because it was closed; open it again")]
     Closed,
-    /// An earlier failure makes it impossible to say what is on the disk, so nothing more is
-    /// acknowledged. Close the log and open it again: recovery finds out. A batch that gets
-    /// this error may be in the log, and readers may have seen it.
+    /// An earlier failure left the on-disk state unknown, so the log rejects all further writes.
+    ///
+    /// Reopen the log to run recovery. A batch that fails with this error may still have been written, and
+    /// readers may have seen it.
+    #[error("the log stopped accepting writes after a failure ({0}); close and reopen it to recover")]
     Poisoned(Arc<Error>),
-    /// The state in memory broke a rule of this crate: a defect. The log stops before the disk is affected.
+    /// An internal invariant was violated. The log stops before the bug can affect data on disk.
+    #[error("internal error: {0}; please report this bug, then close and reopen the log")]
     Internal(&'static str),
-    /// Another process, or another `Log` of this process, has this directory open for writing.
+    /// The directory is already open for writing, in this process or another.
+    #[error("{directory} is open for writing in {}, or open the log read-only", match *pid {
+        Some(pid) if pid == std::process::id() => "this process; clone or close the existing Log".to_owned(),
+        Some(pid) => format!("process {pid}; stop that process"),
+        None => "another process; stop that process".to_owned(),
+    })]
     Locked {
-        /// The directory.
+        /// The log directory.
         directory: String,
-        /// The process id in the lock file, if there is one.
+        /// The process ID recorded in the lock file, if any.
         pid: Option<u32>,
     },
-    /// This process was forked from the one that opened the log. A child must not write to it. Ask it for no figures
-    /// either: what cannot return this error may wait for a thread that only the parent has.
+    /// The log was used in a child process after `fork`.
+    ///
+    /// The child must also avoid infallible methods, such as those that return statistics: they may wait for
+    /// a thread that exists only in the parent.
+    #[error("a log opened by process {opened_by} cannot be used in a forked child; open it after the fork")]
     Forked {
-        /// The process that opened the log.
+        /// The ID of the process that opened the log.
         opened_by: u32,
     },
-    /// The directory exists and holds something that is not a log.
+    /// The directory contains something other than a log. Nothing was changed.
+    #[error("{directory} is not a log (found {found}); use an existing log or an empty directory")]
     NotALog {
-        /// The directory.
+        /// The rejected directory.
         directory: String,
-        /// What was found in it.
+        /// A description of its contents.
         found: String,
     },
-    /// A copy of a log was to go to a directory that holds something else. Nothing was changed.
-    Occupied {
-        /// The directory.
+    /// The destination of a snapshot or restore contains data that cannot be replaced. Nothing was changed.
+    #[error("cannot copy the log to {directory}: expected {expected}, found {found}; use another directory")]
+    InvalidDestination {
+        /// The destination directory.
         directory: String,
-        /// What may be there, in words.
+        /// A description of the acceptable contents.
         expected: &'static str,
-        /// What is there.
+        /// A description of the actual contents.
         found: String,
     },
-    /// A newer version of this crate wrote the file. Nothing was changed.
-    Version {
-        /// The file.
+    /// The file was written by a newer version of this crate. Nothing was changed.
+    #[error(
+        "cannot read {file}: expected format version {supported} or lower, found {found}; upgrade stratalog"
+    )]
+    UnsupportedVersion {
+        /// The file name.
         file: String,
-        /// The version in the file.
+        /// The file's format version.
         found: u32,
-        /// The newest version this build reads.
+        /// The newest format version that this build supports.
         supported: u32,
     },
-    /// Committed bytes are damaged or missing.
+    /// Committed data is corrupt or missing.
+    #[error("{0}")]
     Corrupt(Box<Corruption>),
-    /// The stream was purged, and what was asked for begins at or before the purge point.
+    /// The requested position is at or before the stream's purge point.
+    #[error("stream {stream} was purged up to SeqId {seq_id} (log_offset {log_offset}); {}", if *past_cursor {
+        "retention dropped records that a cursor had not consumed, so advance the cursor to that SeqId"
+    } else {
+        "resume reading after that position"
+    })]
     Purged {
-        /// The stream.
+        /// The purged stream.
         stream: StreamId,
         /// The SeqId up to which the stream is purged.
         seq_id: SeqId,
-        /// The log_offset of the last purged record.
+        /// The offset of the last purged record.
         log_offset: LogOffset,
-        /// A cursor of the stream had not passed all of them: retention dropped them all the same. See
+        /// Whether retention removed records that a cursor had not consumed. See
         /// [`Options::retention_past_cursors`](crate::Options::retention_past_cursors).
         past_cursor: bool,
     },
-    /// A purge or a repair dropped the records on purpose.
+    /// A range of SeqIds was removed by a purge or repair.
+    #[error("a purge or repair removed {}; resume reading at SeqId {next}", if first.next() == *next {
+        format!("SeqId {first}")
+    } else {
+        format!("SeqIds {first} to {}", next.previous())
+    })]
     Gone {
-        /// The first SeqId that is gone.
+        /// The first removed SeqId.
         first: SeqId,
-        /// The SeqId after the last one that is gone.
+        /// The first SeqId after the removed range.
         next: SeqId,
     },
-    /// The log is elsewhere and could not be reached. Nothing was written.
-    Unreachable {
-        /// Where it was looked for.
-        address: String,
-        /// What happened instead, in words.
-        why: String,
-    },
-    /// The call's [`Cancellation`](crate::ingest::Cancellation) was cancelled before it wrote anything.
+    /// The call was cancelled through its [`Cancellation`](crate::ingest::Cancellation) before it wrote
+    /// anything.
+    #[error("the operation was cancelled; nothing was written")]
     Cancelled,
-    /// The log is elsewhere, and its answer did not come: what the call was to write may be there or not. Read what the
-    /// log holds now. A batch with a producer and a sequence number may be submitted again.
-    OutcomeUnknown {
-        /// Where the call was sent.
-        address: String,
-        /// What happened instead of an answer, in words.
-        why: String,
-    },
-    /// An error of a log elsewhere.
-    Remote {
-        /// What a caller should do about it.
+    /// An error that an ingest backend reported through the hub. A [`Log`](crate::Log) never returns it.
+    ///
+    /// Converting it into an [`ingest::Error`](crate::ingest::Error) restores the original error.
+    #[error("{error}")]
+    #[non_exhaustive]
+    Backend {
+        /// The original error's kind.
         kind: ErrorKind,
-        /// Its text there.
-        text: String,
+        /// Whether the backend failed to respond.
+        unavailable: bool,
+        /// The original error.
+        error: Arc<dyn std::error::Error + Send + Sync>,
     },
-    /// A call of the operating system failed.
+    /// A system call failed.
+    #[error("failed to {operation} {file}: {}", with_causes(source))]
     Io {
-        /// The call: "write", "fdatasync".
+        /// The failed operation, such as "write" or "sync".
         operation: &'static str,
-        /// The file with its directory, or the directory.
+        /// The path of the file or directory.
         file: String,
-        /// The error that the operating system reported.
-        source: Arc<io::Error>,
+        /// The error reported by the operating system.
+        // The raw identifier stops `thiserror` from also returning this field from `source()`.
+        r#source: Arc<io::Error>,
     },
 }
 
-/// The place of damaged committed bytes, and the evidence.
-#[derive(Debug, Clone, PartialEq, Eq)]
+fn or_none(sequence: Option<u64>) -> String {
+    sequence.map_or_else(|| "none".to_owned(), |sequence| sequence.to_string())
+}
+
+fn with_causes(error: &dyn std::error::Error) -> String {
+    let chain = iter::successors(Some(error), |&error| error.source());
+    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+/// The location and description of corrupt data.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{file} is corrupt at position {position}: expected {expected}, found {found}")]
 #[non_exhaustive]
 pub struct Corruption {
-    /// The file.
+    /// The file name.
     pub file: String,
-    /// Bytes from the start of the file.
+    /// The byte offset within the file.
     pub position: u64,
-    /// What valid bytes would say.
+    /// A description of the expected contents.
     pub expected: String,
-    /// What the bytes say.
+    /// A description of the actual contents.
     pub found: String,
 }
 
 impl Error {
-    pub(crate) fn io(operation: &'static str, file: impl Into<String>, source: io::Error) -> Self {
-        Error::Io { operation, file: file.into(), source: Arc::new(source) }
+    /// Returns the error's category, which determines how to recover from it.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Error::Limit { .. }
+            | Error::OutOfRange { .. }
+            | Error::Invalid(_)
+            | Error::ReadOnly
+            | Error::SubscriptionConflict { .. }
+            | Error::NotCommitted { .. }
+            | Error::CursorDirection { .. }
+            | Error::CursorNotFound { .. }
+            | Error::Exhausted
+            | Error::Forked { .. }
+            | Error::NotALog { .. }
+            | Error::InvalidDestination { .. }
+            | Error::UnsupportedVersion { .. } => ErrorKind::InvalidArgument,
+            Error::SeqIdMismatch { .. }
+            | Error::Conflict { .. }
+            | Error::StreamExists { .. }
+            | Error::StaleSequence { .. }
+            | Error::SequenceGap { .. }
+            | Error::BlockedByCursor { .. } => ErrorKind::Conflict,
+            Error::QueueFull { .. } | Error::Locked { .. } | Error::Cancelled | Error::Io { .. } => {
+                ErrorKind::Retry
+            }
+            Error::Closed | Error::Poisoned(_) | Error::Internal(_) => ErrorKind::Reopen,
+            Error::Corrupt(_) => ErrorKind::Repair,
+            Error::Purged { .. } | Error::Gone { .. } => ErrorKind::Skip,
+            Error::Backend { kind, .. } => *kind,
+        }
     }
 
-    /// Whether the volume is full or a disk quota is exhausted.
+    /// Returns `true` if a file could not be allocated because the volume is full or a quota is exhausted.
+    ///
+    /// An append that fails this way has written nothing and can be retried once space is freed. A write or
+    /// sync that runs out of space does not count, because its outcome is unknown.
+    #[must_use]
+    pub fn is_volume_full(&self) -> bool {
+        self.is_out_of_space() && matches!(self, Error::Io { operation: "create" | ALLOCATE_SEGMENT, .. })
+    }
+
+    /// Returns `true` if committed data is corrupt or missing.
+    #[must_use]
+    pub fn is_corruption(&self) -> bool {
+        matches!(self, Error::Corrupt(_))
+    }
+
+    /// Returns `true` if a remote backend failed to respond.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        matches!(self, Error::Backend { unavailable: true, .. })
+    }
+
+    /// Returns `true` if any I/O operation failed because of a full volume or an exhausted quota.
     pub(crate) fn is_out_of_space(&self) -> bool {
         matches!(self, Error::Io { source, .. }
             if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+    }
+
+    pub(crate) fn is_not_found(&self) -> bool {
+        matches!(self, Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
+    }
+
+    /// Creates an [`Error::OutOfRange`] for the option or argument `name`.
+    pub fn out_of_range(name: &str, expected: impl fmt::Display, found: impl fmt::Display) -> Self {
+        Error::OutOfRange { name: name.into(), expected: expected.to_string(), found: found.to_string() }
+    }
+
+    /// Creates an [`Error::Io`] that reads "failed to `operation` `file`".
+    pub fn io(operation: &'static str, file: impl Into<String>, source: io::Error) -> Self {
+        Error::Io { operation, file: file.into(), source: Arc::new(source) }
     }
 
     pub(crate) fn corrupt(
@@ -305,101 +465,11 @@ impl Error {
         expected: impl Into<String>,
         found: impl Into<String>,
     ) -> Self {
-        Error::Corrupt(Box::new(Corruption {
-            file: file.into(),
-            position,
-            expected: expected.into(),
-            found: found.into(),
-        }))
+        let (file, expected, found) = (file.into(), expected.into(), found.into());
+        Error::Corrupt(Box::new(Corruption { file, position, expected, found }))
     }
 
-    pub(crate) fn out_of_range(
-        what: &'static str,
-        expected: impl fmt::Display,
-        found: impl fmt::Display,
-    ) -> Self {
-        Error::OutOfRange { what, expected: expected.to_string(), found: found.to_string() }
-    }
-
-    pub(crate) fn cursor_direction(stream: StreamId, cursor: &str, at: SeqId, asked: SeqId) -> Self {
-        Error::CursorDirection { stream, cursor: cursor.to_owned(), at, asked }
-    }
-
-    /// The same failure, for all calls after it.
-    pub(crate) fn poisoned(&self) -> Error {
-        match self {
-            Error::Poisoned(_) => self.clone(),
-            other => Error::Poisoned(Arc::new(other.clone())),
-        }
-    }
-
-    /// Names the directory of a file that is named without one.
-    pub(crate) fn in_directory(self, directory: impl Fn() -> String) -> Error {
-        match self {
-            Error::Io { operation, file, source } if !file.contains('/') => {
-                Error::Io { operation, file: format!("{}/{file}", directory()), source }
-            }
-            Error::Poisoned(cause) => Error::Poisoned(Arc::new((*cause).clone().in_directory(directory))),
-            other => other,
-        }
-    }
-
-    /// What a caller should do about the error.
-    #[must_use]
-    pub fn kind(&self) -> ErrorKind {
-        match self {
-            Error::Limit { .. }
-            | Error::OutOfRange { .. }
-            | Error::Invalid(_)
-            | Error::ReadOnly
-            | Error::NameInUse { .. }
-            | Error::CursorInUse { .. }
-            | Error::NotCommitted { .. }
-            | Error::CursorDirection { .. }
-            | Error::NoCursor { .. }
-            | Error::Exhausted
-            | Error::TooManyProducers { .. }
-            | Error::Forked { .. }
-            | Error::NotALog { .. }
-            | Error::Occupied { .. }
-            | Error::Version { .. } => ErrorKind::InvalidCall,
-            Error::OutOfTurn { .. }
-            | Error::Conflict { .. }
-            | Error::StreamExists { .. }
-            | Error::OldSequence { .. }
-            | Error::SequenceGap { .. }
-            | Error::Held { .. }
-            | Error::OutcomeUnknown { .. } => ErrorKind::Conflict,
-            Error::QueueFull { .. } | Error::Locked { .. } | Error::Unreachable { .. } | Error::Io { .. } => {
-                ErrorKind::Retry
-            }
-            Error::Cancelled => ErrorKind::Retry,
-            Error::Remote { kind, .. } => *kind,
-            Error::Closed | Error::Poisoned(_) | Error::Internal(_) => ErrorKind::Reopen,
-            Error::Corrupt(_) => ErrorKind::Repair,
-            Error::Purged { .. } | Error::Gone { .. } => ErrorKind::Skip,
-        }
-    }
-
-    /// Returns `true` if a file could not be allocated because the volume is full or a quota is exhausted.
-    ///
-    /// An append that fails this way has written nothing, and can be repeated once space is freed. A write or sync
-    /// that runs out of space does not count, because its outcome is unknown.
-    #[must_use]
-    pub fn is_volume_full(&self) -> bool {
-        self.is_out_of_space() && matches!(self, Error::Io { operation: "create" | ALLOCATE_SEGMENT, .. })
-    }
-
-    /// True for damage to committed bytes.
-    #[must_use]
-    pub fn is_corruption(&self) -> bool {
-        matches!(self, Error::Corrupt(_))
-    }
-
-    pub(crate) fn is_not_found(&self) -> bool {
-        matches!(self, Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
-    }
-
+    /// Creates the corruption error for a frame whose offset does not follow the stream's previous frame.
     pub(crate) fn stream_offset(
         file: &str,
         position: u64,
@@ -407,195 +477,30 @@ impl Error {
         expected: LogOffset,
         found: LogOffset,
     ) -> Self {
-        Error::corrupt(
-            file,
-            position,
-            format!("log_offset {expected} of stream {stream}"),
-            format!("log_offset {found}"),
-        )
+        let expected = format!("log_offset {expected} of stream {stream}");
+        Error::corrupt(file, position, expected, format!("log_offset {found}"))
     }
-}
 
-impl fmt::Display for Corruption {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} is damaged at position {}: expected {}, found {}",
-            self.file, self.position, self.expected, self.found
-        )
+    pub(crate) fn cursor_direction(stream: StreamId, cursor: &str, current: SeqId, requested: SeqId) -> Self {
+        Error::CursorDirection { stream, cursor: cursor.to_owned(), current, requested }
     }
-}
 
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Wraps the error in [`Error::Poisoned`], unless it is already wrapped.
+    pub(crate) fn poisoned(&self) -> Error {
         match self {
-            Error::Limit { what, size, limit } => {
-                write!(f, "{what}: expected at most {limit}, found {size}; nothing was written")
-            }
-            Error::OutOfRange { what, expected, found } => {
-                write!(f, "{what}: expected {expected}, found {found}")
-            }
-            Error::Invalid(why) => f.write_str(why),
-            Error::ReadOnly => {
-                f.write_str("expected a log that is open for writing, found one opened for reading only")
-            }
-            Error::NameInUse { name } => {
-                write!(f, "id: expected one that is not in use, found {name:?}; unsubscribe that one first")
-            }
-            Error::CursorInUse { stream, cursor, subscription } => write!(
-                f,
-                "cursor {cursor:?} of stream {stream}: expected one that no subscription advances, found one that \
-                 {subscription:?} advances; unsubscribe that one first, or use a cursor of its own"
-            ),
-            Error::NotCommitted { what, seq_id, committed } => write!(
-                f,
-                "{what}: expected at most SeqId {committed}, the newest committed one, found {seq_id}"
-            ),
-            Error::CursorDirection { stream, cursor, at, asked } => {
-                let (verb, bound, other) = match asked < at {
-                    true => ("advance", "at least", "rollback_cursor"),
-                    false => ("rollback", "at most", "advance_cursor"),
-                };
-                write!(
-                    f,
-                    "{verb} of cursor {cursor:?} of stream {stream}: expected {bound} SeqId {at}, where it is \
-                     now, found {asked}; use {other}"
-                )
-            }
-            Error::QueueFull { queued_bytes, limit } => write!(
-                f,
-                "queue: expected at most {limit} bytes that wait for their commit, found {queued_bytes}; \
-                 wait for some of them, or raise queue_bytes"
-            ),
-            Error::OutOfTurn { expected, next } => write!(
-                f,
-                "expected SeqId {expected} for the batch, found that {next} is due: another producer \
-                 appended, or an earlier batch failed; nothing was written"
-            ),
-            Error::Conflict { stream, expected, next } => write!(
-                f,
-                "expected log_offset {expected} of stream {stream} for the batch, found that {next} is due: \
-                 another producer appended; nothing was written, read up to there and decide again"
-            ),
-            Error::StreamExists { stream } => write!(
-                f,
-                "expected a stream that never had a record or a cursor, found stream {stream}; nothing was written, \
-                 fork to another one"
-            ),
-            Error::OldSequence { producer, last, found } => write!(
-                f,
-                "batch {found} of producer {producer} is stale: batch {last} was already appended; \
-                 nothing was written, only the newest batch can be retried"
-            ),
-            Error::SequenceGap { producer, expected, last } => {
-                let shown = |sequence: &Option<u64>| {
-                    sequence.map_or("none".to_owned(), |sequence| format!("batch {sequence}"))
-                };
-                write!(
-                    f,
-                    "expected {} as the newest batch of producer {producer}, found {}; nothing was written, \
-                     read what the log holds and continue after it",
-                    shown(expected),
-                    shown(last)
-                )
-            }
-            Error::TooManyProducers { producer, limit } => write!(
-                f,
-                "expected at most {limit} producers, found the new one {producer}: its retries could not be \
-                 recognized; nothing was written, raise max_producers, or let forget_producers drop idle ones"
-            ),
-            Error::Held { stream, cursor, at, asked } => write!(
-                f,
-                "purge of stream {stream} up to SeqId {asked}: expected all cursors there or later, found \
-                 cursor {cursor:?} at {at}; advance it, drop it, or purge less"
-            ),
-            Error::NoCursor { stream, name } => {
-                write!(f, "stream {stream} has no cursor {name:?}; advance it once to make it")
-            }
-            Error::Purged { stream, seq_id, log_offset, past_cursor: true } => write!(
-                f,
-                "retention dropped the records of stream {stream} up to SeqId {seq_id} (log_offset {log_offset}), \
-                 which a cursor had not passed: its consumer lost some; advance the cursor to SeqId {seq_id} to go on"
-            ),
-            Error::Purged { stream, seq_id, log_offset, past_cursor: false } => write!(
-                f,
-                "stream {stream} was purged up to SeqId {seq_id} (log_offset {log_offset}); read on after that"
-            ),
-            Error::Exhausted => f.write_str("the last SeqId or log_offset is in use; continue in a new log"),
-            Error::Closed => f.write_str("the log is not running: it was closed; open it again"),
-            Error::Poisoned(cause) => write!(
-                f,
-                "the log stopped after a failure and acknowledges nothing more ({cause}); \
-                 close it and open it again to recover what is on the disk"
-            ),
-            Error::Internal(what) => {
-                write!(f, "{what}: this is a defect of the log, please report it; close it and open it again")
-            }
-            Error::Locked { directory, pid: Some(pid) } if *pid == std::process::id() => write!(
-                f,
-                "{directory} is open for writing in this process; a log has one writer: use a clone of that Log, \
-                 close it first, or open it read-only"
-            ),
-            Error::Locked { directory, pid } => {
-                let holder = pid.map_or("another process".to_owned(), |pid| format!("process {pid}"));
-                write!(
-                    f,
-                    "{directory} is open for writing in {holder}; a log has one writer: stop that process, or open \
-                     it read-only"
-                )
-            }
-            Error::Forked { opened_by } => write!(
-                f,
-                "expected the process that opened the log, {opened_by}, found a fork of it; \
-                 open logs after the fork"
-            ),
-            Error::NotALog { directory, found } => write!(
-                f,
-                "{directory} is not a log: expected an empty directory or files of a log, found {found}; \
-                 nothing was changed, choose another directory"
-            ),
-            Error::Occupied { directory, expected, found } => write!(
-                f,
-                "{directory}: expected {expected}, found {found}; nothing was changed, choose another directory, \
-                 or move this one away"
-            ),
-            Error::Version { file, found, supported } => write!(
-                f,
-                "{file}: expected format version {supported} or lower, found {found}; \
-                 nothing was changed, use a newer build"
-            ),
-            Error::Corrupt(corruption) => corruption.fmt(f),
-            Error::Gone { first, next } if first.next() == *next => {
-                write!(f, "a purge or a repair dropped SeqId {first}; read on from SeqId {next}")
-            }
-            Error::Gone { first, next } => write!(
-                f,
-                "a purge or a repair dropped SeqIds {first} to {}; read on from SeqId {next}",
-                next.previous()
-            ),
-            Error::Cancelled => f.write_str("the call was cancelled; nothing was written"),
-            Error::Unreachable { address, why } => write!(
-                f,
-                "expected a log at {address}, found none that answers: {why}; nothing was written, try again later"
-            ),
-            Error::OutcomeUnknown { address, why } => write!(
-                f,
-                "expected an answer from the log at {address}, found none: {why}; what was to be written may be there: \
-                 read what the log holds, or submit again under the same producer and sequence number"
-            ),
-            Error::Remote { text, .. } => f.write_str(text),
-            Error::Io { operation, file, source } => write!(f, "{operation} {file}: {source}"),
+            Error::Poisoned(_) => self.clone(),
+            other => Error::Poisoned(Arc::new(other.clone())),
         }
     }
-}
 
-impl std::error::Error for Error {
-    /// The text of an error includes its direct cause, so the chain goes on with what lies below that.
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+    /// Prefixes a bare file name in an I/O error with its directory.
+    pub(crate) fn in_directory(self, directory: impl Fn() -> String) -> Error {
         match self {
-            Error::Io { source, .. } => source.source(),
-            Error::Poisoned(cause) => cause.source(),
-            _ => None,
+            Error::Io { operation, file, source } if !file.contains('/') => {
+                Error::Io { operation, file: format!("{}/{file}", directory()), source }
+            }
+            Error::Poisoned(cause) => Error::Poisoned(Arc::new((*cause).clone().in_directory(directory))),
+            other => other,
         }
     }
 }

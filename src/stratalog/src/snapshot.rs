@@ -28,7 +28,7 @@ impl Log {
     /// [`origin`](Log::origin). To restore it, see [`restore`](Log::restore).
     ///
     /// # Errors
-    /// [`Error::Occupied`] if the directory holds anything but a replaceable snapshot of this log, [`Error::Locked`] if
+    /// [`Error::InvalidDestination`] if the directory holds anything but a replaceable snapshot of this log, [`Error::Locked`] if
     /// another process writes to it, [`Error::Corrupt`] if the log is damaged, and [`Error::Io`]. An earlier snapshot in
     /// `target` is kept, and the log remains usable unless syncing it failed.
     pub fn snapshot(&self, target: impl AsRef<Path>) -> Result<SnapshotReport> {

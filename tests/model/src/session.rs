@@ -272,7 +272,7 @@ impl<'a> SessionRunner<'a> {
         if blocked {
             self.settle_pending(run, false)?;
             return match purged {
-                Err(Error::Held { .. }) => Ok(()),
+                Err(Error::BlockedByCursor { .. }) => Ok(()),
                 Err(error) if self.is_expected_error(run, &error) => Ok(()),
                 other => Err(Violation::new("P6", "a cursor to block the purge", format!("{other:?}"))),
             };
@@ -471,7 +471,7 @@ impl<'a> SessionRunner<'a> {
         if must_fail {
             run.history.fail(failed);
             return match result {
-                Err(Error::Conflict { .. } | Error::OldSequence { .. }) => Ok(()),
+                Err(Error::Conflict { .. } | Error::StaleSequence { .. }) => Ok(()),
                 Err(error) if self.is_expected_error(run, &error) => Ok(()),
                 other => Err(Violation::new("P9", format!("{mode:?} to be rejected"), format!("{other:?}"))),
             };

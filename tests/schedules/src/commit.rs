@@ -132,7 +132,7 @@ fn only_one_conflicting_conditional_append_succeeds() {
         });
         let results = join_all(producers);
         assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 1, "{results:?}");
-        let is_mismatch = |result: &Result<_, Error>| matches!(result, Err(Error::OutOfTurn { .. }));
+        let is_mismatch = |result: &Result<_, Error>| matches!(result, Err(Error::SeqIdMismatch { .. }));
         assert_eq!(results.iter().filter(|result| is_mismatch(result)).count(), 1, "{results:?}");
         log.close().unwrap();
     });

@@ -305,6 +305,9 @@ fn cursor_blocks_purge_after_crash() {
     let cursor = log.cursor(id, CURSOR).unwrap();
     log.append(id, &Batch::one(b"after the cursor")).unwrap();
     let result = log.purge(id, log.committed());
-    assert!(matches!(result, Err(stratalog::Error::Held { at, .. }) if at == cursor.seq_id), "{result:?}");
+    assert!(
+        matches!(result, Err(stratalog::Error::BlockedByCursor { current: at, .. }) if at == cursor.seq_id),
+        "{result:?}"
+    );
     assert!(matches!(log.purge(id, SeqId(1)), Ok(point) if point.seq_id <= cursor.seq_id));
 }

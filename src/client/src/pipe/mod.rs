@@ -23,7 +23,7 @@ use tonic::{Code, Status, Streaming};
 use crate::calls::{self, Calls, Told};
 use crate::producers::{Producer, Producers};
 use crate::room::{MOST_BATCHES, MOST_BYTES, Place};
-use stratalog_proto::failure;
+use stratalog_proto::status;
 use stratalog_proto::v1::{self, SubmitOutcome, SubmitRequest, submit_outcome};
 
 /// Before another try, at first; then twice as long each time.
@@ -277,10 +277,9 @@ impl Pipe {
             Some(submit_outcome::Outcome::Submitted(one)) => {
                 Ok(Appended::new(SeqId(one.first_seq_id), LogOffset(one.first_log_offset), one.count))
             }
-            Some(submit_outcome::Outcome::Refused(refused)) => {
-                let (code, details) = (Code::from_i32(refused.code), refused.failure);
-                let status = Status::with_details(code, refused.text, details);
-                Err(failure::from_status(&status).unwrap_or_else(|| self.calls.refused(&status)))
+            Some(submit_outcome::Outcome::Error(error)) => {
+                let status = Status::from(error);
+                Err(status::from_status(&status).unwrap_or_else(|| self.calls.refused(&status)))
             }
             None => Err(self.calls.refused(&Status::internal("an answer that says nothing"))),
         };
@@ -297,7 +296,7 @@ impl Pipe {
         // The log knows a producer's last batch only. With later ones on their way too, this one may have been written
         // before them.
         let is_hidden = batch.is_repeated
-            && matches!(&answer, Err(Error::Log(LogError::OldSequence { .. })))
+            && matches!(&answer, Err(Error::Log(LogError::StaleSequence { .. })))
             && self.unanswered.iter().any(|later| later.has_same_producer(&batch));
         let answer = match answer {
             Err(old) if is_hidden => Err(self.unknown(&old.to_string())),
@@ -314,7 +313,11 @@ impl Pipe {
     }
 
     fn unknown(&self, why: &str) -> Error {
-        LogError::OutcomeUnknown { address: self.calls.address.clone(), why: why.to_owned() }.into()
+        stratalog::ingest::Error::OutcomeUnknown {
+            address: self.calls.address.clone(),
+            reason: why.to_owned(),
+        }
+        .into()
     }
 
     fn expired_bytes(&self) -> usize {
@@ -329,7 +332,7 @@ impl Pipe {
         let Some((tell, place)) = batch.waiting else { return true };
         let error = match batch.is_repeated {
             true => self.unknown(&calls::said(status)),
-            false => failure::from_status(status).unwrap_or_else(|| self.calls.refused(status)),
+            false => status::from_status(status).unwrap_or_else(|| self.calls.refused(status)),
         };
         let callers = batch.producer.callers();
         let error = self.failures.lock().add(callers, error);
@@ -371,9 +374,9 @@ impl Pipe {
             let Some((tell, _)) = batch.waiting.take() else { continue };
             let (address, why) = (self.calls.address.clone(), self.lost.clone());
             let has_left = k < before && (batch.may_have_arrived || *leave.get_or_init(|| false));
-            let error = match has_left {
-                true => LogError::OutcomeUnknown { address, why },
-                false => LogError::Unreachable { address, why },
+            let error: Error = match has_left {
+                true => stratalog::ingest::Error::OutcomeUnknown { address, reason: why }.into(),
+                false => stratalog::ingest::Error::Unreachable { address, reason: why }.into(),
             };
             failed.push((tell, failures.add(callers, error.into())));
         }

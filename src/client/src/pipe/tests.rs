@@ -86,7 +86,7 @@ fn batches_fail_with_an_earlier_one_of_their_producer_until_that_was_seen() {
     let _of_another = submit(&waiting, 8, 2, now + HOUR).unwrap();
     assert_eq!(waiting.left(), 1);
     submit(&waiting, 7, 3, now + HOUR).unwrap_err();
-    assert!(matches!(&*first.try_recv().unwrap().unwrap_err(), Error::Log(LogError::Unreachable { .. })));
+    assert!(matches!(&*first.try_recv().unwrap().unwrap_err(), Error::Unreachable { .. }));
     submit(&waiting, 7, 3, now + HOUR).unwrap_err();
     second.try_recv().unwrap().unwrap_err();
     for sequence in 1..=3 {

@@ -51,7 +51,7 @@ fn report_encryption() {
             println!("ssl: {}", sql(&plain, &format!("{query} where application_name = '{name}'")));
         }
         Err(error) => {
-            assert_eq!(error.kind(), stratalog::ErrorKind::InvalidCall, "{error}");
+            assert_eq!(error.kind(), stratalog::ErrorKind::InvalidArgument, "{error}");
             println!("{error}");
         }
     }

@@ -38,7 +38,7 @@ fn pgbouncer_is_refused_without_side_effects() {
             let before = sql(&directory.address(), state);
             let error = options(&schema).connect(&directory.address()).unwrap_err();
             assert!(error.to_string().contains("connection pooler"), "{mode} {extra}: {error}");
-            assert_eq!(error.kind(), stratalog::ErrorKind::InvalidCall);
+            assert_eq!(error.kind(), stratalog::ErrorKind::InvalidArgument);
             assert_eq!(sql(&directory.address(), state), before);
             assert_eq!(sql(&address(), &format!("select to_regnamespace('{schema}')")), "");
         }

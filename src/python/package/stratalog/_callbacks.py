@@ -8,7 +8,7 @@ from functools import partial
 from inspect import isasyncgenfunction, isawaitable, iscoroutinefunction, isgeneratorfunction
 from typing import TypeVar
 
-from .errors import PermanentError, InvalidCallError
+from .errors import PermanentError, InvalidArgumentError
 
 T = TypeVar("T")
 
@@ -18,16 +18,16 @@ _ADVICE = "a callback must handle its records before it returns; use Ingest.foll
 def synchronous(callback: Callable[[T], object]) -> Callable[[T], None]:
     """Wraps ``callback`` so that deferring its work stops the subscription instead of acknowledging the records.
 
-    Raises ``InvalidCallError`` if the callback's definition already shows that it defers its work.
+    Raises ``InvalidArgumentError`` if the callback's definition already shows that it defers its work.
     """
     if not callable(callback):
-        raise InvalidCallError(f"the callback {callback!r} is not callable")
+        raise InvalidArgumentError(f"the callback {callback!r} is not callable")
     target = callback
     while isinstance(target, partial):
         target = target.func
     for function in (target, type(target).__call__):
         if iscoroutinefunction(function) or isgeneratorfunction(function) or isasyncgenfunction(function):
-            raise InvalidCallError(f"{callback!r} is a coroutine or generator function: {_ADVICE}")
+            raise InvalidArgumentError(f"{callback!r} is a coroutine or generator function: {_ADVICE}")
 
     def checked(records: T) -> None:
         result = callback(records)

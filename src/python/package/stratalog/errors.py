@@ -1,6 +1,7 @@
-"""What can go wrong. The first classes say what to do; those after them name what happened.
+"""Exceptions raised by stratalog.
 
-The text of an error says what was expected, what was found, and what to do. Its fields are attributes.
+The direct subclasses of `Error` indicate how to recover. Their subclasses identify the specific failure and
+expose its details as attributes.
 """
 
 from __future__ import annotations
@@ -9,149 +10,131 @@ from typing import Any
 
 
 class Error(Exception):
-    """An error of the log."""
+    """Base class for all stratalog errors."""
 
     def __init__(self, message: str, fields: dict[str, Any] | None = None) -> None:
         super().__init__(message)
         self.__dict__.update(fields or {})
 
 
-class InvalidCallError(Error, ValueError):
-    """Change the call: an argument, an option or the directory. The same call fails again."""
+class InvalidArgumentError(Error, ValueError):
+    """An argument, option or directory is invalid. Retrying the same call will fail again."""
 
 
 class ConflictError(Error):
-    """Read what the log holds now, and decide again: the call no longer fits it."""
+    """The call conflicts with the current state of the log. Read that state before retrying."""
 
 
 class RetryError(Error):
-    """Try again later: the log goes on, and the cause may pass."""
+    """The failure may be temporary. The log is still usable."""
 
 
 class ReopenError(Error):
-    """Close the log and open it again: this one acknowledges nothing more."""
+    """The log no longer accepts writes. Close it and open it again."""
 
 
 class RepairError(Error):
-    """Run ``stratalog verify``, then restore a copy or run ``stratalog repair``: committed bytes are damaged."""
+    """Committed data is corrupt. Run ``stratalog verify``, then restore a backup or repair the log."""
 
 
 class SkipError(Error):
-    """Read on after what the error names: those records were dropped on purpose."""
+    """The requested records were deliberately removed. Resume reading after them."""
 
 
 class PermanentError(Exception):
-    """Raised by a subscription's callback: another try would not help, so the subscription stops."""
+    """Raise this from a callback to stop its subscription without retrying."""
 
 
-# Change the call.
+class LimitError(InvalidArgumentError):
+    """A size or count exceeds its limit. Nothing was written."""
 
-
-class LimitError(InvalidCallError):
-    """An argument is larger than a limit. Nothing was written."""
-
-    what: str
+    resource: str
     size: int
     limit: int
 
 
-class BatchSizeError(InvalidCallError):
-    """More records were submitted at once than a batch may have. Nothing was written."""
+class BatchSizeError(InvalidArgumentError):
+    """The batch has too many records. Nothing was written."""
 
     size: int
     limit: int
 
 
-class RecordError(InvalidCallError):
-    """A record can't be stored. Nothing of its batch was written."""
+class RecordError(InvalidArgumentError):
+    """A record could not be encoded. No part of its batch was written."""
 
     index: int
     id: str | None = None
 
 
-class OutOfRangeError(InvalidCallError):
+class OutOfRangeError(InvalidArgumentError):
     """An option or argument is outside its range. Nothing was written."""
 
-    what: str
+    name: str
     expected: str
     found: str
 
 
-class ReadOnlyError(InvalidCallError):
-    """The log was opened for reading only. Nothing was written."""
+class ReadOnlyError(InvalidArgumentError):
+    """A write was attempted on a read-only log."""
 
 
-class NameInUseError(InvalidCallError):
-    """A subscription with this name exists."""
+class SubscriptionConflictError(InvalidArgumentError):
+    """Another subscription has the same ID or, if ``cursor`` is set, advances the same cursor."""
 
-    name: str
-
-
-class CursorInUseError(InvalidCallError):
-    """Another subscription advances the cursor."""
-
-    stream: str
-    cursor: str
     subscription: str
+    cursor: str | None
 
 
-class NotCommittedError(InvalidCallError):
-    """The SeqId is after the newest committed one. Nothing was written."""
+class NotCommittedError(InvalidArgumentError):
+    """An argument refers to a SeqId that has not been committed. Nothing was written."""
 
-    what: str
     seq_id: int
     committed: int
 
 
-class CursorDirectionError(InvalidCallError):
-    """An advance would move the cursor back, or a rollback would move it forward. Nothing was written."""
+class CursorDirectionError(InvalidArgumentError):
+    """An advance would move the cursor backward, or a rollback would move it forward."""
 
     stream: str
     cursor: str
-    at: int
-    asked: int
+    current: int
+    requested: int
 
 
-class NoCursorError(InvalidCallError):
+class CursorNotFoundError(InvalidArgumentError):
     """The stream has no such cursor."""
 
     stream: str
     name: str
 
 
-class ExhaustedError(InvalidCallError):
-    """The last SeqId or log_offset is in use. Nothing was written."""
+class ExhaustedError(InvalidArgumentError):
+    """The log has run out of SeqIds, or the stream has run out of offsets. Nothing was written."""
 
 
-class TooManyProducersError(InvalidCallError):
-    """The log knows as many producers as it may. Nothing was written."""
-
-    producer: str
-    limit: int
-
-
-class ForkedError(InvalidCallError):
-    """This process was forked from the one that opened the log. Open it in one of the two."""
+class ForkedError(InvalidArgumentError):
+    """The log was used in a child process after ``fork``. Open it after forking instead."""
 
     opened_by: int
 
 
-class NotALogError(InvalidCallError):
-    """The directory holds something that is not a log."""
+class NotALogError(InvalidArgumentError):
+    """The directory contains something other than a log."""
 
     directory: str
     found: str
 
 
-class OccupiedError(InvalidCallError):
-    """A copy of a log was to go to a directory that holds something else. Nothing was changed."""
+class InvalidDestinationError(InvalidArgumentError):
+    """The destination of a snapshot or restore contains data that cannot be replaced."""
 
     directory: str
     expected: str
     found: str
 
 
-class VersionError(InvalidCallError):
+class UnsupportedVersionError(InvalidArgumentError):
     """A newer version of this package wrote the file. Nothing was changed."""
 
     file: str
@@ -159,18 +142,15 @@ class VersionError(InvalidCallError):
     supported: int
 
 
-# Read, and decide again.
-
-
-class OutOfTurnError(ConflictError):
-    """The batch was to get a certain SeqId, and another one is due. Nothing was written."""
+class SeqIdMismatchError(ConflictError):
+    """A conditional append expected a different next SeqId. Nothing was written."""
 
     expected: int
     next: int
 
 
 class OffsetConflictError(ConflictError):
-    """The batch was to get a certain log_offset, and another one is due. Nothing was written."""
+    """A conditional append expected a different next log offset. Nothing was written."""
 
     stream: str
     expected: int
@@ -178,7 +158,7 @@ class OffsetConflictError(ConflictError):
 
 
 class IdConflictError(ConflictError):
-    """A record of one of the ids was written since. Nothing was written."""
+    """A conditional write failed because one of its IDs was modified concurrently. Nothing was written."""
 
     stream: str
     id: str
@@ -187,13 +167,13 @@ class IdConflictError(ConflictError):
 
 
 class StreamExistsError(ConflictError):
-    """A new stream was to be begun, and this one has records, or had some. Nothing was written."""
+    """The target of a fork has, or once had, records or cursors. Nothing was written."""
 
     stream: str
 
 
-class OldSequenceError(ConflictError):
-    """The producer has submitted later batches than this one. Nothing was written."""
+class StaleSequenceError(ConflictError):
+    """The producer has already submitted a batch with a higher sequence number. Nothing was written."""
 
     producer: str
     last: int
@@ -201,65 +181,59 @@ class OldSequenceError(ConflictError):
 
 
 class SequenceGapError(ConflictError):
-    """The producer's newest batch is not the one that was to come before. Nothing was written."""
+    """The producer's latest batch is not the expected predecessor of this one. Nothing was written."""
 
     producer: str
     expected: int | None
     last: int | None
 
 
-class HeldError(ConflictError):
-    """A purge would have dropped records that a cursor has not passed. Nothing was purged."""
+class BlockedByCursorError(ConflictError):
+    """A purge would remove records that a cursor has not consumed. Nothing was purged."""
 
     stream: str
     cursor: str
-    at: int
-    asked: int
+    current: int
+    requested: int
 
 
 class OutcomeUnknownError(ConflictError):
-    """No answer came from the service: what was to be written may be there or not.
+    """The server did not respond, so the write may or may not have been applied.
 
-    Submit it again under the same ``producer``, or read what the log holds.
+    Retry with the same ``producer``, or read the log to find out.
     """
 
     address: str
-    why: str
-
-
-# Try again later.
+    reason: str
 
 
 class UnreachableError(RetryError):
-    """The service can't be reached. Nothing was written."""
+    """The server could not be reached. Nothing was written."""
 
     address: str
-    why: str
+    reason: str
 
 
 class QueueFullError(RetryError):
-    """As many bytes as allowed wait for their commit."""
+    """The write queue is full. Nothing was written."""
 
     queued_bytes: int
     limit: int
 
 
 class LockedError(RetryError):
-    """Another process, or another object of this one, has the directory open for writing."""
+    """The directory is already open for writing, in this process or another."""
 
     directory: str
     pid: int | None
 
 
 class IoError(RetryError, OSError):
-    """A call of the operating system failed."""
+    """A system call failed."""
 
     operation: str
     file: str
     errno: int | None
-
-
-# Open again.
 
 
 class ClosedError(ReopenError):
@@ -267,18 +241,15 @@ class ClosedError(ReopenError):
 
 
 class PoisonedError(ReopenError):
-    """An earlier failure, the cause of this one, makes it impossible to say what is on the disk."""
+    """An earlier failure, available as ``__cause__``, left the on-disk state unknown."""
 
 
 class InternalError(ReopenError):
-    """The state in memory broke a rule: a defect of this package."""
-
-
-# Damage, and what was dropped.
+    """An internal invariant was violated. This is a bug in stratalog."""
 
 
 class CorruptError(RepairError):
-    """Committed bytes are damaged or missing."""
+    """Committed data is corrupt or missing."""
 
     file: str
     position: int
@@ -287,13 +258,13 @@ class CorruptError(RepairError):
 
 
 class DecodeError(RepairError):
-    """What stands in a collection is no record of one."""
+    """A stored payload is not a valid operation record."""
 
     seq_id: int
 
 
 class PurgedError(SkipError):
-    """What was asked for begins at or before the place up to which the stream was purged."""
+    """The requested position is at or before the stream's purge point."""
 
     stream: str
     seq_id: int
@@ -302,7 +273,7 @@ class PurgedError(SkipError):
 
 
 class GoneError(SkipError):
-    """A purge or a repair dropped the records."""
+    """A range of SeqIds was removed by a purge or repair."""
 
     first: int
     next: int

@@ -15,7 +15,7 @@ from typing_extensions import Self, Unpack
 from . import _native
 from ._awaited import outcome
 from ._callbacks import synchronous
-from .errors import ClosedError, InvalidCallError
+from .errors import ClosedError, InvalidArgumentError
 from .opened import (
     _SUBSCRIBED,
     Opened,
@@ -213,7 +213,7 @@ class Ingest(Opened):
         raises is logged, and the same records are offered again after a pause; ``PermanentError`` ends it.
 
         ``consume`` must handle the records before it returns. A coroutine or generator function raises
-        ``InvalidCallError``. If a call returns an awaitable, a future or a generator, the subscription stops without
+        ``InvalidArgumentError``. If a call returns an awaitable, a future or a generator, the subscription stops without
         moving its cursor, and ``status["last_error"]`` gives the reason.
 
         Options: ``id``; ``inline=True`` (``submit`` calls, and returns after that); ``max_batch_records``,
@@ -255,14 +255,14 @@ def _columns(
     metadatas: Sequence[Metadata | None] | None,
 ) -> _native.Batch:
     if isinstance(ids, str):
-        raise InvalidCallError(f"ids: expected a sequence of str, found {ids!r}")
+        raise InvalidArgumentError(f"ids: expected a sequence of str, found {ids!r}")
     array = None
     if embeddings is not None:
         given = np.atleast_1d(np.asarray(embeddings))
         if given.dtype.kind not in "fiu":
-            raise InvalidCallError(f"embeddings: expected an array of numbers, found one of {given.dtype}")
+            raise InvalidArgumentError(f"embeddings: expected an array of numbers, found one of {given.dtype}")
         with np.errstate(over="ignore"):
             array = np.ascontiguousarray(given, dtype=np.float32)
         if array.dtype != given.dtype and (too_large := np.isinf(array) & np.isfinite(given)).any():
-            raise InvalidCallError(f"embeddings: expected numbers that float32 can hold, found {given[too_large][0]}")
+            raise InvalidArgumentError(f"embeddings: expected numbers that float32 can hold, found {given[too_large][0]}")
     return _native.Batch.of_columns(operation, ids, array, documents, uris, metadatas)

@@ -13,7 +13,7 @@ import stratalog.chroma
 from chromadb.errors import BatchSizeExceededError
 from chromadb.types import LogRecord, Operation, OperationRecord, ScalarEncoding
 from stratalog.chroma import StrataLog
-from stratalog.errors import InvalidCallError, RecordError, RetryError
+from stratalog.errors import InvalidArgumentError, RecordError, RetryError
 
 from ..test_callbacks import DECLARED, RETURNED
 
@@ -180,7 +180,7 @@ def test_a_consumer_that_defers_its_work_acknowledges_nothing(log: StrataLog) ->
     collection = uuid4()
     log.submit_embedding(collection, record("a"))
     for callback in DECLARED:
-        with pytest.raises(InvalidCallError, match="before it returns"):
+        with pytest.raises(InvalidArgumentError, match="before it returns"):
             log.subscribe(collection, callback, start=0)
     for callback in RETURNED:
         subscription = log.subscribe(collection, callback, start=0)

@@ -32,13 +32,13 @@ impl IngestService {
 
     pub(super) fn forget_cursor(&self, request: &DropCursorRequest) -> Result<DropCursorResponse, Status> {
         let dropped = self.ingest.drop_cursor(self.collection(&request.collection)?, &request.name);
-        Ok(DropCursorResponse { was_there: dropped.map_err(|error| self.refused(&error))? })
+        Ok(DropCursorResponse { existed: dropped.map_err(|error| self.refused(&error))? })
     }
 
     pub(super) fn backlogs(&self, request: &ListBacklogsRequest) -> Result<ListBacklogsResponse, Status> {
         let refused = |error| self.refused(&error);
         if request.collection.is_empty() {
-            let found = self.ingest.backlogs(&request.cursor, request.at_least).map_err(refused)?;
+            let found = self.ingest.backlogs(&request.cursor, request.min_records).map_err(refused)?;
             let said = |one: stratalog::Backlog| Backlog {
                 collection: one.stream.to_string(),
                 records: one.records,
@@ -57,7 +57,7 @@ impl IngestService {
             first_unix_micros: 0,
         };
         Ok(ListBacklogsResponse {
-            backlogs: Some(one).filter(|_| records >= request.at_least.max(1)).into_iter().collect(),
+            backlogs: Some(one).filter(|_| records >= request.min_records.max(1)).into_iter().collect(),
         })
     }
 

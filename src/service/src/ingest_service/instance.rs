@@ -5,8 +5,7 @@
 
 use stratalog::ingest::{Error, Ingest, Result};
 use stratalog::{ErrorKind, LogOffset, SeqId, StreamId};
-use stratalog_proto::once::random;
-use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, MAX_OBSERVATIONS, failure};
+use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, MAX_OBSERVATIONS, status};
 use tonic::{Request, Status};
 
 use super::collection;
@@ -27,7 +26,7 @@ impl Instance {
     pub(crate) fn new(ingest: &dyn Ingest, config: &Config) -> Result<Self> {
         let status = ingest.status()?;
         Ok(Instance {
-            name: format!("{:016x}", random()),
+            name: uuid::Uuid::new_v4().simple().to_string(),
             is_exclusive: config.backend.is_none() && ingest.answers_at_once(),
             log_id: status.log_id,
             newest_at_start: status.newest_seq_id,
@@ -92,7 +91,7 @@ impl Instance {
                 // Purged or damaged records cannot be compared. Reading them reports an error of its own.
                 Err(Error::NotARecord(_) | Error::Log(stratalog::Error::Purged { .. })) => {}
                 Err(error) if matches!(error.kind(), ErrorKind::Skip | ErrorKind::Repair) => {}
-                Err(error) => return Err(failure::to_status(&error)),
+                Err(error) => return Err(status::to_status(&error)),
             }
         }
         Ok(verified)

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use stratalog::ingest::{Error, Ingest};
 use stratalog::{ErrorKind, LogOffset, SeqId, StreamId};
-use stratalog_proto::failure;
+use stratalog_proto::status;
 use tokio::sync::{Notify, watch as ended};
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
@@ -138,7 +138,7 @@ impl IngestService {
         if error.kind() == ErrorKind::Reopen {
             self.failed.notify_one();
         }
-        failure::to_status(error)
+        status::to_status(error)
     }
 
     fn status(&self) -> Result<GetStatusResponse, Status> {
@@ -171,14 +171,14 @@ impl IngestService {
             None => return Err(Status::invalid_argument("at: expected a log_offset or a SeqId, found none")),
             Some(At::LogOffset(log_offset)) => {
                 let found = self.ingest.seq_id_at(id, LogOffset(log_offset));
-                found.map(|found| found.map(|seq_id| Place { seq_id: seq_id.0, log_offset }))
+                found.map(|found| found.map(|seq_id| Position { seq_id: seq_id.0, log_offset }))
             }
             Some(At::SeqId(seq_id)) => {
                 let found = self.ingest.log_offset_at(id, SeqId(seq_id));
-                found.map(|log_offset| Some(Place { seq_id, log_offset: log_offset.0 }))
+                found.map(|log_offset| Some(Position { seq_id, log_offset: log_offset.0 }))
             }
         };
-        Ok(LocateResponse { place: place.map_err(|error| self.refused(&error))? })
+        Ok(LocateResponse { position: place.map_err(|error| self.refused(&error))? })
     }
 }
 
@@ -280,7 +280,7 @@ impl ingest_server::Ingest for IngestService {
             if request.next_log_offset > MAX_CONTINUE {
                 let (expected, found) =
                     (format!("at most {MAX_CONTINUE}"), request.next_log_offset.to_string());
-                let error = stratalog::Error::OutOfRange { what: "log_offset", expected, found };
+                let error = stratalog::Error::out_of_range("log_offset", expected, found);
                 return Err(service.refused(&error.into()));
             }
             let continued = service.ingest.continue_log(id, LogOffset(request.next_log_offset));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use stratalog::ingest::Cancellation;
-use stratalog_proto::once::CallId;
+use stratalog_proto::idempotency::RequestId;
 use tokio::sync::OnceCell;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
@@ -29,8 +29,8 @@ pub(super) struct Remembered {
 
 #[derive(Debug, Default)]
 struct Calls {
-    by_id: HashMap<CallId, Arc<OnceCell<Outcome>>>,
-    order: VecDeque<CallId>,
+    by_id: HashMap<RequestId, Arc<OnceCell<Outcome>>>,
+    order: VecDeque<RequestId>,
 }
 
 impl Remembered {
@@ -50,8 +50,8 @@ impl Remembered {
     {
         let guard = CancelOnDrop::default();
         let token = guard.token();
-        let Some(id) = CallId::of(request)? else { return call(token).await };
-        let may_be_new = !id.was_made_to_another(&self.service, request);
+        let Some(id) = RequestId::from_metadata(request)? else { return call(token).await };
+        let may_be_new = !stratalog_proto::idempotency::was_sent_elsewhere(request, &self.service);
         let cell = self.calls.lock().of(id, may_be_new).ok_or_else(|| {
             Status::aborted(
                 "expected a call that this service remembers, found one that another may have made: its outcome is \
@@ -82,7 +82,7 @@ impl Remembered {
 
 impl Calls {
     /// `None` for one that is not known, if it can't be new.
-    fn of(&mut self, id: CallId, may_be_new: bool) -> Option<Arc<OnceCell<Outcome>>> {
+    fn of(&mut self, id: RequestId, may_be_new: bool) -> Option<Arc<OnceCell<Outcome>>> {
         let known = self.by_id.get(&id).cloned();
         if known.is_some() || !may_be_new {
             return known;

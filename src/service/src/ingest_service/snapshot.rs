@@ -98,5 +98,5 @@ fn failed(error: &std::io::Error) -> Status {
     let source = std::io::Error::new(error.kind(), error.to_string());
     let error =
         LogError::Io { operation: "copy", file: "snapshot".to_owned(), source: std::sync::Arc::new(source) };
-    stratalog_proto::failure::to_status(&error.into())
+    stratalog_proto::status::to_status(&error.into())
 }

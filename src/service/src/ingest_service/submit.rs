@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use stratalog::ingest::{Cancellation, Condition, Error, PendingSubmit, RecordView, SubmitOptions};
 use stratalog::{Appended, Batch, LogOffset, ProducerId};
 use stratalog_proto::record;
@@ -17,7 +16,7 @@ use super::{Answers, IngestService, columns};
 use crate::blocking::{self, CancelOnDrop};
 use crate::status::requests::Stream;
 use crate::v1::{
-    Columns, Producer, Refused, SubmitOutcome, SubmitRequest, SubmitResponse, submit_outcome, submit_request,
+    Columns, Producer, SubmitOutcome, SubmitRequest, SubmitResponse, submit_outcome, submit_request,
 };
 
 /// Batches of one client that wait for their commit, at most; then its next ones wait at the client.
@@ -111,11 +110,7 @@ impl IngestService {
                 service.requests.batch(outcome.as_ref().map_or_else(Status::code, |_| Code::Ok));
                 let outcome = match outcome {
                     Ok(appended) => submit_outcome::Outcome::Submitted(submitted(&appended)),
-                    Err(status) => submit_outcome::Outcome::Refused(Refused {
-                        code: status.code().into(),
-                        text: status.message().to_owned(),
-                        failure: Bytes::copy_from_slice(status.details()),
-                    }),
+                    Err(status) => submit_outcome::Outcome::Error(status.into()),
                 };
                 if send.send(Ok(SubmitOutcome { outcome: Some(outcome) })).await.is_err() {
                     return;

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use stratalog::StreamId;
-use stratalog_proto::MOST_WATCHED;
+use stratalog_proto::MAX_WATCHED_COLLECTIONS;
 use tokio::sync::mpsc;
 use tokio::time::{self, MissedTickBehavior};
 use tokio_stream::wrappers::ReceiverStream;
@@ -107,9 +107,9 @@ fn change(listener: &mut Listener, request: &WatchRequest) -> Result<HashSet<Str
     }
     let added: HashSet<_> = request.add.iter().map(|id| collection(id)).collect::<Result<_, _>>()?;
     let found = listener.collections().union(&added).count();
-    if found > MOST_WATCHED {
+    if found > MAX_WATCHED_COLLECTIONS {
         return Err(Status::resource_exhausted(format!(
-            "watch: expected up to {MOST_WATCHED} collections, found {found}"
+            "watch: expected up to {MAX_WATCHED_COLLECTIONS} collections, found {found}"
         )));
     }
     added.iter().for_each(|id| listener.add(*id));

@@ -16,7 +16,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
-use stratalog_proto::failure::VOLUME_FULL;
+use stratalog_proto::status::is_volume_full;
 use tonic::{Code, Status};
 use tower_layer::Layer;
 use tower_service::Service;
@@ -236,8 +236,7 @@ where
             let code = status.as_ref().map_or(Code::Ok, Status::code);
             // A message that can't be read has the same code, and is no matter of the service.
             if let Some(status) = &status
-                && (matches!(code, Code::Internal | Code::DataLoss)
-                    || status.message().starts_with(VOLUME_FULL))
+                && (matches!(code, Code::Internal | Code::DataLoss) || is_volume_full(status))
                 && !status.message().starts_with("failed to decode")
             {
                 requests.output.error(&format!("{path}: {}", status.message()));

@@ -31,7 +31,7 @@ pub(crate) struct TestLog {
 impl TestLog {
     /// An empty log on the backend under test.
     pub(crate) fn new() -> Self {
-        let schema = format!("test_{:x}", stratalog_proto::once::random());
+        let schema = format!("test_{:x}", fastrand::u64(..));
         TestLog { schema: is_postgres().then_some(schema), ..TestLog::directory_only() }
     }
 

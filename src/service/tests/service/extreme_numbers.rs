@@ -27,7 +27,7 @@ fn continue_cannot_exhaust_the_sequence_numbers() {
         }
         for next in EXTREMES {
             let error = service.ingest.continue_log(new_id().parse().unwrap(), LogOffset(next)).unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::InvalidCall, "{error}");
+            assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{error}");
         }
         assert_eq!(service.ingest.status().unwrap().newest_seq_id.0, 0);
         for _ in 0..5 {
@@ -92,7 +92,8 @@ fn extreme_values_in_stratalog_requests_are_harmless() {
             let cursor = v1::MoveCursorRequest { collection: id.clone(), name: "c".into(), seq_id: n };
             handled(client.advance_cursor(cursor.clone()).await);
             handled(client.rollback_cursor(cursor).await);
-            let backlogs = v1::ListBacklogsRequest { cursor: "c".into(), at_least: n, ..Default::default() };
+            let backlogs =
+                v1::ListBacklogsRequest { cursor: "c".into(), min_records: n, ..Default::default() };
             handled(client.list_backlogs(backlogs).await);
             handled(client.purge(v1::PurgeRequest { collection: id.clone(), upto_seq_id: n }).await);
             let fork = v1::ForkRequest { source: id.clone(), target: new_id(), from_log_offset: n };

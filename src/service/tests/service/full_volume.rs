@@ -6,7 +6,7 @@ use stratalog::ingest::{Consumer as _, Error, Ingest as _, IngestOptions, Operat
 use stratalog::storage::{SimulatedStorage, Storage as _};
 use stratalog::{ErrorKind, SeqId, StreamId};
 use stratalog_client::ClientOptions;
-use stratalog_proto::failure;
+use stratalog_proto::status;
 use stratalog_service::chroma::garbage_collect_phase2_request::LogToCollect;
 use stratalog_service::chroma::{GarbageCollectPhase2Request, PushLogsRequest};
 use tonic::Code;
@@ -78,7 +78,7 @@ fn a_new_client_can_move_cursors_purge_and_delete() {
     for delete in [false, true] {
         let service = runtime.block_on(serve(&killed_and_filled(&disk)));
         let error = service.ingest.submit_embedding(id, &record).unwrap_err();
-        assert_eq!(failure::to_status(&error).code(), Code::ResourceExhausted);
+        assert_eq!(status::to_status(&error).code(), Code::ResourceExhausted);
 
         let options = ClientOptions::new().deadline(std::time::Duration::from_secs(120));
         let client = options.connect(&format!("http://{}", service.address)).unwrap();
@@ -104,6 +104,6 @@ fn a_write_or_sync_without_space_is_not_reported_as_a_rejection() {
     for operation in ["write", "sync"] {
         let source = Arc::new(std::io::ErrorKind::StorageFull.into());
         let error = Error::Log(stratalog::Error::Io { operation, file: "segment".into(), source });
-        assert_eq!(failure::to_status(&error).code(), Code::Internal);
+        assert_eq!(status::to_status(&error).code(), Code::Internal);
     }
 }

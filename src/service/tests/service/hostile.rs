@@ -124,7 +124,10 @@ fn a_message_that_is_wrong_gets_a_status_and_nothing_else_happens() {
                 let is_mismatch = path.ends_with("/VerifyHistory") && status.code() == Code::DataLoss;
                 let is_ours = is_mismatch
                     || !matches!(status.code(), Code::Unknown | Code::Unavailable | Code::DataLoss);
-                assert!(is_ours && !status.message().contains("defect"), "{path} {message:?}: {status:?}");
+                assert!(
+                    is_ours && !status.message().contains("internal error"),
+                    "{path} {message:?}: {status:?}"
+                );
             }
         }
         service.push(&new_id(), 10).await.unwrap();

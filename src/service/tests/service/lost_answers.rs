@@ -7,7 +7,7 @@ use std::time::Duration;
 use stratalog::ingest::{Error, Ingest as _, OperationRecord, Producer as _, SubmitOptions};
 use stratalog::{Error as LogError, ErrorKind, LogOffset, ProducerId, StreamId};
 use stratalog_client::{ClientOptions, RemoteIngest};
-use stratalog_proto::once::CallId;
+use stratalog_proto::idempotency::RequestId;
 use stratalog_service::v1::ingest_client::IngestClient;
 use stratalog_service::v1::{DeleteRequest, SubmitRequest};
 use tonic::{Code, Request};
@@ -39,7 +39,7 @@ fn a_batch_that_was_sent_is_not_called_unwritten_when_no_answer_comes() {
             client.submit_embedding(COLLECTION, &OperationRecord::delete("a")).unwrap_err()
         });
         let outcome = outcome.await;
-        assert!(matches!(outcome, Error::Log(LogError::OutcomeUnknown { .. })), "{outcome}");
+        assert!(matches!(outcome, Error::OutcomeUnknown { .. }), "{outcome}");
         assert_eq!(outcome.kind(), ErrorKind::Conflict);
         assert_eq!(service.ingest.log_offsets(COLLECTION).unwrap().end, LogOffset(2), "it was written");
         service.end().await;
@@ -56,9 +56,9 @@ fn where_no_service_is_nothing_was_written() {
         let outcome =
             aside(move || client.submit_embedding(COLLECTION, &OperationRecord::delete("a")).unwrap_err());
         let outcome = outcome.await;
-        assert!(matches!(outcome, Error::Log(LogError::Unreachable { .. })), "{outcome}");
+        assert!(matches!(outcome, Error::Unreachable { .. }), "{outcome}");
         let outcome = aside(move || connect(address, 200).unwrap_err()).await;
-        assert!(matches!(outcome, Error::Log(LogError::Unreachable { .. })), "{outcome}");
+        assert!(matches!(outcome, Error::Unreachable { .. }), "{outcome}");
     });
 }
 
@@ -76,7 +76,7 @@ fn a_batch_that_was_called_unwritten_is_not_sent_when_the_service_comes_back() {
             aside(move || client.submit_embedding(COLLECTION, &OperationRecord::delete("a")))
         };
         let outcome = submit(client.clone()).await.unwrap_err();
-        assert!(matches!(outcome, Error::Log(LogError::Unreachable { .. })), "{outcome}");
+        assert!(matches!(outcome, Error::Unreachable { .. }), "{outcome}");
         let service = Running::on(&log, |config| config.listen = address).await;
         submit(client.clone()).await.unwrap();
         assert_eq!(service.ingest.log_offsets(COLLECTION).unwrap().end, LogOffset(2), "it was written twice");
@@ -93,11 +93,11 @@ fn a_delete_that_another_service_of_the_same_log_may_have_made_is_not_made_again
             Running::with(|config| config.backend = Some("elsewhere".into())).await,
             Running::with(|config| config.backend = Some("elsewhere".into())).await,
         ];
-        let id = CallId::new();
+        let id = RequestId::random();
         let delete = async |service: &Running, made_to: Option<&str>| {
             let mut client = IngestClient::connect(format!("http://{}", service.address)).await.unwrap();
             let mut request = Request::new(DeleteRequest { collection: COLLECTION.to_string() });
-            id.say(request.metadata_mut(), made_to);
+            id.insert_into(request.metadata_mut(), made_to);
             client.delete(request).await.map(drop)
         };
         let [first, second] = &services;
@@ -129,7 +129,7 @@ fn batches_under_numbers_of_the_caller_are_written_once_and_never_called_unwritt
                 for one in pending {
                     match one.wait() {
                         Ok(appended) => assert_eq!(appended.count, 1),
-                        Err(Error::Log(LogError::OutcomeUnknown { .. })) => unknown += 1,
+                        Err(Error::OutcomeUnknown { .. }) => unknown += 1,
                         Err(error) => panic!("{error}"),
                     }
                 }

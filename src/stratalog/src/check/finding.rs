@@ -95,7 +95,7 @@ impl Finding {
                 let Corruption { position, expected, found, .. } = corruption.as_ref();
                 Finding::new(severity, file, expected, found).at(*position)
             }
-            Error::Version { found, supported, .. } => Finding::new(
+            Error::UnsupportedVersion { found, supported, .. } => Finding::new(
                 severity,
                 file,
                 format!("format version {supported} or older"),

@@ -202,7 +202,7 @@ impl HeaderError {
     pub(crate) fn in_file(self, file: &str) -> Error {
         match self {
             HeaderError::Newer { found, supported } => {
-                Error::Version { file: file.to_owned(), found, supported }
+                Error::UnsupportedVersion { file: file.to_owned(), found, supported }
             }
             HeaderError::Invalid(invalid) => invalid.in_file(file, 0),
         }

@@ -121,7 +121,7 @@ pub trait FeedReader: Send + fmt::Debug {
     /// The next record; `None` if nothing more was committed yet, or the end is reached.
     ///
     /// # Errors
-    /// As reading. After [`Error::Io`] and [`Error::Unreachable`] it is tried again from the last record that was taken;
+    /// As reading. After [`Error::Io`] and [`Error::Backend`] it is tried again from the last record that was taken;
     /// any other ends the subscription.
     fn next_record(&mut self) -> Result<Option<Record>>;
 }

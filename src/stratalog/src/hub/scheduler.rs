@@ -131,7 +131,7 @@ impl Scheduler {
         }
         if let Some(&key) = state.keys_by_id.get(&subscription.id) {
             if state.phase(key).is_some_and(|phase| !phase.is_terminated()) {
-                return Err(Error::NameInUse { name: subscription.id.as_str().to_owned() });
+                return Err(Error::SubscriptionConflict { name: subscription.id.as_str().to_owned() });
             }
             state.remove_terminated(key);
         }
@@ -141,7 +141,7 @@ impl Scheduler {
         {
             let (stream, cursor) = cursor;
             let subscription = owner.subscription.id.to_string();
-            return Err(Error::CursorInUse { stream, cursor, subscription });
+            return Err(Error::SubscriptionConflict { stream, cursor, subscription });
         }
         if needs_timer {
             self.start_timer(&mut state)?;

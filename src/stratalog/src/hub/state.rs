@@ -269,7 +269,7 @@ impl HubState {
 fn check_start(feed: &dyn Feed, stream: StreamId, start: SeqId) -> Result<SeqId> {
     let committed = feed.committed(stream);
     if start > committed {
-        return Err(Error::NotCommitted { what: "start", seq_id: start, committed });
+        return Err(Error::NotCommitted { seq_id: start, committed });
     }
     feed.check_unpurged(stream, start).map(|()| start)
 }
@@ -278,7 +278,7 @@ fn check_start(feed: &dyn Feed, stream: StreamId, start: SeqId) -> Result<SeqId>
 fn cursor_start(feed: &dyn Feed, stream: StreamId, name: &str) -> Result<SeqId> {
     match feed.cursor(stream, name)? {
         Some(cursor) => feed.check_unpurged(stream, cursor.seq_id).map(|()| cursor.seq_id),
-        None if feed.is_read_only() => Err(Error::NoCursor { stream, name: name.to_owned() }),
+        None if feed.is_read_only() => Err(Error::CursorNotFound { stream, name: name.to_owned() }),
         None => Ok(feed.purge_point(stream)?.map_or(SeqId(0), |point| point.seq_id)),
     }
 }

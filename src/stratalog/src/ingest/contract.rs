@@ -52,7 +52,7 @@ pub trait Producer: Send + Sync {
     ///
     /// # Errors
     /// [`Error::Conflict`](crate::Error::Conflict), [`Error::IdConflict`](super::Error::IdConflict),
-    /// [`Error::OldSequence`](crate::Error::OldSequence): nothing was written.
+    /// [`Error::StaleSequence`](crate::Error::StaleSequence): nothing was written.
     /// [`Error::Purged`](crate::Error::Purged) if a condition asks for what was purged. Otherwise as
     /// [`submit_embeddings`](Self::submit_embeddings).
     fn submit_with(
@@ -122,7 +122,7 @@ pub trait Producer: Send + Sync {
     /// Drops the collection's records up to a SeqId.
     ///
     /// # Errors
-    /// [`Error::Held`](crate::Error::Held) if a cursor stands before it; nothing was dropped.
+    /// [`Error::BlockedByCursor`](crate::Error::BlockedByCursor) if a cursor stands before it; nothing was dropped.
     fn purge_upto(&self, collection: StreamId, seq_id: SeqId) -> Result<PurgePoint>;
 
     /// Begins the collection `target` with the records of `source` from a log_offset on, without a copy: the same
@@ -180,8 +180,7 @@ pub trait Consumer: Send + Sync {
     /// # Errors
     /// [`Error::OutOfRange`](crate::Error::OutOfRange) if `start >= end`; `None` starts at the newest SeqId.
     /// [`Error::NotCommitted`](crate::Error::NotCommitted) if `start` is after the newest SeqId,
-    /// [`Error::NameInUse`](crate::Error::NameInUse).
-    /// [`Error::CursorInUse`](crate::Error::CursorInUse).
+    /// [`Error::SubscriptionConflict`](crate::Error::SubscriptionConflict).
     /// [`Error::Purged`](crate::Error::Purged) if it is before the purge
     /// point; a backend may also stop the subscription with that error.
     fn subscribe(
@@ -288,7 +287,7 @@ pub trait Consumer: Send + Sync {
     /// Moves a cursor back, but not before what was purged.
     ///
     /// # Errors
-    /// [`Error::NoCursor`](crate::Error::NoCursor), [`Error::Purged`](crate::Error::Purged),
+    /// [`Error::CursorNotFound`](crate::Error::CursorNotFound), [`Error::Purged`](crate::Error::Purged),
     /// [`Error::CursorDirection`](crate::Error::CursorDirection) if that would be forward.
     fn rollback_cursor(&self, collection: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor>;
 

@@ -1,119 +1,132 @@
-//! What can go wrong in an ingest.
+//! The error type shared by all ingest backends.
 
-use std::fmt;
+use std::sync::Arc;
 
-use super::codec::EncodeError;
-use super::delivery::NotARecord;
-use crate::error::{self, ErrorKind};
+use super::{EncodeError, NotARecord};
+use crate::error::{Error as LogError, ErrorKind};
 use crate::ids::{LogOffset, SeqId, StreamId};
 
-/// The result of the calls of an ingest.
+/// A `Result` whose error type defaults to the ingest [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// An error of an ingest. Cheap to clone.
-#[derive(Debug, Clone)]
+/// An error returned by an ingest backend. Use [`kind`](Error::kind) to decide how to recover.
+#[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// More embeddings were submitted at once than a batch may have. Nothing was written.
+    /// The batch has too many records. Nothing was written.
+    // Chroma's callers match on the first sentence.
+    #[error(
+        "Cannot submit more than {} embeddings at once. Split this batch of {} into smaller batches.",
+        group_digits(*limit),
+        group_digits(*size)
+    )]
     BatchSize {
-        /// How many were submitted.
+        /// The number of records submitted.
         size: u64,
-        /// The most that may be.
+        /// The maximum number of records per batch.
         limit: u64,
     },
-    /// The batch was to be written only if none of certain ids had been written since, and one was.
-    /// Nothing was written. The newest record of that id is named.
+    /// A conditional write failed because one of its IDs was modified concurrently. Nothing was written.
+    #[error(
+        "conditional write to collection {stream} failed: ID \"{id:.64}\" was modified at log offset \
+         {log_offset} (SeqId {seq_id}); read the latest records before retrying"
+    )]
     IdConflict {
-        /// The collection.
+        /// The target collection.
         stream: StreamId,
-        /// The id.
+        /// The conflicting record ID.
         id: String,
-        /// The log_offset of its record.
+        /// The offset of the newest record with that ID.
         log_offset: LogOffset,
-        /// The SeqId of its record.
+        /// The SeqId of that record.
         seq_id: SeqId,
     },
-    /// A record can't be encoded. Nothing was written.
+    /// A record could not be encoded. Nothing was written.
+    #[error("failed to encode record {index} of the batch, id {id:?}: {error}; nothing was written")]
     Record {
-        /// Its place in the batch, from 0.
+        /// The record's zero-based index in the batch.
         index: usize,
-        /// The first 64 characters of its id.
+        /// The first 64 characters of the record's ID.
         id: String,
-        /// Why.
+        /// The encoding error.
         error: EncodeError,
     },
-    /// Something in the collection is not an operation record.
+    /// A stored payload is not a valid operation record.
+    #[error(transparent)]
     NotARecord(NotARecord),
-    /// An error of the log.
-    Log(error::Error),
+    /// The server could not be reached. Nothing was written.
+    #[error("cannot reach the log at {address}: {reason}; nothing was written, try again later")]
+    Unreachable {
+        /// The server's address.
+        address: String,
+        /// A description of the last failure.
+        reason: String,
+    },
+    /// A request was sent but no response arrived, so the write may or may not have been applied.
+    ///
+    /// A batch that has a producer and a sequence number can be retried safely.
+    #[error(
+        "no response from the log at {address}: {reason}; the write may have been applied, so check the log \
+         or retry with the same producer and sequence number"
+    )]
+    OutcomeUnknown {
+        /// The server's address.
+        address: String,
+        /// A description of the last failure.
+        reason: String,
+    },
+    /// The server reported an error that has no more specific variant.
+    #[error("{message}")]
+    Remote {
+        /// The error's category.
+        kind: ErrorKind,
+        /// The server's message.
+        message: String,
+    },
+    /// An error from the underlying log.
+    #[error(transparent)]
+    Log(LogError),
 }
 
 impl Error {
-    /// What a caller should do about the error.
+    /// Returns the error's category, which determines how to recover from it.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Error::BatchSize { .. } | Error::Record { .. } | Error::NotARecord(_) => ErrorKind::InvalidCall,
-            Error::IdConflict { .. } => ErrorKind::Conflict,
+            Error::BatchSize { .. } | Error::Record { .. } | Error::NotARecord(_) => {
+                ErrorKind::InvalidArgument
+            }
+            Error::IdConflict { .. } | Error::OutcomeUnknown { .. } => ErrorKind::Conflict,
+            Error::Unreachable { .. } => ErrorKind::Retry,
+            Error::Remote { kind, .. } => *kind,
             Error::Log(error) => error.kind(),
         }
     }
 }
 
-impl From<error::Error> for Error {
-    fn from(error: error::Error) -> Self {
+impl From<LogError> for Error {
+    fn from(error: LogError) -> Self {
+        if let LogError::Backend { error, .. } = &error
+            && let Some(original) = error.downcast_ref::<Error>()
+        {
+            return original.clone();
+        }
         Error::Log(error)
     }
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            // The first sentence is one that callers of Chroma's queue look for.
-            Error::BatchSize { size, limit } => write!(
-                f,
-                "Cannot submit more than {} embeddings at once. Expected at most that many, found {}; \
-                 nothing was written, submit them in several batches",
-                Thousands(*limit),
-                Thousands(*size)
-            ),
-            Error::IdConflict { stream, id, log_offset, seq_id } => write!(
-                f,
-                "id {id:?}: expected no record since the given log_offset, found one at log_offset \
-                 {log_offset} (SeqId {seq_id}) of stream {stream}; nothing was written, read up to there \
-                 and decide again"
-            ),
-            Error::Record { index, id, error } => {
-                write!(f, "record {index} of the batch, id {id:?}: {error}; nothing was written")
-            }
-            Error::NotARecord(error) => error.fmt(f),
-            Error::Log(error) => error.fmt(f),
+/// Lets a backend report its errors through the hub. Converting back restores the original error.
+impl From<Error> for LogError {
+    fn from(error: Error) -> Self {
+        let unavailable = matches!(error, Error::Unreachable { .. } | Error::OutcomeUnknown { .. });
+        match error {
+            Error::Log(error) => error,
+            error => LogError::Backend { kind: error.kind(), unavailable, error: Arc::new(error) },
         }
     }
 }
 
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Error::NotARecord(error) => error.source(),
-            Error::Log(error) => error.source(),
-            _ => None,
-        }
-    }
-}
-
-/// A number with a comma before every three digits.
-pub(super) struct Thousands(pub(super) u64);
-
-impl fmt::Display for Thousands {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let digits = self.0.to_string();
-        for (k, digit) in digits.chars().enumerate() {
-            if k > 0 && (digits.len() - k).is_multiple_of(3) {
-                f.write_str(",")?;
-            }
-            write!(f, "{digit}")?;
-        }
-        Ok(())
-    }
+/// Formats a number with thousands separators.
+fn group_digits(n: u64) -> String {
+    if n < 1000 { n.to_string() } else { format!("{},{:03}", group_digits(n / 1000), n % 1000) }
 }

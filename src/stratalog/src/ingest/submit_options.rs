@@ -49,7 +49,7 @@ impl SubmitOptions {
     /// Makes a retry safe. If this producer's last batch had this sequence number, the first result is
     /// returned and nothing is written, also after a restart, and whether or not the condition still
     /// holds. Sequence numbers of a producer ascend; an older one is refused with
-    /// [`Error::OldSequence`](crate::Error::OldSequence).
+    /// [`Error::StaleSequence`](crate::Error::StaleSequence).
     ///
     /// Over a connection, several batches of a producer may be on their way when one fails. If that one got no answer in time,
     /// or its transaction failed, later ones fail too, until the producer has taken the outcome of each that failed or submits

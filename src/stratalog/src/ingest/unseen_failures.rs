@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
 use super::error::Error;
-use crate::error::Error as LogError;
 use crate::ids::ProducerId;
 
 /// Failures of numbered batches that their producers have yet to see. For backends to which a producer may submit
@@ -29,18 +28,18 @@ impl UnseenFailures {
         error
     }
 
-    /// The error of a batch that must fail for an earlier one: [`Unreachable`](LogError::Unreachable), as nothing of it was
+    /// The error of a batch that must fail for an earlier one: [`Unreachable`](Error::Unreachable), as nothing of it was
     /// written. `address` is that of the log.
     #[must_use]
     pub fn refusal(&self, batch: Option<(ProducerId, u64)>, address: &str) -> Option<Error> {
         let (producer, sequence) = batch?;
         let mut earlier = self.0.get(&producer)?.range(..sequence);
         let failure = earlier.find_map(|(_, error)| error.upgrade())?;
-        if let Error::Log(LogError::Unreachable { .. }) = &*failure {
+        if let Error::Unreachable { .. } = &*failure {
             return Some(Error::clone(&failure));
         }
         let why = format!("a batch that its producer submitted before it failed: {failure}");
-        Some(LogError::Unreachable { address: address.to_owned(), why }.into())
+        Some(Error::Unreachable { address: address.to_owned(), reason: why })
     }
 
     /// A batch is submitted, perhaps again: its own failure counts no more.

@@ -215,7 +215,7 @@ type Visitor<'a> = &'a mut dyn FnMut(Inspected) -> Result<()>;
 /// is, not its name, so copies that were kept can be inspected as well.
 ///
 /// # Errors
-/// Returns [`Error::Version`] for a file of a newer version, the I/O error reported by the operating system,
+/// Returns [`Error::UnsupportedVersion`] for a file of a newer version, the I/O error reported by the operating system,
 /// and the errors of `visitor`. Damage is shown and is no error.
 pub fn inspect(
     storage: &dyn Storage,

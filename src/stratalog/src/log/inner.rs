@@ -128,7 +128,7 @@ impl LogInner {
         self.appender.check_running()?;
         let committed = SeqId(self.last_visible_seq());
         if upto > committed {
-            return Err(Error::NotCommitted { what: "forget", seq_id: upto, committed });
+            return Err(Error::NotCommitted { seq_id: upto, committed });
         }
         let forgotten = {
             let _none_is_written = self.checkpointer.lock();

@@ -84,7 +84,7 @@ impl Log {
     ///
     /// # Errors
     /// [`Error::Locked`] if a process has it open for writing, [`Error::NotALog`] if something
-    /// else lives there, [`Error::Version`] if it is newer than this build, [`Error::Corrupt`] if
+    /// else lives there, [`Error::UnsupportedVersion`] if it is newer than this build, [`Error::Corrupt`] if
     /// committed bytes after the checkpoint are damaged, [`Error::Io`]. Nothing is changed then.
     pub fn open(directory: impl AsRef<std::path::Path>) -> Result<Log> {
         Options::default().open(directory)
@@ -154,8 +154,8 @@ impl Log {
     /// As [`append`](Log::append), under conditions: see [`AppendOptions`].
     ///
     /// # Errors
-    /// [`Error::OutOfTurn`], [`Error::Conflict`], [`Error::OldSequence`], [`Error::SequenceGap`],
-    /// [`Error::TooManyProducers`], with nothing written, and as [`append`](Log::append).
+    /// [`Error::SeqIdMismatch`], [`Error::Conflict`], [`Error::StaleSequence`], [`Error::SequenceGap`],
+    /// [`Error::Limit`], with nothing written, and as [`append`](Log::append).
     pub fn append_with(&self, stream: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
         self.inner().appender.append(self.inner(), stream, batch, options)
     }
@@ -472,7 +472,7 @@ impl Log {
     /// Sets a cursor back, so that its consumer gets the records after `seq_id` again.
     ///
     /// # Errors
-    /// [`Error::NoCursor`], [`Error::Purged`] below the purge point, [`Error::CursorDirection`] if `seq_id` is
+    /// [`Error::CursorNotFound`], [`Error::Purged`] below the purge point, [`Error::CursorDirection`] if `seq_id` is
     /// after the cursor; and as [`append`](Log::append).
     pub fn rollback_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
         cursors::rollback_cursor(self, stream, name, seq_id)
@@ -545,7 +545,7 @@ impl Log {
     /// purged, which may be further by an earlier call.
     ///
     /// # Errors
-    /// [`Error::Held`] if a cursor of the stream stands before `upto`; [`Error::NotCommitted`] if `upto` is
+    /// [`Error::BlockedByCursor`] if a cursor of the stream stands before `upto`; [`Error::NotCommitted`] if `upto` is
     /// not committed yet; and as [`append`](Log::append). An error of the system while space is
     /// given back leaves the purge as it is; the next one tries again.
     pub fn purge(&self, stream: StreamId, upto: SeqId) -> Result<PurgePoint> {

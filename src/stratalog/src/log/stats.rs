@@ -425,7 +425,7 @@ pub(crate) fn unconfirmed_records(log: &Log) -> Result<u64> {
 pub(crate) fn committed_offset_at(log: &Log, stream: StreamId, seq_id: SeqId) -> Result<LogOffset> {
     let committed = log.committed();
     if seq_id > committed {
-        return Err(Error::NotCommitted { what: "log_offset", seq_id, committed });
+        return Err(Error::NotCommitted { seq_id, committed });
     }
     if !log.is_read_only() {
         return cursors::log_offset_at(log.inner(), stream, seq_id).map(LogOffset);

@@ -34,7 +34,7 @@ fn flipped(storage: &MemoryStorage, name: &str, bit: u64) -> MemoryStorage {
 fn names_it(error: &Error, file: &str, range: &Range<u64>) -> bool {
     match error {
         Error::Corrupt(damage) => damage.file == file && range.contains(&damage.position),
-        Error::Version { file: named, .. } => named == file,
+        Error::UnsupportedVersion { file: named, .. } => named == file,
         _ => false,
     }
 }
@@ -117,7 +117,9 @@ fn a_flipped_bit_in_the_header_of_a_segment_is_found_and_mended_without_loss() {
                 let damaged = flipped(&storage, &name, bit);
                 match repair(&damaged) {
                     Ok(_) => assert_repaired(&damaged, &due, &(0..0), &what),
-                    Err(error) => assert!(newer && matches!(error, Error::Version { .. }), "{what}: {error}"),
+                    Err(error) => {
+                        assert!(newer && matches!(error, Error::UnsupportedVersion { .. }), "{what}: {error}")
+                    }
                 }
             }
         }
@@ -143,7 +145,7 @@ fn a_flipped_bit_in_a_checkpoint_or_an_index_costs_no_record() {
                 match open(&damaged) {
                     Ok(log) if bit % 4 == 0 => assert_only_lost(&log, &due, &(0..0), false, &what),
                     Ok(log) => assert_eq!(all(&log), due, "{what}"),
-                    Err(error @ Error::Version { .. }) => {
+                    Err(error @ Error::UnsupportedVersion { .. }) => {
                         assert!(names_it(&error, &name, &(0..len)), "{what}: {error}")
                     }
                     Err(error) => panic!("{what}: {error}"),
@@ -152,7 +154,9 @@ fn a_flipped_bit_in_a_checkpoint_or_an_index_costs_no_record() {
                     let damaged = flipped(&storage, &name, bit);
                     match repair(&damaged) {
                         Ok(_) => assert_repaired(&damaged, &due, &(0..0), &what),
-                        Err(error) => assert!(matches!(error, Error::Version { .. }), "{what}: {error}"),
+                        Err(error) => {
+                            assert!(matches!(error, Error::UnsupportedVersion { .. }), "{what}: {error}")
+                        }
                     }
                 }
             }

@@ -282,7 +282,7 @@ impl Case<'_> {
     fn names_it(&self, error: &Error) -> bool {
         let text = error.to_string();
         match error {
-            Error::Version { .. } => text.contains(self.file),
+            Error::UnsupportedVersion { .. } => text.contains(self.file),
             Error::Corrupt(found) => found.file == self.file && self.place().contains(&found.position),
             _ => false,
         }

@@ -241,7 +241,7 @@ fn a_segment_of_a_newer_version_is_left_alone() {
         assert_told(&damaged, &[&name], &name);
         let before = image(&damaged);
         let error = repair(&damaged).unwrap_err();
-        assert!(matches!(&error, Error::Version { file, .. } if *file == name), "{error}");
+        assert!(matches!(&error, Error::UnsupportedVersion { file, .. } if *file == name), "{error}");
         assert_eq!(image(&damaged), before);
     }
 }

@@ -111,7 +111,7 @@ fn any_damage_is_survived_and_repaired() {
                 repaired += u64::from(!report.is_clean());
             }
             Err(error) => {
-                let refused = matches!(error, Error::Version { .. }) || error.is_corruption();
+                let refused = matches!(error, Error::UnsupportedVersion { .. }) || error.is_corruption();
                 assert!(refused, "{what}: {error}");
                 assert!(report.findings.iter().any(|f| f.severity == Severity::Damage), "{what}: {error}");
             }

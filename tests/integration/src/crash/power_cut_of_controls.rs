@@ -245,7 +245,7 @@ fn check_retry(log: &Log, model: &Model, what: &str) {
     assert_eq!(again.unwrap().first_log_offset, LogOffset(first), "{what}");
     let old = AppendOptions::new().producer(PRODUCER, sequence - 1);
     let old = log.append_with(stream(n.into()), &Batch::one(b"old"), &old);
-    assert!(matches!(old, Err(Error::OldSequence { .. })) || sequence == 0, "{what}: {old:?}");
+    assert!(matches!(old, Err(Error::StaleSequence { .. })) || sequence == 0, "{what}: {old:?}");
 }
 
 /// Every segment is one that the log knows.

@@ -47,7 +47,7 @@ fn missing_cursor_is_created_at_purge_point() {
     let (_, rx) = subscribe_channel(&hub, stream(1), at_cursor());
     assert_eq!(recv_seq_ids(&rx, 3), [3, 4, 5]);
     assert_eq!(cursor(&log), 2);
-    assert!(matches!(log.purge(stream(1), SeqId(4)), Err(Error::Held { .. })));
+    assert!(matches!(log.purge(stream(1), SeqId(4)), Err(Error::BlockedByCursor { .. })));
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn only_one_subscription_can_advance_cursor() {
     let auto_advance = || at_cursor().advance_cursor(true);
     let id = hub.subscribe(stream(1), auto_advance().id("first"), |_| Ok(())).unwrap();
     let result = hub.subscribe(stream(1), auto_advance(), |_| Ok(())).unwrap_err();
-    let names_owner = matches!(&result, Error::CursorInUse { cursor, subscription, .. }
+    let names_owner = matches!(&result, Error::SubscriptionConflict { cursor: Some(cursor), subscription }
         if cursor == "indexer" && subscription == "first");
     assert!(names_owner, "{result}");
     // Starting from the cursor without advancing it is allowed, as is advancing a different cursor.
@@ -253,7 +253,10 @@ fn only_one_subscription_can_advance_cursor() {
     hub.unsubscribe(&id);
     // Cursor updates also consume SeqIds, but far fewer than 100.
     let id = hub.subscribe(stream(1), auto_advance().end(SeqId(100)), |_| Ok(())).unwrap();
-    assert!(matches!(hub.subscribe(stream(1), auto_advance(), |_| Ok(())), Err(Error::CursorInUse { .. })));
+    assert!(matches!(
+        hub.subscribe(stream(1), auto_advance(), |_| Ok(())),
+        Err(Error::SubscriptionConflict { .. })
+    ));
     log.append(stream(1), &batch(0, 100, 20)).unwrap();
     wait_for_state(&hub, &id, SubscriptionState::Ended);
     hub.subscribe(stream(1), auto_advance(), |_| Ok(())).unwrap();
@@ -306,7 +309,7 @@ fn duplicate_id_creates_no_cursor() {
     let hub = hub(&log);
     let (_, _rx) = subscribe_channel(&hub, stream(2), SubscribeOptions::new().id("used"));
     let result = hub.subscribe(stream(1), at_new_cursor().id("used"), noop);
-    assert!(matches!(result, Err(Error::NameInUse { .. })), "{result:?}");
+    assert!(matches!(result, Err(Error::SubscriptionConflict { .. })), "{result:?}");
     assert_no_cursor(&log);
     assert_eq!(hub.statuses().len(), 1);
 }

@@ -243,7 +243,7 @@ fn corruption_stops_subscription_without_skipping() {
     wait_for_state(&hub, &id, SubscriptionState::Stopped);
     assert_eq!(rx.iter().flat_map(|batch| seq_ids(&batch)).collect::<Vec<_>>(), [1, 2, 3]);
     let status = hub.status(&id).unwrap();
-    assert!(status.last_error.unwrap().contains("is damaged at position"));
+    assert!(status.last_error.unwrap().contains("is corrupt at position"));
     assert_eq!(status.seq_id.0, 3);
     let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0))).unwrap();
     assert_eq!(seq_ids(&pull.next_batch(None).unwrap()), [1, 2, 3]);

@@ -101,12 +101,12 @@ fn what_is_over_a_limit_is_refused_before_anything_is_written() {
     let options = small().max_record_bytes(1000).max_batch_bytes(8000).max_batch_records(10);
     let log = open(&options, &MemoryStorage::new());
     for (too_much, named) in [
-        (batch(0, 1, 1001), "record bytes"),
-        (batch(0, 11, 10), "records in a batch"),
-        (batch(0, 9, 1000), "batch bytes"),
+        (batch(0, 1, 1001), stratalog::Resource::RecordBytes),
+        (batch(0, 11, 10), stratalog::Resource::BatchRecords),
+        (batch(0, 9, 1000), stratalog::Resource::BatchBytes),
     ] {
         match log.append(stream(1), &too_much) {
-            Err(Error::Limit { what, .. }) => assert_eq!(what, named),
+            Err(Error::Limit { resource, .. }) => assert_eq!(resource, named),
             other => panic!("{other:?}"),
         }
     }

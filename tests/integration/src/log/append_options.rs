@@ -30,7 +30,7 @@ fn a_retry_gets_the_first_result_and_writes_nothing() {
         log.append_with(stream(1), &batch(6, 1, 50), &AppendOptions::new().producer(PRODUCER, 2)).unwrap();
     assert_eq!(second.first_log_offset, LogOffset(7));
     let error = log.append_with(stream(1), &batch(3, 2, 50), &append_options).unwrap_err();
-    assert!(matches!(error, Error::OldSequence { last: 2, found: 1, .. }), "{error}");
+    assert!(matches!(error, Error::StaleSequence { last: 2, found: 1, .. }), "{error}");
     let elsewhere = log.append_with(stream(2), &batch(6, 1, 50), &AppendOptions::new().producer(PRODUCER, 2));
     assert!(elsewhere.unwrap_err().to_string().contains("must go there"));
     assert_eq!(all(&log).len(), 7);
@@ -97,7 +97,7 @@ fn conditions_that_fail_write_nothing_and_take_no_number() {
     let append_options = AppendOptions::new().producer(PRODUCER, 1).first_seq_id(SeqId(2));
     assert!(matches!(
         log.append_with(stream(1), &batch(0, 1, 10), &append_options),
-        Err(Error::OutOfTurn { .. })
+        Err(Error::SeqIdMismatch { .. })
     ));
     assert_eq!(log.committed(), SeqId(0));
     // The sequence was not used up.

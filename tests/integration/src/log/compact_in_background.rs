@@ -137,7 +137,7 @@ fn it_can_be_turned_off_and_leaves_what_is_not_worth_it() {
     assert!(matches!(refused.open_storage(Arc::new(MemoryStorage::new())), Err(Error::Invalid(_))));
     let refused = small().compact_in_background(CompactOptions::new().min_garbage_ratio(1.5));
     let refused = refused.open_storage(Arc::new(MemoryStorage::new()));
-    assert!(matches!(refused, Err(Error::OutOfRange { what: "min_garbage_ratio", .. })));
+    assert!(matches!(&refused, Err(Error::OutOfRange { name, .. }) if &**name == "min_garbage_ratio"));
 }
 
 #[test]

@@ -67,7 +67,7 @@ fn a_cursor_goes_forward_only_and_back_only_when_asked() {
     assert!(error.contains("at least SeqId 7") && error.contains("found 3; use rollback_cursor"), "{error}");
     assert!(log.rollback_cursor(stream(0), "a", SeqId(8)).is_err());
     assert_eq!(log.rollback_cursor(stream(0), "a", SeqId(3)).unwrap(), cursor(0, "a", 3, 2));
-    assert!(matches!(log.rollback_cursor(stream(0), "b", SeqId(3)), Err(Error::NoCursor { .. })));
+    assert!(matches!(log.rollback_cursor(stream(0), "b", SeqId(3)), Err(Error::CursorNotFound { .. })));
     let again = open(&small(), &storage.copy().unwrap());
     assert_eq!(again.cursor(stream(0), "a").unwrap(), cursor(0, "a", 3, 2));
     assert!(log.drop_cursor(stream(0), "a").unwrap());

@@ -85,7 +85,13 @@ fn bounds_are_named_by_the_records_they_include() {
 fn a_cursor_that_moves_the_wrong_way_names_the_call_for_the_other_one() {
     let refused = |at, asked| {
         let (at, asked) = (SeqId(at), SeqId(asked));
-        Error::CursorDirection { stream: StreamId::default(), cursor: "c".into(), at, asked }.to_string()
+        Error::CursorDirection {
+            stream: StreamId::default(),
+            cursor: "c".into(),
+            current: at,
+            requested: asked,
+        }
+        .to_string()
     };
     assert!(refused(9, 5).contains("at least SeqId 9") && refused(9, 5).ends_with("use rollback_cursor"));
     assert!(refused(5, 9).contains("at most SeqId 5") && refused(5, 9).ends_with("use advance_cursor"));

@@ -69,7 +69,7 @@ fn a_producer_whose_retries_could_not_be_known_is_refused_until_there_is_room() 
         open(&options, &storage)
     };
     let refused = append(&log, 3, 1).unwrap_err();
-    assert!(matches!(refused, Error::TooManyProducers { limit: 3, .. }), "{refused}");
+    assert!(matches!(refused, Error::Limit { limit: 3, .. }), "{refused}");
     assert_eq!((log.committed(), log.last_sequence(producer(3))), (SeqId(3), None));
     // Those that are known go on, and so does a caller without one.
     assert_eq!(append(&log, 0, 1).unwrap(), SeqId(1));

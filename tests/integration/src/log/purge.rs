@@ -60,7 +60,10 @@ fn a_purge_passes_no_cursor() {
     log.advance_cursor(stream(1), "slow", SeqId(3)).unwrap();
     log.advance_cursor(stream(1), "fast", SeqId(9)).unwrap();
     let error = log.purge(stream(1), SeqId(4)).unwrap_err();
-    assert!(matches!(&error, Error::Held { cursor, at: SeqId(3), .. } if cursor == "slow"), "{error}");
+    assert!(
+        matches!(&error, Error::BlockedByCursor { cursor, current: SeqId(3), .. } if cursor == "slow"),
+        "{error}"
+    );
     assert_eq!(all(&log).len(), 10);
     assert_eq!(log.purge_consumed(stream(1)).unwrap().unwrap().seq_id, SeqId(3));
     assert_eq!(all(&log).len(), 7);

@@ -61,7 +61,7 @@ fn stress(durability: Durability, mode: ReadMode, disk: bool) {
                 match r.below(4) {
                     0 => {
                         if let Err(e) = log.purge(s, at)
-                            && !matches!(e, Error::Held { .. })
+                            && !matches!(e, Error::BlockedByCursor { .. })
                         {
                             note("purge", &e)
                         }

@@ -120,7 +120,7 @@ fn what_a_consumer_lost_is_told_until_it_goes_on() {
     let refused = log.advance_cursor(stream(1), "slow", SeqId(48));
     assert!(matches!(refused, Err(Error::Purged { past_cursor: true, .. })), "{refused:?}");
     // Until it goes on, it holds what is left.
-    assert!(matches!(log.purge(stream(1), SeqId(60)), Err(Error::Held { .. })));
+    assert!(matches!(log.purge(stream(1), SeqId(60)), Err(Error::BlockedByCursor { .. })));
     assert_eq!(log.purge_consumed(stream(1)).unwrap().unwrap().seq_id, SeqId(49));
     log.advance_cursor(stream(1), "slow", SeqId(49)).unwrap();
     assert_eq!(log.overrun_cursors(), []);

@@ -214,7 +214,7 @@ fn a_log_in_memory_is_copied_to_a_storage_and_back() {
     assert!(taken.written_bytes >= taken.bytes - 128, "{taken:?}");
     assert_clean(&copy);
     assert!(all(&open(&small(), &copy)) == all(&log));
-    assert!(matches!(log.snapshot_to(&copy), Err(Error::Occupied { .. })));
+    assert!(matches!(log.snapshot_to(&copy), Err(Error::InvalidDestination { .. })));
     // What is on a disk is found by this, too.
     let dir = tempfile::tempdir().unwrap();
     log.snapshot(dir.path().join("copy")).unwrap();

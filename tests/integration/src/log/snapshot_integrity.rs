@@ -283,6 +283,6 @@ fn a_symbolic_link_at_the_staging_path_is_not_followed() {
     let unrelated = backup.with_file_name("unrelated");
     fs::create_dir(&unrelated).unwrap();
     std::os::unix::fs::symlink(&unrelated, backup.with_extension("partial")).unwrap();
-    assert!(matches!(log.snapshot(backup), Err(Error::Occupied { .. })));
+    assert!(matches!(log.snapshot(backup), Err(Error::InvalidDestination { .. })));
     assert!(files(&unrelated).is_empty());
 }

@@ -26,7 +26,7 @@ fn names(directory: &Path) -> Vec<String> {
 #[track_caller]
 fn found(result: stratalog::Result<impl std::fmt::Debug>) -> String {
     match result {
-        Err(Error::Occupied { found, .. }) => found,
+        Err(Error::InvalidDestination { found, .. }) => found,
         other => panic!("expected Occupied, found {other:?}"),
     }
 }

@@ -57,7 +57,7 @@ pub(super) fn a_rollback_moves_a_cursor_back(ingest: &Client) -> Checked {
     ingest.submit(1, 0..5)?;
     ensure_refused!(
         ingest.rollback_cursor(collection(1), "c", SeqId(1)),
-        Error::Log(LogError::NoCursor { name, .. }) if name == "c",
+        Error::Log(LogError::CursorNotFound { name, .. }) if name == "c",
         "the rollback of a cursor that is not there"
     );
     ingest.advance_cursor(collection(1), "c", SeqId(4))?;
@@ -122,7 +122,7 @@ pub(super) fn a_subscription_from_a_new_cursor_makes_it_and_gets_what_is_left(in
     ensure_eq!(ingest.cursor(1, "new")?.map(|at| at.1), Some(LogOffset(2)), "where it was made");
     ensure_refused!(
         ingest.purge_upto(collection(1), SeqId(4)),
-        Error::Log(LogError::Held { cursor, .. }) if cursor == "new",
+        Error::Log(LogError::BlockedByCursor { cursor, .. }) if cursor == "new",
         "a purge beyond it"
     );
     Ok(())

@@ -45,7 +45,7 @@ pub(super) fn a_purge_never_passes_a_cursor(ingest: &Client) -> Checked {
     ingest.advance_cursor(collection(1), "c", SeqId(4))?;
     ensure_refused!(
         ingest.purge_upto(collection(1), SeqId(5)),
-        Error::Log(LogError::Held { cursor, at, asked, .. }) if (cursor.as_str(), at, asked) == ("c", SeqId(4), SeqId(5)),
+        Error::Log(LogError::BlockedByCursor { cursor, current: at, requested: asked, .. }) if (cursor.as_str(), at, asked) == ("c", SeqId(4), SeqId(5)),
         "a purge beyond a cursor"
     );
     ensure_eq!(ingest.read(1)?.len(), 10, "records left");

@@ -56,7 +56,7 @@ pub(super) fn an_older_sequence_is_refused(ingest: &Client) -> Checked {
     for old in [0, 4] {
         ensure_refused!(
             ingest.submit_with(collection(1), &records(0..1), &of(PRODUCER, old)),
-            Error::Log(LogError::OldSequence { producer: PRODUCER, last: 5, found }) if found == old,
+            Error::Log(LogError::StaleSequence { producer: PRODUCER, last: 5, found }) if found == old,
             "sequence {old} after 5"
         );
     }

@@ -123,7 +123,7 @@ pub(super) fn an_id_in_use_is_an_error_and_free_again_after_unsubscribe(ingest: 
     for taken in [1, 2] {
         ensure_refused!(
             ingest.seen(taken, named()),
-            Error::Log(LogError::NameInUse { name }) if name == "indexer",
+            Error::Log(LogError::SubscriptionConflict { subscription, cursor: None }) if subscription == "indexer",
             "an id in use"
         );
     }

@@ -37,7 +37,7 @@ from chromadb.segment.impl.manager.local import LocalSegmentManager
 from chromadb.types import Collection, OperationRecord, RequestVersionContext
 from overrides import override
 
-from ..errors import InvalidCallError, RetryError
+from ..errors import InvalidArgumentError, RetryError
 from . import validation
 from .segments import SegmentManager
 from .strata_log import _CHROMA, StrataLog
@@ -186,7 +186,7 @@ class CheckedAPI(SegmentAPI):
         for embedding in query_embeddings:
             self._validate_dimension(scan.collection, len(embedding), update=False)
             if not np.isfinite(embedding).all():
-                raise InvalidCallError("query embeddings must not contain NaN or infinity")
+                raise InvalidArgumentError("query embeddings must not contain NaN or infinity")
         self._quota_enforcer.enforce(
             Action.QUERY,
             tenant,

@@ -15,7 +15,7 @@ from chromadb.types import OperationRecord, SeqId
 from overrides import override
 
 from .. import _native
-from ..errors import ConflictError, InvalidCallError, PurgedError, RetryError
+from ..errors import ConflictError, InvalidArgumentError, PurgedError, RetryError
 from .directory import connect_store
 from .shared import SharedLog
 from .strata_log import StrataLog
@@ -68,7 +68,7 @@ class ServiceLog(StrataLog):
         store = self._store()
         upto = self._watermarks.passed(collection_id)
         if upto is not None:
-            with suppress(ConflictError, InvalidCallError, RetryError):
+            with suppress(ConflictError, InvalidArgumentError, RetryError):
                 store.advance_cursor(collection_id, _SEGMENTS, upto - 1)
                 store.purge(collection_id, None)
 

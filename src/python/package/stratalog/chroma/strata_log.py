@@ -21,7 +21,7 @@ from overrides import override
 
 from .. import _native
 from .._callbacks import synchronous
-from ..errors import BatchSizeError, Error, InvalidCallError, RetryError
+from ..errors import BatchSizeError, Error, InvalidArgumentError, RetryError
 from .directory import check_directory, has_queue, open_store
 from .shared import SharedLog
 from .validation import list_metadata_error
@@ -248,7 +248,7 @@ class StrataLog(Producer, Consumer):
         try:
             names = (self._settings.chroma_producer_impl, self._settings.chroma_consumer_impl)
             if len({get_class(name, StrataLog) for name in names}) != 1:
-                raise InvalidCallError(f"chroma_producer_impl and chroma_consumer_impl must be the same, not {names}")
+                raise InvalidArgumentError(f"chroma_producer_impl and chroma_consumer_impl must be the same, not {names}")
             if self._settings.is_persistent:
                 check_directory(self._settings.persist_directory, self._uses_service)
         except BaseException:

@@ -12,7 +12,7 @@ from chromadb.api.collection_configuration import CreateCollectionConfiguration,
 from chromadb.api.types import validate_metadata
 from chromadb.types import Collection, Operation, OperationRecord, Segment
 
-from ..errors import InvalidCallError, RecordError
+from ..errors import InvalidArgumentError, RecordError
 
 HNSW_METADATA_KEYS = {
     "space": "hnsw:space",
@@ -47,9 +47,9 @@ _HNSW_RANGES = {
 _TEXT_KEYS = ("chroma:document", "chroma:uri")
 
 
-def unsupported(feature: str, advice: str) -> InvalidCallError:
+def unsupported(feature: str, advice: str) -> InvalidArgumentError:
     """Returns the error for a feature that needs Chroma's default client."""
-    return InvalidCallError(f"stratalog.chroma does not support {feature}; {advice}")
+    return InvalidArgumentError(f"stratalog.chroma does not support {feature}; {advice}")
 
 
 def hnsw_from_metadata(metadata: Mapping[str, Any]) -> dict[str, Any]:
@@ -68,7 +68,7 @@ def resolve_configuration(
     hnsw = hnsw_from_metadata(metadata)
     for name, value in (configuration.get("hnsw") or {}).items():
         if value is not None and hnsw.setdefault(name, value) != value:
-            raise InvalidCallError(f"HNSW {name} is {value!r} in configuration but {hnsw[name]!r} in metadata")
+            raise InvalidArgumentError(f"HNSW {name} is {value!r} in configuration but {hnsw[name]!r} in metadata")
     resolved: Any = {**configuration, "hnsw": hnsw}
     # Serialising fills in the embedding function's default space.
     resolved["hnsw"] = _HNSW_DEFAULTS | create_collection_configuration_to_json(resolved)["hnsw"]
@@ -80,14 +80,14 @@ def resolve_configuration(
 def _check_hnsw_parameter(name: str, value: Any) -> None:
     if name == "space":
         if value not in ("l2", "cosine", "ip"):
-            raise InvalidCallError(f"HNSW space must be 'l2', 'cosine' or 'ip', not {value!r}")
+            raise InvalidArgumentError(f"HNSW space must be 'l2', 'cosine' or 'ip', not {value!r}")
         return
     if name not in _HNSW_RANGES:
-        raise InvalidCallError(f"unknown HNSW parameter {name!r}")
+        raise InvalidArgumentError(f"unknown HNSW parameter {name!r}")
     low, high = _HNSW_RANGES[name]
     types, kind = ((int, float), "a number") if name == "resize_factor" else ((int,), "an integer")
     if type(value) not in types or not low <= value <= high:
-        raise InvalidCallError(f"HNSW {name} must be {kind} from {low} to {high}, not {value!r}")
+        raise InvalidArgumentError(f"HNSW {name} must be {kind} from {low} to {high}, not {value!r}")
 
 
 def check_index_space(collection: Collection, segment: Segment) -> None:
@@ -97,7 +97,7 @@ def check_index_space(collection: Collection, segment: Segment) -> None:
     built = (segment["metadata"] or {}).get("hnsw:space", "l2")
     # Chroma also stores "l2" when the configuration named no space, so that value proves no mismatch.
     if configured not in (None, "l2", built):
-        raise InvalidCallError(
+        raise InvalidArgumentError(
             f"collection {collection.name!r} is configured for {configured} distance but its index was built for "
             f"{built}; copy its records to a new collection with get() and add()"
         )
@@ -108,7 +108,7 @@ def check_collection_metadata(metadata: Mapping[str, Any] | None) -> None:
     if metadata is not None:
         for key, value in validate_metadata(metadata).items():
             if problem := _metadata_problem(key, value, allow_none=False):
-                raise InvalidCallError(problem)
+                raise InvalidArgumentError(problem)
 
 
 def prepare_record(index: int, record: OperationRecord) -> None:
@@ -158,7 +158,7 @@ def check_condition(key: str, condition: object) -> None:
     if key == "#document":
         raise unsupported("'#document' in where", "use where_document")
     if key.startswith("$") and key not in ("$and", "$or"):
-        raise InvalidCallError(f"{key} is not a metadata key or a logical operator")
+        raise InvalidArgumentError(f"{key} is not a metadata key or a logical operator")
     if not isinstance(condition, dict):
         return
     for operator, operand in condition.items():
@@ -171,11 +171,11 @@ def check_condition(key: str, condition: object) -> None:
         else:
             raise unsupported(f"{operator} in where", "it applies to list values, which cannot be stored")
         if not valid:
-            raise InvalidCallError(f"invalid operand for {operator} on {key!r}: {operand!r}")
+            raise InvalidArgumentError(f"invalid operand for {operator} on {key!r}: {operand!r}")
 
 
 def check_page(limit: object, offset: object) -> None:
     """Rejects a limit or offset that is not a non-negative integer."""
     for name, value in (("limit", limit), ("offset", offset)):
         if value is not None and not (isinstance(value, (int, np.integer)) and value >= 0):
-            raise InvalidCallError(f"{name} must be a non-negative integer, not {value!r}")
+            raise InvalidArgumentError(f"{name} must be a non-negative integer, not {value!r}")

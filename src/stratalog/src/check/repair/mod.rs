@@ -79,7 +79,7 @@ pub struct RepairAction {
 /// A batch of which some records are damaged is kept without them.
 ///
 /// # Errors
-/// [`Error::Locked`] if the log is open for writing. [`Error::Version`] and [`Error::Corrupt`] for
+/// [`Error::Locked`] if the log is open for writing. [`Error::UnsupportedVersion`] and [`Error::Corrupt`] for
 /// what a repair must leave alone: a file of a newer version, a directory with the name of a file
 /// of the log, frames that are whole but contradict each other. [`Error::Io`]; then run it again.
 pub fn repair(storage: Arc<dyn Storage>) -> Result<RepairReport> {

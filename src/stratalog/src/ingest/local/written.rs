@@ -33,7 +33,7 @@ impl<'a> Written<'a> {
             log.cached_stream_stats(collection).map_or(LogOffset(0), |stream| stream.last_log_offset);
         if since > newest {
             let expected = format_args!("a log_offset up to {newest}, the newest of stream {collection}");
-            return Err(LogError::out_of_range("none written since", expected, since).into());
+            return Err(LogError::out_of_range("since", expected, since).into());
         }
         Ok(Written {
             collection,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Resource, Result};
 use crate::format::control::{Control, MAX_CURSOR_NAME_BYTES, Point};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Log;
@@ -68,7 +68,7 @@ pub(crate) fn advance_cursor(log: &Log, stream: StreamId, name: &str, seq_id: Se
     }
     drop(kept);
     reclaim::reclaim_control_segments(inner);
-    log.cursor(stream, name).ok_or_else(|| Error::NoCursor { stream, name: name.to_owned() })
+    log.cursor(stream, name).ok_or_else(|| Error::CursorNotFound { stream, name: name.to_owned() })
 }
 
 /// Implements [`Log::rollback_cursor`].
@@ -77,7 +77,7 @@ pub(crate) fn rollback_cursor(log: &Log, stream: StreamId, name: &str, seq_id: S
     let metadata = &inner.metadata;
     check_cursor(inner, name, seq_id)?;
     let excluded = (metadata.lock_cursors_shared(), metadata.lock_purges());
-    let no_cursor = || Error::NoCursor { stream, name: name.to_owned() };
+    let no_cursor = || Error::CursorNotFound { stream, name: name.to_owned() };
     let known = metadata.cursor(stream, name).ok_or_else(no_cursor)?;
     if seq_id.0 > known.seq {
         return Err(Error::cursor_direction(stream, name, SeqId(known.seq), seq_id));
@@ -118,11 +118,11 @@ fn check_cursor(log: &LogInner, name: &str, seq_id: SeqId) -> Result<()> {
     }
     let (size, limit) = (name.len() as u64, MAX_CURSOR_NAME_BYTES as u64);
     if size > limit {
-        return Err(Error::Limit { what: "bytes of a cursor's name", size, limit });
+        return Err(Error::Limit { resource: Resource::CursorNameBytes, size, limit });
     }
     let newest = log.last_visible_seq();
     if seq_id.0 > newest {
-        return Err(Error::NotCommitted { what: "cursor", seq_id, committed: SeqId(newest) });
+        return Err(Error::NotCommitted { seq_id, committed: SeqId(newest) });
     }
     Ok(())
 }
@@ -148,7 +148,11 @@ fn make_cursor(log: &Arc<LogInner>, stream: StreamId, name: &str, to: SeqId) -> 
 pub(crate) fn check_cursor_count(metadata: &Metadata) -> Result<()> {
     let count = metadata.read().cursor_count();
     if count >= MAX_CURSORS {
-        return Err(Error::Limit { what: "cursors", size: count as u64 + 1, limit: MAX_CURSORS as u64 });
+        return Err(Error::Limit {
+            resource: Resource::Cursors,
+            size: count as u64 + 1,
+            limit: MAX_CURSORS as u64,
+        });
     }
     Ok(())
 }

@@ -186,7 +186,7 @@ pub(crate) fn name_stream(log: &Log, name: &str) -> Result<StreamId> {
         return Err(Error::out_of_range("stream", "a name", "an empty one"));
     }
     if size > limit {
-        return Err(Error::Limit { what: "bytes of a stream's name", size, limit });
+        return Err(Error::Limit { resource: crate::Resource::StreamNameBytes, size, limit });
     }
     let (stream, inner) = (StreamId::named(name), log.inner());
     inner.appender.check_running()?;

@@ -12,7 +12,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Resource, Result};
 use crate::format::control::{Control, Note, PRODUCED_BYTES, Produced};
 use crate::format::producer_table::ProducerTable;
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
@@ -52,7 +52,7 @@ impl Producers {
             return Ok(None);
         }
         if note.sequence < last.note.sequence {
-            return Err(Error::OldSequence { producer, last: last.note.sequence, found: note.sequence });
+            return Err(Error::StaleSequence { producer, last: last.note.sequence, found: note.sequence });
         }
         if last.stream != *stream.as_bytes() {
             return Err(Error::Invalid(format!(
@@ -90,7 +90,7 @@ impl Producers {
         if self.count() < limit || self.last_batch(&note.producer).is_some() {
             return Ok(());
         }
-        Err(Error::TooManyProducers { producer: ProducerId::from_bytes(note.producer), limit })
+        Err(Error::Limit { resource: Resource::Producers, size: self.count() + 1, limit })
     }
 
     /// A producer appended. Returns what its last batch was before.

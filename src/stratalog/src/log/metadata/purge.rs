@@ -35,13 +35,13 @@ pub(crate) fn purge(log: &Log, stream: StreamId, upto: SeqId) -> Result<PurgePoi
     let inner = log.inner();
     inner.appender.check_running()?;
     if upto > log.committed() {
-        return Err(Error::NotCommitted { what: "purge", seq_id: upto, committed: log.committed() });
+        return Err(Error::NotCommitted { seq_id: upto, committed: log.committed() });
     }
     let excluded = inner.metadata.lock_purges();
     let least =
         inner.metadata.read().slowest_cursor(stream.as_bytes()).map(|(name, at)| (name.to_owned(), at));
     if let Some((cursor, at)) = least.filter(|(_, at)| at.seq < upto.0) {
-        return Err(Error::Held { stream, cursor, at: SeqId(at.seq), asked: upto });
+        return Err(Error::BlockedByCursor { stream, cursor, current: SeqId(at.seq), requested: upto });
     }
     if inner.metadata.purge_point(stream).seq < upto.0 {
         let log_offset = log_offset_at(inner, stream, upto)?;

@@ -258,7 +258,7 @@ pub(crate) fn skip_unreadable<T>(
     found: Result<Option<T>>,
 ) -> Result<Option<T>> {
     match found {
-        Err(Error::Corrupt(_) | Error::Version { .. }) => Ok(None),
+        Err(Error::Corrupt(_) | Error::UnsupportedVersion { .. }) => Ok(None),
         Err(error) if error.is_not_found() && is_freed(log, segment)? => Ok(None),
         found => found,
     }

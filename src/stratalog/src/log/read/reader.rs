@@ -571,7 +571,7 @@ impl Reader {
                 at.open = Some(open);
                 Ok(true)
             }
-            Err(error @ (Error::Corrupt(_) | Error::Version { .. })) => {
+            Err(error @ (Error::Corrupt(_) | Error::UnsupportedVersion { .. })) => {
                 at.lost = true;
                 if let Scope::Stream { .. } = self.scope {
                     self.damage.get_or_insert(error);

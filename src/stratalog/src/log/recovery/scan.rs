@@ -545,7 +545,7 @@ pub(crate) fn gap_before(storage: &dyn Storage, base: u64) -> Result<Option<u64>
     let salt = match read_header(file.as_ref(), &name) {
         Ok(header) if header.base == base => header.salt,
         // Whatever is wrong with it is said when it is read itself.
-        Ok(_) | Err(Error::Corrupt(_) | Error::Version { .. }) => return Ok(None),
+        Ok(_) | Err(Error::Corrupt(_) | Error::UnsupportedVersion { .. }) => return Ok(None),
         Err(error) => return Err(error),
     };
     let mut head = [0; FRAME_HEADER_BYTES];

@@ -193,7 +193,11 @@ fn check_name(log: &Log, place: &DirectoryPlace) -> Result<()> {
         return Ok(());
     }
     let (expected, found) = ("another name for a directory beside the log's files", "that of one of them");
-    Err(Error::Occupied { directory: path.display().to_string(), expected, found: found.to_owned() })
+    Err(Error::InvalidDestination {
+        directory: path.display().to_string(),
+        expected,
+        found: found.to_owned(),
+    })
 }
 
 /// Whether a directory holds a snapshot that one of `log` may replace. Otherwise it can be filled as it is.
@@ -244,7 +248,7 @@ pub(crate) fn is_empty(storage: &dyn Storage) -> Result<bool> {
 }
 
 fn occupied(storage: &dyn Storage, expected: &'static str, found: String) -> Error {
-    Error::Occupied { directory: storage.name(), expected, found }
+    Error::InvalidDestination { directory: storage.name(), expected, found }
 }
 
 /// Why a snapshot must stay: `log` does not have all that is in it.

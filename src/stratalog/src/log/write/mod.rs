@@ -53,7 +53,7 @@ impl AppendOptions {
     }
 
     /// Appends only if the first record gets this SeqId: nothing was appended in between, by anybody.
-    /// Otherwise [`Error::OutOfTurn`](crate::Error::OutOfTurn). The log's own control records take
+    /// Otherwise [`Error::SeqIdMismatch`](crate::Error::SeqIdMismatch). The log's own control records take
     /// SeqIds at any moment. A producer that submits several batches in a row uses
     /// [`last_sequence`](AppendOptions::last_sequence) instead.
     #[must_use]
@@ -75,13 +75,13 @@ impl AppendOptions {
     ///
     /// If the producer appended this sequence number last, the first result is returned and nothing
     /// is written; the other conditions are not checked. An earlier sequence number is refused with
-    /// [`Error::OldSequence`](crate::Error::OldSequence). A producer with several batches in flight
+    /// [`Error::StaleSequence`](crate::Error::StaleSequence). A producer with several batches in flight
     /// adds [`first_log_offset`](AppendOptions::first_log_offset), so that no batch is written without those
     /// before it.
     ///
     /// The log remembers this of each producer, also after a restart, and refuses a new one where
     /// [`Options::max_producers`](crate::Options::max_producers) are known:
-    /// [`Error::TooManyProducers`](crate::Error::TooManyProducers). [`Log::forget_producers`](crate::Log::forget_producers)
+    /// [`Error::Limit`](crate::Error::Limit). [`Log::forget_producers`](crate::Log::forget_producers)
     /// makes room.
     #[must_use]
     pub fn producer(mut self, producer: ProducerId, sequence: u64) -> Self {

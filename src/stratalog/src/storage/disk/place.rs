@@ -126,7 +126,7 @@ impl DirectoryPlace {
                 // The caller's own links are already resolved. One planted at the staging path could make root
                 // change the owner of an unrelated directory.
                 let (directory, found) = (directory.shown().to_owned(), "a symbolic link".to_owned());
-                return Err(Error::Occupied { directory, expected: "a directory", found });
+                return Err(Error::InvalidDestination { directory, expected: "a directory", found });
             }
             let found = found.map(|found| (found.dev(), found.ino()));
             if found == Some(directory.identity().map_err(io("stat"))?) {

@@ -1,0 +1,281 @@
+//! Converts ingest errors to and from gRPC statuses.
+//!
+//! The status details are a standard `google.rpc.Status` with one `ErrorInfo` in the `stratalog` domain. Its
+//! reason identifies the error, and its metadata contains the error's kind and fields. The message is for
+//! people and is never parsed, so it can be reworded without changing the protocol.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use stratalog::ingest::Error;
+use stratalog::{Error as LogError, ErrorKind, LogOffset, ProducerId, Resource, SeqId, StreamId};
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, ErrorInfo, StatusExt as _};
+
+use crate::v1::SubmitError;
+
+const DOMAIN: &str = "stratalog";
+const KIND_KEY: &str = "kind";
+const VOLUME_FULL: &str = "VOLUME_FULL";
+/// The reason for errors that clients distinguish only by kind.
+const OTHER: &str = "OTHER";
+
+type Fields = HashMap<String, String>;
+
+/// Converts an error into a status with machine-readable details.
+#[must_use]
+pub fn to_status(error: &Error) -> Status {
+    let mut fields = Fields::from([(KIND_KEY.to_owned(), error.kind().encode())]);
+    let (reason, message) = match error {
+        Error::Log(error) if error.is_volume_full() => (
+            VOLUME_FULL,
+            format!("the log's volume is full; purge or delete records, or enlarge the volume: {error}"),
+        ),
+        _ => (encode_error(error, &mut fields), error.to_string()),
+    };
+    Status::with_error_details(code(error), message, ErrorDetails::with_error_info(reason, DOMAIN, fields))
+}
+
+/// Restores the error that [`to_status`] encoded, or returns `None` for any other status, such as a transport
+/// failure.
+///
+/// An unknown reason or a malformed field results in [`Error::Remote`] with the server's message.
+#[must_use]
+pub fn from_status(status: &Status) -> Option<Error> {
+    let ErrorInfo { reason, metadata, .. } = error_info(status)?;
+    Some(decode_error(&reason, &metadata).unwrap_or_else(|| Error::Remote {
+        // `Conflict` is the safe default, because it makes the caller check the log before retrying.
+        kind: get(&metadata, KIND_KEY).unwrap_or(ErrorKind::Conflict),
+        message: status.message().to_owned(),
+    }))
+}
+
+/// Returns `true` if the status reports that the server's volume is full.
+#[must_use]
+pub fn is_volume_full(status: &Status) -> bool {
+    error_info(status).is_some_and(|info| info.reason == VOLUME_FULL)
+}
+
+fn error_info(status: &Status) -> Option<ErrorInfo> {
+    status.get_details_error_info().filter(|info| info.domain == DOMAIN)
+}
+
+fn code(error: &Error) -> Code {
+    match (error, error.kind()) {
+        (Error::Log(error), _) if error.is_volume_full() => Code::ResourceExhausted,
+        (Error::Log(LogError::QueueFull { .. }), _) => Code::ResourceExhausted,
+        (Error::Log(LogError::Cancelled), _) => Code::Cancelled,
+        (Error::Unreachable { .. }, _) => Code::Unavailable,
+        (Error::Log(LogError::CursorNotFound { .. }), _) | (_, ErrorKind::Skip) => Code::NotFound,
+        (_, ErrorKind::InvalidArgument) => Code::InvalidArgument,
+        (_, ErrorKind::Conflict) => Code::FailedPrecondition,
+        (_, ErrorKind::Repair) => Code::DataLoss,
+        // The write may have been applied, and `Unavailable` would invite a blind retry.
+        _ => Code::Internal,
+    }
+}
+
+/// Generates both directions of the conversion from one table, so that they cannot disagree.
+macro_rules! reasons {
+    (
+        ingest { $($reason:literal => $variant:ident { $($field:ident),* },)* }
+        log { $($log_reason:literal => $log_variant:ident { $($log_field:ident),* },)* }
+    ) => {
+        fn encode_error(error: &Error, fields: &mut Fields) -> &'static str {
+            match error {
+                $(Error::$variant { $($field),* } => {
+                    $(fields.insert(stringify!($field).to_owned(), $field.encode());)*
+                    $reason
+                })*
+                $(Error::Log(LogError::$log_variant { $($log_field),* }) => {
+                    $(fields.insert(stringify!($log_field).to_owned(), $log_field.encode());)*
+                    $log_reason
+                })*
+                _ => OTHER,
+            }
+        }
+
+        fn decode_error(reason: &str, fields: &Fields) -> Option<Error> {
+            match reason {
+                $($reason => Some(Error::$variant { $($field: get(fields, stringify!($field))?),* }),)*
+                $($log_reason => Some(Error::Log(LogError::$log_variant {
+                    $($log_field: get(fields, stringify!($log_field))?),*
+                })),)*
+                _ => None,
+            }
+        }
+    };
+}
+
+// The field names are the metadata keys. They are part of the protocol and are listed in `ingest.proto`.
+reasons! {
+    ingest {
+        "BATCH_TOO_LARGE" => BatchSize { size, limit },
+        "ID_CONFLICT" => IdConflict { stream, id, log_offset, seq_id },
+        "UNREACHABLE" => Unreachable { address, reason },
+        "OUTCOME_UNKNOWN" => OutcomeUnknown { address, reason },
+    }
+    log {
+        "LIMIT_EXCEEDED" => Limit { resource, size, limit },
+        "OUT_OF_RANGE" => OutOfRange { name, expected, found },
+        "NOT_COMMITTED" => NotCommitted { seq_id, committed },
+        "CURSOR_DIRECTION" => CursorDirection { stream, cursor, current, requested },
+        "QUEUE_FULL" => QueueFull { queued_bytes, limit },
+        "OFFSET_CONFLICT" => Conflict { stream, expected, next },
+        "STREAM_EXISTS" => StreamExists { stream },
+        "STALE_SEQUENCE" => StaleSequence { producer, last, found },
+        "BLOCKED_BY_CURSOR" => BlockedByCursor { stream, cursor, current, requested },
+        "CURSOR_NOT_FOUND" => CursorNotFound { stream, name },
+        "PURGED" => Purged { stream, seq_id, log_offset, past_cursor },
+    }
+}
+
+/// A value that can be stored in the metadata of an `ErrorInfo`.
+trait Field: Sized {
+    fn encode(&self) -> String;
+    fn decode(text: &str) -> Option<Self>;
+}
+
+fn get<T: Field>(fields: &Fields, key: &str) -> Option<T> {
+    T::decode(fields.get(key)?)
+}
+
+/// Implements [`Field`] using `Display` and `FromStr`, with an optional conversion of the parsed value.
+macro_rules! text_fields {
+    ($($type:ty $(=> $convert:expr)?),*) => {$(
+        impl Field for $type {
+            fn encode(&self) -> String {
+                self.to_string()
+            }
+
+            fn decode(text: &str) -> Option<Self> {
+                text.parse().ok()$(.map($convert))?
+            }
+        }
+    )*};
+}
+
+text_fields!(bool, u64, String, StreamId, SeqId => SeqId, LogOffset => LogOffset);
+text_fields!(Box<str> => String::into_boxed_str);
+text_fields!(ProducerId => |id: uuid::Uuid| ProducerId::from_bytes(id.into_bytes()));
+
+/// Implements [`Field`] for an enum, using a fixed code for each variant.
+macro_rules! enum_field {
+    ($type:ident { $($variant:ident => $code:literal,)* }) => {
+        impl Field for $type {
+            fn encode(&self) -> String {
+                String::from(match self {
+                    $($type::$variant => $code,)*
+                    _ => OTHER,
+                })
+            }
+
+            fn decode(text: &str) -> Option<Self> {
+                match text {
+                    $($code => Some($type::$variant),)*
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+enum_field!(ErrorKind {
+    InvalidArgument => "INVALID_ARGUMENT",
+    Conflict => "CONFLICT",
+    Retry => "RETRY",
+    Reopen => "REOPEN",
+    Repair => "REPAIR",
+    Skip => "SKIP",
+});
+
+enum_field!(Resource {
+    RecordBytes => "RECORD_BYTES",
+    BatchBytes => "BATCH_BYTES",
+    BatchRecords => "BATCH_RECORDS",
+    CursorNameBytes => "CURSOR_NAME_BYTES",
+    StreamNameBytes => "STREAM_NAME_BYTES",
+    Cursors => "CURSORS",
+    StreamCursors => "STREAM_CURSORS",
+    ForkDepth => "FORK_DEPTH",
+    Producers => "PRODUCERS",
+    WatchedCollections => "WATCHED_COLLECTIONS",
+});
+
+impl From<Status> for SubmitError {
+    fn from(status: Status) -> Self {
+        let details = Bytes::copy_from_slice(status.details());
+        SubmitError { code: status.code().into(), message: status.message().to_owned(), details }
+    }
+}
+
+impl From<SubmitError> for Status {
+    fn from(error: SubmitError) -> Self {
+        Status::with_details(Code::from_i32(error.code), error.message, error.details)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn typed_errors_round_trip_without_their_message() {
+        let (stream, cursor) = (StreamId::from_u128(7), "reader".to_owned());
+        let (current, requested, log_offset) = (SeqId(5), SeqId(9), LogOffset(3));
+        let log_errors = [
+            LogError::Limit { resource: Resource::BatchBytes, size: 9, limit: 5 },
+            LogError::out_of_range("end", "1 to 5", 9),
+            LogError::NotCommitted { seq_id: requested, committed: current },
+            LogError::CursorDirection { stream, cursor: cursor.clone(), current, requested },
+            LogError::QueueFull { queued_bytes: 9, limit: 5 },
+            LogError::Conflict { stream, expected: LogOffset(u64::MAX), next: log_offset },
+            LogError::StreamExists { stream },
+            LogError::StaleSequence { producer: ProducerId::from_u128(7), last: 9, found: 5 },
+            LogError::BlockedByCursor { stream, cursor: cursor.clone(), current, requested },
+            LogError::CursorNotFound { stream, name: cursor },
+            LogError::Purged { stream, seq_id: current, log_offset, past_cursor: false },
+            LogError::Purged { stream, seq_id: current, log_offset, past_cursor: true },
+        ];
+        let ingest_errors = [
+            Error::BatchSize { size: 9, limit: 5 },
+            Error::IdConflict { stream, id: "a".into(), log_offset, seq_id: current },
+            Error::Unreachable { address: "db:5432".into(), reason: "timed out".into() },
+            Error::OutcomeUnknown { address: "db:5432".into(), reason: "timed out".into() },
+        ];
+        for error in log_errors.into_iter().map(Error::Log).chain(ingest_errors) {
+            let encoded = SubmitError { message: String::new(), ..to_status(&error).into() };
+            let decoded = from_status(&encoded.into()).unwrap();
+            assert_eq!(format!("{decoded:?}"), format!("{error:?}"));
+            // A subscription also passes the error through the hub, which uses the log's error type.
+            assert_eq!(format!("{:?}", Error::from(LogError::from(decoded))), format!("{error:?}"));
+        }
+    }
+
+    #[test]
+    fn other_errors_keep_their_kind_and_message() {
+        let gone = LogError::Gone { first: SeqId(1), next: SeqId(3) };
+        for error in [LogError::Exhausted, LogError::ReadOnly, LogError::Closed, LogError::Cancelled, gone] {
+            let decoded = from_status(&to_status(&error.clone().into())).unwrap();
+            assert_eq!((decoded.kind(), decoded.to_string()), (error.kind(), error.to_string()));
+        }
+    }
+
+    #[test]
+    fn unknown_reason_or_malformed_field_falls_back_to_kind() {
+        for reason in ["NEW_REASON", "STREAM_EXISTS"] {
+            let fields = [("kind".into(), "RETRY".into()), ("stream".into(), "not a UUID".into())];
+            let details = ErrorDetails::with_error_info(reason, "stratalog", fields);
+            let decoded = from_status(&Status::with_error_details(Code::Internal, "message", details));
+            assert!(matches!(decoded, Some(Error::Remote { kind: ErrorKind::Retry, .. })), "{decoded:?}");
+        }
+    }
+
+    #[test]
+    fn transport_and_proxy_errors_are_not_decoded() {
+        assert!(from_status(&Status::unavailable("connection refused")).is_none());
+        let details = ErrorDetails::with_error_info("PURGED", "proxy.example.com", []);
+        assert!(from_status(&Status::with_error_details(Code::Unavailable, "", details)).is_none());
+    }
+}
