@@ -20,7 +20,7 @@ use stratalog_service::chroma::log_service_client::LogServiceClient;
 use stratalog_service::chroma::{
     self, GetAllCollectionInfoToCompactRequest, PullLogsRequest, PushLogsRequest, ScoutLogsRequest, Vector,
 };
-use stratalog_service::{COMPACTION, Config, Server};
+use stratalog_service::{COMPACTION_CURSOR, Config, Server};
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
 
@@ -106,7 +106,7 @@ fn serve(
 ) -> (String, Client, RemoteIngest, tokio::sync::oneshot::Sender<()>) {
     let mut config = Config::default();
     config.listen.set_port(0);
-    config.limits.uncompacted_records = u64::MAX;
+    config.limits.max_uncompacted_records = u64::MAX;
     let server = runtime.block_on(Server::bind(Arc::new(ingest.clone()), config)).unwrap();
     let address = format!("http://{}", server.address());
     let (stop, stopped) = tokio::sync::oneshot::channel();
@@ -238,19 +238,19 @@ fn dirty_list(collections: u128, runtime: &Runtime, ingest: &LocalIngest, client
         .collect();
     pending.into_iter().for_each(|pending| drop(pending.wait().map(|appended| appended.count)));
     let newest = ingest.log().committed();
-    ingest.advance_cursor(COLLECTION, COMPACTION, newest).unwrap();
+    ingest.advance_cursor(COLLECTION, COMPACTION_CURSOR, newest).unwrap();
     std::thread::scope(|scope| {
         for part in 0..PRODUCERS as u128 {
             scope.spawn(move || {
                 for n in (part..collections - 100).step_by(PRODUCERS) {
-                    ingest.advance_cursor(collection(n), COMPACTION, newest).unwrap();
+                    ingest.advance_cursor(collection(n), COMPACTION_CURSOR, newest).unwrap();
                 }
             });
         }
     });
     // Only collections that Chroma uses are listed.
     for n in collections - 100..collections {
-        ingest.advance_cursor(collection(n), COMPACTION, stratalog::SeqId(0)).unwrap();
+        ingest.advance_cursor(collection(n), COMPACTION_CURSOR, stratalog::SeqId(0)).unwrap();
     }
     let ask = |mut client: Client| async move {
         let request = GetAllCollectionInfoToCompactRequest { min_compaction_size: 1 };
@@ -258,7 +258,7 @@ fn dirty_list(collections: u128, runtime: &Runtime, ingest: &LocalIngest, client
         assert_eq!(found.all_collection_info.len(), 100);
     };
     runtime.block_on(ask(client.clone()));
-    let inside = median(times(WORK / 10, || drop(ingest.backlogs(COMPACTION, 1).unwrap())));
+    let inside = median(times(WORK / 10, || drop(ingest.backlogs(COMPACTION_CURSOR, 1).unwrap())));
     let asked = median(times(WORK / 10, || runtime.block_on(ask(client.clone()))));
     println!(
         "100 of {collections} collections to compact: {inside:.0} µs in the log, {asked:.0} µs for a client"

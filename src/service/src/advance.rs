@@ -1,8 +1,8 @@
-//! Moves a collection forward to Chroma's position after the log has fallen behind it, typically through a restore.
+//! Advances a collection to Chroma's position after the log has fallen behind, typically through a restore.
 //!
-//! Chroma reads only the offsets after its position. The uncompacted records before it are of two kinds: those from the
-//! backup, which Chroma has already applied, and those acknowledged since the restore, which it has never seen. Only the
-//! operator knows where the second kind begins.
+//! Chroma reads only the offsets after its position. The uncompacted records before it are of two kinds:
+//! records from the backup, which Chroma has already applied, and records acknowledged since the restore,
+//! which it has never seen. Only the operator knows where the second kind begins.
 
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ use stratalog::{Batch, Error as LogError, LogOffset, StreamId};
 
 use crate::markers::{self, MAX_POSITION, Markers};
 
-/// Limits of one batch of copied records.
+/// Limits on each batch of copied records.
 const BATCH_RECORDS: usize = 1_000;
 const BATCH_BYTES: u64 = 4 << 20;
 
@@ -28,31 +28,32 @@ pub enum Replay {
 /// The result of [`run`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Advanced {
+pub struct AdvanceReport {
     /// The collection that holds a copy of the uncompacted records, if there were any.
     pub saved: Option<StreamId>,
     /// The number of records that were appended again.
     pub replayed: u64,
 }
 
-/// Makes collection `id` continue after `position`, the last offset that Chroma has compacted, and accept pushes again.
+/// Makes collection `id` accept pushes again, starting after `position`, Chroma's last compacted offset.
 ///
-/// Uncompacted records are first saved in a fork, which the service never purges. Pushes are refused until the last step,
-/// and an interrupted call resumes when it is repeated with the same arguments.
+/// Uncompacted records are first saved in a fork, which the service never purges. Pushes are rejected until
+/// the last step. An interrupted call resumes when it is repeated with the same arguments.
 ///
 /// # Errors
-/// Fails without changing anything if Chroma would skip records and `replay` is `None`, if `position` or `replay` is out
-/// of range, or if another consumer has yet to read records that must be purged. Also returns the backend's errors.
+/// Fails without changing anything if Chroma would skip records and `replay` is `None`, if `position` or
+/// `replay` is out of range, or if another consumer has yet to read records that must be purged. Backend
+/// errors are also returned.
 pub fn run(
     ingest: &dyn Ingest,
     id: StreamId,
     position: LogOffset,
     replay: Option<Replay>,
-) -> Result<Advanced> {
+) -> Result<AdvanceReport> {
     if position > MAX_POSITION {
         return Err(invalid(id, &format!("position {position} exceeds the maximum of {MAX_POSITION}")));
     }
-    let before = Markers::read(ingest, id)?;
+    let initial_markers = Markers::read(ingest, id)?;
     let (stored, last_read) = (ingest.log_offsets(id)?, markers::last_read(ingest, id)?);
     if position < last_read {
         return Err(invalid(
@@ -62,16 +63,16 @@ pub fn run(
     }
     let saved = StreamId::named(&format!("{id} before {position}"));
     let is_behind = position >= stored.end;
-    let earlier = ingest.log_offsets(saved)?;
-    let is_resumed = before.fence().is_some() && !earlier.is_empty();
+    let saved_range = ingest.log_offsets(saved)?;
+    let is_resumed = initial_markers.fence().is_some() && !saved_range.is_empty();
     let unread = if is_resumed {
         // A push that was in flight when the fence was set may have committed after the fork.
-        Some(earlier.start..if is_behind { stored.end } else { earlier.end })
+        Some(saved_range.start..if is_behind { stored.end } else { saved_range.end })
     } else {
         Some(last_read.next()..stored.end).filter(|unread| !unread.is_empty() && position > last_read)
     };
     let replayed = match (&unread, replay) {
-        (Some(unread), _) => select(id, unread, replay)?,
+        (Some(unread), _) => replay_range(id, unread, replay)?,
         (None, Some(Replay::From(_))) => {
             return Err(invalid(id, "Chroma skips no uncompacted records, so there is nothing to replay"));
         }
@@ -81,8 +82,8 @@ pub fn run(
         check_consumers(ingest, id, stored.end.previous())?;
     }
 
-    before.claim(ingest)?;
-    before.set_fence(ingest, position)?;
+    initial_markers.claim(ingest)?;
+    initial_markers.set_fence(ingest, position)?;
     if let Some(unread) = &unread {
         if !is_resumed {
             ingest.fork_log(id, saved, unread.start)?;
@@ -101,26 +102,26 @@ pub fn run(
     copy(ingest, saved, next..replayed.end, id)?;
     markers::set_compacted(ingest, id, ingest.seq_id_at(id, position)?.unwrap_or_default())?;
     fenced.remove_fences(ingest)?;
-    Ok(Advanced { saved: unread.map(|_| saved), replayed: replayed.end.0 - replayed.start.0 })
+    Ok(AdvanceReport { saved: unread.map(|_| saved), replayed: replayed.end.0 - replayed.start.0 })
 }
 
 /// Tells the operator how to move a collection forward.
 pub(crate) fn instructions(id: StreamId, position: LogOffset) -> String {
     format!(
-        "confirm the position in Chroma's system database, then run `stratalogd advance --log DIR_OR_URL --collection {id} \
-         --position {position}`"
+        "confirm the position in Chroma's system database, then run `stratalogd advance --log DIR_OR_URL \
+         --collection {id} --position {position}`"
     )
 }
 
-fn select(id: StreamId, unread: &Range<LogOffset>, replay: Option<Replay>) -> Result<Range<LogOffset>> {
+fn replay_range(id: StreamId, unread: &Range<LogOffset>, replay: Option<Replay>) -> Result<Range<LogOffset>> {
     match replay {
         Some(Replay::Nothing) => Ok(unread.end..unread.end),
         Some(Replay::From(first)) if unread.contains(&first) => Ok(first..unread.end),
         _ => {
             let (first, last) = (unread.start, unread.end.previous());
             let reason = format!(
-                "Chroma may never have read the records at offsets {first} to {last}. Pass --replay-from with the first of \
-                 these offsets that was written after the restore, or --no-replay if there is none"
+                "Chroma may never have read the records at offsets {first} to {last}. Pass --replay-from \
+                 with the first offset that was written after the restore, or --no-replay if there is none"
             );
             Err(invalid(id, &reason))
         }
@@ -143,24 +144,24 @@ fn check_consumers(ingest: &dyn Ingest, id: StreamId, last: LogOffset) -> Result
     }
 }
 
-/// Returns the first offset of `range` in `source` that an interrupted run has not copied to `target`, starting at `at`.
+/// Returns the first offset in `range` that an interrupted run has not yet copied to `target`.
 fn skip_copied(
     ingest: &dyn Ingest,
     source: StreamId,
     mut range: Range<LogOffset>,
     target: StreamId,
-    mut at: LogOffset,
+    mut target_offset: LogOffset,
 ) -> Result<LogOffset> {
     while !range.is_empty() {
         let originals = ingest.read_log(source, range.start, batch_records(&range), BATCH_BYTES)?;
-        let copies = ingest.read_log(target, at, originals.len(), BATCH_BYTES)?;
+        let copies = ingest.read_log(target, target_offset, originals.len(), BATCH_BYTES)?;
         let pairs = originals.iter().zip(&copies);
         let Some((original, copy)) =
             pairs.take_while(|(a, b)| a.record.payload() == b.record.payload()).last()
         else {
             break;
         };
-        (range.start, at) = (original.log_offset.next(), copy.log_offset.next());
+        (range.start, target_offset) = (original.log_offset.next(), copy.log_offset.next());
     }
     Ok(range.start)
 }

@@ -1,4 +1,4 @@
-//! Which collections got records, for the streams of clients that wait for them.
+//! Wakes streaming calls when records are committed to the collections they follow.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -8,37 +8,38 @@ use stratalog::ingest::{self, Ingest};
 use stratalog::{CommitObserver, StreamId};
 use tokio::sync::Notify;
 
-/// Told by the thread that commits.
+/// Dispatches the backend's commit notifications to listeners. It is called on the committing thread.
 #[derive(Debug, Default)]
-pub(crate) struct Commits {
-    listeners: RwLock<HashMap<StreamId, Vec<Arc<Ear>>>>,
+pub(crate) struct CommitNotifier {
+    listeners: RwLock<HashMap<StreamId, Vec<Arc<Inbox>>>>,
 }
 
+/// The collections that have changed since a listener last checked.
 #[derive(Debug, Default)]
-struct Ear {
-    grown: Mutex<HashSet<StreamId>>,
-    heard: Notify,
+struct Inbox {
+    changed: Mutex<HashSet<StreamId>>,
+    notify: Notify,
 }
 
-impl Commits {
-    pub(crate) fn of(ingest: &dyn Ingest) -> ingest::Result<Arc<Self>> {
-        let commits = Arc::new(Commits::default());
-        let observer: Arc<dyn CommitObserver> = Arc::clone(&commits) as Arc<dyn CommitObserver>;
+impl CommitNotifier {
+    pub(crate) fn register(ingest: &dyn Ingest) -> ingest::Result<Arc<Self>> {
+        let notifier = Arc::new(CommitNotifier::default());
+        let observer: Arc<dyn CommitObserver> = Arc::clone(&notifier) as Arc<dyn CommitObserver>;
         ingest.observe(Arc::downgrade(&observer))?;
-        Ok(commits)
+        Ok(notifier)
     }
 
-    pub(crate) fn listener(self: &Arc<Self>) -> Listener {
-        Listener { commits: Arc::clone(self), ear: Arc::default(), collections: HashSet::new() }
+    pub(crate) fn listener(self: &Arc<Self>) -> CommitListener {
+        CommitListener { notifier: Arc::clone(self), inbox: Arc::default(), collections: HashSet::new() }
     }
 }
 
-impl CommitObserver for Commits {
+impl CommitObserver for CommitNotifier {
     fn committed(&self, stream: StreamId) {
         let listeners = self.listeners.read();
-        for ear in listeners.get(&stream).into_iter().flatten() {
-            if ear.grown.lock().insert(stream) {
-                ear.heard.notify_one();
+        for inbox in listeners.get(&stream).into_iter().flatten() {
+            if inbox.changed.lock().insert(stream) {
+                inbox.notify.notify_one();
             }
         }
     }
@@ -52,24 +53,24 @@ impl CommitObserver for Commits {
     }
 }
 
-/// Hears of commits to some collections.
+/// Receives commit notifications for a set of collections.
 #[derive(Debug)]
-pub(crate) struct Listener {
-    commits: Arc<Commits>,
-    ear: Arc<Ear>,
+pub(crate) struct CommitListener {
+    notifier: Arc<CommitNotifier>,
+    inbox: Arc<Inbox>,
     collections: HashSet<StreamId>,
 }
 
-impl Listener {
+impl CommitListener {
     pub(crate) fn add(&mut self, id: StreamId) {
         if self.collections.insert(id) {
-            self.commits.listeners.write().entry(id).or_default().push(Arc::clone(&self.ear));
+            self.notifier.listeners.write().entry(id).or_default().push(Arc::clone(&self.inbox));
         }
     }
 
     pub(crate) fn remove(&mut self, id: StreamId) {
         if self.collections.remove(&id) {
-            self.forget(id);
+            self.unregister(id);
         }
     }
 
@@ -77,31 +78,30 @@ impl Listener {
         &self.collections
     }
 
-    /// Waits until some of them got records, and returns those.
-    pub(crate) async fn grown(&self) -> HashSet<StreamId> {
+    /// Waits for new commits and returns the affected collections.
+    pub(crate) async fn changed(&self) -> HashSet<StreamId> {
         loop {
-            let grown = std::mem::take(&mut *self.ear.grown.lock());
-            if !grown.is_empty() {
-                return grown;
+            let changed = std::mem::take(&mut *self.inbox.changed.lock());
+            if !changed.is_empty() {
+                return changed;
             }
-            self.ear.heard.notified().await;
+            self.inbox.notify.notified().await;
         }
     }
 
-    fn forget(&self, id: StreamId) {
-        let mut listeners = self.commits.listeners.write();
-        if let Some(ears) = listeners.get_mut(&id) {
-            ears.retain(|ear| !Arc::ptr_eq(ear, &self.ear));
-            if ears.is_empty() {
+    fn unregister(&self, id: StreamId) {
+        let mut listeners = self.notifier.listeners.write();
+        if let Some(inboxes) = listeners.get_mut(&id) {
+            inboxes.retain(|inbox| !Arc::ptr_eq(inbox, &self.inbox));
+            if inboxes.is_empty() {
                 listeners.remove(&id);
             }
         }
     }
 }
 
-impl Drop for Listener {
+impl Drop for CommitListener {
     fn drop(&mut self) {
-        let all = std::mem::take(&mut self.collections);
-        all.into_iter().for_each(|id| self.forget(id));
+        self.collections.iter().for_each(|id| self.unregister(*id));
     }
 }

@@ -1,109 +1,116 @@
-//! What the service can be told: in a file, by the environment, by flags.
+//! The service's configuration, loaded from a TOML file and environment variables.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use figment::Figment;
 use figment::providers::{Env, Format, Serialized, Toml};
 use figment::value::UncasedStr;
 use serde::{Deserialize, Serialize};
 
-use crate::output::Output;
 use crate::secret::{REDACTED, SecretUrl, may_contain_password};
 
-/// The prefix of the environment's variables. Two underscores stand for the dot: `STRATALOG_LIMITS__MESSAGE_BYTES`.
-pub const ENVIRONMENT: &str = "STRATALOG_";
+/// The prefix of environment variables. Nested keys use `__`, as in `STRATALOG_LIMITS__MAX_CONNECTIONS`.
+const ENV_PREFIX: &str = "STRATALOG_";
 
-/// What an address to listen at looks like.
-pub const AN_ADDRESS: &str = "an IP address and a port, as 127.0.0.1:50051";
+/// The hint shown for a malformed listen address.
+pub const ADDRESS_HINT: &str = "expected an IP address and a port, such as 127.0.0.1:50051";
 
-/// Everything the service can be told. `stratalogd --print-config` shows it as a file.
+/// The service's configuration. `stratalogd --print-config` prints it as TOML.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct Config {
-    /// Where to listen. Port 0: any that is free.
+    /// The gRPC listen address. Port 0 selects a free port. Defaults to `127.0.0.1:50051`.
     pub listen: SocketAddr,
-    /// Where the status page and the metrics are, over HTTP. Without it: nowhere. All that can reach it see them.
+    /// The HTTP address of the status page and metrics, which are unauthenticated. Disabled by default.
     pub status_listen: Option<SocketAddr>,
-    /// The directory of the log.
+    /// The log directory. Defaults to `stratalog-data`.
     pub directory: PathBuf,
-    /// A log in PostgreSQL instead: `postgres://USER@HOST,HOST,HOST/DATABASE`.
+    /// Stores the log in PostgreSQL instead of a directory: `postgres://USER@HOST,HOST,HOST/DATABASE`.
     pub backend: Option<SecretUrl>,
-    /// Accepts a database server without standbys: what was acknowledged is lost with it.
-    pub one_node_is_enough: bool,
-    /// `sync`: a push that was acknowledged survives a power cut. `buffered`: a crash of the process only.
+    /// Allows a PostgreSQL primary without standbys. Losing that server then loses acknowledged writes.
+    pub allow_single_node: bool,
+    /// The durability of acknowledged writes to a log directory. Defaults to `sync`.
     pub durability: Durability,
-    /// The form of what the service says on its output: `text` or `json`, a line for each event.
-    pub output: Output,
-    /// How long requests are still taken after SIGTERM, in milliseconds: until clients know.
+    /// The format of the daemon's log messages. Defaults to `text`.
+    pub log_format: LogFormat,
+    /// The time to keep serving after SIGTERM, so that clients notice the health change. Defaults to 1,000.
     pub drain_ms: u64,
-    /// Whether clients may delete every collection with one call (`stratalog.v1.Ingest/Reset`).
+    /// Enables `stratalog.v1.Ingest/Reset`, which deletes all collections. Disabled by default.
     pub allow_reset: bool,
-    /// A file with the token that requests must bear (`authorization: Bearer ...`). Without it: none.
+    /// A file containing the bearer token that clients must send. No token is required by default.
     pub token_file: Option<PathBuf>,
-    /// Where spans of requests go: a collector of OpenTelemetry, by OTLP over gRPC. Without it: nowhere.
+    /// The OTLP/gRPC endpoint to which request spans are exported. Disabled by default.
     pub trace_endpoint: Option<SecretUrl>,
-    /// Limits.
+    /// Resource limits and backpressure thresholds.
     pub limits: Limits,
-    /// When space is given back.
-    pub purge: Purge,
-    /// Encrypted connections. Without it: none.
+    /// Retention periods for Chroma's collections.
+    pub retention: Retention,
+    /// TLS settings. Connections use plaintext by default.
     pub tls: Option<Tls>,
 }
 
-/// The crash that an acknowledged push survives.
+/// The format of the daemon's log messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// Human-readable lines.
+    Text,
+    /// One JSON object per line, with the keys `unix_seconds`, `level` and `message`.
+    Json,
+}
+
+/// The durability of an acknowledged write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Durability {
-    /// A power cut.
+    /// Survives power loss.
     Sync,
-    /// A crash of the process.
+    /// Survives a process crash, but not power loss.
     Buffered,
 }
 
-/// Limits.
+/// Resource limits and backpressure thresholds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct Limits {
-    /// The largest message, in bytes. Chroma's clients take and send up to 32,000,000.
-    pub message_bytes: u64,
-    /// Requests of one connection at the same time; further ones wait at the client.
-    pub requests: u32,
-    /// Connections; more wait to be accepted.
-    pub connections: usize,
-    /// Records of a collection that may wait for the compactor; then pushes are refused until it has caught up.
-    pub uncompacted_records: u64,
-    /// A collection with fewer records than the compactor asks for is named after this many seconds all the same.
+    /// The maximum gRPC message size. Defaults to 40 MiB; Chroma's clients use up to 32,000,000 bytes.
+    pub max_message_bytes: u64,
+    /// The maximum number of in-flight requests per connection. Defaults to 256.
+    pub max_concurrent_requests: u32,
+    /// The maximum number of open connections. Additional ones wait to be accepted. Defaults to 4,096.
+    pub max_connections: usize,
+    /// The per-collection compaction backlog at which pushes are rejected. Defaults to 1,000,000.
+    pub max_uncompacted_records: u64,
+    /// The age at which a backlog is reported to the compactor regardless of its size. Defaults to 100.
     pub compact_after_seconds: u64,
 }
 
-/// When space is given back.
+/// Retention periods for Chroma's collections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
-pub struct Purge {
-    /// Records stay for this many seconds after they were compacted: query nodes may still read them.
+pub struct Retention {
+    /// The time to keep compacted records, which query nodes may still be reading. Defaults to one hour.
     pub compacted_seconds: u64,
-    /// Logs of collections that Chroma has deleted stay for this many seconds. 0: for ever.
+    /// The time to keep collections that Chroma has deleted, or 0 for forever. Defaults to seven days.
     pub deleted_seconds: u64,
 }
 
-/// Files for encrypted connections, in PEM form.
+/// Paths of the PEM files used for TLS.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Tls {
-    /// The server's certificate, with those between it and the root.
+    /// The server's certificate chain.
     pub certificate: PathBuf,
-    /// Its private key.
+    /// The server's private key.
     pub key: PathBuf,
-    /// Clients must show a certificate that one of these has signed. Without it: none.
-    pub client_roots: Option<PathBuf>,
+    /// If set, clients must present a certificate signed by one of these CAs.
+    pub client_ca: Option<PathBuf>,
 }
 
 impl Default for Config {
@@ -113,15 +120,15 @@ impl Default for Config {
             status_listen: None,
             directory: PathBuf::from("stratalog-data"),
             backend: None,
-            one_node_is_enough: false,
+            allow_single_node: false,
             durability: Durability::Sync,
-            output: Output::Text,
+            log_format: LogFormat::Text,
             drain_ms: 1_000,
             allow_reset: false,
             token_file: None,
             trace_endpoint: None,
             limits: Limits::default(),
-            purge: Purge::default(),
+            retention: Retention::default(),
             tls: None,
         }
     }
@@ -130,86 +137,80 @@ impl Default for Config {
 impl Default for Limits {
     fn default() -> Self {
         Limits {
-            message_bytes: 40 << 20,
-            requests: 256,
-            connections: 4_096,
-            uncompacted_records: 1_000_000,
+            max_message_bytes: 40 << 20,
+            max_concurrent_requests: 256,
+            max_connections: 4_096,
+            max_uncompacted_records: 1_000_000,
             compact_after_seconds: 100,
         }
     }
 }
 
-impl Default for Purge {
+impl Default for Retention {
     fn default() -> Self {
-        Purge { compacted_seconds: 3_600, deleted_seconds: 7 * 86_400 }
-    }
-}
-
-impl Limits {
-    pub(crate) fn compact_after(&self) -> Duration {
-        Duration::from_secs(self.compact_after_seconds)
+        Retention { compacted_seconds: 3_600, deleted_seconds: 7 * 86_400 }
     }
 }
 
 impl Config {
-    /// The defaults, then `file`, then the environment. What comes later counts.
+    /// Loads the configuration. Environment variables override `file`, which overrides the defaults.
     ///
     /// # Errors
-    /// [`ConfigError`] if there is no such file, for a key that does not exist, and for a value that does not fit.
+    /// Fails if the file cannot be read, a key is unknown, or a value is invalid.
     pub fn load(file: Option<&Path>) -> Result<Config, ConfigError> {
         let mut figment = Figment::from(Serialized::defaults(Config::default()));
         if let Some(file) = file {
             if !file.is_file() {
-                let shown =
+                let path =
                     if may_contain_password(&file.to_string_lossy()) { Path::new(REDACTED) } else { file };
-                let found = if file.exists() { "something else" } else { "none" };
-                return Err(ConfigError(format!("{}: expected a file, found {found}", shown.display())));
+                let problem = if file.exists() { "is not a regular file" } else { "does not exist" };
+                return Err(ConfigError(format!("{} {problem}", path.display())));
             }
             check_syntax(file)?;
             figment = figment.merge(Toml::file_exact(file));
         }
-        // Kubernetes tells each pod where a service `stratalog` is, in variables of the same prefix.
-        let ours = |key: &UncasedStr| !key.starts_with("port") && !key.starts_with("service_");
-        let figment = figment.merge(Env::prefixed(ENVIRONMENT).filter(ours).split("__"));
-        let config: Config = figment.extract().map_err(|error| ConfigError(said(error)))?;
-        config.check()?;
+        // Kubernetes injects variables with the same prefix if the cluster has a service named `stratalog`.
+        let is_setting = |key: &UncasedStr| !key.starts_with("port") && !key.starts_with("service_");
+        let figment = figment.merge(Env::prefixed(ENV_PREFIX).filter(is_setting).split("__"));
+        let config: Config = figment.extract().map_err(|error| ConfigError(describe(error)))?;
+        config.validate()?;
         Ok(config)
     }
 
-    /// Refuses limits with which nothing could be served, and PEM data in place of a path, which would be printed.
-    fn check(&self) -> Result<(), ConfigError> {
+    /// Rejects unusable limits, and PEM data given in place of a path, which would leak when printed.
+    fn validate(&self) -> Result<(), ConfigError> {
         let mut files =
-            self.tls.iter().flat_map(|tls| [&tls.certificate, &tls.key].into_iter().chain(&tls.client_roots));
+            self.tls.iter().flat_map(|tls| [&tls.certificate, &tls.key].into_iter().chain(&tls.client_ca));
         if files.any(|file| file.to_string_lossy().contains("-----BEGIN")) {
             return Err(ConfigError("tls: give the path of a PEM file, not its contents".to_owned()));
         }
         let limits = &self.limits;
         let ranges = [
-            ("limits.message_bytes", limits.message_bytes, 1 << 16, i32::MAX as u64),
-            ("limits.requests", limits.requests.into(), 1, 1 << 20),
-            ("limits.connections", limits.connections as u64, 1, 1 << 20),
-            ("limits.uncompacted_records", limits.uncompacted_records, 1, i64::MAX as u64),
+            ("limits.max_message_bytes", limits.max_message_bytes, 1 << 16, i32::MAX as u64),
+            ("limits.max_concurrent_requests", limits.max_concurrent_requests.into(), 1, 1 << 20),
+            ("limits.max_connections", limits.max_connections as u64, 1, 1 << 20),
+            ("limits.max_uncompacted_records", limits.max_uncompacted_records, 1, i64::MAX as u64),
             ("limits.compact_after_seconds", limits.compact_after_seconds, 0, 1 << 32),
-            ("purge.compacted_seconds", self.purge.compacted_seconds, 0, 1 << 32),
-            ("purge.deleted_seconds", self.purge.deleted_seconds, 0, 1 << 32),
+            ("retention.compacted_seconds", self.retention.compacted_seconds, 0, 1 << 32),
+            ("retention.deleted_seconds", self.retention.deleted_seconds, 0, 1 << 32),
             ("drain_ms", self.drain_ms, 0, 1 << 32),
         ];
-        match ranges.into_iter().find(|(_, found, least, most)| found < least || found > most) {
-            Some((key, found, least, most)) => {
-                Err(ConfigError(format!("{key}: expected {least} to {most}, found {found}")))
+        match ranges.into_iter().find(|(_, actual, min, max)| actual < min || actual > max) {
+            Some((key, actual, min, max)) => {
+                Err(ConfigError(format!("{key}: expected {min} to {max}, found {actual}")))
             }
             None => Ok(()),
         }
     }
 
-    /// As a file for [`load`](Config::load), with passwords redacted.
+    /// Serializes the configuration as TOML, with passwords redacted.
     #[must_use]
     pub fn to_toml(&self) -> String {
         toml::to_string_pretty(self).unwrap_or_default()
     }
 }
 
-/// Reports a syntax error by line number. The parser's own message quotes the line, which may contain a password.
+/// Reports a syntax error by line number. The parser's message quotes the line, which may contain a password.
 fn check_syntax(file: &Path) -> Result<(), ConfigError> {
     let text =
         std::fs::read_to_string(file).map_err(|error| ConfigError(format!("{}: {error}", file.display())))?;
@@ -225,7 +226,7 @@ fn check_syntax(file: &Path) -> Result<(), ConfigError> {
 }
 
 /// Describes an error without quoting string values, which may be misplaced secrets.
-fn said(mut error: figment::Error) -> String {
+fn describe(mut error: figment::Error) -> String {
     use figment::error::{Actual, Kind};
     if let Kind::InvalidType(Actual::Str(value), _)
     | Kind::InvalidValue(Actual::Str(value), _)
@@ -234,34 +235,18 @@ fn said(mut error: figment::Error) -> String {
         REDACTED.clone_into(value);
     }
     let mut text = error.to_string();
-    if let Kind::UnknownField(found, known) = &error.kind {
-        let distance = |key: &&&str| strsim::damerau_levenshtein(found, key);
-        let nearest = known.iter().min_by_key(distance).map(|key| format!("; did you mean {key:?}?"));
+    if let Kind::UnknownField(actual, valid_keys) = &error.kind {
+        let distance = |key: &&&str| strsim::damerau_levenshtein(actual, key);
+        let nearest = valid_keys.iter().min_by_key(distance).map(|key| format!("; did you mean {key:?}?"));
         text.push_str(&nearest.unwrap_or_default());
     }
     if text.contains("socket address") {
-        text.push_str("; expected ");
-        text.push_str(AN_ADDRESS);
+        text = format!("{text}; {ADDRESS_HINT}");
     }
     text
 }
 
-/// The configuration does not say what it should.
-#[derive(Debug, Clone)]
-pub struct ConfigError(pub(crate) String);
-
-impl ConfigError {
-    /// In words: what was expected, and what was found.
-    #[must_use]
-    pub fn new(text: String) -> Self {
-        ConfigError(text)
-    }
-}
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "configuration: {}", self.0)
-    }
-}
-
-impl std::error::Error for ConfigError {}
+/// An invalid setting, described by the contained message.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("invalid configuration: {0}")]
+pub struct ConfigError(pub String);

@@ -1,7 +1,8 @@
-//! Chroma's log service over a [`stratalog`] log: many processes, one log, over gRPC.
+//! A gRPC service that lets many processes share one [`stratalog`] log.
 //!
-//! Chroma's frontends, query nodes and compactors work against it unchanged. The program is `stratalogd`; this crate
-//! puts the same service into a program of yours:
+//! The service implements `stratalog.v1.Ingest` and Chroma's `LogService`, so Chroma's frontends, query nodes
+//! and compactors work with it unchanged. Run it as the `stratalogd` binary, or embed a [`Server`] in your
+//! own program. Diagnostics are emitted through `tracing`.
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -17,28 +18,23 @@
 //! # }
 //! ```
 
-mod access;
 pub mod advance;
-mod blocking;
+mod auth;
 mod commits;
 pub mod config;
+mod error;
 mod ingest_service;
 mod locks;
 mod log_service;
 mod markers;
-pub mod moving;
-mod output;
+pub mod migrate;
 mod purger;
-mod refusal;
 pub mod secret;
 mod server;
-mod status;
-mod traces;
+mod state;
+mod telemetry;
 
 pub use config::Config;
-pub use log_service::COMPACTION;
-pub use output::Output;
+pub use markers::COMPACTION_CURSOR;
 pub use server::Server;
-
-/// Chroma's interface, and this log's own, as they are on the wire.
 pub use stratalog_proto::{chroma, v1};

@@ -1,8 +1,8 @@
 //! Per-collection locks that keep conditional pushes from starving.
 //!
-//! A backend evaluates a condition optimistically and starts over if another batch arrives first, which on a busy
-//! collection is nearly always. A conditional push therefore holds its collection's lock exclusively, and other pushes
-//! share it. The locks only ensure progress: the backend still enforces the condition.
+//! A backend evaluates a condition optimistically and retries if another batch arrives first, which on a busy
+//! collection is nearly always. A conditional push therefore holds its collection's lock exclusively, while
+//! other pushes share it. The locks only ensure progress: the backend still enforces the condition.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

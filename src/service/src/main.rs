@@ -1,107 +1,122 @@
-//! `stratalogd`: the log service as a program.
+//! The `stratalogd` daemon and its maintenance subcommands.
 
-mod backend;
+mod logging;
 
-use std::error::Error;
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
 
-use backend::Opened;
 use clap::error::{ContextKind, ContextValue};
-use clap::{Parser, Subcommand};
-use stratalog::{LogOffset, StreamId};
+use clap::{Args, Parser, Subcommand};
+use stratalog::ingest::{Ingest, IngestOptions};
+use stratalog::{Durability, LogOffset, Options, SeqId, StreamId};
 use stratalog_service::advance::{self, Replay};
-use stratalog_service::moving::{self, Place};
+use stratalog_service::config::{self, ConfigError, LogFormat};
+use stratalog_service::migrate::{self, Store};
 use stratalog_service::secret::{REDACTED, SecretUrl, may_contain_password};
-use stratalog_service::{Config, Output, Server, config};
+use stratalog_service::{Config, Server};
 use tokio::signal::unix::{SignalKind, signal};
+use tracing::{error, info};
 
-/// Serves Chroma's log service (gRPC, chroma.LogService) from a log in a directory, or in PostgreSQL.
+type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
+
+/// A message is logged if connecting to the database takes longer than this.
+const SLOW_CONNECT_THRESHOLD: Duration = Duration::from_secs(2);
+
+/// Serve a log over gRPC, as chroma.LogService and stratalog.v1.Ingest
 ///
-/// Options come from the file, then from the environment (STRATALOG_LISTEN, STRATALOG_LIMITS__MESSAGE_BYTES), then from
-/// the flags; what comes later counts.
+/// Flags override environment variables (such as STRATALOG_LISTEN or STRATALOG_LIMITS__MAX_CONNECTIONS),
+/// which override the configuration file.
 #[derive(Debug, Parser)]
 #[command(name = "stratalogd", version, args_conflicts_with_subcommands = true)]
-struct Arguments {
+struct Cli {
     #[command(subcommand)]
-    task: Option<Task>,
-    /// A configuration file (TOML); --print-config shows one
+    command: Option<Command>,
+    /// TOML configuration file; use --print-config to generate one
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Where to listen [default: 127.0.0.1:50051]
-    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    /// gRPC listen address [default: 127.0.0.1:50051]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_address)]
     listen: Option<SocketAddr>,
-    /// Where the status page (/) and the metrics (/metrics) are, over HTTP [default: nowhere]
-    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    /// HTTP listen address for the status page (/) and metrics (/metrics) [default: disabled]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_address)]
     status_listen: Option<SocketAddr>,
-    /// The directory of the log, made if it isn't there [default: stratalog-data]
+    /// Log directory, created if missing [default: stratalog-data]
     #[arg(long, value_name = "DIR", conflicts_with = "backend")]
     dir: Option<PathBuf>,
-    /// A log in PostgreSQL instead: postgres://USER@HOST,HOST,HOST/DATABASE
-    #[arg(long, value_name = "ADDRESS")]
+    /// Store the log in PostgreSQL: postgres://USER@HOST,HOST,HOST/DATABASE
+    #[arg(long, value_name = "URL")]
     backend: Option<SecretUrl>,
-    /// Accept a database server without standbys: what was acknowledged is lost with it
+    /// Allow a PostgreSQL primary without standbys; losing it loses acknowledged writes
     #[arg(long)]
-    one_node_is_enough: bool,
-    /// Before the first start: where collections of another log stand. Each line has a collection id and the
-    /// log_offset up to which it is compacted
+    allow_single_node: bool,
+    /// Import positions from another log service; each line has a collection ID and its last compacted offset
     #[arg(long, value_name = "FILE")]
     positions: Option<PathBuf>,
-    /// Print the configuration as it would be used, with passwords redacted, and exit
+    /// Print the effective configuration, with passwords redacted, and exit
     #[arg(long)]
     print_config: bool,
 }
 
 #[derive(Debug, Subcommand)]
-enum Task {
-    /// Moves a collection forward to Chroma's position after a restore, so that it accepts pushes again
+enum Command {
+    /// Advance a collection to Chroma's position after a restore, so that it accepts pushes again
     ///
-    /// Uncompacted records are saved in a separate collection. If the log is in a directory, stop the service first. If the
-    /// command is interrupted, run it again with the same arguments.
-    Advance {
-        /// A directory, or postgres://USER@HOST,HOST,HOST/DATABASE
-        #[arg(long, value_name = "DIR_OR_URL")]
-        log: SecretUrl,
-        /// The collection's UUID
-        #[arg(long, value_name = "ID")]
-        collection: StreamId,
-        /// The collection's log_position in Chroma's system database
-        #[arg(long, value_name = "OFFSET")]
-        position: u64,
-        /// The first record written after the restore. It and all later records are appended again after the position
-        #[arg(long, value_name = "OFFSET")]
-        replay_from: Option<u64>,
-        /// Save the uncompacted records without appending any of them again
-        #[arg(long, conflicts_with = "replay_from")]
-        no_replay: bool,
-        /// Accept a database server without standbys
-        #[arg(long)]
-        one_node_is_enough: bool,
-    },
-    /// Takes collections from one log to another, with their numbers and cursors. Start it again if it was stopped
-    Move {
-        /// A directory, or postgres://USER@HOST,HOST,HOST/DATABASE
-        #[arg(long, value_name = "PLACE")]
-        from: SecretUrl,
-        /// A directory, or postgres://USER@HOST,HOST,HOST/DATABASE
-        #[arg(long, value_name = "PLACE")]
-        to: SecretUrl,
-        /// Only this one: a name or a UUID. May be given several times
-        #[arg(long, value_name = "NAME")]
-        collection: Vec<String>,
-        /// Leave the records in the source, too
-        #[arg(long)]
-        keep: bool,
-        /// Accept a database server without standbys
-        #[arg(long)]
-        one_node_is_enough: bool,
-    },
+    /// Uncompacted records are saved in a separate collection. If the log is in a directory, stop the service
+    /// first. If the command is interrupted, run it again with the same arguments.
+    Advance(AdvanceArgs),
+    /// Move collections to another log, preserving their offsets and cursors
+    ///
+    /// If the command is interrupted, run it again to resume.
+    Migrate(MigrateArgs),
 }
 
-fn address(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| format!("expected {}", config::AN_ADDRESS))
+#[derive(Debug, Args)]
+struct AdvanceArgs {
+    /// Log directory or PostgreSQL URL
+    #[arg(long, value_name = "DIR_OR_URL")]
+    log: SecretUrl,
+    /// The collection's UUID
+    #[arg(long, value_name = "ID")]
+    collection: StreamId,
+    /// The collection's log_position in Chroma's system database
+    #[arg(long, value_name = "OFFSET")]
+    position: u64,
+    /// First offset written after the restore; records from there on are appended again after the position
+    #[arg(long, value_name = "OFFSET")]
+    replay_from: Option<u64>,
+    /// Save the uncompacted records without appending any of them again
+    #[arg(long, conflicts_with = "replay_from")]
+    no_replay: bool,
+    /// Allow a PostgreSQL primary without standbys
+    #[arg(long)]
+    allow_single_node: bool,
+}
+
+#[derive(Debug, Args)]
+struct MigrateArgs {
+    /// Source log directory or PostgreSQL URL
+    #[arg(long, value_name = "DIR_OR_URL")]
+    from: SecretUrl,
+    /// Target log directory or PostgreSQL URL
+    #[arg(long, value_name = "DIR_OR_URL")]
+    to: SecretUrl,
+    /// Name or UUID of a collection to migrate; may be repeated [default: all]
+    #[arg(long, value_name = "NAME")]
+    collection: Vec<String>,
+    /// Do not delete the migrated collections from the source
+    #[arg(long)]
+    keep_source: bool,
+    /// Allow a PostgreSQL primary without standbys
+    #[arg(long)]
+    allow_single_node: bool,
+}
+
+fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
+    text.parse().map_err(|_| config::ADDRESS_HINT)
 }
 
 /// Removes a misplaced connection string from a usage error.
@@ -115,123 +130,165 @@ fn redact(mut error: clap::Error) -> clap::Error {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::try_parse().unwrap_or_else(|error| redact(error).exit());
-    let mut output = Output::Text;
-    match run(&arguments, &mut output) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            output.error(&error.to_string());
-            // As the command line's own errors.
-            ExitCode::from(if error.is::<config::ConfigError>() { 2 } else { 1 })
-        }
-    }
+    let cli = Cli::try_parse().unwrap_or_else(|error| redact(error).exit());
+    let result = match &cli.command {
+        Some(Command::Advance(args)) => run_advance(args),
+        Some(Command::Migrate(args)) => run_migrate(args),
+        None => run_daemon(&cli),
+    };
+    let Err(error) = result else { return ExitCode::SUCCESS };
+    // Logging is not set up yet if the configuration failed to load.
+    logging::init(LogFormat::Text);
+    error!("{error}");
+    // Configuration errors use the same exit code as clap's usage errors.
+    ExitCode::from(if error.is::<ConfigError>() { 2 } else { 1 })
 }
 
-fn run(arguments: &Arguments, said: &mut Output) -> Result<(), Box<dyn Error + Send + Sync>> {
-    if let Some(Task::Advance { log, collection, position, replay_from, no_replay, one_node_is_enough }) =
-        &arguments.task
-    {
-        let replay =
-            replay_from.map(|first| Replay::From(LogOffset(first))).or(no_replay.then_some(Replay::Nothing));
-        let log = Place::existing(log.expose_secret(), *one_node_is_enough)?;
-        let advanced = advance::run(log.ingest(), *collection, LogOffset(*position), replay)?;
-        log.ingest().close()?;
-        said.info(&format!(
-            "collection {collection} is at position {position} and accepts pushes; {} records were replayed",
-            advanced.replayed
-        ));
-        if let Some(saved) = advanced.saved {
-            said.info(&format!("its uncompacted records are saved in collection {saved}"));
-        }
-        return Ok(());
+fn run_advance(args: &AdvanceArgs) -> Result<()> {
+    logging::init(LogFormat::Text);
+    let AdvanceArgs { collection, position, .. } = *args;
+    let replay = args.replay_from.map(|first| Replay::From(LogOffset(first)));
+    let replay = replay.or(args.no_replay.then_some(Replay::Nothing));
+    let log = Store::open_existing(args.log.expose_secret(), args.allow_single_node)?;
+    let report = advance::run(log.ingest(), collection, LogOffset(position), replay)?;
+    log.ingest().close()?;
+    info!("advanced collection {collection} to position {position} and replayed {} records", report.replayed);
+    if let Some(saved) = report.saved {
+        info!("saved the uncompacted records in collection {saved}");
     }
-    if let Some(Task::Move { from, to, collection, keep, one_node_is_enough }) = &arguments.task {
-        let only: Vec<_> = collection.iter().map(|name| StreamId::named(name)).collect();
-        let (from, to) = (from.expose_secret(), to.expose_secret());
-        if from == to {
-            return Err(
-                config::ConfigError::new("--to: expected another place than --from".to_owned()).into()
-            );
-        }
-        let (from, to) = (Place::existing(from, *one_node_is_enough)?, Place::open(to, *one_node_is_enough)?);
-        let tell = |id, records| said.info(&format!("collection {id}: {records} records"));
-        let moved = moving::run(&from, &to, &only, *keep, tell)?;
-        said.info(&format!(
-            "{} records of {} collections are there and compared",
-            moved.records, moved.collections
-        ));
-        return Ok(());
+    Ok(())
+}
+
+fn run_migrate(args: &MigrateArgs) -> Result<()> {
+    logging::init(LogFormat::Text);
+    if args.from == args.to {
+        return Err(ConfigError("--from and --to must be different logs".to_owned()).into());
     }
-    let mut config = Config::load(arguments.config.as_deref())?;
-    let output = config.output;
-    *said = output;
-    config.listen = arguments.listen.unwrap_or(config.listen);
-    config.status_listen = arguments.status_listen.or(config.status_listen);
-    config.directory = arguments.dir.clone().unwrap_or(config.directory);
-    config.backend = arguments.backend.clone().or(config.backend);
-    if arguments.dir.is_some() && config.backend.is_some() {
-        let text = "--dir: expected no directory with a backend, found both; the records are in the database";
-        return Err(config::ConfigError::new(text.to_owned()).into());
+    let from = Store::open_existing(args.from.expose_secret(), args.allow_single_node)?;
+    let to = Store::open(args.to.expose_secret(), args.allow_single_node)?;
+    let selected: Vec<_> = args.collection.iter().map(|name| StreamId::named(name)).collect();
+    let on_progress = |id, records| info!("migrated collection {id}: {records} records");
+    let stats = migrate::run(&from, &to, &selected, args.keep_source, on_progress)?;
+    info!("migrated and verified {} records in {} collections", stats.records, stats.collections);
+    Ok(())
+}
+
+fn run_daemon(cli: &Cli) -> Result<()> {
+    let config = Config::load(cli.config.as_deref())?;
+    logging::init(config.log_format);
+    let config = apply_flags(config, cli)?;
+    if cli.print_config {
+        return Ok(write!(io::stdout(), "{}", config.to_toml())?);
     }
-    if config.directory.as_os_str().is_empty() && config.backend.is_none() {
-        let text = "directory: expected a path, found an empty text";
-        return Err(config::ConfigError::new(text.to_owned()).into());
-    }
-    if may_contain_password(&config.directory.to_string_lossy()) {
-        let text = "directory: expected a path, found an address; use --backend for PostgreSQL";
-        return Err(config::ConfigError::new(text.to_owned()).into());
-    }
-    config.one_node_is_enough |= arguments.one_node_is_enough;
-    if arguments.print_config {
-        return Ok(write!(std::io::stdout(), "{}", config.to_toml())?);
-    }
-    let positions = arguments.positions.as_deref().map(read_positions).transpose()?.unwrap_or_default();
+    let positions = cli.positions.as_deref().map(read_positions).transpose()?.unwrap_or_default();
     let runtime = tokio::runtime::Runtime::new()?;
-    let served = runtime.block_on(async {
-        // Before anything is said: a signal may be the answer.
-        let (mut terminate, mut interrupt) =
-            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-        let mut asked_to_end = async move || {
-            tokio::select! {
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-            }
-            output.info("ending");
-        };
-        let Opened { ingest, place, newest } = tokio::select! {
-            opened = backend::wait_for(&config) => opened?,
-            () = asked_to_end() => return Ok(()),
-        };
-        let server = Server::bind(ingest, config).await?;
-        for (id, log_offset) in positions {
-            let moved = server.continue_collection(id, log_offset);
-            moved.map_err(|error| format!("--positions: collection {id} at {log_offset}: {error}"))?;
-        }
-        let address = server.address();
-        output.info(&format!("listening on {address}, {place}, newest SeqId {newest}"));
-        if let Some(address) = server.status_address() {
-            output.info(&format!("status page: http://{address}/"));
-        }
-        server.run(async move { asked_to_end().await }).await?;
-        output.info("closed");
-        Ok(())
-    });
-    // Not after calls that still wait for a database.
+    let result = runtime.block_on(serve(config, positions));
+    // Dropping the runtime would wait for tasks that are blocked on an unreachable database.
     runtime.shutdown_background();
-    served
+    result
 }
 
-fn read_positions(file: &Path) -> Result<Vec<(StreamId, LogOffset)>, config::ConfigError> {
-    let wrong = |what: String| config::ConfigError::new(format!("--positions {}: {what}", file.display()));
-    let text = std::fs::read_to_string(file).map_err(|error| wrong(error.to_string()))?;
-    let parsed = |(number, line): (usize, &str)| {
-        let position = line.split_once(char::is_whitespace).and_then(|(id, log_offset)| {
-            let log_offset = log_offset.trim().parse().ok().filter(|log_offset| *log_offset < 1 << 48)?;
-            Some((id.parse().ok()?, LogOffset(log_offset)))
+fn apply_flags(mut config: Config, cli: &Cli) -> Result<Config, ConfigError> {
+    config.listen = cli.listen.unwrap_or(config.listen);
+    config.status_listen = cli.status_listen.or(config.status_listen);
+    config.directory = cli.dir.clone().unwrap_or(config.directory);
+    config.backend = cli.backend.clone().or(config.backend);
+    config.allow_single_node |= cli.allow_single_node;
+    let problem = if cli.dir.is_some() && config.backend.is_some() {
+        "--dir cannot be combined with a PostgreSQL backend"
+    } else if config.directory.as_os_str().is_empty() && config.backend.is_none() {
+        "directory must not be empty"
+    } else if may_contain_password(&config.directory.to_string_lossy()) {
+        "directory looks like a connection string; use --backend for PostgreSQL"
+    } else {
+        return Ok(config);
+    };
+    Err(ConfigError(problem.to_owned()))
+}
+
+async fn serve(config: Config, positions: Vec<(StreamId, LogOffset)>) -> Result<()> {
+    // Install the handlers before logging anything, because a supervisor may react to the first line.
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut shutdown = Box::pin(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        info!("shutting down");
+    });
+    let (ingest, location, newest) = tokio::select! {
+        result = open_in_background(config.clone()) => result?,
+        () = &mut shutdown => return Ok(()),
+    };
+    let server = Server::bind(ingest, config).await?;
+    for (id, offset) in positions {
+        server
+            .continue_collection(id, offset)
+            .map_err(|error| format!("failed to import position {offset} of collection {id}: {error}"))?;
+    }
+    info!("listening on {}, {location}, newest SeqId {newest}", server.address());
+    if let Some(address) = server.status_address() {
+        info!("status page: http://{address}/");
+    }
+    server.run(shutdown).await?;
+    info!("shutdown complete");
+    Ok(())
+}
+
+/// Runs [`open`] on the blocking pool, since it may wait for a failover. Also returns the newest SeqId.
+async fn open_in_background(config: Config) -> Result<(Arc<dyn Ingest>, String, SeqId)> {
+    let is_database = config.backend.is_some();
+    let mut task = tokio::task::spawn_blocking(move || {
+        let (ingest, location) = open(&config)?;
+        let newest = ingest.status()?.newest_seq_id;
+        Ok((ingest, location, newest))
+    });
+    tokio::select! {
+        result = &mut task => return result?,
+        () = tokio::time::sleep(SLOW_CONNECT_THRESHOLD), if is_database => info!("waiting for the database"),
+    }
+    task.await?
+}
+
+/// Opens the configured log, and returns it with a description of its location that is safe to print.
+fn open(config: &Config) -> Result<(Arc<dyn Ingest>, String)> {
+    match config.backend.as_ref().map(SecretUrl::expose_secret) {
+        Some(url) if url.contains(REDACTED) => {
+            Err("--print-config redacted a secret in the backend URL; restore it or use PGPASSWORD".into())
+        }
+        #[cfg(feature = "postgres")]
+        Some(url) => {
+            let options = stratalog_postgres::PostgresOptions::new();
+            let ingest = options.one_node_is_enough(config.allow_single_node).connect(url)?;
+            let location = ingest.address();
+            Ok((Arc::new(ingest), location))
+        }
+        #[cfg(not(feature = "postgres"))]
+        Some(_) => Err("backend is set, but stratalogd was built without the `postgres` feature".into()),
+        None => {
+            let durability = match config.durability {
+                config::Durability::Buffered => Durability::Buffered,
+                _ => Durability::Sync,
+            };
+            let ingest =
+                IngestOptions::new().log(Options::new().durability(durability)).open(&config.directory)?;
+            Ok((Arc::new(ingest), format!("directory {}", config.directory.display())))
+        }
+    }
+}
+
+fn read_positions(file: &Path) -> Result<Vec<(StreamId, LogOffset)>, ConfigError> {
+    let invalid = |reason: String| ConfigError(format!("--positions {}: {reason}", file.display()));
+    let text = std::fs::read_to_string(file).map_err(|error| invalid(error.to_string()))?;
+    let parse_line = |(line, number): (&str, usize)| {
+        let position = line.split_once(char::is_whitespace).and_then(|(id, offset)| {
+            let offset = offset.trim().parse().ok().filter(|offset| *offset < 1 << 48)?;
+            Some((id.parse().ok()?, LogOffset(offset)))
         });
         position.ok_or_else(|| {
-            wrong(format!("line {}: expected a collection id and a log_offset, found {line:?}", number + 1))
+            invalid(format!("line {number} must have a collection ID and an offset: {line:?}"))
         })
     };
-    text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()).map(parsed).collect()
+    text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty()).map(parse_line).collect()
 }

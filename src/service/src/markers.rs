@@ -1,16 +1,17 @@
-//! Durable facts about Chroma's use of a collection, stored as cursors.
+//! Durable state about Chroma's use of a collection, stored as specially named cursors.
 //!
-//! Cursors survive restarts, snapshots and `move`, and all replicas see them. A fork copies its source's cursors, so
-//! each marker names the collection it applies to:
+//! Cursors survive restarts, snapshots and migrations, and all replicas see them. A fork copies its source's
+//! cursors, so each marker names the collection it applies to:
 //!
 //! * `chroma:ID`: the collection belongs to Chroma. The marker moves with the `compaction` cursor.
-//! * `chroma-ahead:ID:POSITION`: a fence. Chroma's position was past the end of the log, so pushes are refused. The
-//!   marker stays at the last compacted record, which protects the unread records from purges.
+//! * `chroma-ahead:ID:POSITION`: a fence. Chroma's position was past the end of the log, so pushes are
+//!   rejected. The marker stays at the last compacted record, which protects unread records from purges.
 
 use stratalog::ingest::{Error, Ingest, Result};
 use stratalog::{Error as LogError, LogOffset, SeqId, StreamId};
 
-use crate::COMPACTION;
+/// The name of the cursor that tracks how far Chroma has compacted a collection.
+pub const COMPACTION_CURSOR: &str = "compaction";
 
 const OWNER: &str = "chroma";
 const FENCE: &str = "chroma-ahead";
@@ -43,7 +44,7 @@ impl Marker {
         }
     }
 
-    /// The name without the collection, for metric labels.
+    /// Returns the name without the collection ID, for use as a metric label.
     pub(crate) fn label(self) -> &'static str {
         match self {
             Marker::Owner(_) => OWNER,
@@ -63,7 +64,7 @@ pub(crate) enum Ownership {
     Chroma,
     /// Has a `compaction` cursor but no marker, as Chroma's collections do in logs of earlier versions.
     Unconfirmed,
-    /// Has neither.
+    /// Has neither a marker nor a `compaction` cursor.
     Unmarked,
     /// Forked from one of Chroma's collections, but not by Chroma.
     ForeignFork,
@@ -93,7 +94,7 @@ impl Markers {
             Ownership::Chroma
         } else if self.iter().any(|marker| marker.collection() != self.id) {
             Ownership::ForeignFork
-        } else if self.cursors.iter().any(|name| name == COMPACTION) {
+        } else if self.cursors.iter().any(|name| name == COMPACTION_CURSOR) {
             Ownership::Unconfirmed
         } else {
             Ownership::Unmarked
@@ -147,12 +148,12 @@ impl Markers {
 
     /// Drops all of Chroma's cursors, so that the collection is no longer Chroma's.
     pub(crate) fn release(&self, ingest: &dyn Ingest) -> Result<()> {
-        ingest.drop_cursor(self.id, COMPACTION)?;
+        ingest.drop_cursor(self.id, COMPACTION_CURSOR)?;
         self.remove(ingest, |_| true)
     }
 
-    fn write(&self, ingest: &dyn Ingest, marker: Marker, at: LogOffset) -> Result<()> {
-        let seq_id = ingest.seq_id_at(self.id, at)?.unwrap_or_default();
+    fn write(&self, ingest: &dyn Ingest, marker: Marker, offset: LogOffset) -> Result<()> {
+        let seq_id = ingest.seq_id_at(self.id, offset)?.unwrap_or_default();
         advance_cursor(ingest, self.id, &marker.name(), seq_id)
     }
 
@@ -163,12 +164,12 @@ impl Markers {
 }
 
 pub(crate) fn is_chroma_cursor(name: &str) -> bool {
-    name == COMPACTION || Marker::parse(name).is_some()
+    name == COMPACTION_CURSOR || Marker::parse(name).is_some()
 }
 
 /// Returns the offset of the last record that is compacted or purged.
 pub(crate) fn compacted(ingest: &dyn Ingest, id: StreamId) -> Result<LogOffset> {
-    let cursor = ingest.cursors(id)?.into_iter().find(|cursor| cursor.name == COMPACTION);
+    let cursor = ingest.cursors(id)?.into_iter().find(|cursor| cursor.name == COMPACTION_CURSOR);
     let purged = ingest.log_offsets(id)?.start.previous();
     Ok(cursor.map_or(purged, |cursor| cursor.log_offset.max(purged)))
 }
@@ -185,7 +186,7 @@ pub(crate) fn last_read(ingest: &dyn Ingest, id: StreamId) -> Result<LogOffset> 
 pub(crate) fn set_compacted(ingest: &dyn Ingest, id: StreamId, seq_id: SeqId) -> Result<()> {
     // The marker moves first, so that an interruption never leaves it holding back a purge.
     advance_cursor(ingest, id, &Marker::Owner(id).name(), seq_id)?;
-    advance_cursor(ingest, id, COMPACTION, seq_id)
+    advance_cursor(ingest, id, COMPACTION_CURSOR, seq_id)
 }
 
 /// Creates or advances a cursor, unless it is already further ahead.

@@ -1,7 +1,7 @@
-//! Gives space back: nobody asks a log server to purge.
+//! Purges compacted records and deleted collections, because Chroma never asks its log service to.
 //!
-//! Query nodes read from the position of the version they know, which may be older than the newest compaction. So what
-//! is compacted stays for a while.
+//! Query nodes read from the position of the collection version they have loaded, which may predate the
+//! latest compaction. Compacted records are therefore kept for a retention period.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -10,91 +10,102 @@ use parking_lot::Mutex;
 use stratalog::ingest::{self, Ingest};
 use stratalog::{LogOffset, SeqId, StreamId};
 
-use crate::log_service::COMPACTION;
-use crate::markers::{Markers, Ownership};
+use crate::config::Retention;
+use crate::markers::{COMPACTION_CURSOR, Markers, Ownership};
 
-/// After this time Chroma is asked again whether a collection is deleted: it is named to the compactor.
-const ASK_AGAIN: Duration = Duration::from_secs(600);
+/// After this interval, a deleted collection is listed to the compactor again to reconfirm the deletion.
+const RECONFIRM_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Chroma says again that a collection is deleted, as long as it is.
-const SAID_AGAIN: Duration = Duration::from_secs(6 * 3_600);
+/// The retention period of a deleted collection restarts if Chroma does not reconfirm within this time.
+const RECONFIRM_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
-/// A collection was compacted up to here, and this long ago.
+/// A compaction whose records are waiting for their retention period to expire.
 #[derive(Debug, Clone, Copy)]
-struct Compacted {
+struct PendingPurge {
     upto: SeqId,
-    at: Instant,
-    /// And further since.
+    scheduled_at: Instant,
+    /// The position of a later compaction, which is scheduled once this one is purged.
     newer: Option<SeqId>,
 }
 
-/// Chroma does not know the collection, whose log ended here.
+/// A collection that Chroma has reported as deleted.
 #[derive(Debug, Clone, Copy)]
-struct Deleted {
+struct PendingDeletion {
+    /// The collection's end offset at the last report, used to detect new writes.
     end: LogOffset,
-    since: Instant,
-    /// When it said so last.
-    said: Instant,
+    first_reported: Instant,
+    last_reported: Instant,
 }
 
 #[derive(Debug)]
 pub(crate) struct Purger {
-    keep: Duration,
-    keep_deleted: Option<Duration>,
-    compacted: Mutex<HashMap<StreamId, Compacted>>,
-    deleted: Mutex<HashMap<StreamId, Deleted>>,
+    compacted_retention: Duration,
+    deleted_retention: Option<Duration>,
+    compacted: Mutex<HashMap<StreamId, PendingPurge>>,
+    deleted: Mutex<HashMap<StreamId, PendingDeletion>>,
 }
 
 impl Purger {
-    /// Knows what is compacted already. For that, the time begins now.
-    pub(crate) fn new(
-        ingest: &dyn Ingest,
-        keep: Duration,
-        keep_deleted: Option<Duration>,
-    ) -> ingest::Result<Self> {
-        let at = Instant::now();
-        let cursors = ingest.status()?.cursors.into_iter().filter(|cursor| cursor.name == COMPACTION);
-        let known = cursors.map(|cursor| (cursor.stream, Compacted { upto: cursor.seq_id, at, newer: None }));
-        Ok(Purger { keep, keep_deleted, compacted: Mutex::new(known.collect()), deleted: Mutex::default() })
+    /// Loads the existing compaction cursors and starts their retention periods from now.
+    pub(crate) fn new(ingest: &dyn Ingest, config: &Retention) -> ingest::Result<Self> {
+        let compacted_retention = Duration::from_secs(config.compacted_seconds);
+        let deleted_retention =
+            (config.deleted_seconds > 0).then(|| Duration::from_secs(config.deleted_seconds));
+        let scheduled_at = Instant::now();
+        let cursors = ingest.status()?.cursors.into_iter().filter(|cursor| cursor.name == COMPACTION_CURSOR);
+        let entries = cursors
+            .map(|cursor| (cursor.stream, PendingPurge { upto: cursor.seq_id, scheduled_at, newer: None }));
+        Ok(Purger {
+            compacted_retention,
+            deleted_retention,
+            compacted: Mutex::new(entries.collect()),
+            deleted: Mutex::default(),
+        })
     }
 
-    /// The cursor of the compactor has moved. The earliest of its places that is not purged counts.
-    pub(crate) fn advanced(&self, id: StreamId, upto: SeqId) {
-        let new = Compacted { upto, at: Instant::now(), newer: None };
-        self.compacted.lock().entry(id).and_modify(|known| known.newer = Some(upto)).or_insert(new);
+    /// Schedules a purge after a compaction, without postponing one that is already scheduled.
+    pub(crate) fn schedule(&self, id: StreamId, upto: SeqId) {
+        let new = PendingPurge { upto, scheduled_at: Instant::now(), newer: None };
+        self.compacted.lock().entry(id).and_modify(|entry| entry.newer = Some(upto)).or_insert(new);
     }
 
-    /// The cursor is set back.
-    pub(crate) fn set_back(&self, id: StreamId) {
+    /// Cancels the scheduled purge of a collection.
+    pub(crate) fn cancel(&self, id: StreamId) {
         self.compacted.lock().remove(&id);
     }
 
-    /// Chroma does not know the collection. It may not know it yet, so this has to be said again until `keep_deleted` is
-    /// over. Then its records are dropped, if the collection is marked as Chroma's.
-    pub(crate) fn deleted(&self, ingest: &dyn Ingest, id: StreamId) -> ingest::Result<()> {
+    /// Handles Chroma's report that a collection does not exist.
+    ///
+    /// The collection may merely not be registered yet, so the report must be repeated throughout the
+    /// retention period. Only then are the records purged, and only if the collection is marked as Chroma's.
+    pub(crate) fn report_deleted(&self, ingest: &dyn Ingest, id: StreamId) -> ingest::Result<()> {
         let range = ingest.log_offsets(id)?;
-        // What has other cursors is read by others, though Chroma does not know it.
+        // A collection with other cursors is still in use outside Chroma.
         let markers = Markers::read(ingest, id)?;
         if range.is_empty() || markers.has_other_consumers() {
             return Ok(());
         }
         let now = Instant::now();
         let mut deleted = self.deleted.lock();
-        let known = deleted.entry(id).or_insert(Deleted { end: range.end, since: now, said: now });
-        // Where others serve the same log, it may have been used through them meanwhile. Then Chroma was silent about it.
-        if known.end != range.end || known.said.elapsed() > SAID_AGAIN {
-            known.since = now;
+        let entry = deleted.entry(id).or_insert(PendingDeletion {
+            end: range.end,
+            first_reported: now,
+            last_reported: now,
+        });
+        // New records or a gap in the reports mean that it may have been used through another replica.
+        if entry.end != range.end || entry.last_reported.elapsed() > RECONFIRM_TIMEOUT {
+            entry.first_reported = now;
         }
-        (known.end, known.said) = (range.end, now);
-        let is_due = markers.ownership() == Ownership::Chroma
+        (entry.end, entry.last_reported) = (range.end, now);
+        let is_expired = markers.ownership() == Ownership::Chroma
             && markers.fence().is_none()
-            && self.keep_deleted.is_some_and(|keep| known.since.elapsed() >= keep);
-        if is_due {
+            && self.deleted_retention.is_some_and(|period| entry.first_reported.elapsed() >= period);
+        if is_expired {
             deleted.remove(&id);
         }
         drop(deleted);
-        if is_due {
-            self.set_back(id);
+        if is_expired {
+            self.cancel(id);
             markers.purge(ingest, range.end.previous())?;
             // Records that were pushed in the meantime stay, and are still Chroma's.
             if ingest.log_offsets(id)?.is_empty() {
@@ -104,40 +115,45 @@ impl Purger {
         Ok(())
     }
 
-    /// Somebody reads or writes the collection: it is there.
-    pub(crate) fn in_use(&self, id: StreamId) {
+    /// Records an access to the collection, which cancels its pending deletion.
+    pub(crate) fn touch(&self, id: StreamId) {
         self.deleted.lock().remove(&id);
     }
 
-    /// Whether Chroma has just said that the collection is deleted.
+    /// Returns `true` if Chroma recently reported the collection as deleted.
     pub(crate) fn is_deleted(&self, id: StreamId) -> bool {
-        self.deleted.lock().get(&id).is_some_and(|known| known.said.elapsed() < ASK_AGAIN)
+        self.deleted.lock().get(&id).is_some_and(|entry| entry.last_reported.elapsed() < RECONFIRM_INTERVAL)
     }
 
-    /// Purges what was compacted long enough ago, and returns what went wrong.
+    /// Runs all purges whose retention period has expired, and returns their errors.
     pub(crate) fn run(&self, ingest: &dyn Ingest) -> Vec<ingest::Error> {
-        let known: Vec<_> = self.compacted.lock().keys().copied().collect();
-        known.into_iter().filter_map(|id| self.purge_if_due(ingest, id).err()).collect()
+        let ids: Vec<_> = self.compacted.lock().keys().copied().collect();
+        ids.into_iter().filter_map(|id| self.purge_expired(ingest, id).err()).collect()
     }
 
-    /// Purges one collection of what every consumer has passed, if it was compacted long enough ago.
-    pub(crate) fn purge_if_due(&self, ingest: &dyn Ingest, id: StreamId) -> ingest::Result<()> {
-        let due = self.compacted.lock().get(&id).copied().filter(|known| known.at.elapsed() >= self.keep);
-        let Some(due) = due else { return Ok(()) };
+    /// Purges a collection's expired records, stopping at its slowest cursor.
+    pub(crate) fn purge_expired(&self, ingest: &dyn Ingest, id: StreamId) -> ingest::Result<()> {
+        let expired = self
+            .compacted
+            .lock()
+            .get(&id)
+            .copied()
+            .filter(|entry| entry.scheduled_at.elapsed() >= self.compacted_retention);
+        let Some(expired) = expired else { return Ok(()) };
         if Markers::read(ingest, id)?.ownership() != Ownership::Chroma {
-            self.set_back(id);
+            self.cancel(id);
             return Ok(());
         }
-        let least = ingest.cursors(id)?.iter().map(|cursor| cursor.seq_id).min();
-        if let Some(least) = least {
-            ingest.purge_upto(id, least.min(due.upto))?;
+        let slowest = ingest.cursors(id)?.iter().map(|cursor| cursor.seq_id).min();
+        if let Some(slowest) = slowest {
+            ingest.purge_upto(id, slowest.min(expired.upto))?;
         }
-        let is_held_up = least.is_some_and(|least| least < due.upto);
+        let is_blocked = slowest.is_some_and(|slowest| slowest < expired.upto);
         let mut compacted = self.compacted.lock();
-        let Some(known) = compacted.get_mut(&id) else { return Ok(()) };
-        match known.newer.take() {
-            Some(newer) => *known = Compacted { upto: newer, at: Instant::now(), newer: None },
-            None if is_held_up => known.at = Instant::now(),
+        let Some(entry) = compacted.get_mut(&id) else { return Ok(()) };
+        match entry.newer.take() {
+            Some(newer) => *entry = PendingPurge { upto: newer, scheduled_at: Instant::now(), newer: None },
+            None if is_blocked => entry.scheduled_at = Instant::now(),
             None => drop(compacted.remove(&id)),
         }
         Ok(())

@@ -26,7 +26,7 @@ const PUBLIC_PARAMETERS: [&str; 12] = [
 
 /// A URL, or a whitespace-separated list of URLs, that may contain passwords.
 ///
-/// `Debug` and `Serialize` show only the parts that are known to be public. Malformed text is redacted entirely.
+/// `Debug` and `Serialize` show only the parts known to be public. Malformed text is redacted entirely.
 #[derive(Clone, Deserialize)]
 #[serde(from = "String")]
 pub struct SecretUrl(SecretString);
@@ -76,8 +76,8 @@ impl Serialize for SecretUrl {
     }
 }
 
-/// Returns `None` if the URL is too malformed to tell where a password ends. General URL parsers do not help here:
-/// they reject PostgreSQL's host lists.
+/// Redacts one URL, or returns `None` if it is too malformed to tell where a password ends. General URL
+/// parsers cannot be used because they reject PostgreSQL's host lists.
 fn redact_url(url: &str) -> Option<String> {
     let is_plain = |text: &str| text.chars().all(|c| c.is_alphanumeric() || "-_.,/%~".contains(c));
     let is_host = |host: &str| match host.rsplit_once(':') {

@@ -93,5 +93,5 @@ def test_the_page_shows_what_the_service_does(page: Page, status: str, width: in
     assert "<b>indexer</b>" in text and "1,000" in text
     assert page.value("document.documentElement.scrollWidth <= window.innerWidth"), "it is wider than the screen"
     # It goes on by itself.
-    before = page.value("document.getElementById('said').textContent")
-    wait_for(lambda: page.value("document.getElementById('said').textContent") != before)
+    before = page.value("document.getElementById('banner').textContent")
+    wait_for(lambda: page.value("document.getElementById('banner').textContent") != before)

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use stratalog::ingest::{Consumer, Ingest, LocalIngest, Producer};
 use stratalog::{LogOffset, StreamId};
-use stratalog_service::moving::{self, Place};
+use stratalog_service::migrate::{self, Store};
 
 use crate::support::{address, collection, options, record, schema, sql};
 
@@ -31,12 +31,12 @@ fn fill(ingest: &dyn Ingest, records: u64) {
     ingest.delete_log(collection(3)).unwrap();
 }
 
-fn place(schema: &str) -> Place {
-    Place::Database(options(schema).connect(&address()).unwrap())
+fn place(schema: &str) -> Store {
+    Store::Database(options(schema).connect(&address()).unwrap())
 }
 
-fn directory(path: &Path) -> Place {
-    Place::Directory(LocalIngest::open(path).unwrap())
+fn directory(path: &Path) -> Store {
+    Store::Directory(LocalIngest::open(path).unwrap())
 }
 
 #[test]
@@ -45,17 +45,17 @@ fn collections_keep_their_numbers_and_cursors_there_and_back() {
     let local = LocalIngest::open(there.path()).unwrap();
     fill(&local, 1_000);
     let expected = [1, 2, 3].map(|n| read(&local, collection(n)));
-    let (from, to) = (Place::Directory(local.clone()), place(&schema));
-    assert_eq!(moving::run(&from, &to, &[], false, |_, _| {}).unwrap().records, 950);
+    let (from, to) = (Store::Directory(local.clone()), place(&schema));
+    assert_eq!(migrate::run(&from, &to, &[], false, |_, _| {}).unwrap().records, 950);
     assert_eq!(local.log_offsets(collection(1)).unwrap(), LogOffset(501)..LogOffset(501));
     // Again: there is nothing to do.
-    moving::run(&from, &to, &[], false, |_, _| {}).unwrap();
+    migrate::run(&from, &to, &[], false, |_, _| {}).unwrap();
     // Its numbers are not given out again: what moved away can't come back to the same log.
-    let refused = moving::run(&to, &from, &[], false, |_, _| {}).unwrap_err().to_string();
-    assert!(refused.contains("or none ever"), "{refused}");
+    let refused = migrate::run(&to, &from, &[], false, |_, _| {}).unwrap_err().to_string();
+    assert!(refused.contains("cannot be reused"), "{refused}");
     let returned = LocalIngest::open(back.path()).unwrap();
-    moving::run(&to, &Place::Directory(returned.clone()), &[], true, |_, _| {}).unwrap();
-    let Place::Database(database) = &to else { panic!("expected a database") };
+    migrate::run(&to, &Store::Directory(returned.clone()), &[], true, |_, _| {}).unwrap();
+    let Store::Database(database) = &to else { panic!("expected a database") };
     for ingest in [database as &dyn Ingest, &returned] {
         assert_eq!([1, 2, 3].map(|n| read(ingest, collection(n))), expected);
         assert_eq!(ingest.log_offsets(collection(3)).unwrap(), LogOffset(3)..LogOffset(3));
@@ -73,11 +73,11 @@ fn a_target_with_other_records_is_refused_and_the_source_keeps_all() {
     let local = LocalIngest::open(there.path()).unwrap();
     fill(&local, 200);
     let to = place(&schema);
-    let Place::Database(database) = &to else { panic!("expected a database") };
+    let Store::Database(database) = &to else { panic!("expected a database") };
     database.submit_embedding(collection(1), &record("another")).unwrap();
     let refused =
-        moving::run(&Place::Directory(local.clone()), &to, &[], false, |_, _| {}).unwrap_err().to_string();
-    assert!(refused.contains("log_offset 1"), "{refused}");
+        migrate::run(&Store::Directory(local.clone()), &to, &[], false, |_, _| {}).unwrap_err().to_string();
+    assert!(refused.contains("offset 1"), "{refused}");
     assert_eq!(read(&local, collection(1)).len(), 100);
 }
 
@@ -86,10 +86,10 @@ fn a_target_with_other_records_is_refused_and_the_source_keeps_all() {
 fn a_log_is_not_moved_into_itself() {
     let schema = schema();
     let (from, to) = (place(&schema), place(&schema));
-    let Place::Database(database) = &from else { panic!("expected a database") };
+    let Store::Database(database) = &from else { panic!("expected a database") };
     fill(database, 200);
-    let refused = moving::run(&from, &to, &[], false, |_, _| {}).unwrap_err().to_string();
-    assert!(refused.contains("expected two logs"), "{refused}");
+    let refused = migrate::run(&from, &to, &[], false, |_, _| {}).unwrap_err().to_string();
+    assert!(refused.contains("same log"), "{refused}");
     assert_eq!(read(database, collection(1)).len(), 100);
 }
 
@@ -98,21 +98,21 @@ fn a_source_or_a_collection_that_is_not_there_is_refused() {
     let (there, schema) = (tempfile::tempdir().unwrap(), schema());
     let missing = there.path().join("missing");
     for path in [&missing, there.path()] {
-        Place::existing(path.to_str().unwrap(), true).unwrap_err();
+        Store::open_existing(path.to_str().unwrap(), true).unwrap_err();
     }
     assert!(!missing.exists());
     let from = directory(there.path());
-    let refused = moving::run(&from, &place(&schema), &[collection(9)], false, |_, _| {}).unwrap_err();
-    assert!(refused.to_string().contains("no trace"), "{refused}");
+    let refused = migrate::run(&from, &place(&schema), &[collection(9)], false, |_, _| {}).unwrap_err();
+    assert!(refused.to_string().contains("does not exist"), "{refused}");
 }
 
 #[test]
 fn what_has_moved_away_leaves_no_rows() {
     let (there, schema) = (tempfile::tempdir().unwrap(), schema());
     let from = place(&schema);
-    let Place::Database(database) = &from else { panic!("expected a database") };
+    let Store::Database(database) = &from else { panic!("expected a database") };
     fill(database, 1_000);
-    moving::run(&from, &directory(there.path()), &[], false, |_, _| {}).unwrap();
+    migrate::run(&from, &directory(there.path()), &[], false, |_, _| {}).unwrap();
     assert_eq!(sql(&address(), &format!("select count(*) from {schema}.batches")), "0");
 }
 
@@ -123,7 +123,7 @@ fn a_process_that_moves() {
     let told = |name: &str| std::env::var(name).unwrap();
     let (local, database) = (directory(Path::new(&told("MOVED_DIRECTORY"))), place(&told("MOVED_SCHEMA")));
     let (from, to) = if told("MOVED_BACK") == "true" { (database, local) } else { (local, database) };
-    moving::run(&from, &to, &[], false, |_, _| {}).unwrap();
+    migrate::run(&from, &to, &[], false, |_, _| {}).unwrap();
 }
 
 #[test]
@@ -161,8 +161,8 @@ fn a_move_that_is_killed_again_and_again_ends_with_every_record_once() {
         println!("{records} records, {kills} kills, the last run took {:.1?}", started.elapsed());
         let target = if back { directory(directory_now) } else { place(&schema) };
         let target: &dyn Ingest = match &target {
-            Place::Directory(ingest) => ingest,
-            Place::Database(ingest) => ingest,
+            Store::Directory(ingest) => ingest,
+            Store::Database(ingest) => ingest,
         };
         assert!(
             [1, 2].map(|n| read(target, collection(n))) == expected,

@@ -117,5 +117,5 @@ def test_the_token_comes_from_a_variable_that_the_service_does_not_read(
         has_all(client, "notes", range(10))
         close_all()
         monkeypatch.delenv("STRATALOGD_TOKEN")
-        with pytest.raises(stratalog.errors.InvalidArgumentError, match="expected a bearer token, found none"):
+        with pytest.raises(stratalog.errors.InvalidArgumentError, match="missing bearer token"):
             stratalog.chroma.client(tmp_path / "other", service=address(url))

@@ -1,22 +1,22 @@
 //! Keeps clients from applying old positions to a log that was replaced or rolled back.
 //!
-//! Each request lists the service instances that its client has verified, and any other instance rejects it. So after a
-//! restart, nothing reaches the log until the client's observations have been compared with it.
+//! Each request lists the service instances that its client has verified, and any other instance rejects it.
+//! After a restart, no request reaches the log until the client's observations have been checked against it.
 
 use stratalog::ingest::{Error, Ingest, Result};
 use stratalog::{ErrorKind, LogOffset, SeqId, StreamId};
 use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, MAX_OBSERVATIONS, status};
 use tonic::{Request, Status};
 
-use super::collection;
+use super::parse_collection;
 use crate::config::Config;
 use crate::v1::{Observation, VerifyHistoryRequest, VerifyHistoryResponse};
 
-/// One run of the service.
+/// The identity of this service process.
 #[derive(Debug)]
 pub(crate) struct Instance {
     pub(super) name: String,
-    /// No other service can have the log open at the same time.
+    /// Whether this process is the only one that can have the log open.
     pub(super) is_exclusive: bool,
     log_id: String,
     newest_at_start: SeqId,
@@ -35,8 +35,8 @@ impl Instance {
 
     /// Rejects a request that is restricted to other instances.
     pub(crate) fn admit(&self, request: Request<()>) -> Result<Request<()>, Status> {
-        let Some(verified) = request.metadata().get(INSTANCES_HEADER) else { return Ok(request) };
-        if verified.to_str().is_ok_and(|names| names.split(',').any(|name| name == self.name)) {
+        let Some(header) = request.metadata().get(INSTANCES_HEADER) else { return Ok(request) };
+        if header.to_str().is_ok_and(|names| names.split(',').any(|name| name == self.name)) {
             return Ok(request);
         }
         let mut status =
@@ -57,16 +57,16 @@ impl Instance {
                 "at most {MAX_OBSERVATIONS} observations are allowed"
             )));
         }
-        let verified = VerifyHistoryResponse {
+        let response = VerifyHistoryResponse {
             instance: self.name.clone(),
             exclusive: self.is_exclusive,
             log_id: self.log_id.clone(),
         };
         if request.instances.contains(&self.name) {
-            return Ok(verified);
+            return Ok(response);
         }
-        // A directory stores its id with the first write, so restarting an empty log changes the id. A client that has
-        // only seen an empty log holds no positions.
+        // A log directory persists its ID with the first write, so restarting an empty log changes the ID.
+        // That is harmless, because a client that has only seen an empty log holds no positions.
         let is_provisional = self.is_exclusive && request.newest_seq_id == 0;
         if request.log_id != self.log_id && !is_provisional {
             return Err(Status::data_loss(format!(
@@ -81,46 +81,46 @@ impl Instance {
                 request.newest_seq_id, self.newest_at_start
             )));
         }
-        for seen in &request.observations {
-            let id = collection(&seen.collection)?;
-            match find_difference(ingest, id, seen) {
+        for observed in &request.observations {
+            let id = parse_collection(&observed.collection)?;
+            match find_difference(ingest, id, observed) {
                 Ok(None) => {}
                 Ok(Some(difference)) => {
                     return Err(Status::data_loss(format!("collection {id}: {difference}")));
                 }
-                // Purged or damaged records cannot be compared. Reading them reports an error of its own.
+                // Purged or corrupt records cannot be compared. The client gets an error when it reads them.
                 Err(Error::NotARecord(_) | Error::Log(stratalog::Error::Purged { .. })) => {}
                 Err(error) if matches!(error.kind(), ErrorKind::Skip | ErrorKind::Repair) => {}
                 Err(error) => return Err(status::to_status(&error)),
             }
         }
-        Ok(verified)
+        Ok(response)
     }
 }
 
 /// Describes how a collection contradicts an observation, if it does.
-fn find_difference(ingest: &dyn Ingest, id: StreamId, seen: &Observation) -> Result<Option<String>> {
+fn find_difference(ingest: &dyn Ingest, id: StreamId, observed: &Observation) -> Result<Option<String>> {
     let newest = ingest.log_offsets(id)?.end.previous();
-    if newest.0 < seen.log_offset {
+    if newest.0 < observed.log_offset {
         return Ok(Some(format!(
             "the client has seen log_offset {}, but the newest is {newest}",
-            seen.log_offset
+            observed.log_offset
         )));
     }
-    let end_then = ingest.log_offset_at(id, SeqId(seen.seq_id))?;
-    if end_then.0 > seen.log_offset {
+    let historical_end = ingest.log_offset_at(id, SeqId(observed.seq_id))?;
+    if historical_end.0 > observed.log_offset {
         // A later purge raises the result to the purge point, and a later fork adds records with old SeqIds.
         let status = ingest.collection(id)?;
         let first = status.log_offsets.start;
-        let may_be_inherited = status.is_fork && seen.log_offset < first.0;
-        if end_then >= first && !may_be_inherited {
-            return Ok(Some(format!("new records reuse SeqIds up to {}", seen.seq_id)));
+        let may_be_inherited = status.is_fork && observed.log_offset < first.0;
+        if historical_end >= first && !may_be_inherited {
+            return Ok(Some(format!("new records reuse SeqIds up to {}", observed.seq_id)));
         }
     }
-    if seen.read_log_offset == 0 {
+    if observed.read_log_offset == 0 {
         return Ok(None);
     }
-    let records = ingest.read_log(id, LogOffset(seen.read_log_offset), 1, 0)?;
-    let is_rewritten = records.iter().any(|record| record.unix_micros != seen.read_unix_micros);
-    Ok(is_rewritten.then(|| format!("the record at log_offset {} has changed", seen.read_log_offset)))
+    let records = ingest.read_log(id, LogOffset(observed.read_log_offset), 1, 0)?;
+    let is_rewritten = records.iter().any(|record| record.unix_micros != observed.read_unix_micros);
+    Ok(is_rewritten.then(|| format!("the record at log_offset {} has changed", observed.read_log_offset)))
 }

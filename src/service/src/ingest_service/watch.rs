@@ -1,116 +1,98 @@
-//! Tells a client which of some collections got records.
+//! Handler for `Watch`, which streams status updates for a changing set of collections.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::StreamId;
 use stratalog_proto::MAX_WATCHED_COLLECTIONS;
-use tokio::sync::mpsc;
 use tokio::time::{self, MissedTickBehavior};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::read::{end, ending};
-use super::{Answers, IngestService, collection};
-use crate::commits::Listener;
-use crate::status::requests::Stream;
+use super::{ResponseStream, parse_collection, shutting_down, spawn_stream};
+use crate::commits::CommitListener;
+use crate::error::RpcResult;
+use crate::state::State;
+use crate::telemetry::metrics::StreamKind;
 use crate::v1::{Collection, WatchRequest, WatchResponse};
 
-/// How often a client hears how far the log is while its own collections are silent.
-const PROGRESS: Duration = Duration::from_millis(50);
+/// The interval at which the log's committed SeqId is reported, even if the watched collections are idle.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
-impl IngestService {
-    pub(super) fn tell(&self, mut asked: Streaming<WatchRequest>) -> Answers<WatchResponse> {
-        let (service, mut ended) = (self.clone(), self.ended.clone());
-        let (send, sent) = mpsc::channel(1);
-        let open = self.requests.stream(Stream::Watch);
-        tokio::spawn(async move {
-            let _open = open;
-            let mut listener = service.commits.listener();
-            let (mut requests, mut committed) = (0, 0);
-            let is_one_log = service.ingest.answers_at_once();
-            let mut progress = time::interval(PROGRESS);
-            progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            loop {
-                let answer = tokio::select! {
-                    request = asked.message() => match request {
-                        Ok(Some(request)) => {
-                            requests += 1;
-                            match change(&mut listener, &request) {
-                                Ok(added) => {
-                                    added.iter().for_each(|id| service.purger.in_use(*id));
-                                    service.collections(added).await
-                                }
-                                Err(status) => Err(status),
-                            }
-                        }
-                        Ok(None) => return,
-                        Err(status) => Err(status),
-                    },
-                    grown = listener.grown() => service.collections(grown).await,
-                    // Where collections have numbers of their own, there is no other progress than theirs.
-                    _ = progress.tick(), if !listener.collections().is_empty() && is_one_log => {
-                        match service.progress(listener.collections(), committed).await {
-                            Ok(None) => continue,
-                            Ok(Some(answer)) => {
-                                committed = answer.committed;
-                                Ok(answer)
-                            }
-                            Err(status) => Err(status),
-                        }
-                    }
-                    () = send.closed() => return,
-                    () = end(&mut ended) => Err(ending()),
-                };
-                let is_last = answer.is_err();
-                let answer = answer.map(|answer| WatchResponse { requests, ..answer });
-                if send.send(answer).await.is_err() || is_last {
-                    return;
+pub(super) fn watch(
+    state: &Arc<State>,
+    mut incoming: Streaming<WatchRequest>,
+) -> ResponseStream<WatchResponse> {
+    spawn_stream(state, |state, tx| async move {
+        let _gauge = state.metrics.track_stream(StreamKind::Watch);
+        let mut listener = state.commits.listener();
+        let (mut requests, mut reported) = (0, 0);
+        // PostgreSQL numbers each collection separately, so it has no log-wide progress to report.
+        let has_global_order = state.ingest.answers_at_once();
+        let mut ticker = time::interval(PROGRESS_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let (collections, committed) = tokio::select! {
+                request = incoming.message() => {
+                    let Some(request) = request? else { return Ok(()) };
+                    requests += 1;
+                    let added = update_watch_set(&mut listener, &request)?;
+                    added.iter().for_each(|id| state.purger.touch(*id));
+                    (statuses(&state, added).await?, 0)
                 }
+                changed = listener.changed() => (statuses(&state, changed).await?, 0),
+                _ = ticker.tick(), if has_global_order && !listener.collections().is_empty() => {
+                    let update = progress(&state, listener.collections(), reported).await?;
+                    let Some((collections, committed)) = update else { continue };
+                    reported = committed;
+                    (collections, committed)
+                }
+                () = tx.closed() => return Ok(()),
+                () = state.shutdown.cancelled() => return Err(shutting_down()),
+            };
+            if tx.send(Ok(WatchResponse { collections, committed, requests })).await.is_err() {
+                return Ok(());
             }
-        });
-        Box::pin(ReceiverStream::new(sent))
-    }
-
-    async fn collections(&self, ids: HashSet<StreamId>) -> Result<WatchResponse, Status> {
-        let look = move |service: &IngestService| ids.iter().map(|id| service.collection_now(*id)).collect();
-        Ok(WatchResponse { collections: self.looking(look).await?, committed: 0, requests: 0 })
-    }
-
-    /// What all of them hold, if the log has moved on since `told`.
-    async fn progress(&self, ids: &HashSet<StreamId>, told: u64) -> Result<Option<WatchResponse>, Status> {
-        let Some(any) = ids.iter().next().copied() else { return Ok(None) };
-        if self.looking(move |service| service.collection_now(any)).await?.committed <= told {
-            return Ok(None);
         }
-        let ids = ids.clone();
-        let look = move |service: &IngestService| {
-            let all = ids.iter().map(|id| service.collection_now(*id)).collect::<Result<Vec<_>, _>>()?;
-            // Each was looked at later than it says.
-            let committed = all.iter().map(|one| one.committed).min().unwrap_or(0);
-            let collections = all.into_iter().filter(|one| one.newest_seq_id > told).collect();
-            Ok(Some(WatchResponse { collections, committed, requests: 0 }))
-        };
-        self.looking(look).await
-    }
-
-    pub(super) fn collection_now(&self, id: StreamId) -> Result<Collection, Status> {
-        let status = self.ingest.collection(id).map_err(|error| self.refused(&error))?;
-        Ok(Collection::of(id, &status))
-    }
+    })
 }
 
-/// Takes a request into account. Returns the collections that the client has to be told of.
-fn change(listener: &mut Listener, request: &WatchRequest) -> Result<HashSet<StreamId>, Status> {
-    for id in &request.remove {
-        listener.remove(collection(id)?);
+async fn statuses(state: &Arc<State>, ids: HashSet<StreamId>) -> RpcResult<Vec<Collection>> {
+    let status = |state: &State, id| Ok(Collection::new(id, &state.ingest.collection(id)?));
+    state.lookup(move |state| ids.into_iter().map(|id| status(state, id)).collect()).await
+}
+
+/// Returns the collections with records after SeqId `reported` and the new committed SeqId, or `None` if the
+/// log has not advanced.
+async fn progress(
+    state: &Arc<State>,
+    ids: &HashSet<StreamId>,
+    reported: u64,
+) -> RpcResult<Option<(Vec<Collection>, u64)>> {
+    let Some(&id) = ids.iter().next() else { return Ok(None) };
+    if state.lookup(move |state| Ok(state.ingest.collection(id)?.committed.0)).await? <= reported {
+        return Ok(None);
     }
-    let added: HashSet<_> = request.add.iter().map(|id| collection(id)).collect::<Result<_, _>>()?;
-    let found = listener.collections().union(&added).count();
-    if found > MAX_WATCHED_COLLECTIONS {
-        return Err(Status::resource_exhausted(format!(
-            "watch: expected up to {MAX_WATCHED_COLLECTIONS} collections, found {found}"
-        )));
+    let mut collections = statuses(state, ids.clone()).await?;
+    // The statuses are read at different times, so only the lowest committed SeqId is valid for all of them.
+    let committed = collections.iter().map(|collection| collection.committed).min().unwrap_or(0);
+    collections.retain(|collection| collection.newest_seq_id > reported);
+    Ok(Some((collections, committed)))
+}
+
+/// Applies a request to the watched set, and returns the collections that it adds.
+fn update_watch_set(
+    listener: &mut CommitListener,
+    request: &WatchRequest,
+) -> Result<HashSet<StreamId>, Status> {
+    for id in &request.remove {
+        listener.remove(parse_collection(id)?);
+    }
+    let added: HashSet<_> = request.add.iter().map(|id| parse_collection(id)).collect::<Result<_, _>>()?;
+    let count = listener.collections().union(&added).count();
+    if count > MAX_WATCHED_COLLECTIONS {
+        let message = format!("cannot watch {count} collections; the limit is {MAX_WATCHED_COLLECTIONS}");
+        return Err(Status::resource_exhausted(message));
     }
     added.iter().for_each(|id| listener.add(*id));
     Ok(added)

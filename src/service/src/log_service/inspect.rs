@@ -1,91 +1,96 @@
-//! What operators ask.
+//! Handlers for the administrative calls: inspection, scrubbing and garbage collection.
 
-use stratalog::{LogOffset, StreamId};
+use std::collections::BTreeMap;
+
+use serde_json::json;
+use stratalog::LogOffset;
 use tonic::Status;
 
-use super::{Service, collection};
+use super::{compaction, parse_collection};
 use crate::chroma::garbage_collect_phase2_request::LogToCollect;
 use crate::chroma::scrub_log_request::LogToScrub;
 use crate::chroma::{
-    GarbageCollectPhase2Request, InspectLogStateResponse, ScrubLogRequest, ScrubLogResponse,
+    GarbageCollectPhase2Request, InspectDirtyLogResponse, InspectLogStateRequest, InspectLogStateResponse,
+    ScrubLogRequest, ScrubLogResponse,
 };
-use crate::refusal;
+use crate::error::{RpcError, RpcResult};
+use crate::markers;
+use crate::state::State;
 
-/// Bytes read at a time.
-const SLICE: u64 = 4 << 20;
+const SCRUB_PAGE_BYTES: u64 = 4 << 20;
 
-impl Service {
-    pub(super) fn log_state(&self, id: StreamId) -> Result<InspectLogStateResponse, Status> {
-        let status = |error| refusal::status(&error);
-        let range = self.ingest.log_offsets(id).map_err(status)?;
-        let cursors = self.ingest.cursors(id).map_err(status)?;
-        if range == (LogOffset(1)..LogOffset(1)) && cursors.is_empty() {
-            let debug = format!("collection {id}: no log");
-            return Ok(InspectLogStateResponse { debug, start: 0, limit: 0, json: "{}".to_owned() });
-        }
-        let start = self.compacted(id).map_err(status)? + 1;
-        let positions = cursors.iter().map(|cursor| (cursor.name.as_str(), cursor.log_offset.0));
-        let positions: std::collections::BTreeMap<_, _> = positions.collect();
-        let json = serde_json::json!({
-            "collection_id": id.to_string(),
-            "oldest_log_offset": range.start.0,
-            "next_log_offset": range.end.0,
-            "cursors": positions,
-        });
-        Ok(InspectLogStateResponse {
-            debug: format!("{json:#}"),
-            start,
-            limit: range.end.0,
-            json: json.to_string(),
-        })
+pub(super) fn log_state(
+    state: &State,
+    request: &InspectLogStateRequest,
+) -> RpcResult<InspectLogStateResponse> {
+    let id = parse_collection(&request.collection_id)?;
+    let range = state.ingest.log_offsets(id)?;
+    let cursors = state.ingest.cursors(id)?;
+    if range == (LogOffset(1)..LogOffset(1)) && cursors.is_empty() {
+        let debug = format!("collection {id} has no log");
+        return Ok(InspectLogStateResponse { debug, start: 0, limit: 0, json: "{}".to_owned() });
     }
+    let cursors: BTreeMap<_, _> = cursors.iter().map(|cursor| (&cursor.name, cursor.log_offset.0)).collect();
+    let json = json!({
+        "collection_id": id.to_string(),
+        "oldest_log_offset": range.start.0,
+        "next_log_offset": range.end.0,
+        "cursors": cursors,
+    });
+    let (start, limit) = (markers::compacted(state.ingest.as_ref(), id)?.0 + 1, range.end.0);
+    Ok(InspectLogStateResponse { debug: format!("{json:#}"), start, limit, json: json.to_string() })
+}
 
-    /// Reads a collection's records; the log compares each with its checksum.
-    pub(super) fn scrub(&self, request: &ScrubLogRequest) -> Result<ScrubLogResponse, Status> {
-        let id = match &request.log_to_scrub {
-            Some(LogToScrub::CollectionId(id)) => collection(id)?,
-            Some(LogToScrub::DirtyLog(_)) => return Err(no_dirty_log()),
-            None => return Err(Status::not_found("log_to_scrub: expected one, found none")),
-        };
-        let limit = if request.max_bytes_to_read == 0 { u64::MAX } else { request.max_bytes_to_read };
-        let range = self.ingest.log_offsets(id).map_err(|error| refusal::status(&error))?;
-        let mut scrubbed = ScrubLogResponse::default();
-        let mut next = range.start;
-        while next < range.end {
-            if scrubbed.bytes_read >= limit {
-                scrubbed.short_read = true;
-                break;
+/// Reports the compaction backlogs in the format of Chroma's dirty log.
+pub(super) fn dirty_log(state: &State) -> RpcResult<InspectDirtyLogResponse> {
+    let markers = compaction::backlogs(state)?.into_iter().map(|backlog| {
+        json!({ "mark_dirty": {
+            "collection_id": backlog.stream.to_string(),
+            "log_position": backlog.first_log_offset.0,
+            "num_records": backlog.records,
+            "reinsert_count": 0,
+            "initial_insertion_epoch_us": backlog.first_unix_micros,
+        }})
+    });
+    Ok(InspectDirtyLogResponse { markers: markers.map(|marker| marker.to_string()).collect() })
+}
+
+/// Reads a collection's records, which makes the backend verify their checksums.
+pub(super) fn scrub(state: &State, request: &ScrubLogRequest) -> RpcResult<ScrubLogResponse> {
+    let id = match &request.log_to_scrub {
+        Some(LogToScrub::CollectionId(id)) => parse_collection(id)?,
+        Some(LogToScrub::DirtyLog(_)) => return Err(no_dirty_log()),
+        None => return Err(Status::not_found("log_to_scrub is required").into()),
+    };
+    let limit = if request.max_bytes_to_read == 0 { u64::MAX } else { request.max_bytes_to_read };
+    let mut remaining = state.ingest.log_offsets(id)?;
+    let mut response = ScrubLogResponse::default();
+    while !remaining.is_empty() && response.bytes_read < limit && response.errors.is_empty() {
+        let max_bytes = SCRUB_PAGE_BYTES.min(limit - response.bytes_read);
+        match state.ingest.read_log(id, remaining.start, usize::MAX, max_bytes) {
+            Ok(page) => {
+                remaining.start = page.last().map_or(remaining.end, |last| last.log_offset.next());
+                response.bytes_read +=
+                    page.iter().map(|entry| entry.record.payload().len() as u64).sum::<u64>();
             }
-            match self.ingest.read_log(id, next, usize::MAX, SLICE.min(limit - scrubbed.bytes_read)) {
-                Ok(records) => {
-                    let Some(last) = records.last() else { break };
-                    next = last.log_offset.next();
-                    let bytes = records.iter().map(|record| record.record.payload().len() as u64);
-                    scrubbed.bytes_read += bytes.sum::<u64>();
-                }
-                Err(error) => {
-                    scrubbed.errors.push(format!("log_offset {next}: {error}"));
-                    scrubbed.short_read = true;
-                    break;
-                }
-            }
+            Err(error) => response.errors.push(format!("log_offset {}: {error}", remaining.start)),
         }
-        Ok(scrubbed)
     }
+    response.short_read = !remaining.is_empty();
+    Ok(response)
+}
 
-    /// Frees what every consumer has passed, if that is long enough ago.
-    pub(super) fn collect_garbage(&self, request: &GarbageCollectPhase2Request) -> Result<(), Status> {
-        match &request.log_to_collect {
-            Some(LogToCollect::CollectionId(id)) => {
-                let id = collection(id)?;
-                self.purger.purge_if_due(self.ingest.as_ref(), id).map_err(|error| refusal::status(&error))
-            }
-            Some(LogToCollect::DirtyLog(_)) => Err(no_dirty_log()),
-            None => Err(Status::not_found("log_to_collect: expected one, found none")),
+/// Purges the records that all cursors have consumed and whose retention period has expired.
+pub(super) fn collect_garbage(state: &State, request: &GarbageCollectPhase2Request) -> RpcResult<()> {
+    match &request.log_to_collect {
+        Some(LogToCollect::CollectionId(id)) => {
+            Ok(state.purger.purge_expired(state.ingest.as_ref(), parse_collection(id)?)?)
         }
+        Some(LogToCollect::DirtyLog(_)) => Err(no_dirty_log()),
+        None => Err(Status::not_found("log_to_collect is required").into()),
     }
 }
 
-fn no_dirty_log() -> Status {
-    Status::failed_precondition("dirty log: there is none here; see GetAllCollectionInfoToCompact")
+fn no_dirty_log() -> RpcError {
+    Status::failed_precondition("this service has no dirty log; use GetAllCollectionInfoToCompact").into()
 }

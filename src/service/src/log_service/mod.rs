@@ -1,237 +1,163 @@
-//! The sixteen calls of `chroma.LogService`, over any backend.
+//! Implements `chroma.LogService` on top of any backend.
 
 mod compaction;
-mod fence;
+mod dedup;
 mod inspect;
 mod pull;
 mod push;
-mod repeated;
+mod status;
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use stratalog::StreamId;
-use stratalog::ingest::{self, Ingest};
-use tokio::sync::Notify;
 use tonic::{Request, Response, Status, async_trait};
 
 use crate::chroma::log_service_server::LogService;
+use crate::chroma::purge_from_cache_request::EntryToEvict;
 use crate::chroma::*;
-use crate::config::Limits;
-use crate::locks::PushLocks;
-use crate::purger::Purger;
-use crate::{Output, blocking, markers, refusal};
+use crate::error::{RpcError, RpcResult};
+use crate::state::State;
 
-/// The name of the cursor up to which a collection is compacted.
-pub const COMPACTION: &str = "compaction";
+type Reply<T> = Result<Response<T>, Status>;
 
-/// The service. Cheap to clone.
-#[derive(Clone)]
-pub(crate) struct Service {
-    ingest: Arc<dyn Ingest>,
-    limits: Limits,
-    purger: Arc<Purger>,
-    push_locks: Arc<PushLocks>,
-    /// Unmarked collections that Chroma has scouted. Earlier versions left no trace of Chroma in a collection before its
-    /// first compaction, so these are listed to the compactor too. Forgetting one only delays that until the next query.
-    scouted: Arc<Mutex<HashSet<StreamId>>>,
-    output: Output,
-    /// Told when the log acknowledges nothing more.
-    failed: Arc<Notify>,
-}
+pub(crate) struct ChromaService(pub(crate) Arc<State>);
 
-type Answer<T> = Result<Response<T>, Status>;
-
-impl Service {
-    pub(crate) fn new(
-        ingest: Arc<dyn Ingest>,
-        limits: Limits,
-        purger: Arc<Purger>,
-        failed: Arc<Notify>,
-        push_locks: Arc<PushLocks>,
-        output: Output,
-    ) -> Self {
-        Service { ingest, limits, purger, push_locks, scouted: Arc::default(), output, failed }
-    }
-
-    /// Runs a call of the backend where it may block.
-    async fn blocking<T: Send + 'static>(
+impl ChromaService {
+    /// Runs a handler on the blocking pool.
+    async fn handle<R: Send + 'static, T: Send + 'static>(
         &self,
-        call: impl FnOnce(&Service) -> Result<T, Status> + Send + 'static,
-    ) -> Result<T, Status> {
-        let service = self.clone();
-        blocking::run(move || call(&service)).await
+        request: Request<R>,
+        handler: fn(&State, &R) -> RpcResult<T>,
+    ) -> Reply<T> {
+        reply(self.0.blocking(move |state| handler(state, request.get_ref())).await)
     }
-
-    /// Runs a call of the backend that only looks: here, if that takes no wait.
-    async fn looking<T: Send + 'static>(
-        &self,
-        call: impl FnOnce(&Service) -> Result<T, Status> + Send + 'static,
-    ) -> Result<T, Status> {
-        if self.ingest.answers_at_once() { call(self) } else { self.blocking(call).await }
-    }
-
-    /// The last compacted record; before the first that is there, if nobody has compacted any.
-    fn compacted(&self, collection: StreamId) -> Result<u64, ingest::Error> {
-        Ok(markers::compacted(self.ingest.as_ref(), collection)?.0)
-    }
-}
-
-fn collection(id: &str) -> Result<StreamId, Status> {
-    let parsed = Some(id).filter(|id| id.len() >= 32).and_then(|id| id.parse().ok());
-    parsed.ok_or_else(|| {
-        refusal::invalid(format!("Failed to parse collection id: expected a UUID, found {:?}", brief(id)))
-    })
-}
-
-/// Databases are not told apart: collection ids are unique. Older clients send none.
-fn check_database(name: &str) -> Result<(), Status> {
-    match name {
-        "" => Ok(()),
-        _ if name.len() < 3 => {
-            let found = format!("Database name invalid: expected 3 bytes or more, found {name:?}");
-            Err(refusal::invalid(found))
-        }
-        _ if name.contains('+') => Err(Status::not_found(format!(
-            "topology: expected a database name without one, found {:?}; this log has no replicated topologies",
-            brief(name)
-        ))),
-        _ => Ok(()),
-    }
-}
-
-fn check_no_key(key: Option<&Cmek>) -> Result<(), Status> {
-    match key {
-        Some(_) => Err(refusal::invalid(
-            "cmek: expected none, found a customer's key; this log cannot encrypt with it, nothing was written",
-        )),
-        None => Ok(()),
-    }
-}
-
-fn brief(text: &str) -> String {
-    text.chars().take(64).collect()
 }
 
 #[async_trait]
-impl LogService for Service {
-    async fn push_logs(&self, request: Request<PushLogsRequest>) -> Answer<PushLogsResponse> {
-        self.push(request.into_inner()).await.map(Response::new)
+impl LogService for ChromaService {
+    async fn push_logs(&self, request: Request<PushLogsRequest>) -> Reply<PushLogsResponse> {
+        reply(push::push(&self.0, request.into_inner()).await)
     }
 
-    async fn scout_logs(&self, request: Request<ScoutLogsRequest>) -> Answer<ScoutLogsResponse> {
-        let request = request.into_inner();
-        let id = collection(&request.collection_id)?;
-        check_database(&request.database_name)?;
-        self.looking(move |service| service.scout(id)).await.map(Response::new)
+    async fn scout_logs(&self, request: Request<ScoutLogsRequest>) -> Reply<ScoutLogsResponse> {
+        reply(self.0.lookup(move |state| pull::scout(state, request.get_ref())).await)
     }
 
-    async fn pull_logs(&self, request: Request<PullLogsRequest>) -> Answer<PullLogsResponse> {
-        let request = request.into_inner();
-        self.blocking(move |service| service.pull(&request)).await.map(Response::new)
+    async fn pull_logs(&self, request: Request<PullLogsRequest>) -> Reply<PullLogsResponse> {
+        self.handle(request, pull::pull).await
     }
 
     async fn scout_log_fragments(
         &self,
         request: Request<ScoutLogFragmentsRequest>,
-    ) -> Answer<ScoutLogFragmentsResponse> {
-        collection(&request.get_ref().collection_id)?;
-        Err(Status::unimplemented("the records are not in object storage; pull them with PullLogs"))
+    ) -> Reply<ScoutLogFragmentsResponse> {
+        parse_collection(&request.get_ref().collection_id)?;
+        Err(Status::unimplemented("records are not stored in object storage; use PullLogs"))
     }
 
-    async fn fork_logs(&self, request: Request<ForkLogsRequest>) -> Answer<ForkLogsResponse> {
-        let request = request.into_inner();
-        self.blocking(move |service| service.fork(&request)).await.map(Response::new)
+    async fn fork_logs(&self, request: Request<ForkLogsRequest>) -> Reply<ForkLogsResponse> {
+        self.handle(request, push::fork).await
     }
 
     async fn get_all_collection_info_to_compact(
         &self,
         request: Request<GetAllCollectionInfoToCompactRequest>,
-    ) -> Answer<GetAllCollectionInfoToCompactResponse> {
-        let at_least = request.get_ref().min_compaction_size;
-        self.blocking(move |service| service.to_compact(at_least)).await.map(Response::new)
+    ) -> Reply<GetAllCollectionInfoToCompactResponse> {
+        self.handle(request, compaction::list_candidates).await
     }
 
     async fn update_collection_log_offset(
         &self,
         request: Request<UpdateCollectionLogOffsetRequest>,
-    ) -> Answer<UpdateCollectionLogOffsetResponse> {
-        let request = request.into_inner();
-        self.blocking(move |service| service.update_offset(&request)).await?;
+    ) -> Reply<UpdateCollectionLogOffsetResponse> {
+        self.handle(request, compaction::update_offset).await?;
         Ok(Response::new(UpdateCollectionLogOffsetResponse {}))
     }
 
     async fn rollback_collection_log_offset(
         &self,
         request: Request<UpdateCollectionLogOffsetRequest>,
-    ) -> Answer<UpdateCollectionLogOffsetResponse> {
-        let request = request.into_inner();
-        self.blocking(move |service| service.rollback_offset(&request)).await?;
+    ) -> Reply<UpdateCollectionLogOffsetResponse> {
+        self.handle(request, compaction::roll_back_offset).await?;
         Ok(Response::new(UpdateCollectionLogOffsetResponse {}))
     }
 
     async fn purge_dirty_for_collection(
         &self,
         request: Request<PurgeDirtyForCollectionRequest>,
-    ) -> Answer<PurgeDirtyForCollectionResponse> {
-        let request = request.into_inner();
-        self.blocking(move |service| service.forget_dirty(&request)).await?;
+    ) -> Reply<PurgeDirtyForCollectionResponse> {
+        self.handle(request, compaction::report_deleted).await?;
         Ok(Response::new(PurgeDirtyForCollectionResponse {}))
     }
 
-    async fn inspect_dirty_log(
-        &self,
-        _request: Request<InspectDirtyLogRequest>,
-    ) -> Answer<InspectDirtyLogResponse> {
-        self.blocking(Service::dirty_markers).await.map(Response::new)
+    async fn inspect_dirty_log(&self, _: Request<InspectDirtyLogRequest>) -> Reply<InspectDirtyLogResponse> {
+        reply(self.0.blocking(inspect::dirty_log).await)
     }
 
-    async fn seal_log(&self, request: Request<SealLogRequest>) -> Answer<SealLogResponse> {
-        collection(&request.get_ref().collection_id)?;
-        Err(Status::failed_precondition("sealing: a log is never sealed here"))
+    async fn seal_log(&self, request: Request<SealLogRequest>) -> Reply<SealLogResponse> {
+        parse_collection(&request.get_ref().collection_id)?;
+        Err(Status::failed_precondition("sealing is not supported"))
     }
 
-    async fn migrate_log(&self, request: Request<MigrateLogRequest>) -> Answer<MigrateLogResponse> {
-        collection(&request.get_ref().collection_id)?;
-        Err(Status::failed_precondition("migration: there is no older log to take records from"))
+    async fn migrate_log(&self, request: Request<MigrateLogRequest>) -> Reply<MigrateLogResponse> {
+        parse_collection(&request.get_ref().collection_id)?;
+        Err(Status::failed_precondition("migration from a legacy log is not supported"))
     }
 
     async fn inspect_log_state(
         &self,
         request: Request<InspectLogStateRequest>,
-    ) -> Answer<InspectLogStateResponse> {
-        let id = collection(&request.get_ref().collection_id)?;
-        self.blocking(move |service| service.log_state(id)).await.map(Response::new)
+    ) -> Reply<InspectLogStateResponse> {
+        self.handle(request, inspect::log_state).await
     }
 
-    async fn scrub_log(&self, request: Request<ScrubLogRequest>) -> Answer<ScrubLogResponse> {
-        let request = request.into_inner();
-        self.blocking(move |service| service.scrub(&request)).await.map(Response::new)
+    async fn scrub_log(&self, request: Request<ScrubLogRequest>) -> Reply<ScrubLogResponse> {
+        self.handle(request, inspect::scrub).await
     }
 
     async fn garbage_collect_phase2(
         &self,
         request: Request<GarbageCollectPhase2Request>,
-    ) -> Answer<GarbageCollectPhase2Response> {
-        let request = request.into_inner();
-        self.blocking(move |service| service.collect_garbage(&request)).await?;
+    ) -> Reply<GarbageCollectPhase2Response> {
+        self.handle(request, inspect::collect_garbage).await?;
         Ok(Response::new(GarbageCollectPhase2Response {}))
     }
 
     async fn purge_from_cache(
         &self,
         request: Request<PurgeFromCacheRequest>,
-    ) -> Answer<PurgeFromCacheResponse> {
-        use purge_from_cache_request::EntryToEvict::{
-            CursorForCollectionId, Fragment, ManifestForCollectionId,
-        };
-        match &request.get_ref().entry_to_evict {
-            Some(CursorForCollectionId(id) | ManifestForCollectionId(id)) => collection(id)?,
-            Some(Fragment(fragment)) => collection(&fragment.collection_id)?,
-            None => return Err(refusal::invalid("entry_to_evict: expected one, found none")),
-        };
-        // Nothing is cached that could be old.
+    ) -> Reply<PurgeFromCacheResponse> {
+        // The service has no cache that can become stale, so the request is only validated.
+        parse_collection(match &request.get_ref().entry_to_evict {
+            Some(EntryToEvict::CursorForCollectionId(id) | EntryToEvict::ManifestForCollectionId(id)) => id,
+            Some(EntryToEvict::Fragment(fragment)) => &fragment.collection_id,
+            None => return Err(Status::invalid_argument("entry_to_evict is required")),
+        })?;
         Ok(Response::new(PurgeFromCacheResponse {}))
+    }
+}
+
+fn reply<T>(result: RpcResult<T>) -> Reply<T> {
+    result.map(Response::new).map_err(|error| match error {
+        RpcError::Status(status) => status,
+        RpcError::Backend(error) => status::from_error(&error),
+    })
+}
+
+fn parse_collection(id: &str) -> Result<StreamId, Status> {
+    id.parse().ok().filter(|_| id.len() >= 32).ok_or_else(|| {
+        Status::invalid_argument(format!("Failed to parse collection id: \"{id:.64}\" is not a UUID"))
+    })
+}
+
+/// Validates a database name, which is otherwise ignored because collection IDs are globally unique.
+fn check_database(name: &str) -> Result<(), Status> {
+    // Legacy clients send an empty name.
+    if matches!(name.len(), 1 | 2) {
+        Err(Status::invalid_argument(format!("Database name invalid: {name:?} is shorter than 3 bytes")))
+    } else if name.contains('+') {
+        Err(Status::not_found(format!("database \"{name:.64}\" specifies a topology, which is unsupported")))
+    } else {
+        Ok(())
     }
 }

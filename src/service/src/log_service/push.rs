@@ -1,122 +1,148 @@
-//! Records on their way into the log.
+//! Handlers for `PushLogs` and `ForkLogs`.
 
-use stratalog::ingest::{Condition, Error, SubmitOptions};
-use stratalog::{ErrorKind, LogOffset, StreamId};
+use std::sync::Arc;
+
+use stratalog::ingest::{Condition, Error, PendingSubmit, SubmitOptions};
+use stratalog::{LogOffset, StreamId};
+use stratalog_proto::record::from_wire;
 use tonic::Status;
 
-use super::repeated::{self, Pushed};
-use super::{COMPACTION, Service, check_database, check_no_key, collection, fence};
-use crate::blocking::{self, CancelOnDrop};
-use crate::chroma::{PushLogsCondition, PushLogsRequest, PushLogsResponse};
-use crate::markers::Ownership;
-use crate::refusal;
-use stratalog_proto::record;
+use super::{check_database, dedup, parse_collection, status};
+use crate::chroma::{
+    Cmek, ForkLogsRequest, ForkLogsResponse, OperationRecord, PushLogsCondition, PushLogsRequest,
+    PushLogsResponse,
+};
+use crate::error::{RpcError, RpcResult, invalid_argument, invalid_record};
+use crate::markers::{self, COMPACTION_CURSOR, Markers, Ownership};
+use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
 
-/// As many records are converted in no time.
-const FEW: usize = 256;
+/// A push that the backend has accepted.
+pub(super) enum Submission {
+    /// The records are waiting to be committed.
+    Pending(PendingSubmit),
+    /// The records are committed, starting at this offset.
+    Committed(LogOffset),
+}
 
-impl Service {
-    pub(super) async fn push(&self, request: PushLogsRequest) -> Result<PushLogsResponse, Status> {
-        let count = request.records.len();
-        // A condition, and a client that may repeat a push, need a look at records. Many take time to convert.
-        let is_plain = request.condition.is_none() && !request.database_name.is_empty() && count <= FEW;
-        let id = collection(&request.collection_id)?;
-        let guard = CancelOnDrop::default();
-        let held = self.push_locks.acquire(id, request.condition.is_some()).await;
-        // The first push to a collection blocks while it writes the ownership marker.
-        let pushed = if is_plain
-            && self.ingest.answers_at_once()
-            && self.markers(id)?.ownership() == Ownership::Chroma
-        {
-            self.submit(id, request)?
-        } else {
-            let service = self.clone();
-            blocking::run_with(guard.token(), move || service.submit(id, request)).await?
-        };
-        drop(held);
-        let first = match pushed {
-            Pushed::Now(pending) => pending.await.map_err(|error| self.of_push(&error))?.first_log_offset,
-            Pushed::Before(first) => first,
-        };
-        Ok(PushLogsResponse {
-            record_count: i32::try_from(count).unwrap_or(i32::MAX),
-            log_is_sealed: false,
-            first_inserted_record_offset: Some(first.0 as i64),
-        })
+pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcResult<PushLogsResponse> {
+    let id = parse_collection(&request.collection_id)?;
+    let count = request.records.len();
+    let guard = CancelOnDrop::default();
+    let lock = state.push_locks.acquire(id, request.condition.is_some()).await;
+    // Conditions and deduplication read from the log, and a collection's first push writes its ownership
+    // marker. All of these can block.
+    let can_run_inline = request.condition.is_none()
+        && !request.database_name.is_empty()
+        && count <= MAX_INLINE_RECORDS
+        && state.ingest.answers_at_once()
+        && Markers::read(state.ingest.as_ref(), id)?.ownership() == Ownership::Chroma;
+    let submission = if can_run_inline {
+        submit(state, id, request)?
+    } else {
+        state.blocking_with(guard.token(), move |state| submit(state, id, request)).await?
+    };
+    drop(lock);
+    let first = match submission {
+        Submission::Pending(pending) => {
+            pending.await.map_err(|error| push_error(state, &error))?.first_log_offset
+        }
+        Submission::Committed(first) => first,
+    };
+    Ok(PushLogsResponse {
+        record_count: i32::try_from(count).unwrap_or(i32::MAX),
+        log_is_sealed: false,
+        first_inserted_record_offset: Some(first.0 as i64),
+    })
+}
+
+fn submit(state: &State, id: StreamId, request: PushLogsRequest) -> RpcResult<Submission> {
+    check_database(&request.database_name)?;
+    check_no_cmek(request.cmek.as_ref())?;
+    let (count, max) = (request.records.len(), state.ingest.max_batch_size().min(i32::MAX as usize));
+    if count == 0 {
+        return Err(invalid_argument("Too few records: a push must contain at least one"));
     }
-
-    fn submit(&self, id: StreamId, request: PushLogsRequest) -> Result<Pushed, Status> {
-        check_database(&request.database_name)?;
-        check_no_key(request.cmek.as_ref())?;
-        if request.records.is_empty() {
-            return Err(refusal::invalid("Too few records: expected 1 or more, found none"));
-        }
-        let most = self.ingest.max_batch_size().min(i32::MAX as usize);
-        if request.records.len() > most {
-            let found = request.records.len();
-            return Err(refusal::invalid(format!("Too many records: expected up to {most}, found {found}")));
-        }
-        let markers = self.markers(id)?;
-        fence::check(id, &markers)?;
-        self.check_uncompacted(id)?;
-        self.purger.in_use(id);
-        let mut options = SubmitOptions::new().fail_if_full();
-        if let Some(condition) = request.condition {
-            let written = request.records.iter().map(|record| record.id.clone());
-            options = options.condition(none_written(condition, written)?);
-        }
-        let mut records = Vec::with_capacity(request.records.len());
-        for (index, record) in request.records.into_iter().enumerate() {
-            let record = record::from_wire(record);
-            let wrong = |why| refusal::invalid(format!("record {index}: {why}; nothing was written"));
-            records.push(record.map_err(wrong)?);
-        }
-        markers.claim(self.ingest.as_ref()).map_err(|error| self.of_push(&error))?;
-        let names_none = request.database_name.is_empty();
-        if names_none && options.chosen_condition().is_none() && repeated::changes_nothing_twice(&records) {
-            return self.submit_unless_repeated(id, &records);
-        }
-        let pending = self.ingest.submit_async(id, &records, &options);
-        pending.map(Pushed::Now).map_err(|error| self.of_push(&error))
+    if count > max {
+        return Err(invalid_argument(format!("Too many records: expected at most {max}, found {count}")));
     }
-
-    /// A push that was refused. If the log acknowledges nothing more, the service ends.
-    pub(super) fn of_push(&self, error: &Error) -> Status {
-        if error.kind() == ErrorKind::Reopen {
-            self.failed.notify_one();
-        }
-        refusal::of_push(error)
+    let markers = admit(state, id)?;
+    let is_legacy = request.database_name.is_empty() && request.condition.is_none();
+    let mut options = SubmitOptions::new().fail_if_full();
+    if let Some(condition) = request.condition {
+        options = options.condition(parse_condition(condition, &request.records)?);
     }
+    let mut records = Vec::with_capacity(count);
+    for (index, record) in request.records.into_iter().enumerate() {
+        records.push(from_wire(record).map_err(|error| invalid_record(index, error))?);
+    }
+    markers.claim(state.ingest.as_ref()).map_err(|error| push_error(state, &error))?;
+    if is_legacy && dedup::is_idempotent(&records) {
+        return dedup::submit(state, id, &records);
+    }
+    let pending = state.ingest.submit_async(id, &records, &options);
+    pending.map(Submission::Pending).map_err(|error| push_error(state, &error))
+}
 
-    /// Refuses more records for a collection that the compactor can't keep up with.
-    pub(super) fn check_uncompacted(&self, id: StreamId) -> Result<(), Status> {
-        let uncompacted = self.ingest.backlog(id, COMPACTION).map_err(|error| refusal::status(&error))?;
-        match self.limits.uncompacted_records {
-            limit if uncompacted >= limit => {
-                // The compactor must learn of the collection even if no push has marked it yet.
-                self.scouted.lock().insert(id);
-                Err(refusal::needs_compaction(uncompacted, limit))
-            }
-            _ => Ok(()),
-        }
+/// Creates a collection that starts with the uncompacted records of another.
+pub(super) fn fork(state: &State, request: &ForkLogsRequest) -> RpcResult<ForkLogsResponse> {
+    let source = parse_collection(&request.source_collection_id)?;
+    let target = parse_collection(&request.target_collection_id)?;
+    check_database(&request.database_name)?;
+    check_no_cmek(request.cmek.as_ref())?;
+    admit(state, source)?;
+    let ingest = state.ingest.as_ref();
+    let compacted = markers::compacted(ingest, source)?;
+    let last = ingest.fork_log(source, target, compacted.next())?;
+    // A fork of an empty source stays unmarked so that it can be retried.
+    if last > LogOffset(0) {
+        Markers::read(ingest, target)?.claim(ingest)?;
+    }
+    Ok(ForkLogsResponse { compaction_offset: compacted.0, enumeration_offset: last.0 })
+}
+
+/// Checks that a collection is neither fenced nor too far ahead of the compactor, and returns its markers.
+fn admit(state: &State, id: StreamId) -> RpcResult<Markers> {
+    let markers = Markers::read(state.ingest.as_ref(), id)?;
+    if let Some(position) = markers.fence() {
+        return Err(status::fenced(id, position).into());
+    }
+    let backlog = state.ingest.backlog(id, COMPACTION_CURSOR)?;
+    let limit = state.config.limits.max_uncompacted_records;
+    if backlog >= limit {
+        // The compactor must learn about the collection even if no push has marked it yet.
+        state.scouted.lock().insert(id);
+        return Err(status::needs_compaction(backlog, limit).into());
+    }
+    state.purger.touch(id);
+    Ok(markers)
+}
+
+/// Converts a write error into a status, and starts a shutdown if the log must be reopened.
+pub(super) fn push_error(state: &State, error: &Error) -> RpcError {
+    state.shut_down_if_fatal(error);
+    status::from_push_error(error).into()
+}
+
+fn check_no_cmek(key: Option<&Cmek>) -> RpcResult<()> {
+    match key {
+        Some(_) => Err(invalid_argument("customer-managed encryption keys (cmek) are not supported")),
+        None => Ok(()),
     }
 }
 
-/// None of the ids that were read or are written now was written since the writer looked.
-fn none_written(
-    condition: PushLogsCondition,
-    written: impl Iterator<Item = String>,
-) -> Result<Condition, Status> {
-    let next = u64::try_from(condition.observed_log_offset).map_err(|_| {
-        let found = condition.observed_log_offset;
-        refusal::invalid(format!("observed_log_offset: expected the next log_offset, found {found}"))
-    })?;
-    let Some(since) = next.checked_sub(1) else {
-        return Err(Status::failed_precondition("observed_log_offset: expected 1 or more, found 0"));
+/// Builds the condition that no ID in the client's read or write set has changed since the observed offset.
+fn parse_condition(condition: PushLogsCondition, records: &[OperationRecord]) -> RpcResult<Condition> {
+    let next = condition.observed_log_offset;
+    let message = || format!("observed_log_offset: expected at least 1, found {next}");
+    let since = match next {
+        ..0 => return Err(invalid_argument(message())),
+        0 => return Err(Status::failed_precondition(message()).into()),
+        _ => LogOffset(next as u64 - 1),
     };
-    let ids: Vec<_> = condition.read_ids.into_iter().chain(written).collect();
+    let mut ids = condition.read_ids;
+    ids.extend(records.iter().map(|record| record.id.clone()));
     if ids.iter().any(String::is_empty) {
-        return Err(refusal::invalid("a condition: expected ids, found an empty one"));
+        return Err(invalid_argument("a conditional push must not contain an empty ID"));
     }
-    Ok(Condition::NoneWritten { ids, since: LogOffset(since) })
+    Ok(Condition::NoneWritten { ids, since })
 }

@@ -1,6 +1,5 @@
-//! Connections, and how many there may be.
+//! Accepts TCP connections, enforcing a connection limit and a handshake timeout.
 
-use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,57 +13,51 @@ use tokio::time::{self, Sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-use crate::status::requests::{Counted, Requests};
+use crate::telemetry::metrics::{GaugeGuard, Metrics};
 
-/// A client has this long to say its first word. From then on it is asked whether it is still there.
-const FIRST_WORD: Duration = Duration::from_secs(10);
-/// After an error, such as too many open files.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Timeout for the first byte on a new connection. HTTP/2 keepalives detect dead peers after that.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay after a failed `accept`, for example when the process is out of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Accepts for as long as there is room. Others wait in the queue of the operating system.
+/// Accepts up to `max_connections` at a time. Additional connections wait in the listen backlog.
 pub(super) fn accept(
     listener: TcpListener,
-    most: usize,
-    requests: Arc<Requests>,
+    max_connections: usize,
+    metrics: Arc<Metrics>,
 ) -> ReceiverStream<io::Result<Connection>> {
-    let room = Arc::new(Semaphore::new(most.clamp(1, Semaphore::MAX_PERMITS)));
-    let (accepted, connections) = mpsc::channel(1);
+    let slots = Arc::new(Semaphore::new(max_connections.clamp(1, Semaphore::MAX_PERMITS)));
+    let (tx, rx) = mpsc::channel(1);
     tokio::spawn(async move {
-        while let Ok(place) = Arc::clone(&room).acquire_owned().await {
+        while let Ok(permit) = Arc::clone(&slots).acquire_owned().await {
             let connection = tokio::select! {
                 connection = listener.accept() => connection,
-                () = accepted.closed() => return,
+                () = tx.closed() => return,
             };
             let Ok((stream, _)) = connection else {
-                time::sleep(PAUSE).await;
+                time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             };
-            // Answers are small and awaited.
+            // Responses are small and latency-sensitive.
             let _ = stream.set_nodelay(true);
-            if accepted
-                .send(Ok(Connection {
-                    stream,
-                    silent: Some(Box::pin(time::sleep(FIRST_WORD))),
-                    _place: place,
-                    _counted: requests.connection(),
-                }))
-                .await
-                .is_err()
-            {
+            let handshake_timer = Some(Box::pin(time::sleep(HANDSHAKE_TIMEOUT)));
+            let connection =
+                Connection { stream, handshake_timer, _permit: permit, _gauge: metrics.track_connection() };
+            if tx.send(Ok(connection)).await.is_err() {
                 return;
             }
         }
     });
-    ReceiverStream::new(connections)
+    ReceiverStream::new(rx)
 }
 
-/// One of the connections there may be.
+/// A connection that counts toward the limit until it is dropped.
 pub(super) struct Connection {
     stream: TcpStream,
-    /// Until something was read.
-    silent: Option<Pin<Box<Sleep>>>,
-    _place: OwnedSemaphorePermit,
-    _counted: Counted,
+    /// Cleared when the first byte arrives.
+    handshake_timer: Option<Pin<Box<Sleep>>>,
+    _permit: OwnedSemaphorePermit,
+    _gauge: GaugeGuard,
 }
 
 impl Connected for Connection {
@@ -78,17 +71,17 @@ impl Connected for Connection {
 impl AsyncRead for Connection {
     fn poll_read(
         mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        if buffer.filled().len() > before {
-            self.silent = None;
+        let before = buf.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
+        if buf.filled().len() > before {
+            self.handshake_timer = None;
         }
-        match &mut self.silent {
-            Some(limit) if read.is_pending() => {
-                limit.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        match &mut self.handshake_timer {
+            Some(timer) if read.is_pending() => {
+                timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
             }
             _ => read,
         }
@@ -96,32 +89,28 @@ impl AsyncRead for Connection {
 }
 
 impl AsyncWrite for Connection {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
         self.stream.is_write_vectored()
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 
@@ -134,15 +123,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_says_nothing_makes_room_for_another() {
+    async fn silent_connection_times_out_and_frees_its_slot() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let mut accepted = accept(listener, 1, Requests::new(None, crate::Output::Text));
+        let mut incoming = accept(listener, 1, Arc::new(Metrics::new()));
         let _silent = TcpStream::connect(address).await.unwrap();
         let _next = TcpStream::connect(address).await.unwrap();
-        let mut first = accepted.next().await.unwrap().unwrap();
+        let mut first = incoming.next().await.unwrap().unwrap();
         assert_eq!(first.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         drop(first);
-        accepted.next().await.unwrap().unwrap();
+        incoming.next().await.unwrap().unwrap();
     }
 }

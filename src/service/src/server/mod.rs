@@ -1,74 +1,59 @@
-//! Listening, serving and ending.
+//! The gRPC server's startup, background tasks and graceful shutdown.
 
 mod connections;
 mod producers;
 
-use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use stratalog::ingest::Ingest;
 use stratalog::{LogOffset, StreamId};
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, watch};
-use tokio::time;
-use tonic::server::NamedService as _;
+use tokio::{task, time};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
+use tracing::{error, info};
 
-use crate::access::Access;
-use crate::advance;
-use crate::chroma::log_service_server::LogServiceServer;
-use crate::commits::Commits;
-use crate::config::{Config, ConfigError};
-use crate::ingest_service::instance::Instance;
+use self::producers::IdleProducers;
+use crate::auth::Authenticator;
+use crate::chroma::log_service_server::{self, LogServiceServer};
+use crate::config::{Config, ConfigError, Tls};
 use crate::ingest_service::{IngestService, snapshot};
-use crate::log_service::Service;
+use crate::log_service::ChromaService;
 use crate::markers::{self, Markers};
-use crate::output::Output;
-use crate::purger::Purger;
-use crate::status::requests::{CountRequests, Requests};
-use crate::status::{self, Status};
-use crate::traces::Traces;
-use crate::v1::ingest_server::IngestServer;
-use stratalog_proto::DESCRIPTORS;
+use crate::state::State;
+use crate::telemetry::metrics::Instrumented;
+use crate::telemetry::traces::TraceExporter;
+use crate::v1::ingest_server::{self, IngestServer};
+use crate::{advance, telemetry};
 
-/// How often space is given back.
-const PURGE_PAUSE: Duration = Duration::from_secs(10);
-/// A connection that is silent for so long is asked whether it is still there.
-const ASK_AFTER: Duration = Duration::from_secs(30);
-/// And has to answer within this time.
-const ANSWER_WITHIN: Duration = Duration::from_secs(20);
-/// The largest piece of a message: large ones come in few.
-const FRAME: u32 = 1 << 20;
-/// Between two looks whether the backend takes records.
-const HEALTH_PAUSE: Duration = Duration::from_secs(5);
-/// How long requests that were taken may still run after the last one was taken.
-const LAST_REQUESTS: Duration = Duration::from_secs(3);
-
-use producers::IdleProducers;
+const PURGE_INTERVAL: Duration = Duration::from_secs(10);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time allowed for in-flight requests to finish once the server stops accepting new ones.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Large HTTP/2 frames reduce the overhead of large batches.
+const MAX_FRAME_BYTES: u32 = 1 << 20;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
-type Stop = Pin<Box<dyn Future<Output = ()> + Send>>;
+type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// A service that listens.
+/// A gRPC server for one log. See the [crate documentation](crate) for an example.
 pub struct Server {
-    ingest: Arc<dyn Ingest>,
-    config: Config,
-    access: Access,
-    instance: Arc<Instance>,
-    purger: Arc<Purger>,
+    state: Arc<State>,
+    authenticator: Authenticator,
     listener: TcpListener,
     address: SocketAddr,
-    status: Option<TcpListener>,
-    traces: Option<Traces>,
-    router: transport::Server,
+    status_listener: Option<TcpListener>,
+    traces: Option<Arc<TraceExporter>>,
+    builder: transport::Server,
 }
 
 impl std::fmt::Debug for Server {
@@ -78,59 +63,59 @@ impl std::fmt::Debug for Server {
 }
 
 impl Server {
-    /// Begins to listen. Connections wait until [`run`](Server::run).
+    /// Binds the configured addresses. Connections are queued until [`run`](Server::run) is called.
     ///
     /// # Errors
-    /// If the address is in use, and if the configuration names files that are not there or not right.
+    /// Fails if an address cannot be bound, a token or TLS file is invalid, or the backend is unavailable.
     pub async fn bind(ingest: Arc<dyn Ingest>, config: Config) -> Result<Server, BoxError> {
-        let access = Access::load(config.token_file.as_deref())?;
-        let router = transport::Server::builder()
-            .http2_keepalive_interval(Some(ASK_AFTER))
-            .http2_keepalive_timeout(Some(ANSWER_WITHIN))
-            .max_frame_size(FRAME)
-            .max_concurrent_streams(config.limits.requests);
-        let router = with_tls(router, &config)?;
-        let keep_deleted = Some(config.purge.deleted_seconds).filter(|seconds| *seconds > 0);
-        let keep = Duration::from_secs(config.purge.compacted_seconds);
-        if config.backend.is_none() {
-            snapshot::remove_old(&config.directory);
+        let authenticator = Authenticator::load(config.token_file.as_deref())?;
+        let mut builder = transport::Server::builder()
+            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+            .max_frame_size(MAX_FRAME_BYTES)
+            .max_concurrent_streams(config.limits.max_concurrent_requests);
+        if let Some(tls) = &config.tls {
+            builder = with_tls(builder, tls)?;
         }
-        let purger = Purger::new(ingest.as_ref(), keep, keep_deleted.map(Duration::from_secs))?;
-        let traces = config.trace_endpoint.as_ref().map(Traces::to).transpose()?;
-        let instance = Arc::new(Instance::new(ingest.as_ref(), &config)?);
-        let listener = bind("listen", config.listen).await?;
+        if config.backend.is_none() {
+            snapshot::remove_orphans(&config.directory);
+        }
+        let traces = config.trace_endpoint.as_ref().map(TraceExporter::new).transpose()?.map(Arc::new);
+        let state = Arc::new(State::new(ingest, config)?);
+        let listener = bind("listen", state.config.listen).await?;
         let address = listener.local_addr()?;
-        let status = match config.status_listen {
+        let status_listener = match state.config.status_listen {
             Some(address) => Some(bind("status_listen", address).await?),
             None => None,
         };
-        let purger = Arc::new(purger);
-        Ok(Server { ingest, config, access, instance, purger, listener, address, status, traces, router })
+        Ok(Server { state, authenticator, listener, address, status_listener, traces, builder })
     }
 
-    /// Where it listens.
+    /// Returns the address of the gRPC listener.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Where the status page is.
+    /// Returns the address of the status page, if it is enabled.
     #[must_use]
     pub fn status_address(&self) -> Option<SocketAddr> {
-        self.status.as_ref()?.local_addr().ok()
+        self.status_listener.as_ref()?.local_addr().ok()
     }
 
-    /// Marks a collection as Chroma's, compacted up to `log_offset`. An empty collection continues after that offset; one
-    /// that is already compacted further keeps its position.
+    /// Marks a collection as owned by Chroma and compacted up to `log_offset`.
+    ///
+    /// An empty collection continues after that offset. One that is compacted further keeps its position.
     ///
     /// # Errors
-    /// If the collection holds records and is not compacted up to `log_offset` (see [`advance`]), and the backend's errors.
+    /// Fails if the collection has records and is not compacted up to `log_offset`; use [`advance`] in that
+    /// case. Backend errors are also returned.
     pub fn continue_collection(&self, id: StreamId, log_offset: LogOffset) -> Result<(), BoxError> {
-        let ingest = self.ingest.as_ref();
+        let ingest = self.state.ingest.as_ref();
         if log_offset > markers::compacted(ingest, id)? {
             if !ingest.log_offsets(id)?.is_empty() {
                 let instructions = advance::instructions(id, log_offset);
-                return Err(format!("it holds records before that position; {instructions}").into());
+                return Err(format!("the collection has records before that position; {instructions}").into());
             }
             ingest.continue_log(id, log_offset.next())?;
         }
@@ -139,206 +124,150 @@ impl Server {
         Ok(())
     }
 
-    /// Serves until `stop` is ready. Then it says that it ends, takes requests for a moment longer, answers those that it
-    /// has taken, and closes the backend.
+    /// Serves requests until `signal` completes, then shuts down gracefully.
+    ///
+    /// On shutdown, the server reports itself as not serving, keeps accepting requests for
+    /// [`Config::drain_ms`], waits for in-flight requests, and closes the backend.
     ///
     /// # Errors
-    /// If it can't serve, if the backend stopped after a failure, and if it can't be closed cleanly.
-    pub async fn run(self, stop: impl Future<Output = ()> + Send + 'static) -> Result<(), BoxError> {
-        self.serve(Box::pin(stop)).await
+    /// Fails if the transport fails, the log stops accepting writes, or the log cannot be closed cleanly.
+    pub async fn run(self, signal: impl Future<Output = ()> + Send + 'static) -> Result<(), BoxError> {
+        self.serve_boxed(Box::pin(signal)).await
     }
 
-    /// Compiled once, whatever `stop` is. Boxed, so that this is so for the future too.
-    fn serve(self, stop: Stop) -> Pin<Box<dyn Future<Output = Result<(), BoxError>> + Send>> {
-        Box::pin(self.serve_until(stop))
+    /// Erases both future types, so that the server is compiled once instead of in every calling crate.
+    fn serve_boxed(self, signal: BoxFuture<()>) -> BoxFuture<Result<(), BoxError>> {
+        Box::pin(self.serve(signal))
     }
 
-    async fn serve_until(self, stop: Stop) -> Result<(), BoxError> {
-        let limit = usize::try_from(self.config.limits.message_bytes).unwrap_or(usize::MAX);
-        let failed = Arc::new(Notify::new());
-        let (end, ended) = watch::channel(false);
-        let commits = Commits::of(self.ingest.as_ref())?;
-        let requests = Requests::new(self.traces, self.config.output);
-        if let Some(listener) = self.status {
-            let status = Status::new(Arc::clone(&self.ingest), Arc::clone(&requests));
-            tokio::spawn(status::serve(listener, status, ended.clone()));
-        }
-        let own = IngestService::new(
-            Arc::clone(&self.ingest),
-            &self.config,
-            Arc::clone(&self.instance),
-            commits,
-            Arc::clone(&failed),
-            Arc::clone(&requests),
-            Arc::clone(&self.purger),
-            ended,
-        );
-        let (ingest, purger) = (Arc::clone(&self.ingest), Arc::clone(&self.purger));
-        let service = Service::new(
-            ingest,
-            self.config.limits.clone(),
-            purger,
-            Arc::clone(&failed),
-            Arc::clone(&own.push_locks),
-            self.config.output,
-        );
-        let service = LogServiceServer::new(service)
-            .max_decoding_message_size(limit)
-            .max_encoding_message_size(usize::MAX);
-        let own =
-            IngestServer::new(own).max_decoding_message_size(limit).max_encoding_message_size(usize::MAX);
-        let (health, health_service) = tonic_health::server::health_reporter();
-        health.set_serving::<LogServiceServer<Service>>().await;
-        health.set_serving::<IngestServer<IngestService>>().await;
-        let watching = (!self.ingest.answers_at_once()).then(|| {
-            tokio::spawn(watch_backend(
-                Arc::clone(&self.ingest),
-                health.clone(),
-                Arc::clone(&requests),
-                self.config.output,
-            ))
-        });
+    async fn serve(self, signal: BoxFuture<()>) -> Result<(), BoxError> {
+        let Server { state, authenticator, traces, .. } = self;
+        // The spawned tasks must also stop if this future is dropped.
+        let _shutdown_guard = state.shutdown.clone().drop_guard();
+        let limit = usize::try_from(state.config.limits.max_message_bytes).unwrap_or(usize::MAX);
+        let chroma = LogServiceServer::new(ChromaService(state.clone())).max_decoding_message_size(limit);
+        let ingest = IngestServer::new(IngestService::new(state.clone())).max_decoding_message_size(limit);
         let reflection = tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(DESCRIPTORS)
+            .register_encoded_file_descriptor_set(stratalog_proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .build_v1()?;
-        let (access, instance) = (self.access, self.instance);
-        let check = move |request| instance.admit(access.check(request)?);
-        // Whether the service is well may be asked without a token.
+        let (health, health_service) = tonic_health::server::health_reporter();
+        set_health(&health, true).await;
+        let interceptor = {
+            let state = state.clone();
+            move |request| state.instance.admit(authenticator.check(request)?)
+        };
+        let instrument = {
+            let (metrics, traces) = (state.metrics.clone(), traces.clone());
+            move |inner| Instrumented { inner, metrics: metrics.clone(), traces: traces.clone() }
+        };
         let router = self
-            .router
-            .layer(CountRequests(Arc::clone(&requests)))
-            .add_service(InterceptedService::new(service, check.clone()))
-            .add_service(InterceptedService::new(own, check.clone()))
-            .add_service(InterceptedService::new(reflection, check))
+            .builder
+            .layer(tower_layer::layer_fn(instrument))
+            .add_service(InterceptedService::new(chroma, interceptor.clone()))
+            .add_service(InterceptedService::new(ingest, interceptor.clone()))
+            .add_service(InterceptedService::new(reflection, interceptor))
+            // Health checks do not require a token.
             .add_service(health_service);
 
-        let mut ended = end.subscribe();
-        let connections =
-            connections::accept(self.listener, self.config.limits.connections, Arc::clone(&requests));
-        let serving = tokio::spawn(router.serve_with_incoming_shutdown(connections, async move {
-            let _ = ended.wait_for(|ended| *ended).await;
-        }));
-        let purging =
-            tokio::spawn(purge(Arc::clone(&self.ingest), Arc::clone(&self.purger), self.config.output));
-
-        let has_failed = tokio::select! {
-            () = stop => false,
-            () = failed.notified() => true,
+        let incoming =
+            connections::accept(self.listener, state.config.limits.max_connections, state.metrics.clone());
+        let shutdown = state.shutdown.clone().cancelled_owned();
+        let grpc_task = tokio::spawn(router.serve_with_incoming_shutdown(incoming, shutdown));
+        let purge_task = tokio::spawn(purge_periodically(state.clone()));
+        if let Some(listener) = self.status_listener {
+            tokio::spawn(telemetry::serve(listener, state.clone()));
+        }
+        let is_local = state.ingest.answers_at_once();
+        let log_failed = tokio::select! {
+            () = signal => false,
+            () = state.log_failed.notified() => true,
+            never = monitor_backend(&state, &health), if !is_local => match never {},
         };
-        if let Some(watching) = watching {
-            watching.abort();
+
+        set_health(&health, false).await;
+        time::sleep(Duration::from_millis(state.config.drain_ms)).await;
+        state.shutdown.cancel();
+        // Abandoning slow connections is safe, because every acknowledged write is already in the log.
+        let grpc_result = time::timeout(SHUTDOWN_TIMEOUT, grpc_task).await.unwrap_or(Ok(Ok(())));
+        purge_task.abort();
+        // A remote backend may be unreachable, and no client is waiting for its pending writes anymore.
+        let close_timeout = if is_local { Duration::MAX } else { SHUTDOWN_TIMEOUT };
+        let close_task = task::spawn_blocking(move || state.ingest.close());
+        let close_result = time::timeout(close_timeout, close_task).await.unwrap_or(Ok(Ok(())))?;
+        if let Some(traces) = traces {
+            task::spawn_blocking(move || traces.shutdown()).await?;
         }
-        say_health(&health, false).await;
-        time::sleep(Duration::from_millis(self.config.drain_ms)).await;
-        let _ = end.send(true);
-        let served = time::timeout(LAST_REQUESTS, serving).await;
-        purging.abort();
-        let (is_here, ingest) = (self.ingest.answers_at_once(), self.ingest);
-        let closing = tokio::task::spawn_blocking(move || ingest.close());
-        // A backend elsewhere may be out of reach. What it has not acknowledged by then, nobody waits for any more.
-        let longest = if is_here { Duration::MAX } else { LAST_REQUESTS };
-        let closed = time::timeout(longest, closing).await.unwrap_or(Ok(Ok(())))?;
-        if requests.traces.is_some() {
-            tokio::task::spawn_blocking(move || requests.traces.as_ref().map(Traces::end)).await?;
+        if log_failed {
+            let cause = close_result.err().map(|error| format!(": {error}")).unwrap_or_default();
+            return Err(format!("the log failed; restart the service to recover{cause}").into());
         }
-        if has_failed {
-            let why = closed.map_or_else(|error| format!(": {error}"), |()| String::new());
-            return Err(format!("the log failed; start again, it recovers{why}").into());
-        }
-        closed?;
-        match served {
-            // Some connection did not end in time; all that was acknowledged is in the log.
-            Err(_late) => Ok(()),
-            Ok(served) => Ok(served??),
-        }
+        close_result?;
+        Ok(grpc_result??)
     }
 }
 
-/// Says in the service's health whether the backend takes records, for one that may be out of reach.
-async fn watch_backend(
-    ingest: Arc<dyn Ingest>,
-    health: HealthReporter,
-    requests: Arc<Requests>,
-    output: Output,
-) {
-    let mut was_ready = true;
+/// Keeps the gRPC health status in sync with the availability of a remote backend.
+async fn monitor_backend(state: &Arc<State>, health: &HealthReporter) -> std::convert::Infallible {
     loop {
-        time::sleep(HEALTH_PAUSE).await;
-        let asked = Arc::clone(&ingest);
-        // It has a deadline of its own, which is longer than a failover takes: until then, requests wait.
-        let found = match tokio::task::spawn_blocking(move || asked.check_ready()).await {
-            Ok(found) => found.map_err(|error| error.to_string()),
-            Err(defect) => Err(defect.to_string()),
-        };
-        requests.is_ready.store(found.is_ok(), Ordering::Relaxed);
-        if was_ready != found.is_ok() {
-            was_ready = found.is_ok();
-            say_health(&health, was_ready).await;
-            match found {
-                Ok(()) => output.info("the backend takes records again"),
-                Err(why) => output.error(&format!("the backend takes no records: {why}")),
+        time::sleep(HEALTH_CHECK_INTERVAL).await;
+        // The check's timeout outlasts a failover, during which requests wait instead of failing.
+        let result = state.blocking(|state| Ok(state.ingest.check_ready()?)).await;
+        let is_ready = result.is_ok();
+        if state.backend_ready.swap(is_ready, Ordering::Relaxed) != is_ready {
+            set_health(health, is_ready).await;
+            match result {
+                Ok(()) => info!("the backend is accepting writes again"),
+                Err(error) => error!("the backend is not accepting writes: {error}"),
             }
         }
     }
 }
 
-async fn say_health(health: &HealthReporter, is_well: bool) {
-    let status = if is_well { ServingStatus::Serving } else { ServingStatus::NotServing };
-    let services = [LogServiceServer::<Service>::NAME, IngestServer::<IngestService>::NAME, ""];
-    for service in services {
+async fn set_health(health: &HealthReporter, is_serving: bool) {
+    let status = if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
+    for service in [log_service_server::SERVICE_NAME, ingest_server::SERVICE_NAME, ""] {
         health.set_service_status(service, status).await;
     }
 }
 
 async fn bind(key: &str, address: SocketAddr) -> Result<TcpListener, ConfigError> {
-    TcpListener::bind(address).await.map_err(|error| {
-        ConfigError(format!("{key}: expected an address that is free, found {address}: {error}"))
-    })
+    let result = TcpListener::bind(address).await;
+    result.map_err(|error| ConfigError(format!("{key}: failed to bind {address}: {error}")))
 }
 
-async fn purge(ingest: Arc<dyn Ingest>, purger: Arc<Purger>, output: Output) {
+async fn purge_periodically(state: Arc<State>) {
     let producers = Arc::new(Mutex::new(IdleProducers::default()));
     loop {
-        time::sleep(PURGE_PAUSE).await;
-        let (ingest, purger, producers) = (Arc::clone(&ingest), Arc::clone(&purger), Arc::clone(&producers));
-        let work = move || {
-            let mut failed = purger.run(ingest.as_ref());
-            failed.extend(producers.lock().forget(ingest.as_ref()).err());
-            failed
-        };
-        let failed = tokio::task::spawn_blocking(work).await;
-        for error in failed.unwrap_or_default() {
-            output.error(&format!("purge: {error}; it is tried again"));
+        time::sleep(PURGE_INTERVAL).await;
+        let (state, producers) = (state.clone(), producers.clone());
+        let task = task::spawn_blocking(move || {
+            let mut errors = state.purger.run(state.ingest.as_ref());
+            errors.extend(producers.lock().expire(state.ingest.as_ref(), Instant::now()).err());
+            errors
+        });
+        for error in task.await.unwrap_or_default() {
+            error!("background purge failed and will be retried: {error}");
         }
     }
 }
 
 #[cfg(feature = "tls")]
-fn with_tls(server: transport::Server, config: &Config) -> Result<transport::Server, BoxError> {
+fn with_tls(builder: transport::Server, files: &Tls) -> Result<transport::Server, ConfigError> {
     use tonic::transport::{Certificate, Identity, ServerTlsConfig};
-    let Some(files) = &config.tls else { return Ok(server) };
-    let read = |what: &str, file: &std::path::Path| {
-        // The path is not quoted because it may be the key itself, given by mistake.
-        std::fs::read(file)
-            .map_err(|error| ConfigError(format!("failed to read the file in tls.{what}: {error}")))
+    // The error omits the path because it may be the private key itself, given by mistake.
+    let read = |key, path| {
+        std::fs::read(path).map_err(|error| ConfigError(format!("failed to read tls.{key}: {error}")))
     };
     let identity = Identity::from_pem(read("certificate", &files.certificate)?, read("key", &files.key)?);
-    let mut tls = ServerTlsConfig::new().identity(identity).timeout(ANSWER_WITHIN);
-    if let Some(roots) = &files.client_roots {
-        tls = tls.client_ca_root(Certificate::from_pem(read("client_roots", roots)?));
+    let mut tls = ServerTlsConfig::new().identity(identity).timeout(KEEPALIVE_TIMEOUT);
+    if let Some(path) = &files.client_ca {
+        tls = tls.client_ca_root(Certificate::from_pem(read("client_ca", path)?));
     }
-    let refused =
-        |error| ConfigError(format!("tls: expected a certificate and its key in PEM form: {error}"));
-    Ok(server.tls_config(tls).map_err(refused)?)
+    builder.tls_config(tls).map_err(|error| ConfigError(format!("tls: invalid certificate or key: {error}")))
 }
 
 #[cfg(not(feature = "tls"))]
-fn with_tls(server: transport::Server, config: &Config) -> Result<transport::Server, BoxError> {
-    match &config.tls {
-        None => Ok(server),
-        Some(_) => {
-            Err(ConfigError("tls: this program was built without it (feature `tls`)".to_owned()).into())
-        }
-    }
+fn with_tls(_: transport::Server, _: &Tls) -> Result<transport::Server, ConfigError> {
+    Err(ConfigError("tls: stratalogd was built without the `tls` feature".to_owned()))
 }

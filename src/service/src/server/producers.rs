@@ -1,6 +1,6 @@
-//! Producers of clients that are gone.
+//! Expires the deduplication state of idle producers.
 //!
-//! Each client numbers its batches under ids of its own. The log remembers the last batch of each, and only so many.
+//! Every client generates new producer IDs, and the log can track only a limited number of them.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -8,28 +8,26 @@ use std::time::{Duration, Instant};
 use stratalog::SeqId;
 use stratalog::ingest::{self, Ingest};
 
-/// One that has submitted nothing for so long will not repeat its last batch.
-const IDLE: Duration = Duration::from_secs(24 * 3600);
-/// How often it is noted where the log is.
-const NOTED: Duration = Duration::from_secs(3600);
+/// A producer that has been idle for this long is assumed never to retry its last batch.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// The interval between samples of the newest SeqId, which are used to map times to SeqIds.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
 pub(super) struct IdleProducers {
-    /// Where the log was, oldest first.
-    noted: VecDeque<(Instant, SeqId)>,
+    /// Samples of the newest SeqId, oldest first.
+    samples: VecDeque<(Instant, SeqId)>,
 }
 
 impl IdleProducers {
-    /// Forgets those that are due.
-    pub(super) fn forget(&mut self, ingest: &dyn Ingest) -> ingest::Result<()> {
-        self.forget_at(ingest, Instant::now())
-    }
-
-    fn forget_at(&mut self, ingest: &dyn Ingest, now: Instant) -> ingest::Result<()> {
-        if self.noted.back().is_none_or(|(then, _)| now.duration_since(*then) >= NOTED) {
-            self.noted.push_back((now, ingest.status()?.newest_seq_id));
+    /// Removes the producers whose last batch is older than [`IDLE_TIMEOUT`].
+    pub(super) fn expire(&mut self, ingest: &dyn Ingest, now: Instant) -> ingest::Result<()> {
+        if self.samples.back().is_none_or(|(time, _)| now.duration_since(*time) >= SAMPLE_INTERVAL) {
+            self.samples.push_back((now, ingest.status()?.newest_seq_id));
         }
-        while let Some((_, upto)) = self.noted.pop_front_if(|(then, _)| now.duration_since(*then) >= IDLE) {
+        while let Some((_, upto)) =
+            self.samples.pop_front_if(|(time, _)| now.duration_since(*time) >= IDLE_TIMEOUT)
+        {
             ingest.forget_producers(upto)?;
         }
         Ok(())
@@ -45,20 +43,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_producer_is_forgotten_a_day_after_its_last_batch() {
+    fn producer_expires_after_idle_timeout() {
         let ingest = LocalIngest::ephemeral().unwrap();
         let submit = |producer| {
             let options = SubmitOptions::new().producer(ProducerId::from_u128(producer), 1);
             ingest.submit_with(StreamId::from_u128(1), &[OperationRecord::delete("a")], &options).unwrap();
         };
-        let known = || ingest.log().stats().producers;
+        let producer_count = || ingest.log().stats().producers;
         let (mut idle, start) = (IdleProducers::default(), Instant::now());
         submit(1);
-        idle.forget_at(&ingest, start).unwrap();
+        idle.expire(&ingest, start).unwrap();
         submit(2);
-        idle.forget_at(&ingest, start + IDLE - Duration::from_secs(1)).unwrap();
-        assert_eq!(known(), 2);
-        idle.forget_at(&ingest, start + IDLE).unwrap();
-        assert_eq!(known(), 1);
+        idle.expire(&ingest, start + IDLE_TIMEOUT - Duration::from_secs(1)).unwrap();
+        assert_eq!(producer_count(), 2);
+        idle.expire(&ingest, start + IDLE_TIMEOUT).unwrap();
+        assert_eq!(producer_count(), 1);
     }
 }

@@ -32,9 +32,13 @@ fn only_requests_with_the_token_pass() {
             }
             request
         };
-        refused(service.client.scout_logs(scout(None)).await, Code::Unauthenticated, "found none");
+        refused(service.client.scout_logs(scout(None)).await, Code::Unauthenticated, "missing bearer token");
         for wrong in ["open sesame", "Bearer open sesamo", "Bearer open", "Bearer "] {
-            refused(service.client.scout_logs(scout(Some(wrong))).await, Code::Unauthenticated, "another");
+            refused(
+                service.client.scout_logs(scout(Some(wrong))).await,
+                Code::Unauthenticated,
+                "invalid bearer token",
+            );
         }
         service.client.scout_logs(scout(Some("Bearer open sesame"))).await.unwrap();
         let channel = tonic::transport::Endpoint::from_shared(format!("http://{}", service.address)).unwrap();
@@ -55,7 +59,7 @@ fn a_token_that_no_request_can_bear_is_refused_at_the_start() {
             config.token_file = Some(file.path().to_owned());
             config.listen.set_port(0);
             let refused = Server::bind(TestLog::new().open(), config).await.unwrap_err();
-            assert!(refused.to_string().contains(&format!("expected {expected}")), "{refused}");
+            assert!(refused.to_string().contains(&format!("must contain {expected}")), "{refused}");
         }
     });
 }
@@ -100,7 +104,7 @@ fn a_subscription_whose_token_is_refused_waits_until_it_is_taken_again() {
             move || client.subscription(&subscription).unwrap().unwrap().last_error.unwrap_or_default()
         };
         spawn_blocking(move || {
-            while !status().contains("found another") {
+            while !status().contains("invalid bearer token") {
                 std::thread::yield_now()
             }
         })

@@ -94,7 +94,7 @@ impl TestLog {
     /// The arguments that make `stratalogd` serve this log.
     pub(crate) fn arguments(&self) -> Vec<String> {
         match self.url() {
-            Some(url) => vec!["--backend".into(), url, "--one-node-is-enough".into()],
+            Some(url) => vec!["--backend".into(), url, "--allow-single-node".into()],
             None => vec!["--dir".into(), self.directory().display().to_string()],
         }
     }

@@ -101,7 +101,7 @@ fn a_deleted_collection_is_not_named_until_it_is_written_to() {
 #[test]
 fn a_deleted_collection_is_dropped_when_that_is_said_again_and_not_if_it_is_in_use() {
     run(async {
-        let mut service = Running::with(|config| config.purge.deleted_seconds = 1).await;
+        let mut service = Running::with(|config| config.retention.deleted_seconds = 1).await;
         let (id, used) = (new_id(), new_id());
         for id in [&id, &used] {
             service.push(id, 5).await.unwrap();
@@ -124,7 +124,7 @@ fn a_deleted_collection_is_dropped_when_that_is_said_again_and_not_if_it_is_in_u
 #[test]
 fn records_stay_where_the_configuration_says_so() {
     run(async {
-        let mut service = Running::with(|config| config.purge.deleted_seconds = 0).await;
+        let mut service = Running::with(|config| config.retention.deleted_seconds = 0).await;
         let (deleted, compacted) = (new_id(), new_id());
         for id in [&deleted, &compacted] {
             service.push(id, 10).await.unwrap();
@@ -148,7 +148,7 @@ fn records_stay_where_the_configuration_says_so() {
 #[test]
 fn what_was_compacted_is_purged_without_a_request() {
     run(async {
-        let mut service = Running::with(|config| config.purge.compacted_seconds = 0).await;
+        let mut service = Running::with(|config| config.retention.compacted_seconds = 0).await;
         let id = new_id();
         service.push(&id, 10).await.unwrap();
         service.update(&id, 6).await.unwrap();
@@ -165,7 +165,7 @@ fn what_was_compacted_is_purged_without_a_request() {
 #[test]
 fn a_collection_too_far_ahead_of_the_compactor_takes_no_more() {
     run(async {
-        let mut service = Running::with(|config| config.limits.uncompacted_records = 10).await;
+        let mut service = Running::with(|config| config.limits.max_uncompacted_records = 10).await;
         let id = new_id();
         service.push(&id, 10).await.unwrap();
         let full = service.push(&id, 1).await.unwrap_err();
@@ -180,7 +180,7 @@ fn a_collection_too_far_ahead_of_the_compactor_takes_no_more() {
 #[test]
 fn what_was_compacted_long_enough_ago_is_purged_and_a_pull_says_so() {
     run(async {
-        let mut service = Running::with(|config| config.purge.compacted_seconds = 0).await;
+        let mut service = Running::with(|config| config.retention.compacted_seconds = 0).await;
         let id = new_id();
         service.push(&id, 10).await.unwrap();
         service.client.garbage_collect_phase2(collect(&id)).await.unwrap();

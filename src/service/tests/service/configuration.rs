@@ -19,11 +19,15 @@ fn written(text: &str) -> tempfile::NamedTempFile {
 
 #[test]
 fn file_then_environment_then_flags() {
-    let file = written("listen = \"127.0.0.1:1\"\ndrain_ms = 7\n[limits]\nrequests = 5\nconnections = 6\n");
+    let file = written(
+        "listen = \"127.0.0.1:1\"\ndrain_ms = 7\n[limits]\nmax_concurrent_requests = 5\nmax_connections = 6\n",
+    );
     let arguments = ["--print-config", "--listen", "127.0.0.1:2", "--config", file.path().to_str().unwrap()];
-    let printed = stratalogd(&arguments, &[("STRATALOG_LIMITS__REQUESTS", "9")]);
+    let printed = stratalogd(&arguments, &[("STRATALOG_LIMITS__MAX_CONCURRENT_REQUESTS", "9")]);
     let printed = String::from_utf8(printed.stdout).unwrap();
-    for said in ["listen = \"127.0.0.1:2\"", "drain_ms = 7", "requests = 9", "connections = 6"] {
+    for said in
+        ["listen = \"127.0.0.1:2\"", "drain_ms = 7", "max_concurrent_requests = 9", "max_connections = 6"]
+    {
         assert!(printed.contains(said), "expected {said}, found {printed}");
     }
     // Kubernetes sets these for a service of that name.
@@ -39,13 +43,13 @@ fn file_then_environment_then_flags() {
 fn a_wrong_key_or_value_is_named_with_what_is_right() {
     let wrong = [
         ("listen_on = 1", "did you mean \"listen\"?"),
-        ("[limits]\nmessage_byte = 1", "did you mean \"message_bytes\"?"),
+        ("[limits]\nmax_message_byte = 1", "did you mean \"max_message_bytes\"?"),
         ("listen = \"here\"", "listen"),
         ("status_listen = \"127.0.0.1\"", "expected an IP address and a port"),
-        ("directory = \"\"", "directory: expected a path"),
+        ("directory = \"\"", "directory must not be empty"),
         ("durability = \"maybe\"", "sync"),
-        ("[limits]\nrequests = -1", "requests"),
-        ("[limits]\nmessage_bytes = 0", "expected 65536 to"),
+        ("[limits]\nmax_concurrent_requests = -1", "requests"),
+        ("[limits]\nmax_message_bytes = 0", "expected 65536 to"),
         ("[tls]\nkey = \"a\"", "certificate"),
     ];
     for (text, said) in wrong {
@@ -76,7 +80,7 @@ fn positions_of_another_log_are_read_before_anything_is_served() {
             .unwrap()
     };
     for wrong in ["a 1", "c0110000-0000-4000-8000-000000000001", "c0110000-0000-4000-8000-000000000001 -1"] {
-        assert!(start(wrong).contains("line 1: expected a collection id"), "{wrong}");
+        assert!(start(wrong).contains("line 1 must have a collection ID"), "{wrong}");
     }
     assert!(start("c0110000-0000-4000-8000-000000000001 5000\n").contains("listen"));
 }
@@ -105,7 +109,7 @@ fn the_defaults_are_those_of_the_page() {
 
 #[test]
 fn errors_have_the_form_that_was_asked_for() {
-    let told = [("STRATALOG_OUTPUT", "json"), ("STRATALOG_BACKEND", "postgres://log@here/log")];
+    let told = [("STRATALOG_LOG_FORMAT", "json"), ("STRATALOG_BACKEND", "postgres://log@here/log")];
     let said = stratalogd(&["--dir", "log"], &told).stderr;
     let said: serde_json::Value = serde_json::from_slice(&said).unwrap();
     assert!(said["message"].as_str().unwrap().contains("--dir") && said["level"] == "error", "{said}");

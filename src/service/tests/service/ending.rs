@@ -95,9 +95,9 @@ fn after_a_sync_that_failed_nobody_is_told_to_try_again_and_the_service_ends() {
         let (mut service, id) = (Running::over(ingest, |_| ()).await, new_id());
         service.push(&id, 1).await.unwrap();
         (1..100).for_each(|sync| storage.fail_sync(sync));
-        refused(service.push(&id, 1).await, Code::Internal, "not known");
+        refused(service.push(&id, 1).await, Code::Internal, "is unknown");
         while service.push(&id, 1).await.is_err_and(|status| status.code() == Code::Internal) {}
-        assert!(service.failed().await.contains("start again"));
+        assert!(service.failed().await.contains("restart the service"));
     });
 }
 

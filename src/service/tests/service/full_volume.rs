@@ -31,7 +31,7 @@ fn killed_and_filled(disk: &SimulatedStorage) -> SimulatedStorage {
 
 async fn serve(disk: &SimulatedStorage) -> Running {
     let ingest = IngestOptions::new().open_storage(Arc::new(disk.clone())).unwrap();
-    Running::over(ingest, |config| config.purge.compacted_seconds = 0).await
+    Running::over(ingest, |config| config.retention.compacted_seconds = 0).await
 }
 
 #[test]

@@ -146,7 +146,7 @@ fn batches_under_numbers_of_the_caller_are_written_once_and_never_called_unwritt
 #[test]
 fn a_request_that_is_too_large_ends_the_stream_with_a_reason_after_those_before_it() {
     run(async {
-        let service = Running::with(|config| config.limits.message_bytes = 1 << 16).await;
+        let service = Running::with(|config| config.limits.max_message_bytes = 1 << 16).await;
         let mut client = IngestClient::connect(format!("http://{}", service.address)).await.unwrap();
         let mut record = Vec::new();
         OperationRecord::delete("a").encode_into(&mut record).unwrap();

@@ -54,7 +54,7 @@ fn a_push_that_changes_an_id_twice_is_written_each_time() {
 #[test]
 fn a_window_is_cut_short_at_the_end_of_the_log_only() {
     run(async {
-        let mut service = Running::with(|config| config.limits.message_bytes = 1 << 16).await;
+        let mut service = Running::with(|config| config.limits.max_message_bytes = 1 << 16).await;
         let id = new_id();
         for _ in 0..4 {
             service.push(&id, 500).await.unwrap();
@@ -66,7 +66,7 @@ fn a_window_is_cut_short_at_the_end_of_the_log_only() {
             end_timestamp: i64::MAX,
             database_name: String::new(),
         };
-        refused(service.client.pull_logs(pull(1, 2_000)).await, Code::ResourceExhausted, "ask for");
+        refused(service.client.pull_logs(pull(1, 2_000)).await, Code::ResourceExhausted, "reduce batch_size");
         let last = service.client.pull_logs(pull(1_901, 2_000)).await.unwrap().into_inner();
         assert_eq!(last.records.len(), 100);
         let malformed = stratalog::Batch::one(b"no record");

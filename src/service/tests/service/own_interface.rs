@@ -68,7 +68,7 @@ fn records_with_fields_come_back_as_they_were_submitted() {
         let operations: Vec<_> = found.into_iter().map(|one| one.operation.unwrap()).collect();
         assert_eq!(operations, (0..3).map(record).collect::<Vec<_>>());
         let both = SubmitRequest { records: vec![bytes::Bytes::from_static(b"x")], ..fields(&id, 0..1) };
-        refused(client.submit(both).await, Code::InvalidArgument, "one of three forms");
+        refused(client.submit(both).await, Code::InvalidArgument, "mutually exclusive");
         service.end().await;
     });
 }

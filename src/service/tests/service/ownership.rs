@@ -6,16 +6,16 @@ use stratalog::ingest::{self, Ingest};
 use stratalog::{LogOffset, StreamId};
 use stratalog_service::chroma::garbage_collect_phase2_request::LogToCollect;
 use stratalog_service::chroma::*;
-use stratalog_service::moving::{self, Place};
+use stratalog_service::migrate::{self, Store};
 use stratalog_service::v1::{self, ingest_client::IngestClient};
-use stratalog_service::{COMPACTION, Config, Server};
+use stratalog_service::{COMPACTION_CURSOR, Config, Server};
 
 use crate::backend::TestLog;
 use crate::forks::fork;
 use crate::running::{Running, new_id, record, run};
 
 fn purge_promptly(config: &mut Config) {
-    (config.purge.compacted_seconds, config.purge.deleted_seconds) = (0, 1);
+    (config.retention.compacted_seconds, config.retention.deleted_seconds) = (0, 1);
 }
 
 /// Writes five records through the library, and optionally a `compaction` cursor.
@@ -23,7 +23,7 @@ fn write(log: &dyn Ingest, id: &str, compacted: Option<usize>) {
     let id = StreamId::named(id);
     let seq_ids = log.submit_embeddings(id, &vec![ingest::OperationRecord::delete("a"); 5]).unwrap();
     if let Some(offset) = compacted {
-        log.advance_cursor(id, COMPACTION, seq_ids[offset - 1]).unwrap();
+        log.advance_cursor(id, COMPACTION_CURSOR, seq_ids[offset - 1]).unwrap();
     }
 }
 
@@ -78,8 +78,8 @@ fn other_collections_survive_the_compactor_after_a_move() {
         assert_eq!(listed(&mut service).await, ids[..2]);
         service.end().await;
 
-        let [from, to] = [&source, &target].map(|log| Place::open(&log.arguments()[1], true).unwrap());
-        moving::run(&from, &to, &[], false, |_, _| ()).unwrap();
+        let [from, to] = [&source, &target].map(|log| Store::open(&log.arguments()[1], true).unwrap());
+        migrate::run(&from, &to, &[], false, |_, _| ()).unwrap();
         drop((from, to));
         let mut service = Running::on(&target, purge_promptly).await;
         assert_eq!(listed(&mut service).await, ids[..2]);

@@ -57,14 +57,14 @@ fn a_pull_beyond_what_is_there_is_refused() {
 #[test]
 fn a_message_over_the_limit_is_refused_and_one_that_would_be_is_not_sent() {
     run(async {
-        let mut service = Running::with(|config| config.limits.message_bytes = 100_000).await;
+        let mut service = Running::with(|config| config.limits.max_message_bytes = 100_000).await;
         let id = new_id();
         for _ in 0..3 {
             service.push(&id, 1_000).await.unwrap();
         }
         let too_large = service.push(&id, 10_000).await;
         refused(too_large, Code::OutOfRange, "100000");
-        refused(service.pull(&id, 1, 3_000).await, Code::ResourceExhausted, "ask for");
+        refused(service.pull(&id, 1, 3_000).await, Code::ResourceExhausted, "reduce batch_size");
         assert_eq!(service.pull(&id, 1, 500).await.unwrap().len(), 500);
         service.end().await;
     });
@@ -75,7 +75,7 @@ fn what_needs_another_storage_is_refused_as_chromas_own_logs_do() {
     run(async {
         let (mut service, collection_id) = (Running::with(|_| ()).await, new_id());
         let seal = SealLogRequest { collection_id: collection_id.clone() };
-        refused(service.client.seal_log(seal).await, Code::FailedPrecondition, "never sealed");
+        refused(service.client.seal_log(seal).await, Code::FailedPrecondition, "sealing");
         let migrate = MigrateLogRequest { collection_id: collection_id.clone() };
         refused(service.client.migrate_log(migrate).await, Code::FailedPrecondition, "migration");
         let fragments = ScoutLogFragmentsRequest { collection_id, ..Default::default() };

@@ -82,13 +82,13 @@ fn malformed_and_misplaced_addresses_are_refused_without_being_shown() {
     let log = directory.path().to_str().unwrap();
     for address in MALFORMED {
         for arguments in [
-            &["move", "--from", log, "--to", address][..],
-            &["move", "--from", address, "--to", log],
+            &["migrate", "--from", log, "--to", address][..],
+            &["migrate", "--from", address, "--to", log],
             &["--backend", address],
             &["--print-config", "--dir", address],
             &["--config", address],
             &["--listen", address],
-            &["move", address],
+            &["migrate", address],
             &[address],
         ] {
             assert!(!run(arguments, &[], "").0, "{arguments:?}");
@@ -119,7 +119,7 @@ fn incomplete_or_unsupported_tls_settings_are_refused() {
     let certificate =
         ("STRATALOG_TLS__CERTIFICATE", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/server.pem"));
     let key = ("STRATALOG_TLS__KEY", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/server.key"));
-    let empty_roots = ("STRATALOG_TLS__CLIENT_ROOTS", "config");
+    let empty_roots = ("STRATALOG_TLS__CLIENT_CA", "config");
     let traces = |endpoint| ("STRATALOG_TRACE_ENDPOINT", endpoint);
     for (variables, reason) in [
         (&[certificate][..], "`key`"),

@@ -22,10 +22,10 @@ fn read(name: &str) -> Vec<u8> {
 }
 
 /// As a file says it.
-fn encrypted(client_roots: Option<&str>) -> impl FnOnce(&mut Config) {
+fn encrypted(client_ca: Option<&str>) -> impl FnOnce(&mut Config) {
     let mut text = format!("[tls]\ncertificate = {:?}\nkey = {:?}\n", data("server.pem"), data("server.key"));
-    if let Some(roots) = client_roots {
-        text += &format!("client_roots = {:?}\n", data(roots));
+    if let Some(roots) = client_ca {
+        text += &format!("client_ca = {:?}\n", data(roots));
     }
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), text).unwrap();

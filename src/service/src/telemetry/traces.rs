@@ -1,6 +1,6 @@
-//! Requests as spans, for a collector of OpenTelemetry.
+//! Exports an OpenTelemetry span for each request.
 //!
-//! A span belongs to the trace that the client names: by `traceparent` (W3C), or as Chroma's clients do.
+//! The parent span comes from the W3C `traceparent` header or from Chroma's trace headers.
 
 use std::time::{Duration, SystemTime};
 
@@ -18,30 +18,30 @@ use tonic::Code;
 use crate::config::ConfigError;
 use crate::secret::SecretUrl;
 
-/// How long the collector may take for the last spans.
-const LAST_SPANS: Duration = Duration::from_secs(1);
+/// The timeout for flushing buffered spans at shutdown.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sends spans from a thread of its own, many at a time. When it can't, they are dropped.
+/// Exports spans in batches from a background thread. Spans that cannot be exported are dropped.
 #[derive(Debug)]
-pub(crate) struct Traces {
+pub(crate) struct TraceExporter {
     provider: SdkTracerProvider,
     tracer: SdkTracer,
 }
 
-/// A request that is being answered.
-pub(crate) struct Begun {
+/// The parent and start time of an in-flight request.
+pub(crate) struct PendingSpan {
     parent: Context,
-    at: SystemTime,
+    start_time: SystemTime,
 }
 
-impl Traces {
-    pub(crate) fn to(endpoint: &SecretUrl) -> Result<Traces, ConfigError> {
+impl TraceExporter {
+    pub(crate) fn new(endpoint: &SecretUrl) -> Result<TraceExporter, ConfigError> {
         // The exporter would use plaintext for any unknown scheme, and ignores credentials and certificates.
         let url = endpoint.expose_secret();
         if url.contains('@') || !url.parse::<Uri>().is_ok_and(|uri| uri.scheme_str() == Some("http")) {
             return Err(ConfigError(format!(
-                "trace_endpoint: expected one such as http://127.0.0.1:4317, found {endpoint:?}. TLS and credentials are \
-                 not supported; export through a local collector"
+                "trace_endpoint must be a URL such as http://127.0.0.1:4317, not {endpoint:?}. TLS and \
+                 credentials are not supported; export through a local collector"
             )));
         }
         for prefix in ["OTEL_EXPORTER_OTLP", "OTEL_EXPORTER_OTLP_TRACES"] {
@@ -49,8 +49,8 @@ impl Traces {
                 let name = format!("{prefix}_{setting}");
                 if std::env::var_os(&name).is_some_and(|value| !value.is_empty()) {
                     return Err(ConfigError(format!(
-                        "trace_endpoint: {name} is set, but traces cannot be exported over TLS; unset it and export \
-                         through a local collector"
+                        "trace_endpoint: {name} is set, but traces cannot be exported over TLS; unset it and \
+                         export through a local collector"
                     )));
                 }
             }
@@ -60,16 +60,16 @@ impl Traces {
         let resource = Resource::builder().with_service_name("stratalogd").build();
         let provider =
             SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build();
-        Ok(Traces { tracer: provider.tracer("stratalog"), provider })
+        Ok(TraceExporter { tracer: provider.tracer("stratalog"), provider })
     }
 
-    pub(crate) fn begin(headers: &HeaderMap) -> Begun {
-        let parent =
-            named(headers).map_or_else(Context::new, |span| Context::new().with_remote_span_context(span));
-        Begun { parent, at: SystemTime::now() }
+    pub(crate) fn start_span(headers: &HeaderMap) -> PendingSpan {
+        let parent = parent_span(headers)
+            .map_or_else(Context::new, |span| Context::new().with_remote_span_context(span));
+        PendingSpan { parent, start_time: SystemTime::now() }
     }
 
-    pub(crate) fn answered(&self, path: &str, begun: &Begun, code: Code) {
+    pub(crate) fn finish_span(&self, path: &str, pending: &PendingSpan, code: Code) {
         let name = path.trim_start_matches('/').to_owned();
         let (service, method) = name.split_once('/').unwrap_or((&name, ""));
         let attributes = vec![
@@ -78,30 +78,31 @@ impl Traces {
             KeyValue::new("rpc.method", method.to_owned()),
             KeyValue::new("rpc.grpc.status_code", code as i64),
         ];
-        let span = SpanBuilder::from_name(name).with_kind(SpanKind::Server).with_start_time(begun.at);
-        let mut span = self.tracer.build_with_context(span.with_attributes(attributes), &begun.parent);
+        let span =
+            SpanBuilder::from_name(name).with_kind(SpanKind::Server).with_start_time(pending.start_time);
+        let mut span = self.tracer.build_with_context(span.with_attributes(attributes), &pending.parent);
         if code != Code::Ok {
             span.set_status(Status::error(format!("{code:?}")));
         }
         span.end();
     }
 
-    /// Sends what is left. Blocks, but not for long.
-    pub(crate) fn end(&self) {
-        let _ = self.provider.shutdown_with_timeout(LAST_SPANS);
+    /// Flushes buffered spans, blocking for at most [`FLUSH_TIMEOUT`].
+    pub(crate) fn shutdown(&self) {
+        let _ = self.provider.shutdown_with_timeout(FLUSH_TIMEOUT);
     }
 }
 
-/// The span that the client says the request belongs to.
-fn named(headers: &HeaderMap) -> Option<SpanContext> {
-    let text = |name: &str| headers.get(name)?.to_str().ok();
-    let (trace, span, flags) = match text("traceparent") {
-        // 00-trace-span-flags; later versions may have more.
-        Some(named) => {
-            let mut parts = named.split('-').skip(1);
+/// Extracts the caller's span from the request headers.
+fn parent_span(headers: &HeaderMap) -> Option<SpanContext> {
+    let header = |name: &str| headers.get(name)?.to_str().ok();
+    let (trace, span, flags) = match header("traceparent") {
+        // The format is `version-trace-span-flags`. Later versions may append fields.
+        Some(value) => {
+            let mut parts = value.split('-').skip(1);
             (parts.next()?, parts.next()?, u8::from_str_radix(parts.next()?, 16).ok()?)
         }
-        None => (text("chroma-traceid")?, text("chroma-spanid")?, 1),
+        None => (header("chroma-traceid")?, header("chroma-spanid")?, 1),
     };
     let (trace, span) = (TraceId::from_hex(trace).ok()?, SpanId::from_hex(span).ok()?);
     let context = SpanContext::new(trace, span, TraceFlags::new(flags), true, TraceState::NONE);

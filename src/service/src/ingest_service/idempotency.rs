@@ -1,0 +1,83 @@
+//! Deduplicates retries of non-idempotent requests by caching their results under the request ID.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use stratalog::ingest::Cancellation;
+use stratalog_proto::idempotency::{RequestId, was_sent_elsewhere};
+use tokio::sync::OnceCell;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
+
+use crate::error::internal;
+use crate::state::CancelOnDrop;
+
+const CAPACITY: usize = 4_096;
+
+/// Holds the encoded response or the error once the request has completed.
+type Slot = Arc<OnceCell<Result<Vec<u8>, Status>>>;
+
+pub(super) struct IdempotencyCache {
+    instance: String,
+    entries: Mutex<Entries>,
+}
+
+#[derive(Default)]
+struct Entries {
+    slots: HashMap<RequestId, Slot>,
+    insertion_order: VecDeque<RequestId>,
+}
+
+impl IdempotencyCache {
+    pub(super) fn new(instance: String) -> Self {
+        IdempotencyCache { instance, entries: Mutex::default() }
+    }
+
+    /// Runs `call`, or waits for the result of an earlier attempt with the same request ID.
+    pub(super) async fn run<T, F>(
+        &self,
+        metadata: &MetadataMap,
+        call: impl FnOnce(Cancellation) -> F + Send + 'static,
+    ) -> Result<T, Status>
+    where
+        T: prost::Message + Default,
+        F: Future<Output = Result<T, Status>> + Send,
+    {
+        let guard = CancelOnDrop::default();
+        let token = guard.token();
+        let Some(id) = RequestId::from_metadata(metadata)? else { return call(token).await };
+        let slot = self.slot(id, metadata)?;
+        // A separate task records the result even if the client disconnects while the call is in flight.
+        let task = tokio::spawn(async move {
+            let result = slot.get_or_try_init(|| async {
+                match call(token).await {
+                    // Nothing was written, so leave the slot empty for a retry.
+                    Err(status) if status.code() == Code::Cancelled => Err(status),
+                    result => Ok(result.map(|response| response.encode_to_vec())),
+                }
+            });
+            result.await?.clone()
+        });
+        T::decode(task.await.map_err(internal)??.as_slice()).map_err(internal)
+    }
+
+    fn slot(&self, id: RequestId, metadata: &MetadataMap) -> Result<Slot, Status> {
+        let mut entries = self.entries.lock();
+        if let Some(slot) = entries.slots.get(&id) {
+            return Ok(Arc::clone(slot));
+        }
+        if was_sent_elsewhere(metadata, &self.instance) {
+            return Err(Status::aborted(
+                "another instance may have executed this request, so its outcome is unknown",
+            ));
+        }
+        if entries.slots.len() >= CAPACITY
+            && let Some(oldest) = entries.insertion_order.pop_front()
+        {
+            entries.slots.remove(&oldest);
+        }
+        entries.insertion_order.push_back(id);
+        Ok(Arc::clone(entries.slots.entry(id).or_default()))
+    }
+}

@@ -1,0 +1,83 @@
+//! Maps errors to the status codes, messages and metadata that Chroma's clients expect.
+//!
+//! The clients retry after `UNAVAILABLE` and `UNKNOWN`, so those codes are safe only if nothing was written.
+
+use stratalog::ingest::Error;
+use stratalog::{Error as LogError, ErrorKind, LogOffset, StreamId};
+use tonic::Status;
+use tonic::metadata::MetadataValue;
+
+use crate::advance;
+
+const BACKOFF_REASON: &str = "backoff-reason";
+const PULL_LOGS_REASON: &str = "pull-logs-reason";
+
+fn with_metadata(mut status: Status, key: &'static str, value: &'static str) -> Status {
+    status.metadata_mut().insert(key, MetadataValue::from_static(value));
+    status
+}
+
+/// Tells the client to back off until the compactor has caught up.
+pub(super) fn needs_compaction(backlog: u64, limit: u64) -> Status {
+    let message = format!("log needs compaction; too full: {backlog} uncompacted records (limit {limit})");
+    with_metadata(Status::resource_exhausted(message), BACKOFF_REASON, "compaction")
+}
+
+/// Reports that some of the requested records are not in the log.
+pub(super) fn purged(detail: &str) -> Status {
+    let status = Status::not_found(format!("Some entries have been purged: {detail}"));
+    with_metadata(status, PULL_LOGS_REASON, "purged")
+}
+
+/// Reports that Chroma's position is past the end of the collection.
+pub(super) fn fenced(id: StreamId, position: LogOffset) -> Status {
+    Status::failed_precondition(format!(
+        "the log of collection {id} fell behind Chroma's position {position}, probably through a restore. \
+         Pushes are rejected because Chroma would never read them; {}",
+        advance::instructions(id, position)
+    ))
+}
+
+pub(super) fn from_error(error: &Error) -> Status {
+    let message = error.to_string();
+    match error {
+        Error::Log(LogError::QueueFull { .. }) => {
+            with_metadata(Status::resource_exhausted(message), BACKOFF_REASON, "batching")
+        }
+        Error::Log(cause) if cause.is_volume_full() => stratalog_proto::status::to_status(error),
+        Error::Log(LogError::Purged { .. } | LogError::Gone { .. }) => purged(&message),
+        Error::Log(LogError::StreamExists { .. }) => Status::already_exists(message),
+        Error::Log(LogError::CursorNotFound { .. }) => Status::not_found(message),
+        Error::Log(LogError::ReadOnly) => Status::permission_denied("service is in read-only mode"),
+        Error::Log(LogError::Closed) | Error::Unreachable { .. } => Status::unavailable(message),
+        Error::NotARecord(_) => Status::data_loss(message),
+        _ => match error.kind() {
+            ErrorKind::InvalidArgument => Status::invalid_argument(message),
+            ErrorKind::Conflict => Status::failed_precondition(message),
+            ErrorKind::Repair => Status::data_loss(message),
+            _ => Status::internal(message),
+        },
+    }
+}
+
+/// Like [`from_error`], but also handles failed conditions and writes that may have been applied.
+pub(super) fn from_push_error(error: &Error) -> Status {
+    match error {
+        // Chroma's clients match on this exact message.
+        Error::IdConflict { .. } | Error::Log(LogError::Conflict { .. }) => {
+            Status::aborted("conditional write conflict")
+        }
+        Error::Log(LogError::Purged { .. }) => {
+            Status::failed_precondition(format!("observed_log_offset is too old: {error}"))
+        }
+        Error::Log(LogError::QueueFull { .. } | LogError::Closed) | Error::Unreachable { .. } => {
+            from_error(error)
+        }
+        Error::Log(cause) if cause.is_volume_full() => from_error(error),
+        Error::OutcomeUnknown { .. } => Status::internal(error.to_string()),
+        _ if matches!(error.kind(), ErrorKind::Retry | ErrorKind::Reopen) => {
+            Status::internal(format!("the outcome of the push is unknown: {error}"))
+        }
+        _ => from_error(error),
+    }
+}

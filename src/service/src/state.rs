@@ -1,0 +1,127 @@
+//! State shared by all request handlers, and helpers that run backend calls on the blocking thread pool.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use parking_lot::Mutex;
+use stratalog::ingest::{self, Cancellation, Ingest};
+use stratalog::{ErrorKind, StreamId};
+use tokio::sync::{Notify, oneshot};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use crate::commits::CommitNotifier;
+use crate::config::Config;
+use crate::error::{RpcResult, internal};
+use crate::ingest_service::instance::Instance;
+use crate::locks::PushLocks;
+use crate::purger::Purger;
+use crate::telemetry::metrics::Metrics;
+
+/// Batches up to this size are cheap enough to encode on an async worker thread.
+pub(crate) const MAX_INLINE_RECORDS: usize = 256;
+
+pub(crate) struct State {
+    pub(crate) ingest: Arc<dyn Ingest>,
+    pub(crate) config: Config,
+    pub(crate) instance: Instance,
+    pub(crate) commits: Arc<CommitNotifier>,
+    pub(crate) purger: Purger,
+    pub(crate) push_locks: PushLocks,
+    pub(crate) metrics: Arc<Metrics>,
+    /// Unmarked collections that Chroma has scouted, which are also listed to the compactor. Earlier versions
+    /// did not mark a collection before its first compaction. Losing an entry only delays compaction until
+    /// the next query.
+    pub(crate) scouted: Mutex<HashSet<StreamId>>,
+    /// The result of the latest backend health check.
+    pub(crate) backend_ready: AtomicBool,
+    /// Notified when the log can no longer accept writes.
+    pub(crate) log_failed: Notify,
+    /// Cancelled when streaming calls must end.
+    pub(crate) shutdown: CancellationToken,
+}
+
+impl State {
+    pub(crate) fn new(ingest: Arc<dyn Ingest>, config: Config) -> ingest::Result<Self> {
+        Ok(State {
+            instance: Instance::new(ingest.as_ref(), &config)?,
+            commits: CommitNotifier::register(ingest.as_ref())?,
+            purger: Purger::new(ingest.as_ref(), &config.retention)?,
+            push_locks: PushLocks::default(),
+            metrics: Arc::new(Metrics::new()),
+            scouted: Mutex::default(),
+            backend_ready: AtomicBool::new(true),
+            log_failed: Notify::new(),
+            shutdown: CancellationToken::new(),
+            ingest,
+            config,
+        })
+    }
+
+    /// Starts a shutdown if `error` means that the log must be reopened.
+    pub(crate) fn shut_down_if_fatal(&self, error: &ingest::Error) {
+        if error.kind() == ErrorKind::Reopen {
+            self.log_failed.notify_one();
+        }
+    }
+
+    /// Runs a metadata lookup: inline if the backend serves it from memory, otherwise on the blocking pool.
+    pub(crate) async fn lookup<T: Send + 'static>(
+        self: &Arc<Self>,
+        call: impl FnOnce(&State) -> RpcResult<T> + Send + 'static,
+    ) -> RpcResult<T> {
+        if self.ingest.answers_at_once() { call(self) } else { self.blocking(call).await }
+    }
+
+    /// Runs `call` on the blocking pool, and cancels it if the returned future is dropped.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        call: impl FnOnce(&State) -> RpcResult<T> + Send + 'static,
+    ) -> RpcResult<T> {
+        let guard = CancelOnDrop::default();
+        self.blocking_with(guard.token(), call).await
+    }
+
+    /// Runs `call` on the blocking pool under `token`. Use this if `call` starts work that completes later.
+    pub(crate) async fn blocking_with<T: Send + 'static>(
+        self: &Arc<Self>,
+        token: Cancellation,
+        call: impl FnOnce(&State) -> RpcResult<T> + Send + 'static,
+    ) -> RpcResult<T> {
+        let state = Arc::clone(self);
+        let (tx, rx) = oneshot::channel();
+        // Boxing avoids instantiating the runtime's task code for every closure.
+        let task: Box<dyn FnOnce() + Send> = Box::new(move || {
+            // The request may have ended while the task waited for a thread.
+            let active = token.check().map_err(|error| Status::cancelled(error.to_string()).into());
+            let _ = tx.send(active.and_then(|()| token.scope(|| call(&state))));
+        });
+        tokio::task::spawn_blocking(task).await.map_err(internal)?;
+        rx.await.map_err(internal)?
+    }
+}
+
+/// Cancels its token when dropped. The server drops a request's future when the deadline expires, the client
+/// cancels the call, or the connection closes.
+#[derive(Default)]
+pub(crate) struct CancelOnDrop(Cancellation);
+
+impl CancelOnDrop {
+    pub(crate) fn token(&self) -> Cancellation {
+        self.0.clone()
+    }
+}
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+/// Returns the current time in microseconds since the Unix epoch, the unit of record timestamps.
+pub(crate) fn now_micros() -> i64 {
+    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(elapsed.as_micros()).unwrap_or(i64::MAX)
+}
