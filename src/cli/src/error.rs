@@ -196,7 +196,9 @@ impl From<Error> for CliError {
             Error::BlockedByCursor { .. } => failed(Exit::Failed)
                 .help("nothing was purged")
                 .suggest("cursors", "lists every cursor and its lag"),
-            Error::CursorNotFound { .. } => failed(Exit::Failed).suggest("cursors", "lists the cursors of the log"),
+            Error::CursorNotFound { .. } => {
+                failed(Exit::Failed).suggest("cursors", "lists the cursors of the log")
+            }
             Error::Purged { seq_id, .. } => {
                 failed(Exit::Failed).help(format!("start at SeqId {} or later", seq_id.next()))
             }

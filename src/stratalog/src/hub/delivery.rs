@@ -158,7 +158,7 @@ fn handle_read_error(subscription: &Subscription, task: &mut Task, error: Error)
     task.reader.rewind();
     match error {
         Error::Closed => Outcome::Terminated(Termination::Closed),
-        Error::Unreachable { .. } => Outcome::Unreachable(error.to_string()),
+        error if error.is_unavailable() => Outcome::Unreachable(error.to_string()),
         error if error.kind() == ErrorKind::Retry => Outcome::Failed(error.to_string()),
         // Retrying cannot restore corrupt or purged records, and continuing would silently skip them.
         error => {
@@ -179,7 +179,7 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
         Err(Error::CursorDirection { .. }) if is_ahead() => {}
         Err(Error::Closed) => return Err(Outcome::Terminated(Termination::Closed)),
         // The update may have been applied, but it is idempotent and so safe to retry.
-        Err(error @ (Error::Unreachable { .. } | Error::OutcomeUnknown { .. })) => {
+        Err(error) if error.is_unavailable() => {
             return Err(Outcome::Unreachable(describe(error)));
         }
         Err(error) => return Err(Outcome::Failed(describe(error))),

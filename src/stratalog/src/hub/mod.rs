@@ -123,10 +123,10 @@ impl Hub {
     /// * [`Invalid`](crate::Error::Invalid): two options conflict.
     /// * [`NotCommitted`](crate::Error::NotCommitted): the start is beyond the last committed SeqId.
     /// * [`Purged`](crate::Error::Purged): the start is before the stream's purge point.
-    /// * [`NameInUse`](crate::Error::SubscriptionConflict): an active subscription has the same ID.
-    /// * [`CursorInUse`](crate::Error::SubscriptionConflict): an active subscription advances the same cursor.
+    /// * [`SubscriptionConflict`](crate::Error::SubscriptionConflict): an active subscription has the same ID
+    ///   or advances the same cursor.
     /// * [`ReadOnly`](crate::Error::ReadOnly): `advance_cursor` is set and the log is read-only.
-    /// * [`NoCursor`](crate::Error::CursorNotFound): the cursor does not exist and the log is read-only.
+    /// * [`CursorNotFound`](crate::Error::CursorNotFound): the cursor does not exist and the log is read-only.
     /// * [`Closed`](crate::Error::Closed): the hub or the log is closed.
     /// * [`Io`](crate::Error::Io): a thread could not be spawned.
     pub fn subscribe<F>(

@@ -131,7 +131,10 @@ impl Scheduler {
         }
         if let Some(&key) = state.keys_by_id.get(&subscription.id) {
             if state.phase(key).is_some_and(|phase| !phase.is_terminated()) {
-                return Err(Error::SubscriptionConflict { name: subscription.id.as_str().to_owned() });
+                return Err(Error::SubscriptionConflict {
+                    subscription: subscription.id.as_str().to_owned(),
+                    cursor: None,
+                });
             }
             state.remove_terminated(key);
         }
@@ -139,9 +142,9 @@ impl Scheduler {
         if let Some(cursor) = cursor_key(subscription)
             && let Some(owner) = state.cursor_owners.get(&cursor).and_then(|key| state.slots.get(key))
         {
-            let (stream, cursor) = cursor;
+            let (_, cursor) = cursor;
             let subscription = owner.subscription.id.to_string();
-            return Err(Error::SubscriptionConflict { stream, cursor, subscription });
+            return Err(Error::SubscriptionConflict { subscription, cursor: Some(cursor) });
         }
         if needs_timer {
             self.start_timer(&mut state)?;
