@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use stratalog::ingest::{CollectionStatus, Result as IngestResult};
 use stratalog::{
-    CommitObserver, Cursor, Error, ErrorKind, Feed, FeedReader, LogOffset, PurgePoint, Record, Result, SeqId,
+    CommitObserver, Cursor, ErrorKind, Feed, FeedReader, LogOffset, PurgePoint, Record, Result, SeqId,
     StreamId,
 };
 use tokio::sync::mpsc;

@@ -149,7 +149,10 @@ fn a_segment_with_less_than_the_dead_share_stays() {
     assert_eq!(found_in(&storage), [1, 4]);
     for share in [-0.1, 1.1, f64::NAN] {
         let refused = log.compact(&CompactOptions::new().min_garbage_ratio(share));
-        assert!(matches!(&refused, Err(Error::OutOfRange { name, .. }) if &**name == "min_garbage_ratio"), "{refused:?}");
+        assert!(
+            matches!(&refused, Err(Error::OutOfRange { name, .. }) if &**name == "min_garbage_ratio"),
+            "{refused:?}"
+        );
     }
 }
 

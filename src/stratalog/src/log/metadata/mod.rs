@@ -13,7 +13,7 @@ pub(crate) mod streams;
 
 use std::ops::{Deref, DerefMut};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::{StreamState, StreamTable};
 use crate::format::control::{Control, MAX_CURSOR_NAME_BYTES, Point};
 use crate::ids::{LogOffset, SeqId, StreamId};
@@ -186,7 +186,7 @@ pub(crate) fn name_stream(log: &Log, name: &str) -> Result<StreamId> {
         return Err(Error::out_of_range("stream", "a name", "an empty one"));
     }
     if size > limit {
-        return Err(Error::Limit { resource: crate::Resource::StreamNameBytes, size, limit });
+        return Err(Error::Limit { resource: Resource::StreamNameBytes, size, limit });
     }
     let (stream, inner) = (StreamId::named(name), log.inner());
     inner.appender.check_running()?;

@@ -3,7 +3,7 @@
 //! One frame says all of it: what the new stream has of the other one, from where on, and where its cursors stand. So
 //! a crash leaves the whole fork or none. No record is copied: see [`Forks`](crate::log::metadata::control_state::Forks).
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Resource, Result};
 use crate::format::control::{Control, Fork, Point};
 use crate::ids::{LogOffset, StreamId};
 use crate::log::Log;
@@ -57,12 +57,12 @@ fn fork_records(log: &Log, source: StreamId, target: StreamId, after: Point) -> 
     let count = state.stream_cursors(source.as_bytes()).count();
     if count > MAX_CURSORS_PER_FRAME {
         let (size, limit) = (count as u64, MAX_CURSORS_PER_FRAME as u64);
-        return Err(Error::Limit { resource: crate::Resource::StreamCursors, size, limit });
+        return Err(Error::Limit { resource: Resource::StreamCursors, size, limit });
     }
     let parts = state.forks().parts(source.as_bytes());
     if parts.len() >= MAX_PARTS {
         let (size, limit) = (parts.len() as u64 + 1, MAX_PARTS as u64);
-        return Err(Error::Limit { resource: crate::Resource::ForkDepth, size, limit });
+        return Err(Error::Limit { resource: Resource::ForkDepth, size, limit });
     }
     let stream = *target.as_bytes();
     let parts = parts.iter().map(|part| Fork { stream, source: part.stream, upto: part.upto });

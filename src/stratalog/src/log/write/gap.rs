@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Resource, Result};
 use crate::format::control::{Control, Point};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Log;
@@ -50,7 +50,7 @@ pub(crate) fn continue_stream_at(log: &Log, stream: StreamId, next: LogOffset) -
         let cursors = metadata.read().stream_cursors(stream.as_bytes()).count();
         if cursors > MAX_CURSORS_PER_FRAME {
             let (size, limit) = (cursors as u64, MAX_CURSORS_PER_FRAME as u64);
-            return Err(Error::Limit { resource: crate::Resource::StreamCursors, size, limit });
+            return Err(Error::Limit { resource: Resource::StreamCursors, size, limit });
         }
         let end = next.0.max(state.sequencer.next_seq + 1);
         Ok((next.0 > due).then_some(Gap { end, stream_start: Some((stream, next.0)) }))

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::Batch;
-use crate::error::{Error, Result};
+use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::StreamState;
 use crate::format::control::{Control, Fork, NOTE_BYTES, Point, Produced};
 use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
@@ -470,13 +470,13 @@ pub(crate) fn queued_bytes(batch: &Batch, options: &AppendOptions) -> u64 {
 
 pub(crate) fn check_limits(batch: &Batch, options: &Options) -> Result<()> {
     let limits = [
-        ("record bytes", batch.largest_record() as u64, options.max_record_bytes),
-        ("records in a batch", batch.len() as u64, options.max_batch_records),
-        ("batch bytes", batch.frame_bytes() as u64, options.max_batch_bytes),
+        (Resource::RecordBytes, batch.largest_record() as u64, options.max_record_bytes),
+        (Resource::BatchRecords, batch.len() as u64, options.max_batch_records),
+        (Resource::BatchBytes, batch.frame_bytes() as u64, options.max_batch_bytes),
     ];
-    for (what, size, limit) in limits {
+    for (resource, size, limit) in limits {
         if size > limit {
-            return Err(Error::Limit { what, size, limit });
+            return Err(Error::Limit { resource, size, limit });
         }
     }
     Ok(())
