@@ -1,11 +1,13 @@
-//! Records that commit together, all or none.
+//! Batches of records that commit atomically.
 
 use crate::format::frame::{self, RecordEntry};
 
-/// Records on their way into the log, already in the form in which the log stores them.
+/// A sequence of records that is appended to a stream atomically.
 ///
-/// Checksums are made here, in the caller's thread, so that the log's own lock is held for
-/// a copy only. A batch can be appended as often as wanted, and cleared to be filled again.
+/// Records are encoded and checksummed as they are pushed, so the log only has to copy them while it holds
+/// its lock. A batch can be appended more than once, and cleared for reuse.
+///
+/// # Examples
 ///
 /// ```
 /// let mut batch = stratalog::Batch::new();
@@ -18,18 +20,18 @@ pub struct Batch {
     table: Vec<RecordEntry>,
     body: Vec<u8>,
     largest_record: usize,
-    /// A record is written here first, so that its writer can't reach the others.
+    /// The buffer passed to `push_with` closures, which keeps them from modifying earlier records.
     scratch: Vec<u8>,
 }
 
 impl Batch {
-    /// An empty batch.
+    /// Creates an empty batch.
     #[must_use]
     pub fn new() -> Self {
         Batch::default()
     }
 
-    /// A batch of one record.
+    /// Creates a batch containing a single record.
     #[must_use]
     pub fn one(record: &[u8]) -> Self {
         let mut batch = Batch::new();
@@ -37,18 +39,18 @@ impl Batch {
         batch
     }
 
-    /// Adds a record. Limits are checked by the log the batch is appended to.
+    /// Adds a record. Size limits are checked when the batch is appended.
     pub fn push(&mut self, record: &[u8]) {
         let start = self.body.len();
         self.body.extend_from_slice(record);
         self.body.resize(start + frame::padded(record.len()), 0);
         let checksum = crc32fast::hash(self.body.get(start..).unwrap_or_default());
         self.largest_record = self.largest_record.max(record.len());
-        // A record over u32 is refused by the log through `largest_record`.
+        // The cast may truncate, but the log rejects such a batch by checking `largest_record`.
         self.table.push(RecordEntry { len: record.len() as u32, checksum });
     }
 
-    /// Adds the record that `write` puts into the empty buffer it is given.
+    /// Adds a record by calling `write` with an empty buffer to fill.
     pub fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let mut record = std::mem::take(&mut self.scratch);
         record.clear();
@@ -57,10 +59,10 @@ impl Batch {
         self.scratch = record;
     }
 
-    /// As [`push_with`](Batch::push_with); after an error the batch is as it was.
+    /// Like [`push_with`](Batch::push_with), but takes a closure that can fail.
     ///
     /// # Errors
-    /// Whatever `write` returns.
+    /// Returns the error from `write`, leaving the batch unchanged.
     pub fn try_push_with<E>(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Result<(), E> {
         let mut record = std::mem::take(&mut self.scratch);
         record.clear();
@@ -70,36 +72,36 @@ impl Batch {
         Ok(())
     }
 
-    /// Records in the batch.
+    /// Returns the number of records in the batch.
     #[must_use]
     pub fn len(&self) -> usize {
         self.table.len()
     }
 
-    /// True if nothing was pushed.
+    /// Returns `true` if the batch contains no records.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.table.is_empty()
     }
 
-    /// The records as they were pushed.
+    /// Returns an iterator over the records in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         let mut rest = self.body.as_slice();
         self.table.iter().map(move |entry| {
             let len = entry.len as usize;
-            let (record, after) = rest.split_at(frame::padded(len).min(rest.len()));
-            rest = after;
+            let (record, tail) = rest.split_at(frame::padded(len).min(rest.len()));
+            rest = tail;
             record.get(..len).unwrap_or_default()
         })
     }
 
-    /// Bytes the batch takes in the log, its header included.
+    /// Returns the size of the batch on disk in bytes, including its header.
     #[must_use]
     pub fn frame_bytes(&self) -> usize {
         frame::frame_len(self.table.len(), self.body.len())
     }
 
-    /// Empties the batch and keeps its memory.
+    /// Removes all records, keeping the allocated memory.
     pub fn clear(&mut self) {
         self.table.clear();
         self.body.clear();
@@ -124,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_are_read_as_they_were_pushed() {
+    fn iter_yields_pushed_records() {
         let records: Vec<Vec<u8>> = (0..40).map(|len| vec![len + 1; usize::from(len)]).collect();
         let mut batch = Batch::new();
         records.iter().for_each(|record| batch.push(record));
@@ -132,24 +134,24 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_of_a_record_can_spoil_that_one_only() {
-        let mut good = Batch::one(b"first");
-        good.push(b"");
+    fn push_with_cannot_modify_other_records() {
+        let mut expected = Batch::one(b"first");
+        expected.push(b"");
         let mut batch = Batch::one(b"first");
         batch.push_with(Vec::clear);
-        assert_eq!((batch.body(), batch.table()), (good.body(), good.table()));
-        let caught = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+        assert_eq!((batch.body(), batch.table()), (expected.body(), expected.table()));
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             batch.push_with(|bytes| {
                 bytes.extend_from_slice(b"half");
-                panic!("the caller's");
+                panic!("injected panic");
             });
         }));
-        assert!(caught.is_err());
-        let refused = batch.try_push_with(|bytes| {
+        assert!(result.is_err());
+        let result = batch.try_push_with(|bytes| {
             bytes.push(1);
-            Err("no")
+            Err("injected error")
         });
-        assert_eq!(refused, Err("no"));
-        assert_eq!((batch.body(), batch.table()), (good.body(), good.table()));
+        assert_eq!(result, Err("injected error"));
+        assert_eq!((batch.body(), batch.table()), (expected.body(), expected.table()));
     }
 }

@@ -1,7 +1,7 @@
-//! What the log writes about itself: cursors, purges, segments that are gone, producers, forks.
+//! Control records, which store the log's own metadata: cursors, purges, freed segments, producers and forks.
 //!
 //! ```text
-//!   0  what         u8
+//!   0  kind         u8
 //!   1  0            u8
 //!   2  name bytes   u16
 //!   4  count        u32
@@ -11,82 +11,134 @@
 //!  40  name, zeros up to a multiple of 8
 //! ```
 //!
-//! One of these is the payload of a control record. A checkpoint contains any number of them, one after
-//! the other. To apply a run of them twice changes nothing.
+//! Control frames store one per record, and checkpoints store them back to back. Applying a sequence of
+//! control records is idempotent.
 
 use std::ops::RangeInclusive;
 
 use super::field::Field;
 use super::frame::{FrameHeader, padded};
-use super::{Invalid, MAX_BATCH_RECORDS, MAX_NEXT};
+use super::{FormatError, MAX_BATCH_RECORDS, MAX_NEXT};
+use crate::ids::{ProducerId, StreamId};
 
-type What = Field<u8, 0>;
-type Zero = Field<u8, { What::END }>;
+type KindByte = Field<u8, 0>;
+type Zero = Field<u8, { KindByte::END }>;
 type NameBytes = Field<u16, { Zero::END }>;
 type Count = Field<u32, { NameBytes::END }>;
 type Seq = Field<u64, { Count::END }>;
 type LogOffset = Field<u64, { Seq::END }>;
-type Stream = Field<[u8; 16], { LogOffset::END }>;
-const FIXED: usize = Stream::END;
+type Stream = Field<StreamId, { LogOffset::END }>;
+const HEADER_BYTES: usize = Stream::END;
 
-type NoteProducer = Field<[u8; 16], 0>;
-type NoteSequence = Field<u64, { NoteProducer::END }>;
+type Producer = Field<ProducerId, 0>;
+type Sequence = Field<u64, { Producer::END }>;
 
-/// The longest name of a cursor, in bytes of UTF-8.
+/// The maximum length of a cursor name, in bytes.
 pub(crate) const MAX_CURSOR_NAME_BYTES: usize = 255;
-/// The id of a producer and its number for a batch, after the records of that batch.
-pub(crate) const NOTE_BYTES: usize = NoteSequence::END;
-/// A [`Control::Produced`] as it is stored: all have the same length.
-pub(crate) const PRODUCED_BYTES: usize = FIXED + NOTE_BYTES;
-type ProducedNote = Field<[u8; NOTE_BYTES], FIXED>;
-/// The id of a stream.
-const STREAM_BYTES: usize = 16;
+/// The encoded size of a [`ProducerSequence`].
+pub(crate) const PRODUCER_SEQUENCE_BYTES: usize = Sequence::END;
+/// The encoded size of a [`Control::Produced`] record.
+pub(crate) const PRODUCER_ENTRY_BYTES: usize = HEADER_BYTES + PRODUCER_SEQUENCE_BYTES;
+type BatchId = Field<[u8; PRODUCER_SEQUENCE_BYTES], HEADER_BYTES>;
+const STREAM_BYTES: usize = size_of::<StreamId>();
 
-/// A place in a stream: all its records up to here.
+/// An inclusive position in a stream, as both a SeqId and a log offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Point {
     pub(crate) seq: u64,
-    /// Of the stream's last record up to `seq`; 0 if it has none.
+    /// The offset of the stream's last record at or before `seq`, or 0 if there is none.
     pub(crate) log_offset: u64,
 }
 
 impl Point {
-    /// After everything.
+    /// A position after every record.
     pub(crate) const MAX: Point = Point { seq: u64::MAX, log_offset: u64::MAX };
 
-    /// The last record of a batch.
-    pub(crate) fn last_of(header: &FrameHeader) -> Point {
+    /// Returns the position of the last record in a batch.
+    pub(crate) fn end_of(header: &FrameHeader) -> Point {
         Point { seq: header.next_seq() - 1, log_offset: header.next_log_offset().saturating_sub(1) }
     }
 }
 
-/// The producer of a batch, and its number for the batch.
+/// The producer ID and sequence number that identify an idempotent batch. It is stored after the records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Note {
-    pub(crate) producer: [u8; 16],
+pub(crate) struct ProducerSequence {
+    pub(crate) producer: ProducerId,
     pub(crate) sequence: u64,
 }
 
-/// The last batch of a producer.
+impl ProducerSequence {
+    pub(crate) fn encode(&self) -> [u8; PRODUCER_SEQUENCE_BYTES] {
+        let mut bytes = [0; PRODUCER_SEQUENCE_BYTES];
+        Producer::set(&mut bytes, self.producer);
+        Sequence::set(&mut bytes, self.sequence);
+        bytes
+    }
+
+    pub(crate) fn decode(bytes: &[u8; PRODUCER_SEQUENCE_BYTES]) -> ProducerSequence {
+        ProducerSequence { producer: Producer::get(bytes), sequence: Sequence::get(bytes) }
+    }
+
+    /// Reads the producer sequence at the end of a frame, if it has one.
+    pub(crate) fn from_frame(header: &FrameHeader, content: &[u8]) -> Option<ProducerSequence> {
+        content.last_chunk().filter(|_| header.has_producer).map(ProducerSequence::decode)
+    }
+}
+
+/// The last batch appended by a producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Produced {
-    pub(crate) note: Note,
-    pub(crate) stream: [u8; 16],
+pub(crate) struct ProducerEntry {
+    pub(crate) id: ProducerSequence,
+    pub(crate) stream: StreamId,
     pub(crate) first_seq: u64,
     pub(crate) first_log_offset: u64,
     pub(crate) count: u32,
 }
 
-/// A stream begins with what another one has in its own frames.
+impl ProducerEntry {
+    /// Returns the entry for a frame, or `None` if it was appended without a producer ID.
+    pub(crate) fn from_frame(header: &FrameHeader, content: &[u8]) -> Option<ProducerEntry> {
+        ProducerSequence::from_frame(header, content).map(|id| ProducerEntry {
+            id,
+            stream: header.stream,
+            first_seq: header.first_seq,
+            first_log_offset: header.first_log_offset,
+            count: header.count,
+        })
+    }
+
+    /// Reads only the producer ID of an encoded entry.
+    pub(super) fn read_producer(stored: &[u8; PRODUCER_ENTRY_BYTES]) -> ProducerId {
+        ProducerSequence::decode(&BatchId::get(stored)).producer
+    }
+
+    /// Decodes an entry that has already been validated.
+    pub(super) fn read(stored: &[u8; PRODUCER_ENTRY_BYTES]) -> ProducerEntry {
+        ProducerEntry {
+            id: ProducerSequence::decode(&BatchId::get(stored)),
+            stream: Stream::get(stored),
+            first_seq: Seq::get(stored),
+            first_log_offset: LogOffset::get(stored),
+            count: Count::get(stored),
+        }
+    }
+
+    /// Returns `true` if the first control record in `bytes` is a producer entry.
+    pub(super) fn is_next_in(bytes: &[u8]) -> bool {
+        KindByte::try_get(bytes) == Some(ControlKind::Produced as u8)
+    }
+}
+
+/// Declares that `stream` inherits a prefix of the records stored in the frames of `source`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fork {
-    pub(crate) stream: [u8; 16],
-    pub(crate) source: [u8; 16],
-    /// The last record that both have.
+    pub(crate) stream: StreamId,
+    pub(crate) source: StreamId,
+    /// The last inherited record.
     pub(crate) upto: Point,
 }
 
-/// What a control record says. The value is its first byte.
+/// The type tag in the first byte of a control record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 enum ControlKind {
@@ -101,20 +153,31 @@ enum ControlKind {
 }
 
 impl ControlKind {
-    fn of(byte: u8) -> Option<ControlKind> {
-        use ControlKind::{Advance, Delete, Drop, Fork, Freed, Produced, Purge, Rollback};
-        let all = [Advance, Rollback, Drop, Purge, Delete, Freed, Produced, Fork];
-        all.into_iter().find(|kind| *kind as u8 == byte)
+    fn from_byte(byte: u8) -> Option<ControlKind> {
+        [
+            Self::Advance,
+            Self::Rollback,
+            Self::Drop,
+            Self::Purge,
+            Self::Delete,
+            Self::Freed,
+            Self::Produced,
+            Self::Fork,
+        ]
+        .into_iter()
+        .find(|kind| *kind as u8 == byte)
     }
 
-    /// The numbers of name bytes and of records that it may have.
-    fn shape(self) -> (RangeInclusive<usize>, RangeInclusive<u32>) {
+    /// Returns the valid ranges of the name length and the record count.
+    fn limits(self) -> (RangeInclusive<usize>, RangeInclusive<u32>) {
         match self {
             ControlKind::Advance | ControlKind::Rollback | ControlKind::Drop => {
                 (1..=MAX_CURSOR_NAME_BYTES, 0..=0)
             }
             ControlKind::Purge | ControlKind::Delete | ControlKind::Freed => (0..=0, 0..=0),
-            ControlKind::Produced => (NOTE_BYTES..=NOTE_BYTES, 1..=MAX_BATCH_RECORDS as u32),
+            ControlKind::Produced => {
+                (PRODUCER_SEQUENCE_BYTES..=PRODUCER_SEQUENCE_BYTES, 1..=MAX_BATCH_RECORDS as u32)
+            }
             ControlKind::Fork => (STREAM_BYTES..=STREAM_BYTES, 0..=0),
         }
     }
@@ -122,80 +185,28 @@ impl ControlKind {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Control {
-    /// The cursor is at `to` or after it.
-    Advance { stream: [u8; 16], name: String, to: Point },
-    /// The cursor is at `to`, wherever it was.
-    Rollback { stream: [u8; 16], name: String, to: Point },
-    /// There is no such cursor.
-    Drop { stream: [u8; 16], name: String },
-    /// The stream's records up to `upto` are purged.
-    Purge { stream: [u8; 16], upto: Point },
-    /// As `Purge`, and the stream has no cursor any more.
-    Delete { stream: [u8; 16], upto: Point },
-    /// No segment holds the SeqIds `first..end`: all of them were purged.
+    /// Moves a cursor to `to`, unless it is already further ahead.
+    Advance { stream: StreamId, name: String, to: Point },
+    /// Moves a cursor to `to` unconditionally.
+    Rollback { stream: StreamId, name: String, to: Point },
+    /// Removes a cursor.
+    Drop { stream: StreamId, name: String },
+    /// Purges the stream's records up to and including `upto`.
+    Purge { stream: StreamId, upto: Point },
+    /// Like `Purge`, but also removes the stream's cursors.
+    Delete { stream: StreamId, upto: Point },
+    /// Records that the segments with SeqIds `first..end` were fully purged and freed.
     Freed { first: u64, end: u64 },
-    /// In a checkpoint only: elsewhere the batch itself says it.
-    Produced(Produced),
-    /// The stream also has the records of another one, up to a place.
+    /// Records a producer's last batch. Only checkpoints use this, since frames identify their producer.
+    Produced(ProducerEntry),
+    /// Forks a stream.
     Fork(Fork),
-}
-
-impl Note {
-    pub(crate) fn encode(&self) -> [u8; NOTE_BYTES] {
-        let mut bytes = [0; NOTE_BYTES];
-        NoteProducer::set(&mut bytes, self.producer);
-        NoteSequence::set(&mut bytes, self.sequence);
-        bytes
-    }
-
-    pub(crate) fn decode(bytes: &[u8; NOTE_BYTES]) -> Note {
-        Note { producer: NoteProducer::get(bytes), sequence: NoteSequence::get(bytes) }
-    }
-
-    /// The note at the end of the frame `content`, if its header says that there is one.
-    pub(crate) fn of_frame(header: &FrameHeader, content: &[u8]) -> Option<Note> {
-        content.last_chunk().filter(|_| header.note).map(Note::decode)
-    }
-}
-
-impl Produced {
-    /// What the frame `content` says of the producer that appended it.
-    pub(crate) fn of_frame(header: &FrameHeader, content: &[u8]) -> Option<Produced> {
-        Note::of_frame(header, content).map(|note| Produced {
-            note,
-            stream: header.stream,
-            first_seq: header.first_seq,
-            first_log_offset: header.first_log_offset,
-            count: header.count,
-        })
-    }
-
-    /// The producer in a control record that is one of a producer.
-    pub(super) fn producer_of(stored: &[u8; PRODUCED_BYTES]) -> [u8; 16] {
-        Note::decode(&ProducedNote::get(stored)).producer
-    }
-
-    /// A control record that is one of a producer.
-    pub(super) fn read(stored: &[u8; PRODUCED_BYTES]) -> Produced {
-        Produced {
-            note: Note::decode(&ProducedNote::get(stored)),
-            stream: Stream::get(stored),
-            first_seq: Seq::get(stored),
-            first_log_offset: LogOffset::get(stored),
-            count: Count::get(stored),
-        }
-    }
-
-    /// Whether control records that begin with these bytes begin with one of a producer.
-    pub(super) fn begins(bytes: &[u8]) -> bool {
-        What::find(bytes) == Some(ControlKind::Produced as u8)
-    }
 }
 
 impl Control {
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
-        let note;
-        let none: &[u8] = &[];
+        let id;
+        let no_name: &[u8] = &[];
         let (kind, stream, name, point, count) = match self {
             Control::Advance { stream, name, to } => (ControlKind::Advance, *stream, name.as_bytes(), *to, 0),
             Control::Rollback { stream, name, to } => {
@@ -204,20 +215,22 @@ impl Control {
             Control::Drop { stream, name } => {
                 (ControlKind::Drop, *stream, name.as_bytes(), Point::default(), 0)
             }
-            Control::Purge { stream, upto } => (ControlKind::Purge, *stream, none, *upto, 0),
-            Control::Delete { stream, upto } => (ControlKind::Delete, *stream, none, *upto, 0),
+            Control::Purge { stream, upto } => (ControlKind::Purge, *stream, no_name, *upto, 0),
+            Control::Delete { stream, upto } => (ControlKind::Delete, *stream, no_name, *upto, 0),
             Control::Freed { first, end } => {
-                (ControlKind::Freed, [0; 16], none, Point { seq: *first, log_offset: *end }, 0)
+                (ControlKind::Freed, StreamId::NIL, no_name, Point { seq: *first, log_offset: *end }, 0)
             }
-            Control::Produced(last) => {
-                note = last.note.encode();
-                let point = Point { seq: last.first_seq, log_offset: last.first_log_offset };
-                (ControlKind::Produced, last.stream, note.as_slice(), point, last.count)
+            Control::Produced(entry) => {
+                id = entry.id.encode();
+                let point = Point { seq: entry.first_seq, log_offset: entry.first_log_offset };
+                (ControlKind::Produced, entry.stream, id.as_slice(), point, entry.count)
             }
-            Control::Fork(fork) => (ControlKind::Fork, fork.stream, fork.source.as_slice(), fork.upto, 0),
+            Control::Fork(fork) => {
+                (ControlKind::Fork, fork.stream, fork.source.as_bytes().as_slice(), fork.upto, 0)
+            }
         };
-        let mut head = [0; FIXED];
-        What::set(&mut head, kind as u8);
+        let mut head = [0; HEADER_BYTES];
+        KindByte::set(&mut head, kind as u8);
         NameBytes::set(&mut head, name.len() as u16);
         Count::set(&mut head, count);
         Seq::set(&mut head, point.seq);
@@ -228,41 +241,45 @@ impl Control {
         out.resize(out.len() + padded(name.len()) - name.len(), 0);
     }
 
-    /// The first one in `bytes`, and the bytes after it.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<(Control, &[u8]), Invalid> {
-        let short = || {
-            Invalid::new(0, format!("a control record of {FIXED} bytes"), format!("{} bytes", bytes.len()))
+    /// Decodes the first control record in `bytes` and returns it with the remaining bytes.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<(Control, &[u8]), FormatError> {
+        let truncated = || {
+            FormatError::new(
+                0,
+                format!("a control record of {HEADER_BYTES} bytes"),
+                format!("{} bytes", bytes.len()),
+            )
         };
-        let (head, rest) = bytes.split_first_chunk::<FIXED>().ok_or_else(short)?;
+        let (head, rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or_else(truncated)?;
         let name_bytes = usize::from(NameBytes::get(head));
-        let (name, rest) = rest.split_at_checked(padded(name_bytes)).ok_or_else(short)?;
+        let (name, rest) = rest.split_at_checked(padded(name_bytes)).ok_or_else(truncated)?;
         let (name, zeros) = name.split_at(name_bytes.min(name.len()));
         let point = Point { seq: Seq::get(head), log_offset: LogOffset::get(head) };
         let (stream, count) = (Stream::get(head), Count::get(head));
-        let bad = |at: usize, expected: &str| {
-            Invalid::new(at as u64, expected, format!("{:02x?}", &head[..Stream::AT]))
+        let field_error = |offset: usize, expected: &str| {
+            FormatError::new(offset as u64, expected, format!("{:02x?}", &head[..Stream::AT]))
         };
         if point.seq > MAX_NEXT || point.log_offset > MAX_NEXT {
-            return Err(bad(Seq::AT, "numbers below 2^63"));
+            return Err(field_error(Seq::AT, "numbers below 2^63"));
         }
-        let Some(kind) = ControlKind::of(What::get(head)) else {
-            let found = format!("{}, which a newer version may have written", What::get(head));
-            return Err(Invalid::new(What::AT as u64, "a control record this build knows (1 to 8)", found));
+        let Some(kind) = ControlKind::from_byte(KindByte::get(head)) else {
+            let found = format!("{}, which a newer version may have written", KindByte::get(head));
+            return Err(FormatError::new(KindByte::AT as u64, "a control record type from 1 to 8", found));
         };
-        let (names, counts) = kind.shape();
-        let empty_ok = match kind {
+        let (name_range, count_range) = kind.limits();
+        let fields_ok = match kind {
             ControlKind::Drop => point == Point::default(),
-            ControlKind::Freed => stream == [0; 16],
+            ControlKind::Freed => stream == StreamId::NIL,
             ControlKind::Fork => point.log_offset > 0,
             _ => true,
         };
         let zeros_ok = Zero::get(head) == 0 && zeros.iter().all(|byte| *byte == 0);
-        if !names.contains(&name_bytes) || !counts.contains(&count) || !empty_ok || !zeros_ok {
-            return Err(bad(Zero::AT, "the lengths and zeros of its kind"));
+        if !name_range.contains(&name_bytes) || !count_range.contains(&count) || !fields_ok || !zeros_ok {
+            return Err(field_error(Zero::AT, "valid lengths and padding for the record type"));
         }
         let text = || match std::str::from_utf8(name) {
             Ok(text) => Ok(text.to_owned()),
-            Err(_) => Err(bad(FIXED, "a name in UTF-8")),
+            Err(_) => Err(field_error(HEADER_BYTES, "a name in UTF-8")),
         };
         let control = match kind {
             ControlKind::Advance => Control::Advance { stream, name: text()?, to: point },
@@ -273,38 +290,44 @@ impl Control {
             ControlKind::Freed if point.seq < point.log_offset => {
                 Control::Freed { first: point.seq, end: point.log_offset }
             }
-            ControlKind::Freed => return Err(bad(Seq::AT, "first < end")),
-            ControlKind::Produced => Control::Produced(Produced {
-                note: name.first_chunk().map(Note::decode).ok_or_else(|| bad(FIXED, "a producer"))?,
+            ControlKind::Freed => return Err(field_error(Seq::AT, "first < end")),
+            ControlKind::Produced => Control::Produced(ProducerEntry {
+                id: name
+                    .first_chunk()
+                    .map(ProducerSequence::decode)
+                    .ok_or_else(|| field_error(HEADER_BYTES, "a producer"))?,
                 stream,
                 first_seq: point.seq,
                 first_log_offset: point.log_offset,
                 count,
             }),
             ControlKind::Fork => {
-                let source = name.first_chunk().copied().filter(|source| *source != stream);
-                let source = source.ok_or_else(|| bad(FIXED, "another stream than the fork"))?;
+                let source = name.first_chunk().copied().map(StreamId).filter(|source| *source != stream);
+                let source = source
+                    .ok_or_else(|| field_error(HEADER_BYTES, "a source stream other than the fork itself"))?;
                 Control::Fork(Fork { stream, source, upto: point })
             }
         };
         Ok((control, rest))
     }
 
-    /// The control record of a frame that has this SeqId. It is about what was there before it.
-    pub(crate) fn decode_at(bytes: &[u8], seq: u64) -> Result<Control, Invalid> {
+    /// Decodes a control record stored in a frame at `seq`, and checks that it only refers to earlier SeqIds.
+    pub(crate) fn decode_at(bytes: &[u8], seq: u64) -> Result<Control, FormatError> {
         match Control::decode(bytes)? {
-            (Control::Produced(_), _) => {
-                Err(Invalid::new(What::AT as u64, "a control record of a frame", "one of a checkpoint"))
-            }
-            (control, []) => control.check_about(seq - 1).map(|()| control),
+            (Control::Produced(_), _) => Err(FormatError::new(
+                KindByte::AT as u64,
+                "a control record allowed in frames",
+                "a producer entry",
+            )),
+            (control, []) => control.check_max_seq(seq - 1).map(|()| control),
             (_, rest) => {
-                let at = (bytes.len() - rest.len()) as u64;
-                Err(Invalid::new(at, "one control record", format!("{} bytes more", rest.len())))
+                let offset = (bytes.len() - rest.len()) as u64;
+                Err(FormatError::new(offset, "one control record", format!("{} trailing bytes", rest.len())))
             }
         }
     }
 
-    /// The newest SeqId that it is about.
+    /// Returns the highest SeqId that this record refers to.
     pub(crate) fn newest_seq(&self) -> u64 {
         match self {
             Control::Advance { to: point, .. }
@@ -313,30 +336,32 @@ impl Control {
             | Control::Delete { upto: point, .. } => point.seq,
             Control::Drop { .. } => 0,
             Control::Freed { end, .. } => end.saturating_sub(1),
-            Control::Produced(last) => last.first_seq.saturating_add(u64::from(last.count)).saturating_sub(1),
+            Control::Produced(entry) => {
+                entry.first_seq.saturating_add(u64::from(entry.count)).saturating_sub(1)
+            }
             Control::Fork(fork) => fork.upto.seq,
         }
     }
 
-    /// It is about SeqIds up to `newest` only. A checksum does not say so. And a stream has no more records up
-    /// to a SeqId than there are SeqIds.
-    pub(crate) fn check_about(&self, newest: u64) -> Result<(), Invalid> {
-        let about = self.newest_seq();
-        if about > newest {
-            let expected = format!("a control record about SeqIds up to {newest}");
-            return Err(Invalid::new(Seq::AT as u64, expected, about.to_string()));
+    /// Checks that the record refers to no SeqId above `newest`, and that its log offset does not exceed its
+    /// SeqId, since every record consumes a SeqId.
+    pub(crate) fn check_max_seq(&self, newest: u64) -> Result<(), FormatError> {
+        let seq = self.newest_seq();
+        if seq > newest {
+            let expected = format!("a reference to SeqId {newest} or earlier");
+            return Err(FormatError::new(Seq::AT as u64, expected, seq.to_string()));
         }
         let point = self.point();
         if point.log_offset > point.seq {
-            let expected = format!("a log_offset up to {}, the SeqId", point.seq);
-            return Err(Invalid::new(LogOffset::AT as u64, expected, point.log_offset.to_string()));
+            let expected = format!("a log offset no greater than its SeqId ({})", point.seq);
+            return Err(FormatError::new(LogOffset::AT as u64, expected, point.log_offset.to_string()));
         }
         Ok(())
     }
 
-    /// It is about no later record of its stream than the one with log_offset `newest`. What is appended next
-    /// would count as applied, or as purged.
-    pub(crate) fn check_known(&self, newest: u64) -> Result<(), Invalid> {
+    /// Checks that the record refers to no log offset above `newest`. Otherwise, future appends would be
+    /// treated as already consumed or purged.
+    pub(crate) fn check_max_offset(&self, newest: u64) -> Result<(), FormatError> {
         let found = match self {
             Control::Produced(_) => 0,
             _ => self.point().log_offset,
@@ -344,60 +369,60 @@ impl Control {
         if found <= newest {
             return Ok(());
         }
-        let expected = format!("a log_offset up to {newest}, the newest of the stream");
-        Err(Invalid::new(LogOffset::AT as u64, expected, found.to_string()))
+        let expected = format!("a log offset no greater than the stream's last ({newest})");
+        Err(FormatError::new(LogOffset::AT as u64, expected, found.to_string()))
     }
 
-    /// The place in its stream that it is about; the start if it is about none.
+    /// Returns the stream position that this record refers to, or the start if it has none.
     pub(crate) fn point(&self) -> Point {
         match self {
             Control::Advance { to: point, .. }
             | Control::Rollback { to: point, .. }
             | Control::Purge { upto: point, .. }
             | Control::Delete { upto: point, .. } => *point,
-            Control::Produced(last) => Point { seq: last.first_seq, log_offset: last.first_log_offset },
+            Control::Produced(entry) => Point { seq: entry.first_seq, log_offset: entry.first_log_offset },
             Control::Fork(fork) => fork.upto,
             Control::Drop { .. } | Control::Freed { .. } => Point::default(),
         }
     }
 
-    /// All of them in `bytes`.
-    pub(crate) fn decode_all(bytes: &[u8]) -> Result<Vec<Control>, Invalid> {
-        Control::decode_while(bytes, |_| true).map(|(all, _)| all)
+    /// Decodes all control records in `bytes`.
+    pub(crate) fn decode_all(bytes: &[u8]) -> Result<Vec<Control>, FormatError> {
+        Control::decode_while(bytes, |_| true).map(|(controls, _)| controls)
     }
 
-    /// Those that `bytes` begin with, for as long as `belongs` says so of the rest, and the bytes after them.
+    /// Decodes records while `predicate` accepts the remaining input, and returns them with the remainder.
     pub(crate) fn decode_while(
         bytes: &[u8],
-        belongs: impl Fn(&[u8]) -> bool,
-    ) -> Result<(Vec<Control>, &[u8]), Invalid> {
-        let mut all = Vec::new();
+        predicate: impl Fn(&[u8]) -> bool,
+    ) -> Result<(Vec<Control>, &[u8]), FormatError> {
+        let mut controls = Vec::new();
         let mut rest = bytes;
-        while !rest.is_empty() && belongs(rest) {
-            let at = (bytes.len() - rest.len()) as u64;
-            let (control, after) = Control::decode(rest).map_err(|invalid| invalid.after(at))?;
-            all.push(control);
-            rest = after;
+        while !rest.is_empty() && predicate(rest) {
+            let offset = (bytes.len() - rest.len()) as u64;
+            let (control, tail) = Control::decode(rest).map_err(|error| error.offset_by(offset))?;
+            controls.push(control);
+            rest = tail;
         }
-        Ok((all, rest))
+        Ok((controls, rest))
     }
 
-    /// The stream it is about; zeros if it is about none.
-    pub(crate) fn stream(&self) -> [u8; 16] {
+    /// Returns the stream that this record applies to, or the nil ID if there is none.
+    pub(crate) fn stream(&self) -> StreamId {
         match self {
             Control::Advance { stream, .. }
             | Control::Rollback { stream, .. }
             | Control::Drop { stream, .. }
             | Control::Purge { stream, .. }
             | Control::Delete { stream, .. } => *stream,
-            Control::Produced(last) => last.stream,
+            Control::Produced(entry) => entry.stream,
             Control::Fork(fork) => fork.stream,
-            Control::Freed { .. } => [0; 16],
+            Control::Freed { .. } => StreamId::NIL,
         }
     }
 
-    /// The stream that has the records it is about: of a fork the other one.
-    pub(crate) fn counted_in(&self) -> [u8; 16] {
+    /// Returns the stream that [`point`](Self::point) refers to, which for a fork is its source.
+    pub(crate) fn source_stream(&self) -> StreamId {
         match self {
             Control::Fork(fork) => fork.source,
             _ => self.stream(),
@@ -411,7 +436,7 @@ mod tests {
     use crate::ids::SeqId;
 
     fn samples() -> Vec<Control> {
-        let (stream, to) = ([7; 16], Point { seq: 9, log_offset: 4 });
+        let (stream, to) = (StreamId([7; 16]), Point { seq: 9, log_offset: 4 });
         let name = "índex".to_owned();
         vec![
             Control::Advance { stream, name: name.clone(), to },
@@ -420,19 +445,19 @@ mod tests {
             Control::Purge { stream, upto: to },
             Control::Delete { stream, upto: Point::default() },
             Control::Freed { first: 1, end: SeqId::MAX.0 + 1 },
-            Control::Produced(Produced {
-                note: Note { producer: [3; 16], sequence: u64::MAX },
+            Control::Produced(ProducerEntry {
+                id: ProducerSequence { producer: ProducerId([3; 16]), sequence: u64::MAX },
                 stream,
                 first_seq: 5,
                 first_log_offset: 2,
                 count: 3,
             }),
-            Control::Fork(Fork { stream, source: [8; 16], upto: to }),
+            Control::Fork(Fork { stream, source: StreamId([8; 16]), upto: to }),
         ]
     }
 
     #[test]
-    fn every_control_record_comes_back_as_it_was() {
+    fn round_trip() {
         let mut bytes = Vec::new();
         for control in samples() {
             control.encode_into(&mut bytes);
@@ -442,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_control_record_of_a_frame_is_about_what_was_before_it() {
+    fn rejects_forward_references() {
         for control in samples() {
             let mut bytes = Vec::new();
             control.encode_into(&mut bytes);
@@ -453,32 +478,36 @@ mod tests {
             );
             assert!(newest == 0 || Control::decode_at(&bytes, newest).is_err(), "{control:?} at {newest}");
         }
-        let beyond = Control::Purge { stream: [7; 16], upto: Point { seq: 4, log_offset: 5 } };
-        assert!(beyond.check_about(9).is_err(), "five records up to SeqId 4");
+        let purge = Control::Purge { stream: StreamId([7; 16]), upto: Point { seq: 4, log_offset: 5 } };
+        assert!(purge.check_max_seq(9).is_err(), "log offset exceeds SeqId");
     }
 
     #[test]
-    fn what_is_cut_short_or_unknown_is_refused() {
+    fn rejects_truncated_and_malformed_records() {
         for control in samples() {
             let mut bytes = Vec::new();
             control.encode_into(&mut bytes);
             for len in 1..bytes.len() {
-                assert!(Control::decode_all(&bytes[..len]).is_err(), "{control:?} cut to {len}");
+                assert!(Control::decode_all(&bytes[..len]).is_err(), "{control:?} truncated to {len}");
             }
-            for (at, value) in [(0, 0), (0, 9), (1, 1), (2, 200), (15, 0xff)] {
-                let mut bad = bytes.clone();
-                bad[at] = value;
-                assert!(Control::decode_all(&bad).is_err(), "{control:?} with {value} at {at}");
+            for (offset, value) in [(0, 0), (0, 9), (1, 1), (2, 200), (15, 0xff)] {
+                let mut corrupt = bytes.clone();
+                corrupt[offset] = value;
+                assert!(Control::decode_all(&corrupt).is_err(), "{control:?} with {value} at {offset}");
             }
         }
-        let mut own = Vec::new();
-        Control::Fork(Fork { stream: [7; 16], source: [7; 16], upto: Point { seq: 9, log_offset: 4 } })
-            .encode_into(&mut own);
-        assert!(Control::decode_all(&own).is_err(), "a fork of itself");
+        let mut bytes = Vec::new();
+        Control::Fork(Fork {
+            stream: StreamId([7; 16]),
+            source: StreamId([7; 16]),
+            upto: Point { seq: 9, log_offset: 4 },
+        })
+        .encode_into(&mut bytes);
+        assert!(Control::decode_all(&bytes).is_err(), "a fork of itself");
     }
 
     #[test]
-    fn an_unknown_one_is_said_to_be_newer() {
+    fn unknown_type_error_mentions_newer_version() {
         let mut bytes = Vec::new();
         Control::Freed { first: 1, end: 2 }.encode_into(&mut bytes);
         bytes[0] = 200;

@@ -1,57 +1,52 @@
-//! Fields of a fixed header: one name, one type and one place, for encode and decode alike.
+//! Typed fields at fixed offsets, so that encoders and decoders share one definition of each layout.
 
 use std::marker::PhantomData;
 
-use crate::ids::LogId;
+use byteorder::{ByteOrder, LittleEndian};
 
-/// A value of a fixed number of bytes, little-endian.
+use crate::ids::{LogId, ProducerId, StreamId};
+
+/// A value with a fixed-size, little-endian encoding. Both methods require exactly `BYTES` bytes.
 pub(crate) trait Value: Copy {
-    const BYTES: usize;
-    /// `bytes` are exactly [`BYTES`](Self::BYTES).
+    const BYTES: usize = size_of::<Self>();
     fn load(bytes: &[u8]) -> Self;
     fn store(self, bytes: &mut [u8]);
 }
 
-macro_rules! numbers {
-    ($($number:ty),*) => {$(
-        impl Value for $number {
-            const BYTES: usize = size_of::<$number>();
-
+macro_rules! impl_value {
+    (|$bytes:ident, $value:ident| $($type:ty => $load:expr, $store:expr;)*) => {$(
+        impl Value for $type {
             #[inline(always)]
-            fn load(bytes: &[u8]) -> Self {
-                bytes.first_chunk().map_or(0, |bytes| <$number>::from_le_bytes(*bytes))
+            fn load($bytes: &[u8]) -> Self {
+                $load
             }
 
             #[inline(always)]
-            fn store(self, bytes: &mut [u8]) {
-                bytes.copy_from_slice(&self.to_le_bytes());
+            fn store(self, $bytes: &mut [u8]) {
+                let $value = self;
+                $store;
             }
         }
     )*};
 }
 
-numbers!(u8, u16, u32, u64, i64);
-
-impl Value for LogId {
-    const BYTES: usize = 16;
-
-    #[inline(always)]
-    fn load(bytes: &[u8]) -> Self {
-        LogId(Value::load(bytes))
-    }
-
-    #[inline(always)]
-    fn store(self, bytes: &mut [u8]) {
-        self.0.store(bytes);
-    }
+impl_value! { |bytes, value|
+    u8 => bytes[0], bytes[0] = value;
+    u16 => LittleEndian::read_u16(bytes), LittleEndian::write_u16(bytes, value);
+    u32 => LittleEndian::read_u32(bytes), LittleEndian::write_u32(bytes, value);
+    u64 => LittleEndian::read_u64(bytes), LittleEndian::write_u64(bytes, value);
+    i64 => LittleEndian::read_i64(bytes), LittleEndian::write_i64(bytes, value);
+    LogId => LogId(Value::load(bytes)), value.0.store(bytes);
+    StreamId => StreamId(Value::load(bytes)), value.0.store(bytes);
+    ProducerId => ProducerId(Value::load(bytes)), value.0.store(bytes);
 }
 
 impl<const N: usize> Value for [u8; N] {
-    const BYTES: usize = N;
-
     #[inline(always)]
     fn load(bytes: &[u8]) -> Self {
-        bytes.first_chunk().copied().unwrap_or([0; N])
+        let mut array = [0; N];
+        array.copy_from_slice(bytes);
+        array
     }
 
     #[inline(always)]
@@ -60,7 +55,7 @@ impl<const N: usize> Value for [u8; N] {
     }
 }
 
-/// A field that begins `AT` bytes after the start of its header. Name the next field by the end of this one:
+/// A field of type `T` at byte offset `AT`. Define consecutive fields by chaining them:
 /// `type Next = Field<u32, { Previous::END }>`.
 pub(crate) struct Field<T, const AT: usize>(PhantomData<T>);
 
@@ -68,22 +63,22 @@ impl<T: Value, const AT: usize> Field<T, AT> {
     pub(crate) const AT: usize = AT;
     pub(crate) const END: usize = AT + T::BYTES;
 
-    /// The value in a header of `N` bytes. Does not compile if the field is not within them.
+    /// Reads the field. Fails to compile if it does not fit in `N` bytes.
     #[inline(always)]
     pub(crate) fn get<const N: usize>(header: &[u8; N]) -> T {
-        const { assert!(AT + T::BYTES <= N, "the field is within the header") };
+        const { assert!(AT + T::BYTES <= N, "field exceeds the header") };
         T::load(&header[AT..AT + T::BYTES])
     }
 
-    /// Puts the value into a header of `N` bytes. Does not compile if the field is not within them.
+    /// Writes the field. Fails to compile if it does not fit in `N` bytes.
     #[inline(always)]
     pub(crate) fn set<const N: usize>(header: &mut [u8; N], value: T) {
-        const { assert!(AT + T::BYTES <= N, "the field is within the header") };
+        const { assert!(AT + T::BYTES <= N, "field exceeds the header") };
         value.store(&mut header[AT..AT + T::BYTES]);
     }
 
-    /// The value in bytes that may be too few.
-    pub(crate) fn find(bytes: &[u8]) -> Option<T> {
+    /// Reads the field, or returns `None` if `bytes` is too short.
+    pub(crate) fn try_get(bytes: &[u8]) -> Option<T> {
         bytes.get(AT..AT + T::BYTES).map(T::load)
     }
 }

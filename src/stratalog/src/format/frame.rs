@@ -1,22 +1,26 @@
-//! One batch, or one control item, as bytes.
+//! Frames, the unit in which batches and control records are written to a segment.
 //!
 //! ```text
 //! frame  = header (64) | table (8 per record) | body
 //! header = checksum u32 | kind u8 | flags u8 | 0 u16 | count u32 | body_bytes u32
 //!          first SeqId u64 | durable_upto u64 | stream 16 | first log_offset u64 | unix us i64
-//! table  = count x ( record bytes u32 | record checksum u32 ), and one more for a note
-//! body   = count x ( record, zeros up to a multiple of 8 ), and a note
+//! table  = count x ( record bytes u32 | record checksum u32 ), [ entry for the producer sequence ]
+//! body   = count x ( record, zeros up to a multiple of 8 ), [ producer sequence ]
 //! ```
 //!
-//! The header's checksum covers header and table, and so the checksums of the records. It is
-//! seeded with the segment's salt and the frame's position: a frame is valid only in the use of
-//! the file, and at the place, for which it was written. The records' own checksums need no
-//! seed, so they are made before the place is known, and a point read checks one record only.
+//! The header and table together form the *head*, which the frame checksum covers. That checksum is seeded
+//! with the segment's salt and the frame's position, so stale frames in a recycled file and frames embedded
+//! in a payload do not validate. Record checksums are unseeded, which lets them be computed before the
+//! position is known and lets a point read verify a single record.
+
+use byteorder::{ByteOrder, LittleEndian};
 
 use super::field::Field;
 use super::{
-    ALIGNMENT, FRAME_HEADER_BYTES, Invalid, MAX_BATCH_RECORDS, MAX_BODY_BYTES, MAX_NEXT, RECORD_ENTRY_BYTES,
+    ALIGNMENT, FRAME_HEADER_BYTES, FormatError, MAX_BATCH_RECORDS, MAX_BODY_BYTES, MAX_NEXT,
+    RECORD_ENTRY_BYTES,
 };
+use crate::ids::StreamId;
 
 type Checksum = Field<u32, 0>;
 type KindByte = Field<u8, { Checksum::END }>;
@@ -26,7 +30,7 @@ type Count = Field<u32, { Zeros::END }>;
 type BodyBytes = Field<u32, { Count::END }>;
 type FirstSeq = Field<u64, { BodyBytes::END }>;
 type DurableUpto = Field<u64, { FirstSeq::END }>;
-type Stream = Field<[u8; 16], { DurableUpto::END }>;
+type Stream = Field<StreamId, { DurableUpto::END }>;
 type FirstLogOffset = Field<u64, { Stream::END }>;
 type UnixMicros = Field<i64, { FirstLogOffset::END }>;
 
@@ -35,29 +39,28 @@ type RecordChecksum = Field<u32, { RecordLen::END }>;
 
 const _: () = assert!(UnixMicros::END == FRAME_HEADER_BYTES && RecordChecksum::END == RECORD_ENTRY_BYTES);
 
-/// Readers may take the frame for committed as soon as it is there (it was not written in
-/// `Durability::Sync`).
+/// Set if the frame is committed as soon as it is written, as in every mode except `Durability::Sync`.
 const FLAG_COMMITTED_WHEN_WRITTEN: u8 = 1;
-/// After the records comes a note on the producer that appended them: one more entry in the table, not a
-/// record.
-const FLAG_NOTE: u8 = 2;
-const KNOWN_FLAGS: u8 = FLAG_COMMITTED_WHEN_WRITTEN | FLAG_NOTE;
+/// Set if a producer sequence follows the records. It has a table entry but is not included in `count`.
+const FLAG_PRODUCER: u8 = 2;
+const KNOWN_FLAGS: u8 = FLAG_COMMITTED_WHEN_WRITTEN | FLAG_PRODUCER;
 
-/// What a frame holds. The value is the byte in its header.
+/// The type tag of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
     /// Records of one stream.
     Batch = 1,
-    /// No records: says that everything before it is durable.
+    /// An empty frame which proves that all earlier frames are durable. It lets recovery distinguish
+    /// corruption from a torn tail.
     Witness = 2,
-    /// Records the log writes about itself; no stream counts them.
+    /// Control records, which consume SeqIds but no log offsets.
     Control = 3,
 }
 
 impl Kind {
     #[inline(always)]
-    const fn of(byte: u8) -> Option<Kind> {
+    const fn from_byte(byte: u8) -> Option<Kind> {
         match byte {
             1 => Some(Kind::Batch),
             2 => Some(Kind::Witness),
@@ -67,7 +70,7 @@ impl Kind {
     }
 }
 
-/// Length and checksum of one record; the checksum covers its padding too.
+/// The length and checksum of a record. The checksum includes the padding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordEntry {
     pub(crate) len: u32,
@@ -75,8 +78,8 @@ pub(crate) struct RecordEntry {
 }
 
 impl RecordEntry {
-    /// Of a record that needs no padding.
-    pub(crate) fn of(record: &[u8]) -> Self {
+    /// Creates the entry for a record whose length is already aligned.
+    pub(crate) fn new(record: &[u8]) -> Self {
         RecordEntry { len: record.len() as u32, checksum: crc32fast::hash(record) }
     }
 
@@ -90,19 +93,19 @@ impl RecordEntry {
 pub(crate) struct FrameHeader {
     pub(crate) kind: Kind,
     pub(crate) committed_when_written: bool,
-    pub(crate) note: bool,
+    pub(crate) has_producer: bool,
     pub(crate) count: u32,
     pub(crate) body_bytes: u32,
-    /// SeqId of the first record; of a witness, the next one due.
+    /// The SeqId of the first record. For a witness, the next SeqId to be assigned.
     pub(crate) first_seq: u64,
-    /// Every SeqId up to here was durable when the frame was written.
+    /// The highest SeqId that was durable when the frame was written.
     pub(crate) durable_upto: u64,
-    pub(crate) stream: [u8; 16],
+    pub(crate) stream: StreamId,
     pub(crate) first_log_offset: u64,
     pub(crate) unix_micros: i64,
 }
 
-/// A length rounded up to the alignment of frames and records.
+/// Rounds `len` up to the alignment of frames and records.
 pub(crate) const fn padded(len: usize) -> usize {
     (len + (ALIGNMENT as usize - 1)) & !(ALIGNMENT as usize - 1)
 }
@@ -111,18 +114,17 @@ pub(crate) const fn frame_len(records: usize, body_bytes: usize) -> usize {
     FRAME_HEADER_BYTES + records * RECORD_ENTRY_BYTES + body_bytes
 }
 
-/// Bytes of the frame that an unchecked header claims, never less than a header. Any two `u32` fit in 64
-/// bits; a `usize` may have fewer.
-const fn claimed_len(entries: u64, body_bytes: u32) -> u64 {
+/// Returns the frame length declared by an unverified header. Uses `u64` because a `usize` could overflow.
+const fn declared_len(entries: u64, body_bytes: u32) -> u64 {
     FRAME_HEADER_BYTES as u64 + entries * RECORD_ENTRY_BYTES as u64 + body_bytes as u64
 }
 
-/// The first value of a frame's checksum.
+/// Returns the initial checksum value for the frame at `position`.
 pub(crate) const fn seed(salt: u32, position: u64) -> u32 {
     salt ^ (position / ALIGNMENT) as u32
 }
 
-/// The first bytes of a frame: the checksum of the rest of header and table.
+/// The size of the checksum at the start of a frame.
 pub(crate) const CHECKSUM_BYTES: usize = Checksum::END;
 
 pub(crate) fn checksum(seed: u32, covered: &[u8]) -> u32 {
@@ -131,9 +133,9 @@ pub(crate) fn checksum(seed: u32, covered: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// What `before` adds to the checksum of the `len` bytes after it.
-pub(crate) fn carried(before: u32, len: u64) -> u32 {
-    let mut hasher = crc32fast::Hasher::new_with_initial(before);
+/// Returns the contribution of the checksum `prefix` to the checksum after another `len` bytes.
+pub(crate) fn shift_checksum(prefix: u32, len: u64) -> u32 {
+    let mut hasher = crc32fast::Hasher::new_with_initial(prefix);
     hasher.combine(&crc32fast::Hasher::new_with_initial_len(0, len));
     hasher.finalize()
 }
@@ -146,69 +148,68 @@ impl FrameHeader {
         FrameHeader {
             kind: Kind::Witness,
             committed_when_written: true,
-            note: false,
+            has_producer: false,
             count: 0,
             body_bytes: 0,
             first_seq: next_seq,
             durable_upto: next_seq.saturating_sub(1),
-            stream: [0; 16],
+            stream: StreamId::NIL,
             first_log_offset: 0,
             unix_micros,
         }
     }
 
-    /// Says in a compacted segment that damage took the SeqIds `first..end`. All others that are missing there
-    /// are missed by nobody.
+    /// Creates a marker recording that SeqIds `first..end` of a compacted segment were lost to corruption.
+    /// Gaps without a marker were removed by compaction.
     pub(crate) fn loss(first: u64, end: u64, unix_micros: i64) -> Self {
         FrameHeader { durable_upto: first.saturating_sub(1), ..FrameHeader::witness(end, unix_micros) }
     }
 
-    /// The first SeqId of those directly before this frame that damage took, in a compacted segment; the frame's
-    /// own if none was.
+    /// Returns the first lost SeqId if this is a [loss marker](Self::loss), and `first_seq` otherwise.
     pub(crate) fn lost_from(&self) -> u64 {
         if self.kind == Kind::Witness { self.durable_upto + 1 } else { self.first_seq }
     }
 
-    /// Whether it holds records of this stream: an index that names it may be wrong.
+    /// Returns `true` if this frame is a batch of `stream`. Callers use this to detect an incorrect index.
     #[inline]
-    pub(crate) fn is_batch_of(&self, stream: &[u8; 16]) -> bool {
+    pub(crate) fn is_batch_of(&self, stream: &StreamId) -> bool {
         self.kind == Kind::Batch && self.stream == *stream
     }
 
-    /// The SeqId after the frame's last record.
+    /// Returns the SeqId after the frame's last record.
     pub(crate) fn next_seq(&self) -> u64 {
         self.first_seq.saturating_add(u64::from(self.count))
     }
 
-    /// The log_offset after the frame's last record.
+    /// Returns the log offset after the frame's last record.
     pub(crate) fn next_log_offset(&self) -> u64 {
         self.first_log_offset.saturating_add(u64::from(self.count))
     }
 
-    /// Bytes from the frame's first to the next frame's first.
+    /// Returns the total size of the frame.
     pub(crate) fn frame_bytes(&self) -> u64 {
-        claimed_len(u64::from(self.count) + u64::from(self.note), self.body_bytes)
+        declared_len(u64::from(self.count) + u64::from(self.has_producer), self.body_bytes)
     }
 
-    /// Bytes under the header's checksum, the checksum included.
+    /// Returns the size of the header and table.
     pub(crate) fn head_bytes(&self) -> usize {
-        frame_len(self.count as usize + usize::from(self.note), 0)
+        frame_len(self.count as usize + usize::from(self.has_producer), 0)
     }
 
-    /// Table and body of the frame `content`; less of them if it is cut short.
+    /// Splits a frame into its table and body. They are incomplete if `content` is truncated.
     pub(crate) fn split<'a>(&self, content: &'a [u8]) -> (&'a [u8], &'a [u8]) {
         let (head, body) = content.split_at(self.head_bytes().min(content.len()));
         (head.get(FRAME_HEADER_BYTES..).unwrap_or_default(), body)
     }
 
-    /// Appends header and table to `out`; the body follows as it is.
+    /// Appends the header and table to `out`. The caller writes the body.
     pub(crate) fn encode_into(&self, table: impl Iterator<Item = RecordEntry>, seed: u32, out: &mut Vec<u8>) {
         let start = out.len();
         let mut head = [0u8; FRAME_HEADER_BYTES];
         KindByte::set(&mut head, self.kind as u8);
         let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-        let flags =
-            flag(self.committed_when_written, FLAG_COMMITTED_WHEN_WRITTEN) | flag(self.note, FLAG_NOTE);
+        let flags = flag(self.committed_when_written, FLAG_COMMITTED_WHEN_WRITTEN)
+            | flag(self.has_producer, FLAG_PRODUCER);
         Flags::set(&mut head, flags);
         Count::set(&mut head, self.count);
         BodyBytes::set(&mut head, self.body_bytes);
@@ -230,43 +231,46 @@ impl FrameHeader {
         }
     }
 
-    /// False where no frame begins, which is nearly everywhere: for a search that tries every place.
-    pub(crate) fn may_begin(bytes: &[u8]) -> bool {
-        KindByte::find(bytes).and_then(Kind::of).is_some()
+    /// Returns `false` if `bytes` cannot start a frame. This is a cheap filter for exhaustive searches.
+    pub(crate) fn is_plausible(bytes: &[u8]) -> bool {
+        KindByte::try_get(bytes).and_then(Kind::from_byte).is_some()
     }
 
-    /// The SeqId after the frame and the bytes of the frame, as an unchecked header claims them: for a search
-    /// that tries a place and checks what it finds there.
+    /// Returns the next SeqId and the frame size from an unverified header, for skipping over frames.
     pub(crate) fn stride(bytes: &[u8]) -> Option<(u64, u64)> {
-        let head = bytes.first_chunk::<FRAME_HEADER_BYTES>().filter(|head| Self::may_begin(*head))?;
+        let head = bytes.first_chunk::<FRAME_HEADER_BYTES>().filter(|head| Self::is_plausible(*head))?;
         let count = u64::from(Count::get(head));
-        let entries = count + u64::from(Flags::get(head) & FLAG_NOTE != 0);
-        Some((FirstSeq::get(head).saturating_add(count), claimed_len(entries, BodyBytes::get(head))))
+        let entries = count + u64::from(Flags::get(head) & FLAG_PRODUCER != 0);
+        Some((FirstSeq::get(head).saturating_add(count), declared_len(entries, BodyBytes::get(head))))
     }
 
-    /// A header of which only the shape was checked: `remaining` bytes exist from its first on.
-    /// Nothing in it may be trusted, and nothing allocated after it, before [`verify`](Self::verify).
-    pub(crate) fn peek(bytes: &[u8], remaining: u64) -> Result<FrameHeader, Invalid> {
+    /// Parses a header and checks that its fields are in range and the frame fits in `remaining` bytes.
+    ///
+    /// The result must not be trusted or used to size an allocation until [`verify`](Self::verify) succeeds.
+    pub(crate) fn peek(bytes: &[u8], remaining: u64) -> Result<FrameHeader, FormatError> {
         let mut header = FrameHeader::NONE;
         header.read(bytes, remaining).map(|()| header)
     }
 
-    /// As [`peek`](Self::peek), in place: copying a header that was just put together takes longer than
-    /// reading it.
+    /// Like [`peek`](Self::peek), but parses into `self`, since copying a header costs more than parsing it.
     #[inline(always)]
-    pub(crate) fn read(&mut self, bytes: &[u8], remaining: u64) -> Result<(), Invalid> {
+    pub(crate) fn read(&mut self, bytes: &[u8], remaining: u64) -> Result<(), FormatError> {
         let Some(head) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
             let expected = format!("a frame header of {FRAME_HEADER_BYTES} bytes");
-            return Err(Invalid::new(0, expected, format!("{} bytes", bytes.len())));
+            return Err(FormatError::new(0, expected, format!("{} bytes", bytes.len())));
         };
         let kind = KindByte::get(head);
-        let Some(known) = Kind::of(kind) else {
-            return Err(Invalid::new(KindByte::AT as u64, "a frame (kind 1 to 3)", format!("kind {kind}")));
+        let Some(kind) = Kind::from_byte(kind) else {
+            return Err(FormatError::new(
+                KindByte::AT as u64,
+                "a frame (kind 1 to 3)",
+                format!("kind {kind}"),
+            ));
         };
         let flags = Flags::get(head);
-        self.kind = known;
+        self.kind = kind;
         self.committed_when_written = flags & FLAG_COMMITTED_WHEN_WRITTEN != 0;
-        self.note = flags & FLAG_NOTE != 0;
+        self.has_producer = flags & FLAG_PRODUCER != 0;
         self.count = Count::get(head);
         self.body_bytes = BodyBytes::get(head);
         self.first_seq = FirstSeq::get(head);
@@ -276,39 +280,40 @@ impl FrameHeader {
         self.unix_micros = UnixMicros::get(head);
         if flags & !KNOWN_FLAGS != 0 || Zeros::get(head) != 0 {
             let found = format!("{:02x?}", &head[Flags::AT..Zeros::END]);
-            return Err(Invalid::new(Flags::AT as u64, "known flags and zeros", found));
+            return Err(FormatError::new(Flags::AT as u64, "known flags and zero padding", found));
         }
-        self.check_shape(remaining)
+        self.check_bounds(remaining)
     }
 
-    /// First SeqId and durable_upto as a header claims them, valid or not.
-    pub(crate) fn numbers(bytes: &[u8]) -> Option<(u64, u64)> {
+    /// Returns `first_seq` and `durable_upto` without any validation.
+    pub(crate) fn unchecked_seqs(bytes: &[u8]) -> Option<(u64, u64)> {
         let head = bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
         Some((FirstSeq::get(head), DurableUpto::get(head)))
     }
 
     #[inline(always)]
-    fn check_shape(&self, remaining: u64) -> Result<(), Invalid> {
-        let records = match self.kind {
+    fn check_bounds(&self, remaining: u64) -> Result<(), FormatError> {
+        let count_ok = match self.kind {
             Kind::Batch => (1..=MAX_BATCH_RECORDS as u32).contains(&self.count),
-            Kind::Witness => self.count == 0 && self.body_bytes == 0 && !self.note,
-            Kind::Control => (1..=MAX_BATCH_RECORDS as u32).contains(&self.count) && !self.note,
+            Kind::Witness => self.count == 0 && self.body_bytes == 0 && !self.has_producer,
+            Kind::Control => (1..=MAX_BATCH_RECORDS as u32).contains(&self.count) && !self.has_producer,
         };
-        let body = self.body_bytes as usize <= MAX_BODY_BYTES && u64::from(self.body_bytes) % ALIGNMENT == 0;
-        let whole = self.frame_bytes() <= remaining;
-        let numbers =
+        let body_ok =
+            self.body_bytes as usize <= MAX_BODY_BYTES && u64::from(self.body_bytes) % ALIGNMENT == 0;
+        let fits = self.frame_bytes() <= remaining;
+        let seqs_ok =
             self.first_seq >= 1 && self.next_seq() <= MAX_NEXT && self.durable_upto < self.first_seq;
-        let offsets = self.next_log_offset() <= MAX_NEXT;
-        if records && body && whole && numbers && offsets {
+        let offsets_ok = self.next_log_offset() <= MAX_NEXT;
+        if count_ok && body_ok && fits && seqs_ok && offsets_ok {
             return Ok(());
         }
-        Err(self.wrong_shape(remaining, [records, body, whole, numbers]))
+        Err(self.bounds_error(remaining, [count_ok, body_ok, fits, seqs_ok]))
     }
 
-    /// Names the first fault.
+    /// Builds the error for the first check that failed.
     #[cold]
-    fn wrong_shape(&self, remaining: u64, good: [bool; 4]) -> Invalid {
-        let (at, expected, found) = match good {
+    fn bounds_error(&self, remaining: u64, checks: [bool; 4]) -> FormatError {
+        let (offset, expected, found) = match checks {
             [false, ..] => (Count::AT, format!("1 to {MAX_BATCH_RECORDS} records"), self.count.to_string()),
             [_, false, ..] => (
                 BodyBytes::AT,
@@ -317,30 +322,30 @@ impl FrameHeader {
             ),
             [_, _, false, _] => (
                 BodyBytes::AT,
-                format!("a frame within the {remaining} bytes that exist"),
-                format!("one of {}", self.frame_bytes()),
+                format!("a frame within the remaining {remaining} bytes"),
+                format!("a frame of {} bytes", self.frame_bytes()),
             ),
             [_, _, _, false] => (
                 FirstSeq::AT,
                 "durable_upto < first SeqId".to_owned(),
                 format!("{} and {}", self.durable_upto, self.first_seq),
             ),
-            _ => (FirstLogOffset::AT, "log_offsets below 2^63".to_owned(), self.first_log_offset.to_string()),
+            _ => (FirstLogOffset::AT, "log offsets below 2^63".to_owned(), self.first_log_offset.to_string()),
         };
-        Invalid::new(at as u64, expected, found)
+        FormatError::new(offset as u64, expected, found)
     }
 
-    /// Checks header and table, which are the first [`head_bytes`](Self::head_bytes) of `bytes`.
+    /// Verifies the checksum of the header and table, and that the table matches the body size.
     #[inline(always)]
-    pub(crate) fn verify(&self, bytes: &[u8], seed: u32) -> Result<(), Invalid> {
+    pub(crate) fn verify(&self, bytes: &[u8], seed: u32) -> Result<(), FormatError> {
         let head = bytes.get(..self.head_bytes());
         let Some((stored, covered)) = head.and_then(|head| head.split_first_chunk::<CHECKSUM_BYTES>()) else {
             let expected = format!("header and table of {} bytes", self.head_bytes());
-            return Err(Invalid::new(0, expected, format!("{} bytes", bytes.len())));
+            return Err(FormatError::new(0, expected, format!("{} bytes", bytes.len())));
         };
-        let (stored, computed) = (u32::from_le_bytes(*stored), checksum(seed, covered));
+        let (stored, computed) = (Checksum::get(stored), checksum(seed, covered));
         if stored != computed {
-            return Err(Invalid::new(
+            return Err(FormatError::new(
                 0,
                 format!("frame checksum {computed:#010x}"),
                 format!("{stored:#010x}"),
@@ -350,79 +355,83 @@ impl FrameHeader {
         let body = stored_bytes(table);
         if body != self.body_bytes as usize {
             let expected = format!("a body of {body} bytes");
-            return Err(Invalid::new(BodyBytes::AT as u64, expected, self.body_bytes.to_string()));
+            return Err(FormatError::new(BodyBytes::AT as u64, expected, self.body_bytes.to_string()));
         }
         Ok(())
     }
 }
 
-/// The entries of a stored table.
+/// Returns an iterator over the entries of an encoded table.
 pub(crate) fn entries(table: &[u8]) -> impl Iterator<Item = RecordEntry> {
     table.as_chunks().0.iter().map(RecordEntry::read)
 }
 
-/// Stored bytes of the records of a table, or of a part of one: with their padding.
+/// Returns the total size of the records in `table`, including padding.
 pub(crate) fn stored_bytes(table: &[u8]) -> usize {
-    // Whole entries as one number each, which the processor takes several of at once.
+    // Loading each entry as one `u64` lets the compiler vectorize the sum.
     let (entries, _) = table.as_chunks::<RECORD_ENTRY_BYTES>();
-    entries.iter().map(|entry| padded(u64::from_le_bytes(*entry) as u32 as usize)).sum()
+    entries.iter().map(|entry| padded(LittleEndian::read_u64(entry) as u32 as usize)).sum()
 }
 
-/// Entry `k` of a stored table.
-pub(crate) fn entry(table: &[u8], k: usize) -> Option<RecordEntry> {
-    table.as_chunks().0.get(k).map(RecordEntry::read)
+/// Returns entry `i` of an encoded table.
+pub(crate) fn entry(table: &[u8], i: usize) -> Option<RecordEntry> {
+    table.as_chunks().0.get(i).map(RecordEntry::read)
 }
 
-/// Checks one record with its padding.
-pub(crate) fn verify_record(entry: RecordEntry, stored: &[u8]) -> Result<(), Invalid> {
-    RecordCheck::default().verify(entry, stored, |_, _| ())
+/// Verifies the checksum of a padded record.
+pub(crate) fn verify_record(entry: RecordEntry, stored: &[u8]) -> Result<(), FormatError> {
+    RecordVerifier::default().verify(entry, stored, |_, _| ())
 }
 
-/// Checks record after record: the fastest way of this processor is looked up once.
+/// Verifies record checksums, detecting CPU features only once.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RecordCheck(crc32fast::Hasher);
+pub(crate) struct RecordVerifier(crc32fast::Hasher);
 
-impl RecordCheck {
-    /// Bytes that are checked at a time.
-    const PIECE: usize = 1 << 10;
+impl RecordVerifier {
+    const CHUNK_BYTES: usize = 1 << 10;
 
-    /// As [`verify_record`]. `before` each piece gets where in the record it begins, and its length.
+    /// Like [`verify_record`], but calls `on_chunk` with the offset and length of each chunk before hashing
+    /// it.
     #[inline(always)]
     pub(crate) fn verify(
         &self,
         entry: RecordEntry,
         stored: &[u8],
-        before: impl Fn(usize, usize),
-    ) -> Result<(), Invalid> {
-        let (mut hasher, mut at) = (self.0.clone(), 0);
-        for piece in stored.chunks(Self::PIECE) {
-            before(at, piece.len());
-            hasher.update(piece);
-            at += piece.len();
+        on_chunk: impl Fn(usize, usize),
+    ) -> Result<(), FormatError> {
+        let (mut hasher, mut offset) = (self.0.clone(), 0);
+        for chunk in stored.chunks(Self::CHUNK_BYTES) {
+            on_chunk(offset, chunk.len());
+            hasher.update(chunk);
+            offset += chunk.len();
         }
         let computed = hasher.finalize();
         if computed == entry.checksum && stored.len() == padded(entry.len as usize) {
             return Ok(());
         }
-        Err(wrong_record(entry, computed))
+        Err(record_checksum_error(entry, computed))
     }
 }
 
 #[cold]
-fn wrong_record(entry: RecordEntry, computed: u32) -> Invalid {
-    Invalid::new(0, format!("record checksum {:#010x}", entry.checksum), format!("{computed:#010x}"))
+fn record_checksum_error(entry: RecordEntry, computed: u32) -> FormatError {
+    FormatError::new(0, format!("record checksum {:#010x}", entry.checksum), format!("{computed:#010x}"))
 }
 
-/// Checks every record of a frame whose header and table are verified.
-pub(crate) fn verify_body(table: &[u8], body: &[u8]) -> Result<(), Invalid> {
+/// Verifies every record of a frame whose header and table are already verified.
+pub(crate) fn verify_body(table: &[u8], body: &[u8]) -> Result<(), FormatError> {
     let mut rest = body;
-    let mut at = 0u64;
+    let mut offset = 0u64;
     for entry in entries(table) {
         let Some((record, tail)) = rest.split_at_checked(padded(entry.len as usize)) else {
-            return Err(Invalid::new(at, "a record within its frame", format!("{} bytes", entry.len)));
+            return Err(FormatError::new(
+                offset,
+                "a record within its frame",
+                format!("{} bytes", entry.len),
+            ));
         };
-        verify_record(entry, record).map_err(|invalid| invalid.after(at))?;
-        at += record.len() as u64;
+        verify_record(entry, record).map_err(|error| error.offset_by(offset))?;
+        offset += record.len() as u64;
         rest = tail;
     }
     Ok(())
@@ -443,12 +452,12 @@ mod tests {
         let header = FrameHeader {
             kind: Kind::Batch,
             committed_when_written: false,
-            note: false,
+            has_producer: false,
             count: 3,
             body_bytes: batch.body().len() as u32,
             first_seq: 10,
             durable_upto: 9,
-            stream: [3; 16],
+            stream: StreamId([3; 16]),
             first_log_offset: 4,
             unix_micros: 1_700_000_000_000_000,
         };
@@ -458,7 +467,7 @@ mod tests {
         out
     }
 
-    fn check(bytes: &[u8], position: u64) -> Result<FrameHeader, Invalid> {
+    fn check(bytes: &[u8], position: u64) -> Result<FrameHeader, FormatError> {
         let header = FrameHeader::peek(bytes, bytes.len() as u64)?;
         header.verify(bytes, seed(SALT, position))?;
         verify_body(&bytes[64..header.head_bytes()], &bytes[header.head_bytes()..])?;
@@ -466,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_comes_back_as_it_was() {
+    fn round_trip() {
         let bytes = encoded(4096);
         let header = check(&bytes, 4096).unwrap();
         assert_eq!((header.first_seq, header.next_seq(), header.count), (10, 13, 3));
@@ -474,29 +483,30 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_truncation_is_found() {
+    fn detects_bit_flips_and_truncation() {
         let is_valid = |bytes: &[u8]| check(bytes, 4096).is_ok();
-        super::super::tests::check_every_flip_and_truncation(&encoded(4096), is_valid);
+        super::super::tests::assert_detects_corruption(&encoded(4096), is_valid);
     }
 
     #[test]
-    fn a_frame_is_valid_only_where_it_was_written() {
+    fn rejects_frame_at_other_position() {
         assert!(check(&encoded(4096), 4104).is_err());
     }
 
     #[test]
-    fn zeros_are_never_a_frame() {
+    fn rejects_zeros() {
         assert!(check(&[0; 256], 0).is_err());
     }
 
-    /// 2^29 - 8 entries without a body are 2^32 bytes with the header: zero in 32 bits.
+    /// A header with 2^29 - 8 entries declares exactly 2^32 bytes, which wraps to zero in 32 bits.
     #[test]
-    fn no_count_makes_a_frame_shorter_than_its_header() {
+    fn frame_length_does_not_overflow() {
         for (count, body_bytes, expected) in
             [((1 << 29) - 8, 0u32, 1u64 << 32), (u32::MAX, u32::MAX, 64 + (1 << 32) * 8 + (1 << 32) - 1)]
         {
-            let note = count == u32::MAX;
-            let header = FrameHeader { kind: Kind::Batch, note, count, body_bytes, ..FrameHeader::NONE };
+            let has_producer = count == u32::MAX;
+            let header =
+                FrameHeader { kind: Kind::Batch, has_producer, count, body_bytes, ..FrameHeader::NONE };
             let mut bytes = Vec::new();
             header.encode_into([].into_iter(), 0, &mut bytes);
             assert_eq!(header.frame_bytes(), expected);
@@ -506,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_has_no_records() {
+    fn witness_round_trip() {
         let mut out = Vec::new();
         FrameHeader::witness(8, 5).encode_into([].into_iter(), seed(SALT, 64), &mut out);
         let header = check(&out, 64).unwrap();

@@ -1,89 +1,91 @@
-//! The index of one sealed segment: a file of its own, derived from the segment and disposable.
+//! The index file of a sealed segment. It can always be rebuilt from the segment.
 //!
 //! ```text
 //!   0  magic "STRATIDX"       40  end SeqId      u64     64  streams        u32
 //!   8  version      u32       48  data end       u64     68  frames         u32
 //!  12  checksum     u32       56  salt           u32     72  zeros up to 96
-//!  16  log id       16 bytes  60  places         u32
+//!  16  log id       16 bytes  60  entries        u32
 //!  32  base SeqId   u64
-//!  96  places  x ( SeqId - base u32 | position / 8 u32 )             one about every 4 KiB
+//!  96  entries x ( SeqId - base u32 | position / 8 u32 )             sparse
 //!      streams x ( stream 16 | first log_offset u64 | first frame u32 | frames u32 )    sorted
 //!      frames  x ( log_offset - first u32 | position / 8 u32 )       in order within a stream
 //! ```
 //!
-//! The checksum covers everything after it. The salt ties the index to one use of its file.
+//! The checksum covers all bytes after it. The salt detects a stale index after the segment is rewritten.
 
 use bytes::Bytes;
 
 use super::field::Field;
 use super::{
-    ALIGNMENT, FORMAT_VERSION, HeaderError, INDEX_MAGIC, Invalid, LogIdBytes, check_head, new_head, seal,
+    ALIGNMENT, FORMAT_VERSION, FormatError, HeaderError, HeaderLogId, INDEX_MAGIC, check_header, new_header,
+    seal,
 };
-use crate::ids::LogId;
+use crate::ids::{LogId, StreamId};
 
-const HEADER: usize = 96;
+const HEADER_BYTES: usize = 96;
 
-type Base = Field<u64, { LogIdBytes::END }>;
+type Base = Field<u64, { HeaderLogId::END }>;
 type End = Field<u64, { Base::END }>;
 type DataEnd = Field<u64, { End::END }>;
 type Salt = Field<u32, { DataEnd::END }>;
-type Places = Field<u32, { Salt::END }>;
-type Streams = Field<u32, { Places::END }>;
+type Entries = Field<u32, { Salt::END }>;
+type Streams = Field<u32, { Entries::END }>;
 type Frames = Field<u32, { Streams::END }>;
 
-type PlaceDelta = Field<u32, 0>;
-type PlaceSlot = Field<u32, { PlaceDelta::END }>;
-const PLACE: usize = PlaceSlot::END;
+type EntryDelta = Field<u32, 0>;
+type EntrySlot = Field<u32, { EntryDelta::END }>;
+const ENTRY_BYTES: usize = EntrySlot::END;
 
-type RunStream = Field<[u8; 16], 0>;
+type RunStream = Field<StreamId, 0>;
 type RunLogOffset = Field<u64, { RunStream::END }>;
 type RunFirstFrame = Field<u32, { RunLogOffset::END }>;
 type RunFrames = Field<u32, { RunFirstFrame::END }>;
-const STREAM: usize = RunFrames::END;
+const RUN_BYTES: usize = RunFrames::END;
 
-/// Where a frame begins: its first number less the segment's (or run's) first, and its position.
+/// Maps a SeqId or log offset to the position of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct IndexEntry {
+    /// The frame's first SeqId relative to the segment, or its first log offset relative to the run.
     pub(crate) delta: u32,
-    /// Position divided by the alignment: 32 GiB fit.
+    /// The file position divided by the alignment, which addresses up to 32 GiB.
     pub(crate) slot: u32,
 }
 
-impl Place {
-    pub(crate) fn new(delta: u64, position: u64) -> Place {
-        Place { delta: delta as u32, slot: (position / ALIGNMENT) as u32 }
+impl IndexEntry {
+    pub(crate) fn new(delta: u64, position: u64) -> IndexEntry {
+        IndexEntry { delta: delta as u32, slot: (position / ALIGNMENT) as u32 }
     }
 
     pub(crate) fn position(self) -> u64 {
         u64::from(self.slot) * ALIGNMENT
     }
 
-    fn put(self, out: &mut Vec<u8>) {
-        let mut entry = [0; PLACE];
-        PlaceDelta::set(&mut entry, self.delta);
-        PlaceSlot::set(&mut entry, self.slot);
-        out.extend_from_slice(&entry);
+    fn encode_into(self, out: &mut Vec<u8>) {
+        let mut raw = [0; ENTRY_BYTES];
+        EntryDelta::set(&mut raw, self.delta);
+        EntrySlot::set(&mut raw, self.slot);
+        out.extend_from_slice(&raw);
     }
 
-    fn read(entry: &[u8; PLACE]) -> Place {
-        Place { delta: PlaceDelta::get(entry), slot: PlaceSlot::get(entry) }
+    fn read(raw: &[u8; ENTRY_BYTES]) -> IndexEntry {
+        IndexEntry { delta: EntryDelta::get(raw), slot: EntrySlot::get(raw) }
     }
 
-    /// Place `k` of a stored list.
-    fn nth(list: &[u8], k: usize) -> Option<Place> {
-        list.get(k * PLACE..)?.first_chunk().map(Place::read)
+    /// Returns entry `i` of an encoded list.
+    fn nth(list: &[u8], i: usize) -> Option<IndexEntry> {
+        list.get(i * ENTRY_BYTES..)?.first_chunk().map(IndexEntry::read)
     }
 }
 
-/// One stream's frames in one segment.
+/// The frames of one stream within one segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Run {
-    pub(crate) stream: [u8; 16],
+    pub(crate) stream: StreamId,
     pub(crate) first_log_offset: u64,
-    pub(crate) frames: Vec<Place>,
+    pub(crate) frames: Vec<IndexEntry>,
 }
 
-/// What ties an index to its segment.
+/// The fields that must match between an index and its segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) log_id: LogId,
@@ -93,160 +95,167 @@ pub(crate) struct Identity {
     pub(crate) salt: u32,
 }
 
-pub(crate) fn encode(identity: &Identity, places: &[Place], runs: &[Run]) -> Vec<u8> {
+pub(crate) fn encode(identity: &Identity, entries: &[IndexEntry], runs: &[Run]) -> Vec<u8> {
     let frames: usize = runs.iter().map(|run| run.frames.len()).sum();
-    let mut head = new_head::<HEADER>(INDEX_MAGIC, identity.log_id);
+    let mut head = new_header::<HEADER_BYTES>(INDEX_MAGIC, identity.log_id);
     Base::set(&mut head, identity.base);
     End::set(&mut head, identity.end);
     DataEnd::set(&mut head, identity.data_end);
     Salt::set(&mut head, identity.salt);
-    Places::set(&mut head, places.len() as u32);
+    Entries::set(&mut head, entries.len() as u32);
     Streams::set(&mut head, runs.len() as u32);
     Frames::set(&mut head, frames as u32);
 
-    let mut out = Vec::with_capacity(HEADER + places.len() * PLACE + runs.len() * STREAM + frames * PLACE);
+    let mut out = Vec::with_capacity(
+        HEADER_BYTES + entries.len() * ENTRY_BYTES + runs.len() * RUN_BYTES + frames * ENTRY_BYTES,
+    );
     out.extend_from_slice(&head);
-    for place in places {
-        place.put(&mut out);
+    for entry in entries {
+        entry.encode_into(&mut out);
     }
     let mut first_frame = 0u32;
     for run in runs {
-        let mut entry = [0; STREAM];
-        RunStream::set(&mut entry, run.stream);
-        RunLogOffset::set(&mut entry, run.first_log_offset);
-        RunFirstFrame::set(&mut entry, first_frame);
-        RunFrames::set(&mut entry, run.frames.len() as u32);
-        out.extend_from_slice(&entry);
+        let mut raw = [0; RUN_BYTES];
+        RunStream::set(&mut raw, run.stream);
+        RunLogOffset::set(&mut raw, run.first_log_offset);
+        RunFirstFrame::set(&mut raw, first_frame);
+        RunFrames::set(&mut raw, run.frames.len() as u32);
+        out.extend_from_slice(&raw);
         first_frame += run.frames.len() as u32;
     }
-    for place in runs.iter().flat_map(|run| &run.frames) {
-        place.put(&mut out);
+    for entry in runs.iter().flat_map(|run| &run.frames) {
+        entry.encode_into(&mut out);
     }
     seal(&mut out);
     out
 }
 
-/// An index as it stands in its file, checked once and read in place.
+/// A validated index file, searched without copying.
 #[derive(Debug, Clone)]
 pub(crate) struct Index {
     pub(crate) identity: Identity,
-    places: Bytes,
+    entries: Bytes,
     streams: Bytes,
     frames: Bytes,
 }
 
-/// The size of the file according to its header.
-pub(super) fn whole_bytes(head: &[u8]) -> Option<u64> {
-    let (places, streams, frames) = (Places::find(head)?, Streams::find(head)?, Frames::find(head)?);
-    let tables = (u64::from(places) + u64::from(frames)) * PLACE as u64 + u64::from(streams) * STREAM as u64;
-    Some(HEADER as u64 + tables)
+/// Returns the file size declared by the header.
+pub(super) fn declared_file_size(head: &[u8]) -> Option<u64> {
+    let (entries, streams, frames) =
+        (Entries::try_get(head)?, Streams::try_get(head)?, Frames::try_get(head)?);
+    let tables =
+        (u64::from(entries) + u64::from(frames)) * ENTRY_BYTES as u64 + u64::from(streams) * RUN_BYTES as u64;
+    Some(HEADER_BYTES as u64 + tables)
 }
 
 impl Index {
     pub(crate) fn decode(bytes: &Bytes) -> Result<Index, HeaderError> {
-        let (head, body) = check_head::<HEADER>(bytes, INDEX_MAGIC, FORMAT_VERSION)?;
+        let (head, body) = check_header::<HEADER_BYTES>(bytes, INDEX_MAGIC, FORMAT_VERSION)?;
         let identity = Identity {
-            log_id: LogIdBytes::get(head),
+            log_id: HeaderLogId::get(head),
             base: Base::get(head),
             end: End::get(head),
             data_end: DataEnd::get(head),
             salt: Salt::get(head),
         };
-        let (places, streams, frames) = (
-            Places::get(head) as usize * PLACE,
-            Streams::get(head) as usize * STREAM,
-            Frames::get(head) as usize * PLACE,
+        let (entries, streams, frames) = (
+            Entries::get(head) as usize * ENTRY_BYTES,
+            Streams::get(head) as usize * RUN_BYTES,
+            Frames::get(head) as usize * ENTRY_BYTES,
         );
-        if places + streams + frames != body.len() {
-            let expected = format!("{} bytes of entries", places + streams + frames);
-            return Err(Invalid::new(Places::AT as u64, expected, body.len().to_string()).into());
+        if entries + streams + frames != body.len() {
+            let expected = format!("{} bytes of entries", entries + streams + frames);
+            return Err(FormatError::new(Entries::AT as u64, expected, body.len().to_string()).into());
         }
-        let read = Index {
+        let index = Index {
             identity,
-            places: bytes.slice(HEADER..HEADER + places),
-            streams: bytes.slice(HEADER + places..HEADER + places + streams),
-            frames: bytes.slice(HEADER + places + streams..),
+            entries: bytes.slice(HEADER_BYTES..HEADER_BYTES + entries),
+            streams: bytes.slice(HEADER_BYTES + entries..HEADER_BYTES + entries + streams),
+            frames: bytes.slice(HEADER_BYTES + entries + streams..),
         };
-        read.check_order()?;
-        Ok(read)
+        index.check_order()?;
+        Ok(index)
     }
 
-    /// A checksum does not say that everything ascends. A search needs that; without it, a reader that asks
-    /// for the frames after a position would get the same ones again and again.
-    fn check_order(&self) -> Result<(), Invalid> {
-        let wrong = |at: usize, expected: &str| Err(Invalid::new((HEADER + at) as u64, expected, "others"));
-        if !ascend(&self.places) {
-            return wrong(0, "ascending places");
+    /// Checks that all tables are strictly ascending. Searches rely on this, and a reader paging through
+    /// unsorted frames would loop forever.
+    fn check_order(&self) -> Result<(), FormatError> {
+        let fail = |offset: usize, expected: &str| {
+            Err(FormatError::new((HEADER_BYTES + offset) as u64, expected, "inconsistent entries"))
+        };
+        if !is_ascending(&self.entries) {
+            return fail(0, "ascending index entries");
         }
         let (mut last, mut frames) = (None, 0);
-        for (k, entry) in self.stream_entries().iter().enumerate() {
-            let at = self.places.len() + k * STREAM;
-            let id = RunStream::get(entry);
-            let run = self.run_of(entry).filter(|run| last < Some(id) && ascend(&run.frames));
-            let Some(run) = run else { return wrong(at, "ascending streams and frames") };
-            if RunFirstFrame::get(entry) != frames || run.len() == 0 {
-                return wrong(at + RunFirstFrame::AT, "the number of the stream's first frame");
+        for (i, raw) in self.stream_entries().iter().enumerate() {
+            let offset = self.entries.len() + i * RUN_BYTES;
+            let id = RunStream::get(raw);
+            let run = self.decode_run(raw).filter(|run| last < Some(id) && is_ascending(&run.frames));
+            let Some(run) = run else { return fail(offset, "ascending streams and frames") };
+            if RunFirstFrame::get(raw) != frames || run.len() == 0 {
+                return fail(offset + RunFirstFrame::AT, "the index of the stream's first frame");
             }
             (last, frames) = (Some(id), frames + run.len() as u32);
         }
-        if frames as usize * PLACE == self.frames.len() {
+        if frames as usize * ENTRY_BYTES == self.frames.len() {
             Ok(())
         } else {
-            wrong(0, "frames that belong to streams")
+            fail(0, "frames that belong to streams")
         }
     }
 
-    /// The first and the last place.
-    pub(crate) fn ends(&self) -> Option<(Place, Place)> {
-        let (first, last) = (self.places.first_chunk::<PLACE>()?, self.places.last_chunk::<PLACE>()?);
-        Some((Place::read(first), Place::read(last)))
+    /// Returns the first and last entries of the SeqId index.
+    pub(crate) fn bounds(&self) -> Option<(IndexEntry, IndexEntry)> {
+        let (first, last) =
+            (self.entries.first_chunk::<ENTRY_BYTES>()?, self.entries.last_chunk::<ENTRY_BYTES>()?);
+        Some((IndexEntry::read(first), IndexEntry::read(last)))
     }
 
-    /// The last place at or before `delta`, by SeqId, and the next one.
-    pub(crate) fn place_at(&self, delta: u32) -> Option<(Place, Option<Place>)> {
-        last_place(self.places.len() / PLACE, delta, |k| Place::nth(&self.places, k))
+    /// Returns the last entry of the SeqId index at or before `delta`, and its successor.
+    pub(crate) fn entry_at(&self, delta: u32) -> Option<(IndexEntry, Option<IndexEntry>)> {
+        search_entries(self.entries.len() / ENTRY_BYTES, delta, |i| IndexEntry::nth(&self.entries, i))
     }
 
-    pub(crate) fn place_count(&self) -> usize {
-        self.places.len() / PLACE
+    pub(crate) fn entry_count(&self) -> usize {
+        self.entries.len() / ENTRY_BYTES
     }
 
-    /// Place `k`, by SeqId.
-    pub(crate) fn place(&self, k: usize) -> Option<Place> {
-        Place::nth(&self.places, k)
+    /// Returns entry `i` of the SeqId index.
+    pub(crate) fn entry(&self, i: usize) -> Option<IndexEntry> {
+        IndexEntry::nth(&self.entries, i)
     }
 
-    /// First log_offset and frames of a stream.
-    pub(crate) fn run(&self, stream: &[u8; 16]) -> Option<StoredRun> {
+    /// Returns the frames of `stream`.
+    pub(crate) fn run(&self, stream: &StreamId) -> Option<StoredRun> {
         let entries = self.stream_entries();
-        let k = entries.partition_point(|entry| RunStream::get(entry) < *stream);
-        self.run_of(entries.get(k).filter(|entry| RunStream::get(entry) == *stream)?)
+        let i = entries.partition_point(|raw| RunStream::get(raw) < *stream);
+        self.decode_run(entries.get(i).filter(|raw| RunStream::get(raw) == *stream)?)
     }
 
-    /// All runs, sorted by stream.
-    pub(crate) fn runs(&self) -> impl Iterator<Item = ([u8; 16], StoredRun)> + '_ {
+    /// Returns all runs, sorted by stream.
+    pub(crate) fn runs(&self) -> impl Iterator<Item = (StreamId, StoredRun)> + '_ {
         self.runs_from(0)
     }
 
-    /// As [`runs`](Self::runs), without the first `skip` of them.
-    pub(crate) fn runs_from(&self, skip: usize) -> impl Iterator<Item = ([u8; 16], StoredRun)> + '_ {
+    /// Like [`runs`](Self::runs), but skips the first `skip` runs.
+    pub(crate) fn runs_from(&self, skip: usize) -> impl Iterator<Item = (StreamId, StoredRun)> + '_ {
         let entries = self.stream_entries().iter().skip(skip);
-        entries.filter_map(|entry| Some((RunStream::get(entry), self.run_of(entry)?)))
+        entries.filter_map(|raw| Some((RunStream::get(raw), self.decode_run(raw)?)))
     }
 
-    fn stream_entries(&self) -> &[[u8; STREAM]] {
+    fn stream_entries(&self) -> &[[u8; RUN_BYTES]] {
         self.streams.as_chunks().0
     }
 
-    fn run_of(&self, entry: &[u8; STREAM]) -> Option<StoredRun> {
-        let start = (RunFirstFrame::get(entry) as usize).checked_mul(PLACE)?;
-        let end = start.checked_add((RunFrames::get(entry) as usize).checked_mul(PLACE)?)?;
+    fn decode_run(&self, raw: &[u8; RUN_BYTES]) -> Option<StoredRun> {
+        let start = (RunFirstFrame::get(raw) as usize).checked_mul(ENTRY_BYTES)?;
+        let end = start.checked_add((RunFrames::get(raw) as usize).checked_mul(ENTRY_BYTES)?)?;
         let frames = (end <= self.frames.len()).then(|| self.frames.slice(start..end))?;
-        Some(StoredRun { first_log_offset: RunLogOffset::get(entry), frames })
+        Some(StoredRun { first_log_offset: RunLogOffset::get(raw), frames })
     }
 }
 
-/// One stream's frames as they stand in the file.
+/// A [`Run`] backed by the bytes of an index file.
 #[derive(Debug, Clone)]
 pub(crate) struct StoredRun {
     pub(crate) first_log_offset: u64,
@@ -255,125 +264,131 @@ pub(crate) struct StoredRun {
 
 impl StoredRun {
     pub(crate) fn len(&self) -> usize {
-        self.frames.len() / PLACE
+        self.frames.len() / ENTRY_BYTES
     }
 
-    pub(crate) fn frame(&self, k: usize) -> Option<Place> {
-        Place::nth(&self.frames, k)
+    pub(crate) fn frame(&self, i: usize) -> Option<IndexEntry> {
+        IndexEntry::nth(&self.frames, i)
     }
 
-    /// Its places from number `first` on.
-    pub(crate) fn places(&self, first: usize) -> impl Iterator<Item = Place> {
-        self.frames.as_chunks().0.iter().skip(first).map(Place::read)
+    /// Returns the entries starting at index `first`.
+    pub(crate) fn entries(&self, first: usize) -> impl Iterator<Item = IndexEntry> {
+        self.frames.as_chunks().0.iter().skip(first).map(IndexEntry::read)
     }
 
-    /// How many of its first places are such.
-    pub(crate) fn partition_point(&self, first: impl Fn(Place) -> bool) -> usize {
-        self.frames.as_chunks().0.partition_point(|entry| first(Place::read(entry)))
+    /// Returns the number of leading entries that satisfy `predicate`.
+    pub(crate) fn partition_point(&self, predicate: impl Fn(IndexEntry) -> bool) -> usize {
+        self.frames.as_chunks().0.partition_point(|raw| predicate(IndexEntry::read(raw)))
     }
 
-    /// The same in memory.
-    pub(crate) fn to_run(&self, stream: [u8; 16]) -> Run {
-        Run { stream, first_log_offset: self.first_log_offset, frames: self.places(0).collect() }
+    /// Decodes all entries into a [`Run`].
+    pub(crate) fn to_run(&self, stream: StreamId) -> Run {
+        Run { stream, first_log_offset: self.first_log_offset, frames: self.entries(0).collect() }
     }
 
-    /// Number of the last frame at or before `log_offset`.
-    pub(crate) fn frame_holding(&self, log_offset: u64) -> Option<usize> {
+    /// Returns the index of the last frame that starts at or before `log_offset`.
+    pub(crate) fn frame_containing(&self, log_offset: u64) -> Option<usize> {
         let delta = u32::try_from(log_offset.checked_sub(self.first_log_offset)?).unwrap_or(u32::MAX);
-        self.partition_point(|place| place.delta <= delta).checked_sub(1)
+        self.partition_point(|entry| entry.delta <= delta).checked_sub(1)
     }
 }
 
-/// Guesses before places are halved.
-const GUESSES: u32 = 6;
+/// The number of interpolation steps before falling back to binary search.
+const MAX_INTERPOLATION_STEPS: u32 = 6;
 
-/// The last of `len` ascending places at or before `delta`, and the next one. The first guesses assume
-/// frames of one size, which is nearly right. Each look at a place is a miss of the processor's cache, and
-/// halving would take a dozen of them.
-pub(crate) fn last_place(
+/// Returns the last of `len` ascending entries at or before `delta`, and its successor.
+///
+/// Frames tend to be similar in size, so interpolation search needs far fewer probes than binary search, and
+/// each probe is a likely cache miss.
+pub(crate) fn search_entries(
     len: usize,
     delta: u32,
-    at: impl Fn(usize) -> Option<Place>,
-) -> Option<(Place, Option<Place>)> {
-    let mut low = at(0).filter(|first| first.delta <= delta)?;
-    let mut high = at(len.checked_sub(1)?)?;
+    get: impl Fn(usize) -> Option<IndexEntry>,
+) -> Option<(IndexEntry, Option<IndexEntry>)> {
+    let mut low = get(0).filter(|first| first.delta <= delta)?;
+    let mut high = get(len.checked_sub(1)?)?;
     if high.delta <= delta {
         return Some((high, None));
     }
-    // low <= delta < high, at `first` and `end`.
+    // Invariant: `low.delta <= delta < high.delta`, where `low` is at index `first` and `high` at `end`.
     let (mut first, mut end) = (0, len - 1);
-    let mut guesses = 0;
+    let mut steps = 0;
     while end - first > 1 {
-        let middle = if guesses < GUESSES {
-            let (part, whole) = (u64::from(delta - low.delta), u64::from(high.delta - low.delta));
-            first + (part * (end - first) as u64 / whole) as usize
+        let middle = if steps < MAX_INTERPOLATION_STEPS {
+            let (distance, span) = (u64::from(delta - low.delta), u64::from(high.delta - low.delta));
+            first + (distance * (end - first) as u64 / span) as usize
         } else {
             first + (end - first) / 2
         };
-        guesses += 1;
+        steps += 1;
         let middle = middle.clamp(first + 1, end - 1);
-        let place = at(middle)?;
-        if place.delta <= delta {
-            (first, low) = (middle, place);
+        let entry = get(middle)?;
+        if entry.delta <= delta {
+            (first, low) = (middle, entry);
         } else {
-            (end, high) = (middle, place);
+            (end, high) = (middle, entry);
         }
     }
     Some((low, Some(high)))
 }
 
-/// Both numbers of each place are above those of the one before it.
-fn ascend(places: &[u8]) -> bool {
-    places.as_chunks().0.iter().map(Place::read).is_sorted_by(|a, b| a.delta < b.delta && a.slot < b.slot)
+/// Returns `true` if both the deltas and the positions are strictly ascending.
+fn is_ascending(entries: &[u8]) -> bool {
+    entries
+        .as_chunks()
+        .0
+        .iter()
+        .map(IndexEntry::read)
+        .is_sorted_by(|a, b| a.delta < b.delta && a.slot < b.slot)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{check_every_flip_and_truncation, resealed};
+    use super::super::tests::{assert_detects_corruption, resealed};
     use super::*;
 
     fn sample() -> Vec<u8> {
         let identity = Identity { log_id: LogId([1; 16]), base: 100, end: 140, data_end: 9000, salt: 5 };
-        let places = [Place::new(0, 4096), Place::new(20, 8192)];
+        let entries = [IndexEntry::new(0, 4096), IndexEntry::new(20, 8192)];
         let runs = [
             Run {
-                stream: [1; 16],
+                stream: StreamId([1; 16]),
                 first_log_offset: 7,
-                frames: vec![Place::new(0, 4096), Place::new(5, 6000)],
+                frames: vec![IndexEntry::new(0, 4096), IndexEntry::new(5, 6000)],
             },
-            Run { stream: [9; 16], first_log_offset: 1, frames: vec![Place::new(0, 8192)] },
+            Run { stream: StreamId([9; 16]), first_log_offset: 1, frames: vec![IndexEntry::new(0, 8192)] },
         ];
-        encode(&identity, &places, &runs)
+        encode(&identity, &entries, &runs)
     }
 
     #[test]
-    fn frames_are_found_by_seqid_and_by_stream() {
+    fn finds_frames_by_seq_id_and_stream() {
         let index = Index::decode(&Bytes::from(sample())).unwrap();
-        assert_eq!(index.place_at(19).unwrap().0.position(), 4096);
-        assert_eq!(index.place_at(20).unwrap().0.position(), 8192);
-        let run = index.run(&[1; 16]).unwrap();
+        assert_eq!(index.entry_at(19).unwrap().0.position(), 4096);
+        assert_eq!(index.entry_at(20).unwrap().0.position(), 8192);
+        let run = index.run(&StreamId([1; 16])).unwrap();
         assert_eq!((run.len(), run.first_log_offset), (2, 7));
-        assert_eq!(run.frame_holding(11), Some(0));
-        assert_eq!(run.frame_holding(12), Some(1));
-        assert_eq!(run.frame_holding(6), None);
-        assert!(index.run(&[2; 16]).is_none());
+        assert_eq!(run.frame_containing(11), Some(0));
+        assert_eq!(run.frame_containing(12), Some(1));
+        assert_eq!(run.frame_containing(6), None);
+        assert!(index.run(&StreamId([2; 16])).is_none());
         assert_eq!(index.runs().count(), 2);
     }
 
     #[test]
-    fn what_does_not_ascend_is_refused_though_the_checksum_is_right() {
-        // A place's SeqId and position, a stream's id, its first frame, its frames, and two of theirs.
-        for (at, value) in
+    fn rejects_unsorted_tables() {
+        // Corrupts fields in each of the three tables.
+        for (offset, value) in
             [(96, 20), (108, 1), (112, u32::MAX), (136, 1), (140, 3), (140, 0), (176, 9), (180, 9000)]
         {
-            let bad = resealed(sample(), at, &u32::to_le_bytes(value));
-            assert!(Index::decode(&bad).is_err(), "{value} at {at}");
+            let corrupt = resealed(sample(), offset, &u32::to_le_bytes(value));
+            assert!(Index::decode(&corrupt).is_err(), "{value} at {offset}");
         }
     }
 
     #[test]
-    fn every_flipped_bit_and_every_truncation_is_found() {
+    fn detects_bit_flips_and_truncation() {
         let is_valid = |bytes: &[u8]| Index::decode(&Bytes::copy_from_slice(bytes)).is_ok();
-        check_every_flip_and_truncation(&sample(), is_valid);
+        assert_detects_corruption(&sample(), is_valid);
     }
 }

@@ -1,6 +1,6 @@
-//! Values into bytes and back. No I/O, no locks, no clock.
+//! Encoding and decoding of the on-disk format. This module performs no I/O.
 //!
-//! `docs/format.md` is the authority on the layout; this file holds its constants.
+//! The layout is specified in `docs/format.md`.
 
 pub(crate) mod checkpoint;
 pub(crate) mod control;
@@ -8,164 +8,159 @@ mod field;
 pub(crate) mod frame;
 pub(crate) mod index;
 pub(crate) mod origin;
-pub(crate) mod producer_table;
 pub(crate) mod segment_header;
 
 use crate::error::Error;
 use crate::ids::{LogId, SeqId};
 use field::Field;
 
-/// The format version in every file, directly after its magic, but for compacted segments.
+/// The format version of all files except compacted segments.
 pub const FORMAT_VERSION: u32 = 1;
-/// The version of a compacted segment: earlier builds would take it for a damaged one.
+/// The format version of compacted segments, which older releases would otherwise report as corrupt.
 pub(crate) const COMPACTED_VERSION: u32 = 2;
 
-/// First bytes of a segment.
 pub(crate) const SEGMENT_MAGIC: [u8; 8] = *b"STRATSEG";
-/// First bytes of a checkpoint.
 pub(crate) const CHECKPOINT_MAGIC: [u8; 8] = *b"STRATCKP";
-/// First bytes of a segment's index.
 pub(crate) const INDEX_MAGIC: [u8; 8] = *b"STRATIDX";
-/// First bytes of what says where a copy comes from.
 pub(crate) const ORIGIN_MAGIC: [u8; 8] = *b"STRATORG";
 
-/// Bytes of a segment's header that carry a value.
+/// The size of a segment header, excluding the padding up to [`DATA_START`].
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 128;
-/// Position of a segment's first frame.
+/// The position of a segment's first frame.
 pub(crate) const DATA_START: u64 = 4096;
-/// Frames begin at multiples of this.
+/// The alignment of frames and records, in bytes.
 pub(crate) const ALIGNMENT: u64 = 8;
-/// Bytes of a frame before its record table.
 pub(crate) const FRAME_HEADER_BYTES: usize = 64;
-/// Bytes of one entry of the record table.
+/// The size of an entry in a frame's record table.
 pub(crate) const RECORD_ENTRY_BYTES: usize = 8;
 
-/// The most records in one batch.
+/// The maximum number of records in a batch.
 pub const MAX_BATCH_RECORDS: usize = 1 << 20;
-/// The most bytes in one batch's body.
+/// The maximum total size of the records in a batch, in bytes, including padding.
 pub const MAX_BODY_BYTES: usize = 256 << 20;
-/// The smallest segment, in bytes.
+/// The minimum segment size, in bytes.
 pub const MIN_SEGMENT_BYTES: u64 = 64 << 10;
-/// The largest segment, in bytes.
+/// The maximum segment size, in bytes.
 pub const MAX_SEGMENT_BYTES: u64 = 16 << 30;
 
-/// The largest SeqId or log_offset that can be due next: one after the last one.
+/// The maximum value of a "next SeqId" or "next log offset" field.
 const MAX_NEXT: u64 = SeqId::MAX.0 + 1;
-/// A segment holds fewer SeqIds than this: its index has 32 bits for the place of one.
+/// The limit on SeqIds per segment, imposed by the 32-bit deltas in its index.
 pub(crate) const MAX_SEGMENT_SEQS: u64 = u32::MAX as u64;
 
-// The head that segments, checkpoints and indexes have in common.
+// Fields common to all file headers.
 type Magic = Field<[u8; 8], 0>;
 type Version = Field<u32, { Magic::END }>;
-/// Covers everything after it.
+/// Covers all subsequent bytes.
 type Checksum = Field<u32, { Version::END }>;
-type LogIdBytes = Field<LogId, { Checksum::END }>;
+type HeaderLogId = Field<LogId, { Checksum::END }>;
 
 const _: () = {
     assert!(DATA_START.is_multiple_of(ALIGNMENT) && DATA_START >= SEGMENT_HEADER_BYTES as u64);
     assert!((FRAME_HEADER_BYTES as u64).is_multiple_of(ALIGNMENT));
     assert!((RECORD_ENTRY_BYTES as u64).is_multiple_of(ALIGNMENT));
-    assert!((control::NOTE_BYTES as u64).is_multiple_of(ALIGNMENT));
+    assert!((control::PRODUCER_SEQUENCE_BYTES as u64).is_multiple_of(ALIGNMENT));
     assert!(MIN_SEGMENT_BYTES > DATA_START);
-    // Positions are stored divided by the alignment, in 32 bits; a batch of any size gets a segment.
+    // Index entries store `position / ALIGNMENT` in 32 bits, even if a large batch exceeds the segment size.
     assert!((MAX_SEGMENT_BYTES + 2 * MAX_BODY_BYTES as u64) / ALIGNMENT <= u32::MAX as u64);
 };
 
-/// An empty header of a file, to be filled in and then [sealed](seal).
-fn new_head<const N: usize>(magic: [u8; 8], log_id: LogId) -> [u8; N] {
+/// Creates a file header. The caller sets the remaining fields and then calls [`seal`].
+fn new_header<const N: usize>(magic: [u8; 8], log_id: LogId) -> [u8; N] {
     let mut head = [0; N];
     Magic::set(&mut head, magic);
     Version::set(&mut head, FORMAT_VERSION);
-    LogIdBytes::set(&mut head, log_id);
+    HeaderLogId::set(&mut head, log_id);
     head
 }
 
-/// The checksum of a file, or a header, of this version. Each version begins it with another value, so that a
-/// flipped bit in the version is not taken for another version.
-fn checksum_of(version: u32, bytes: &[u8]) -> u32 {
+/// Computes the checksum of a file or header. Seeding it with the version distinguishes a corrupt version
+/// field from a different version.
+fn file_checksum(version: u32, bytes: &[u8]) -> u32 {
     frame::checksum(version.wrapping_sub(1), bytes.get(Checksum::END..).unwrap_or_default())
 }
 
-/// Puts the checksum into a file, or a header, that is otherwise complete.
+/// Computes and stores the checksum of a completed file or header.
 pub(crate) fn seal(bytes: &mut [u8]) {
-    let checksum = checksum_of(Version::find(bytes).unwrap_or(FORMAT_VERSION), bytes);
+    let checksum = file_checksum(Version::try_get(bytes).unwrap_or(FORMAT_VERSION), bytes);
     if let Some(head) = bytes.first_chunk_mut::<{ Checksum::END }>() {
         Checksum::set(head, checksum);
     }
 }
 
-/// Checks magic, then version, then the checksum, so that a newer file reads as newer and not as damaged.
-/// `newest` is the newest known version of such a file. Returns the header of `N` bytes, and what follows it.
-fn check_head<const N: usize>(
+/// Validates the magic, version and checksum, and splits `bytes` into the `N`-byte header and the body.
+///
+/// A version above `max_version` is reported as unsupported rather than corrupt.
+fn check_header<const N: usize>(
     bytes: &[u8],
     magic: [u8; 8],
-    newest: u32,
+    max_version: u32,
 ) -> Result<(&[u8; N], &[u8]), HeaderError> {
     let Some((head, body)) = bytes.split_first_chunk::<N>() else {
         let found = format!("{} bytes", bytes.len());
-        return Err(Invalid::new(0, format!("a header of {N} bytes"), found).into());
+        return Err(FormatError::new(0, format!("a header of {N} bytes"), found).into());
     };
-    let wrong =
-        |at: usize, expected: String, found: String| Err(Invalid::new(at as u64, expected, found).into());
+    let fail = |offset: usize, expected: String, found: String| {
+        Err(FormatError::new(offset as u64, expected, found).into())
+    };
     let found_magic = Magic::get(head);
     if found_magic != magic {
-        let shown = |magic: [u8; 8]| format!("{:?}", String::from_utf8_lossy(&magic));
-        return wrong(Magic::AT, shown(magic), shown(found_magic));
+        let quote = |magic: [u8; 8]| format!("{:?}", String::from_utf8_lossy(&magic));
+        return fail(Magic::AT, quote(magic), quote(found_magic));
     }
     let (stored, version) = (Checksum::get(head), Version::get(head));
-    let known = FORMAT_VERSION..=newest;
-    if known.contains(&version) && stored == checksum_of(version, bytes) {
+    let versions = FORMAT_VERSION..=max_version;
+    if versions.contains(&version) && stored == file_checksum(version, bytes) {
         return Ok((head, body));
     }
-    // No checksum covers the version. One that is right for another version says that this one is damaged.
-    if let Some(right) = known.clone().find(|right| stored == checksum_of(*right, bytes)) {
-        return wrong(Version::AT, format!("format version {right}"), version.to_string());
+    // If the checksum matches a different version, the version field itself is corrupt.
+    if let Some(candidate) = versions.clone().find(|candidate| stored == file_checksum(*candidate, bytes)) {
+        return fail(Version::AT, format!("format version {candidate}"), version.to_string());
     }
     match version {
         // 0 was never a version.
-        0 => wrong(Version::AT, format!("format version {FORMAT_VERSION}"), "0".to_owned()),
-        version if known.contains(&version) => {
-            let computed = checksum_of(version, bytes);
-            wrong(Checksum::AT, format!("checksum {computed:#010x}"), format!("{stored:#010x}"))
+        0 => fail(Version::AT, format!("format version {FORMAT_VERSION}"), "0".to_owned()),
+        version if versions.contains(&version) => {
+            let computed = file_checksum(version, bytes);
+            fail(Checksum::AT, format!("checksum {computed:#010x}"), format!("{stored:#010x}"))
         }
-        found => Err(HeaderError::Newer { found, supported: newest }),
+        found => Err(HeaderError::Newer { found, supported: max_version }),
     }
 }
 
-/// The size of a checkpoint or an index according to its header: no more of the file is read, however large
-/// it is. For anything else, the size of `head`.
-pub(crate) fn whole_bytes(head: &[u8]) -> u64 {
-    let claimed = match Magic::find(head) {
-        Some(CHECKPOINT_MAGIC) => checkpoint::whole_bytes(head),
-        Some(INDEX_MAGIC) => index::whole_bytes(head),
+/// Returns the size declared by a checkpoint or index header, which limits how much of the file is read.
+/// Returns the length of `head` for any other input.
+pub(crate) fn declared_file_size(head: &[u8]) -> u64 {
+    let declared = match Magic::try_get(head) {
+        Some(CHECKPOINT_MAGIC) => checkpoint::declared_file_size(head),
+        Some(INDEX_MAGIC) => index::declared_file_size(head),
         _ => None,
     };
-    claimed.unwrap_or(0).max(head.len() as u64)
+    declared.unwrap_or(0).max(head.len() as u64)
 }
 
-/// Why bytes are not valid; the caller adds the file. A pointer, so that the usual answer, for each frame
-/// and each record, fits into a register.
+/// A decoding error, without the file name. It is boxed so that results on the read path fit in a register.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Invalid(Box<Mismatch>);
+pub(crate) struct FormatError(Box<Mismatch>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Mismatch {
-    /// Bytes from the start of what was decoded.
-    pub(crate) at: u64,
+    /// The byte offset from the start of the input.
+    pub(crate) offset: u64,
     pub(crate) expected: String,
     pub(crate) found: String,
 }
 
-impl Invalid {
+impl FormatError {
     #[cold]
-    pub(crate) fn new(at: u64, expected: impl Into<String>, found: impl Into<String>) -> Self {
-        Invalid(Box::new(Mismatch { at, expected: expected.into(), found: found.into() }))
+    pub(crate) fn new(offset: u64, expected: impl Into<String>, found: impl Into<String>) -> Self {
+        FormatError(Box::new(Mismatch { offset, expected: expected.into(), found: found.into() }))
     }
 
-    /// The same, counted from `bytes` earlier.
+    /// Adds `bytes` to the offset, making it relative to an enclosing structure.
     #[cold]
-    pub(crate) fn after(mut self, bytes: u64) -> Self {
-        self.0.at += bytes;
+    pub(crate) fn offset_by(mut self, bytes: u64) -> Self {
+        self.0.offset += bytes;
         self
     }
 
@@ -174,12 +169,12 @@ impl Invalid {
     }
 
     pub(crate) fn in_file(self, file: &str, position: u64) -> Error {
-        let Mismatch { at, expected, found } = self.mismatch();
-        Error::corrupt(file, position.saturating_add(at), expected, found)
+        let Mismatch { offset, expected, found } = self.mismatch();
+        Error::corrupt(file, position.saturating_add(offset), expected, found)
     }
 }
 
-impl std::ops::Deref for Invalid {
+impl std::ops::Deref for FormatError {
     type Target = Mismatch;
 
     fn deref(&self) -> &Mismatch {
@@ -187,15 +182,15 @@ impl std::ops::Deref for Invalid {
     }
 }
 
-/// Why the header of a file is of no use.
+/// An error from decoding a file header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum HeaderError {
-    /// Written by a newer version than the newest one supported: not damage.
+    /// The file uses a newer format version than this release supports.
     Newer {
         found: u32,
         supported: u32,
     },
-    Invalid(Invalid),
+    Invalid(FormatError),
 }
 
 impl HeaderError {
@@ -204,14 +199,14 @@ impl HeaderError {
             HeaderError::Newer { found, supported } => {
                 Error::UnsupportedVersion { file: file.to_owned(), found, supported }
             }
-            HeaderError::Invalid(invalid) => invalid.in_file(file, 0),
+            HeaderError::Invalid(error) => error.in_file(file, 0),
         }
     }
 }
 
-impl From<Invalid> for HeaderError {
-    fn from(invalid: Invalid) -> Self {
-        HeaderError::Invalid(invalid)
+impl From<FormatError> for HeaderError {
+    fn from(error: FormatError) -> Self {
+        HeaderError::Invalid(error)
     }
 }
 
@@ -219,29 +214,29 @@ impl From<Invalid> for HeaderError {
 mod tests {
     use super::*;
 
-    /// No bit of `good` may be another one, and no byte may be missing.
+    /// Asserts that every single-bit flip and every truncation of `valid` is rejected.
     #[track_caller]
-    pub(super) fn check_every_flip_and_truncation(good: &[u8], is_valid: impl Fn(&[u8]) -> bool) {
-        assert!(is_valid(good));
-        let mut bad = good.to_vec();
-        for bit in 0..good.len() * 8 {
-            bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(!is_valid(&bad), "bit {bit}");
-            bad[bit / 8] ^= 1 << (bit % 8);
+    pub(super) fn assert_detects_corruption(valid: &[u8], is_valid: impl Fn(&[u8]) -> bool) {
+        assert!(is_valid(valid));
+        let mut corrupt = valid.to_vec();
+        for bit in 0..valid.len() * 8 {
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(!is_valid(&corrupt), "bit {bit}");
+            corrupt[bit / 8] ^= 1 << (bit % 8);
         }
-        for len in 0..good.len() {
-            assert!(!is_valid(&good[..len]), "length {len}");
+        for len in 0..valid.len() {
+            assert!(!is_valid(&valid[..len]), "length {len}");
         }
     }
 
-    /// A file with other bytes at a place, and a checksum that holds.
-    pub(super) fn resealed(mut file: Vec<u8>, at: usize, bytes: &[u8]) -> bytes::Bytes {
-        file[at..at + bytes.len()].copy_from_slice(bytes);
+    /// Overwrites part of `file` and recomputes its checksum.
+    pub(super) fn resealed(mut file: Vec<u8>, offset: usize, bytes: &[u8]) -> bytes::Bytes {
+        file[offset..offset + bytes.len()].copy_from_slice(bytes);
         seal(&mut file);
         file.into()
     }
 
-    /// A row of the table: name and value, as they stand in the documentation.
+    /// Returns the value of a constant as listed in the format specification.
     fn documented(name: &str) -> &'static str {
         let text = include_str!("../../../../docs/format.md");
         let row = text.lines().find_map(|line| line.strip_prefix(&format!("| `{name}` | ")));
@@ -249,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn the_constants_are_the_documented_ones() {
+    fn constants_match_specification() {
         let numbers = [
             ("FORMAT_VERSION", u64::from(FORMAT_VERSION)),
             ("COMPACTED_VERSION", u64::from(COMPACTED_VERSION)),
@@ -261,7 +256,7 @@ mod tests {
             ("MAX_BATCH_RECORDS", MAX_BATCH_RECORDS as u64),
             ("MAX_BODY_BYTES", MAX_BODY_BYTES as u64),
             ("MAX_CURSOR_NAME_BYTES", control::MAX_CURSOR_NAME_BYTES as u64),
-            ("NOTE_BYTES", control::NOTE_BYTES as u64),
+            ("PRODUCER_SEQUENCE_BYTES", control::PRODUCER_SEQUENCE_BYTES as u64),
             ("MIN_SEGMENT_BYTES", MIN_SEGMENT_BYTES),
             ("MAX_SEGMENT_BYTES", MAX_SEGMENT_BYTES),
         ];

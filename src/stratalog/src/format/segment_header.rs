@@ -1,4 +1,4 @@
-//! The first bytes of a segment.
+//! The header at the start of a segment file.
 //!
 //! ```text
 //!   0  magic "STRATSEG"        32  base SeqId          u64
@@ -12,23 +12,23 @@
 
 use super::field::Field;
 use super::{
-    COMPACTED_VERSION, HeaderError, Invalid, LogIdBytes, MAX_NEXT, MAX_SEGMENT_SEQS, SEGMENT_HEADER_BYTES,
-    SEGMENT_MAGIC, Version, check_head, new_head, seal,
+    COMPACTED_VERSION, FormatError, HeaderError, HeaderLogId, MAX_NEXT, MAX_SEGMENT_SEQS,
+    SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, Version, check_header, new_header, seal,
 };
 use crate::ids::{LogId, SeqId};
 
-type Base = Field<u64, { LogIdBytes::END }>;
+type Base = Field<u64, { HeaderLogId::END }>;
 type DurableUpto = Field<u64, { Base::END }>;
 type CreatedMicros = Field<i64, { DurableUpto::END }>;
 type Salt = Field<u32, { CreatedMicros::END }>;
 type Flags = Field<u32, { Salt::END }>;
 type End = Field<u64, { Flags::END }>;
 
-/// The segment was written again without some of its records: SeqIds may be missing in it.
+/// Set if the segment was rewritten without some of its records, so its SeqIds may have gaps.
 const FLAG_REWRITTEN: u32 = 1;
-/// The file was a segment before: bytes other than zeros after its frames have no meaning.
+/// Set if the file was previously another segment, so stale data may follow the last frame.
 const FLAG_RECYCLED: u32 = 2;
-/// Nobody misses what was left out: it was purged, or checkpoints know it. Only in [`COMPACTED_VERSION`].
+/// Set if the omitted records were purged or are covered by a checkpoint. Requires [`COMPACTED_VERSION`].
 const FLAG_COMPACTED: u32 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,30 +36,30 @@ pub(crate) struct SegmentHeader {
     pub(crate) log_id: LogId,
     /// The SeqId of the first record that this segment may hold.
     pub(crate) base: u64,
-    /// Every SeqId up to here was durable before this segment got its name.
+    /// The highest SeqId that was durable before this segment was renamed into place.
     pub(crate) durable_upto: u64,
     pub(crate) created_micros: i64,
-    /// Seed of all checksums of this use of the file.
+    /// A random seed for frame checksums, which changes whenever the file is reused.
     pub(crate) salt: u32,
     pub(crate) rewritten: bool,
-    /// It was rewritten by a compaction. It may hold what were several segments: those that begin before its
-    /// end are superseded.
+    /// Whether compaction wrote this segment. If so, it supersedes other segments that start within its
+    /// range.
     pub(crate) compacted: bool,
-    /// The bytes after the frames may be from an earlier use of the file.
+    /// Whether stale data from an earlier use of the file may follow the last frame.
     pub(crate) recycled: bool,
-    /// In a rewritten segment, the SeqId after its last one, present or not; otherwise 0. The frames
-    /// of a rewritten segment end with a witness of this SeqId: without it, the end is damaged.
+    /// The exclusive end of a rewritten segment's SeqId range, or 0 for other segments. A rewritten segment
+    /// is corrupt unless its last frame is a witness with this SeqId.
     pub(crate) end: u64,
 }
 
-/// The salt in a header that is not valid.
-pub(crate) fn claimed_salt(head: &[u8; SEGMENT_HEADER_BYTES]) -> u32 {
+/// Reads the salt from a header without validating it.
+pub(crate) fn unchecked_salt(head: &[u8; SEGMENT_HEADER_BYTES]) -> u32 {
     Salt::get(head)
 }
 
 impl SegmentHeader {
     pub(crate) fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
-        let mut head = new_head(SEGMENT_MAGIC, self.log_id);
+        let mut head = new_header(SEGMENT_MAGIC, self.log_id);
         Base::set(&mut head, self.base);
         DurableUpto::set(&mut head, self.durable_upto);
         CreatedMicros::set(&mut head, self.created_micros);
@@ -77,15 +77,15 @@ impl SegmentHeader {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<SegmentHeader, HeaderError> {
         let bytes = bytes.get(..SEGMENT_HEADER_BYTES).unwrap_or(bytes);
-        let (head, _) = check_head::<SEGMENT_HEADER_BYTES>(bytes, SEGMENT_MAGIC, COMPACTED_VERSION)?;
+        let (head, _) = check_header::<SEGMENT_HEADER_BYTES>(bytes, SEGMENT_MAGIC, COMPACTED_VERSION)?;
         let flags = Flags::get(head);
         let compacted = flags & FLAG_COMPACTED != 0;
-        let known = flags & !(FLAG_REWRITTEN | FLAG_RECYCLED | FLAG_COMPACTED) == 0;
-        if !known || compacted != (Version::get(head) == COMPACTED_VERSION) {
-            return Err(Invalid::new(Flags::AT as u64, "known flags", format!("{flags:#010x}")).into());
+        let flags_ok = flags & !(FLAG_REWRITTEN | FLAG_RECYCLED | FLAG_COMPACTED) == 0;
+        if !flags_ok || compacted != (Version::get(head) == COMPACTED_VERSION) {
+            return Err(FormatError::new(Flags::AT as u64, "known flags", format!("{flags:#010x}")).into());
         }
         let header = SegmentHeader {
-            log_id: LogIdBytes::get(head),
+            log_id: HeaderLogId::get(head),
             base: Base::get(head),
             durable_upto: DurableUpto::get(head),
             created_micros: CreatedMicros::get(head),
@@ -95,20 +95,20 @@ impl SegmentHeader {
             recycled: flags & FLAG_RECYCLED != 0,
             end: End::get(head),
         };
-        header.check_numbers()?;
+        header.validate()?;
         Ok(header)
     }
 
-    /// Where it ends, if SeqIds may be missing in it.
+    /// Returns the end SeqId if the segment was rewritten.
     pub(crate) fn rewritten_end(&self) -> Option<u64> {
         self.rewritten.then_some(self.end)
     }
 
-    /// A checksum does not say that the numbers are possible in a log.
-    fn check_numbers(&self) -> Result<(), Invalid> {
+    /// Checks that the SeqIds are in range, which a valid checksum does not imply.
+    fn validate(&self) -> Result<(), FormatError> {
         if !(1..=MAX_NEXT).contains(&self.base) || self.durable_upto > SeqId::MAX.0 {
             let found = format!("{} and {}", self.base, self.durable_upto);
-            return Err(Invalid::new(Base::AT as u64, "base and durable_upto below 2^63", found));
+            return Err(FormatError::new(Base::AT as u64, "base and durable_upto below 2^63", found));
         }
         let end_ok = match (self.rewritten, self.compacted) {
             (true, _) => (self.base..=MAX_NEXT).contains(&self.end),
@@ -116,13 +116,13 @@ impl SegmentHeader {
         };
         if !end_ok {
             let found = self.end.to_string();
-            return Err(Invalid::new(End::AT as u64, "an end, in a rewritten segment only", found));
+            return Err(FormatError::new(End::AT as u64, "an end SeqId consistent with the flags", found));
         }
-        // A segment that recovery or a repair wrote says it of its own SeqIds too.
+        // In a segment written by recovery or repair, `durable_upto` can cover the segment's own records.
         let end = if self.rewritten { self.end } else { self.base.saturating_add(MAX_SEGMENT_SEQS) };
         if self.durable_upto >= end {
             let expected = format!("a durable_upto below {end}");
-            return Err(Invalid::new(DurableUpto::AT as u64, expected, self.durable_upto.to_string()));
+            return Err(FormatError::new(DurableUpto::AT as u64, expected, self.durable_upto.to_string()));
         }
         Ok(())
     }
@@ -151,23 +151,23 @@ mod tests {
     }
 
     #[test]
-    fn a_header_comes_back_as_it_was() {
+    fn round_trip() {
         for header in [header(), compacted()] {
             assert_eq!(SegmentHeader::decode(&header.encode()), Ok(header));
         }
     }
 
     #[test]
-    fn every_flipped_bit_and_every_truncation_is_found() {
+    fn detects_bit_flips_and_truncation() {
         let is_valid = |bytes: &[u8]| SegmentHeader::decode(bytes).is_ok();
         for header in [header(), compacted()] {
-            super::super::tests::check_every_flip_and_truncation(&header.encode(), is_valid);
+            super::super::tests::assert_detects_corruption(&header.encode(), is_valid);
         }
     }
 
     #[test]
-    fn numbers_that_no_log_has_are_refused_though_the_checksum_is_right() {
-        let wrong = [
+    fn rejects_out_of_range_fields() {
+        let cases = [
             SegmentHeader { base: 0, ..header() },
             SegmentHeader { base: u64::MAX, ..header() },
             SegmentHeader { durable_upto: u64::MAX, ..header() },
@@ -178,13 +178,13 @@ mod tests {
             SegmentHeader { rewritten: false, ..header() },
             SegmentHeader { rewritten: false, end: 0, durable_upto: 0, ..compacted() },
         ];
-        for header in wrong {
+        for header in cases {
             assert!(SegmentHeader::decode(&header.encode()).is_err(), "{header:?}");
         }
     }
 
     #[test]
-    fn a_newer_version_reads_as_newer() {
+    fn distinguishes_newer_version_from_corruption() {
         for header in [header(), compacted()] {
             let mut newer = header.encode();
             newer[8] = 5;
@@ -195,9 +195,9 @@ mod tests {
         }
     }
 
-    /// What builds of version 1 look at: another version, whose checksum is not the one of version 1.
+    /// Version 1 readers report a file as newer only if its checksum is also invalid for version 1.
     #[test]
-    fn a_compacted_segment_reads_as_newer_in_earlier_builds() {
+    fn version_1_readers_see_compacted_segment_as_newer() {
         let compacted = compacted().encode();
         let (stored, version_1) = (&compacted[12..16], crc32fast::hash(&compacted[16..]));
         assert_eq!(compacted[8..12], 2u32.to_le_bytes());
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_has_no_flags_of_a_later_one() {
+    fn rejects_flags_inconsistent_with_version() {
         let mut compacted = compacted().encode();
         compacted[8] = 1;
         seal(&mut compacted);

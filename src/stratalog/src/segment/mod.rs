@@ -1,19 +1,16 @@
-//! Frames in one file.
+//! Segments: the files that store a log's frames.
+//!
+//! A [`Segment`] describes a range of SeqIds. Its file is opened on demand as an [`OpenSegment`], which
+//! locates frames through an index and reads them into a [`View`].
 
-pub(crate) mod frame_cursor;
-mod heads;
-mod lookup;
-pub(crate) mod lost_header;
-mod memory_index;
+mod cache;
+pub(crate) mod header_recovery;
+mod index;
 pub(crate) mod names;
 mod open;
-mod open_segments;
 pub(crate) mod scan;
-mod sizes;
-mod times;
 mod usage;
 mod view;
-mod wanted;
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -21,30 +18,87 @@ use std::sync::{Arc, OnceLock};
 use crate::error::{Error, Result};
 use crate::format::DATA_START;
 use crate::format::segment_header::SegmentHeader;
-use crate::ids::LogId;
+use crate::ids::{LogId, StreamId};
 use crate::options::ReadMode;
-use crate::storage::{Mapping, Storage, StorageFile, is_out_of_descriptors};
+use crate::storage::{Mapping, Storage, StorageFile, file_ops, is_out_of_descriptors};
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use open_segments::{OpenSegments, Slot};
+use cache::{SegmentCache, Slot};
 
-pub(crate) use lookup::{SegmentIndex, StreamFrames};
-pub(crate) use memory_index::MemoryIndex;
+pub(crate) use index::{MemoryIndex, SegmentIndex, StreamFrames, search_first};
 pub(crate) use open::{FileEnd, OpenSegment};
-pub(crate) use times::first_late;
+pub(crate) use usage::{InheritedRange, LiveRanges};
 pub(crate) use view::{Frame, View};
-pub(crate) use wanted::{Inherited, Wanted};
 
-/// What segments share: the log they belong to and where it lives.
+/// State shared by all segments of a log.
 #[derive(Debug)]
 pub(crate) struct LogContext {
     pub(crate) storage: Arc<dyn Storage>,
     log_id: OnceLock<LogId>,
     pub(crate) read_mode: ReadMode,
-    open_segments: OpenSegments,
+    cache: SegmentCache,
 }
 
-/// The files of one log, for code that only reads them.
+impl LogContext {
+    pub(crate) fn files(&self) -> LogFiles<'_> {
+        LogFiles::new(self.storage.as_ref(), &self.log_id)
+    }
+
+    /// Creates a context. `log_id` is `None` when an empty log is opened read-only.
+    pub(crate) fn new(storage: Arc<dyn Storage>, log_id: Option<LogId>, read_mode: ReadMode) -> Arc<Self> {
+        Arc::new(LogContext {
+            storage,
+            log_id: log_id.map_or_else(OnceLock::new, OnceLock::from),
+            read_mode,
+            cache: SegmentCache::default(),
+        })
+    }
+
+    /// Returns the log ID, initializing it to `candidate` if it is not known yet.
+    pub(crate) fn log_id(&self, candidate: LogId) -> LogId {
+        self.files().log_id(candidate)
+    }
+
+    /// Returns the log ID, or `None` if no file has been read or written yet.
+    pub(crate) fn known_log_id(&self) -> Option<LogId> {
+        self.log_id.get().copied()
+    }
+
+    /// Returns the log ID to store in new files. A writer always knows it.
+    pub(crate) fn writer_log_id(&self) -> LogId {
+        self.log_id.get().copied().unwrap_or_default()
+    }
+
+    /// Maps the first `len` bytes of `file`, evicting idle mappings if the address space is exhausted.
+    /// Returns `None` if the file still cannot be mapped.
+    fn map(&self, file: &dyn StorageFile, len: u64) -> io::Result<Option<Mapping>> {
+        loop {
+            match file.map(len) {
+                Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {
+                    if !self.cache.evict_one(|open| open.is_mapped()) {
+                        return Ok(None);
+                    }
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Runs an operation that opens a file. If the process is out of file descriptors, evicts an idle segment
+    /// and retries once.
+    pub(crate) fn with_descriptor<T>(&self, mut operation: impl FnMut() -> Result<T>) -> Result<T> {
+        match operation() {
+            Err(Error::Io { source, .. })
+                if is_out_of_descriptors(&source) && self.cache.evict_one(|open| !open.is_mapped()) =>
+            {
+                operation()
+            }
+            result => result,
+        }
+    }
+}
+
+/// A log's storage and ID, for code that reads files without going through the cache.
 #[derive(Clone, Copy)]
 pub(crate) struct LogFiles<'a> {
     pub(crate) storage: &'a dyn Storage,
@@ -56,95 +110,33 @@ impl<'a> LogFiles<'a> {
         LogFiles { storage, log_id }
     }
 
-    /// The id of the log; of the first segment of it that was seen, if it was not known before.
-    pub(crate) fn log_id(self, seen: LogId) -> LogId {
-        *self.log_id.get_or_init(|| seen)
+    /// Returns the log ID, initializing it to `candidate` if it is not known yet.
+    pub(crate) fn log_id(self, candidate: LogId) -> LogId {
+        *self.log_id.get_or_init(|| candidate)
     }
 }
 
-impl LogContext {
-    pub(crate) fn files(&self) -> LogFiles<'_> {
-        LogFiles::new(self.storage.as_ref(), &self.log_id)
-    }
-
-    /// `log_id` is `None` for a reader of a log in which nothing was written yet.
-    pub(crate) fn new(storage: Arc<dyn Storage>, log_id: Option<LogId>, read_mode: ReadMode) -> Arc<Self> {
-        Arc::new(LogContext {
-            storage,
-            log_id: log_id.map_or_else(OnceLock::new, OnceLock::from),
-            read_mode,
-            open_segments: OpenSegments::default(),
-        })
-    }
-
-    /// The id of the log; of the first segment of it that was seen, if it was not known before.
-    pub(crate) fn log_id(&self, seen: LogId) -> LogId {
-        self.files().log_id(seen)
-    }
-
-    /// The id of the log, if a file of it was seen or written.
-    pub(crate) fn known_log_id(&self) -> Option<LogId> {
-        self.log_id.get().copied()
-    }
-
-    /// The id in what is written, by the writer, which knows it from the start.
-    pub(crate) fn own_log_id(&self) -> LogId {
-        self.log_id.get().copied().unwrap_or_default()
-    }
-
-    /// The first `len` bytes of a file as memory. If the process has no address space left, segments that are not
-    /// read give theirs back; where that does not help, there is no map.
-    fn map(&self, file: &dyn StorageFile, len: u64) -> io::Result<Option<Mapping>> {
-        loop {
-            match file.map(len) {
-                Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {
-                    if !self.open_segments.close_one(|open| open.is_mapped()) {
-                        return Ok(None);
-                    }
-                }
-                outcome => return outcome,
-            }
-        }
-    }
-
-    /// Makes a call that takes a descriptor. If the process has none left, a segment that is read by position gives
-    /// its own back, and the call is made once more.
-    pub(crate) fn with_descriptor<T>(&self, mut call: impl FnMut() -> Result<T>) -> Result<T> {
-        match call() {
-            Err(Error::Io { source, .. })
-                if is_out_of_descriptors(&source)
-                    && self.open_segments.close_one(|open| !open.is_mapped()) =>
-            {
-                call()
-            }
-            outcome => outcome,
-        }
-    }
-}
-
-/// A segment of the log, whether its file is open or not: which SeqIds it holds, and what is live of them.
-///
-/// `base <= end_seq`. Where things stand in the file is known to an [`OpenSegment`] only.
+/// A segment containing the SeqIds `base..end_seq`. Its file may or may not be open.
 #[derive(Debug)]
 pub(crate) struct Segment {
     context: Arc<LogContext>,
     name: String,
     base: u64,
-    /// Moves after the one of the open file.
+    /// Updated after the open file's `end_seq`, so it can lag briefly.
     end_seq: AtomicU64,
     slot: Arc<Slot>,
-    /// Everything in it was purged: its file is gone, or will be in a moment.
+    /// Set once the segment is fully purged and its file may have been removed.
     freed: AtomicBool,
-    /// Held while its index is written to a file, or both files are removed. True once another segment has its
-    /// place: the names of the files are no longer its own.
-    files: Mutex<bool>,
-    live: Mutex<usage::Live>,
-    /// Found once: none of its frames is older, also if it is written again without its first ones.
+    /// Whether another segment has taken over the file names. The lock also serializes writing the index with
+    /// removing the files.
+    replaced: Mutex<bool>,
+    liveness: Mutex<usage::LivenessCheck>,
+    /// The cached timestamp of the first frame. It remains a lower bound if the segment is rewritten.
     first_time: OnceLock<i64>,
 }
 
 impl Segment {
-    /// A segment whose end is known only by SeqId; its file is not touched.
+    /// Creates a sealed segment without opening its file.
     pub(crate) fn sealed(context: &Arc<LogContext>, base: u64, end_seq: u64) -> Self {
         Segment {
             context: Arc::clone(context),
@@ -153,16 +145,16 @@ impl Segment {
             end_seq: AtomicU64::new(end_seq),
             slot: Arc::default(),
             freed: AtomicBool::new(false),
-            files: Mutex::default(),
-            live: Mutex::default(),
+            replaced: Mutex::default(),
+            liveness: Mutex::default(),
             first_time: OnceLock::new(),
         }
     }
 
-    /// A segment without a frame, whose file has its name: the log will append to it.
-    pub(crate) fn begun(context: &Arc<LogContext>, base: u64) -> Result<(Self, Arc<OpenSegment>)> {
+    /// Opens a newly created, empty segment file as the active segment.
+    pub(crate) fn open_active(context: &Arc<LogContext>, base: u64) -> Result<(Self, Arc<OpenSegment>)> {
         let segment = Self::sealed(context, base, base);
-        let open = context.open_segments.open(&segment.slot, |_| OpenSegment::begun(context, base))?;
+        let open = context.cache.open(&segment.slot, |_| OpenSegment::open_active(context, base))?;
         Ok((segment, open))
     }
 
@@ -174,104 +166,174 @@ impl Segment {
         &self.name
     }
 
-    /// The SeqId after the last committed one in here.
+    /// Returns the SeqId after the last committed record.
     pub(crate) fn end_seq(&self) -> u64 {
         self.end_seq.load(Ordering::Acquire)
     }
 
-    /// As `end_seq`, and never less than what a reader of the open file is shown.
-    pub(crate) fn shown_end_seq(&self) -> u64 {
-        self.slot.shown_end_seq().max(self.end_seq())
+    /// Like [`end_seq`](Self::end_seq), but never lags behind what readers of the open file can see.
+    pub(crate) fn visible_end_seq(&self) -> u64 {
+        self.slot.visible_end_seq().max(self.end_seq())
     }
 
-    /// Whether readers are shown something at or after this SeqId. The open file grows first.
+    /// Returns `true` if readers can see a record at or after `seq`.
     #[inline]
-    pub(crate) fn shows(&self, seq: u64) -> bool {
-        seq < self.end_seq() || seq < self.slot.shown_end_seq()
+    pub(crate) fn has_records_from(&self, seq: u64) -> bool {
+        seq < self.end_seq() || seq < self.slot.visible_end_seq()
     }
 
-    /// Shows readers more of the segment that is appended to, whose file is `open`.
+    /// Publishes newly committed frames of the active segment to readers.
     #[inline]
     pub(crate) fn grow(&self, open: &OpenSegment, end_seq: u64, end_position: u64) {
         open.grow(end_seq, end_position);
         self.end_seq.store(end_seq, Ordering::Release);
     }
 
-    /// Takes over what a scan found: up to where the segment is committed, and where that is in the file that was
-    /// scanned, if it was.
+    /// Sets the committed end from a scan. `end` is the position in the scanned file, if any.
     pub(crate) fn set_end(&self, end_seq: u64, end: Option<FileEnd>) {
         self.slot.set_end(end_seq, end, || self.end_seq.store(end_seq, Ordering::Release));
     }
 
-    /// Where the committed frames end; `None` for a segment of which that was never looked up.
+    /// Returns the end position of the committed frames, if known.
     pub(crate) fn end(&self) -> Option<FileEnd> {
         self.slot.end()
     }
 
-    /// The salt of its file, if that was looked at.
+    /// Returns the salt of the segment's file, if known.
     pub(crate) fn salt(&self) -> Option<u32> {
-        self.slot.look().map(|open| open.salt()).or_else(|| self.end().map(|end| end.salt))
+        self.slot.peek().map(|open| open.salt()).or_else(|| self.end().map(|end| end.salt))
     }
 
-    /// The file, opened if it is not open. A reader keeps this one.
+    /// Returns the open file, opening and caching it if necessary.
     #[inline]
     pub(crate) fn open(&self) -> Result<Arc<OpenSegment>> {
-        self.slot.read().map_or_else(|| self.open_now(), Ok)
+        self.slot.get().map_or_else(|| self.open_slow(), Ok)
     }
 
     #[cold]
-    fn open_now(&self) -> Result<Arc<OpenSegment>> {
+    fn open_slow(&self) -> Result<Arc<OpenSegment>> {
         let open = |end| OpenSegment::open(&self.context, self.base, self.end_seq(), end);
-        self.context.open_segments.open(&self.slot, open)
+        self.context.cache.open(&self.slot, open)
     }
 
-    /// As [`open`](Self::open), for a look in passing: a file that was not open is closed after it.
-    pub(crate) fn look(&self) -> Result<Arc<OpenSegment>> {
-        // First the SeqId: the place may be one of more records, and never of fewer.
+    /// Like [`open`](Self::open), but neither adds the file to the cache nor marks it as recently used.
+    pub(crate) fn open_uncached(&self) -> Result<Arc<OpenSegment>> {
+        // Load the SeqId first, so that the end position covers at least those records.
         let end_seq = self.end_seq();
         let open = || OpenSegment::open(&self.context, self.base, end_seq, self.end()).map(Arc::new);
-        self.slot.look().map_or_else(open, Ok)
+        self.slot.peek().map_or_else(open, Ok)
     }
 
-    /// Lets go of the open file. A reader that stands in it reads on in it, and what is opened from now on is the
-    /// file that has the segment's name by then.
-    pub(crate) fn let_go(&self) {
-        self.slot.let_go();
+    /// Evicts the file from the cache. Existing readers keep their handle, and new readers reopen it by name.
+    pub(crate) fn evict(&self) {
+        self.slot.evict();
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.slot.look().is_some()
+        self.slot.peek().is_some()
     }
 
-    /// When its first frame was appended. `None` if that is damaged, or none is there but a witness.
+    /// Returns the timestamp of the first frame, or `None` if that frame is corrupt or has no records.
     pub(crate) fn first_time(&self) -> Result<Option<i64>> {
-        if let Some(known) = self.first_time.get() {
-            return Ok(Some(*known));
+        if let Some(cached) = self.first_time.get() {
+            return Ok(Some(*cached));
         }
-        let first = self.look()?.read_first_time()?;
+        let first = self.open_uncached()?.read_first_time()?;
         Ok(first.map(|first| *self.first_time.get_or_init(|| first)))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.end_seq() == self.base && self.end().is_none_or(|end| end.position <= DATA_START)
     }
+
+    /// Marks the segment as freed, after which its file may disappear at any time.
+    pub(crate) fn set_freed(&self) {
+        self.freed.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_freed(&self) -> bool {
+        self.freed.load(Ordering::Acquire)
+    }
+
+    /// Removes the index, which must not outlive the segment, and closes the file so that it can be recycled.
+    /// Returns `false` if the file is known to differ in size from `capacity` or the index cannot be removed.
+    pub(crate) fn prepare_for_recycling(&mut self, capacity: u64) -> bool {
+        let size_matches = self.slot.peek().is_none_or(|open| open.size() == capacity);
+        if size_matches && self.remove_index().is_ok() {
+            self.evict();
+            return true;
+        }
+        false
+    }
+
+    fn remove_index(&self) -> Result<()> {
+        file_ops::remove(self.context.storage.as_ref(), &names::index(self.base))
+    }
+
+    /// Removes the segment and index files, if they exist. Existing readers can continue to read.
+    pub(crate) fn remove_files(&self) -> Result<()> {
+        self.set_freed();
+        // Prevents a concurrent `store_index` from recreating the index.
+        let _guard = self.replaced.lock();
+        self.remove_index()?;
+        file_ops::remove(self.context.storage.as_ref(), &self.name)?;
+        self.evict();
+        Ok(())
+    }
+
+    /// Marks the segment as replaced by another one. Existing readers continue in the old file.
+    pub(crate) fn set_replaced(&self) {
+        *self.replaced.lock() = true;
+        self.evict();
+    }
+
+    /// Writes the index of a sealed segment to its file.
+    pub(crate) fn store_index(&self) -> Result<()> {
+        let replaced = self.replaced.lock();
+        if self.is_freed() || *replaced {
+            return Ok(());
+        }
+        match self.open_uncached()?.store_index() {
+            // Readers rebuild a missing index, so a full volume must not fail a close or a compaction.
+            Err(error) if error.is_out_of_space() => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Returns `true` if the segment has no live records. It is never dead if corruption could hide one.
+    pub(crate) fn is_dead(&self, live_ranges: impl Fn(&StreamId) -> LiveRanges) -> Result<bool> {
+        self.liveness.lock().is_dead(self, live_ranges)
+    }
+
+    /// Returns the SeqId of the record at `log_offset`, if it is in this segment and readable.
+    pub(crate) fn seq_of(&self, stream: &StreamId, log_offset: u64) -> Result<Option<u64>> {
+        let open = self.open_uncached()?;
+        let Some(position) = open.stream_frames(stream, log_offset, 0)?.front().copied() else {
+            return Ok(None);
+        };
+        let frame = open.frame_at(&mut View::random_access(), position)?;
+        Ok(frame.ok().filter(|frame| frame.header.is_batch_of(stream)).and_then(|frame| {
+            let i = log_offset.checked_sub(frame.header.first_log_offset)?;
+            (i < u64::from(frame.header.count)).then(|| frame.header.first_seq + i)
+        }))
+    }
 }
 
-/// A segment belongs to this log and is what its name says.
+/// Checks that a segment header matches the log ID and the base SeqId in the file name.
 pub(crate) fn check_identity(header: &SegmentHeader, log_id: LogId, base: u64, name: &str) -> Result<()> {
     if header.log_id != log_id {
         return Err(Error::corrupt(
             name,
             16,
-            format!("a segment of log {}", log_id),
-            format!("one of log {}; was the file copied here from another log?", header.log_id),
+            format!("a segment of log {log_id}"),
+            format!("a segment of log {}; was the file copied here from another log?", header.log_id),
         ));
     }
     if header.base != base {
         return Err(Error::corrupt(
             name,
             32,
-            format!("base SeqId {base}, as the file is named"),
+            format!("base SeqId {base} to match the file name"),
             format!("{}; was the file renamed?", header.base),
         ));
     }

@@ -1,50 +1,50 @@
-//! Names of the files of a log.
+//! File names in a log directory.
 
-use crate::storage::atomic_file::TEMPORARY;
+use crate::storage::atomic_file::TEMP_SUFFIX;
 use crate::storage::lock_file;
 
-/// Held while a process writes; says which.
+/// The writer's lock file.
 pub(crate) const LOCK: &str = lock_file::NAME;
-/// The two checkpoints, written in turn.
+/// The two checkpoint files, which are written alternately.
 pub(crate) const CHECKPOINTS: [&str; 2] = ["checkpoint-0", "checkpoint-1"];
-/// The segment prepared ahead.
+/// The preallocated file for the next segment.
 pub(crate) const SPARE: &str = "spare";
-/// Space kept for purges and recovery on a full volume.
+/// Space reserved for purges and recovery on a full volume.
 pub(crate) const RESERVE: &str = "stratalog.reserve";
-/// In a copy of a log: what it is a copy of, and its own id.
+/// The file that records the source and ID of a snapshot.
 pub(crate) const ORIGIN: &str = "ORIGIN";
-/// What a file system has in its root, also if it is empty.
+/// A directory present in the root of an otherwise empty file system.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
-const SEGMENT: &str = ".segment";
-const INDEX: &str = ".index";
-const ASIDE: &str = ".aside";
-const FREE: &str = ".free";
+const SEGMENT_SUFFIX: &str = ".segment";
+const INDEX_SUFFIX: &str = ".index";
+const QUARANTINE_SUFFIX: &str = ".aside";
+const FREE_SUFFIX: &str = ".free";
 
 pub(crate) fn segment(base: u64) -> String {
-    format!("{base:020}{SEGMENT}")
+    format!("{base:020}{SEGMENT_SUFFIX}")
 }
 
 pub(crate) fn index(base: u64) -> String {
-    format!("{base:020}{INDEX}")
+    format!("{base:020}{INDEX_SUFFIX}")
 }
 
-/// What was segment `base`, freed, until the next segments are made of it.
+/// Returns the name of a freed segment that is waiting to be recycled.
 pub(crate) fn free(base: u64) -> String {
-    format!("{base:020}{FREE}")
+    format!("{base:020}{FREE_SUFFIX}")
 }
 
-/// Bytes kept when they were cut from segment `base` at `position`.
-pub(crate) fn aside(base: u64, position: u64) -> String {
-    format!("{base:020}-{position}{ASIDE}")
+/// Returns the name of the backup of the bytes truncated from segment `base` at `position`.
+pub(crate) fn quarantine(base: u64, position: u64) -> String {
+    format!("{base:020}-{position}{QUARANTINE_SUFFIX}")
 }
 
-/// A whole file that a repair replaced, or that stood in the place of segment `base`. Its checksum
-/// makes the name: a repair that is run again keeps the same file under the same name.
-pub(crate) fn kept(base: u64, why: &str, checksum: u32) -> String {
-    format!("{base:020}-{why}-{checksum:08x}{ASIDE}")
+/// Returns the name of the backup of a file that repair replaced. Including the checksum of its contents
+/// makes repair idempotent.
+pub(crate) fn backup(base: u64, reason: &str, checksum: u32) -> String {
+    format!("{base:020}-{reason}-{checksum:08x}{QUARANTINE_SUFFIX}")
 }
 
-/// What a name in the directory stands for.
+/// The kind of file that a name denotes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Name {
     Segment(u64),
@@ -54,23 +54,23 @@ pub(crate) enum Name {
     Spare,
     Reserve,
     Free,
-    Aside,
+    Quarantined,
     Origin,
     Temporary,
     Foreign,
 }
 
 pub(crate) fn parse(name: &str) -> Name {
-    let number = |ending: &str| {
-        let digits = name.strip_suffix(ending)?;
-        let plain = digits.len() == 20 && digits.bytes().all(|b| b.is_ascii_digit());
-        digits.parse::<u64>().ok().filter(|_| plain)
+    let parse_base = |suffix: &str| {
+        let digits = name.strip_suffix(suffix)?;
+        let is_canonical = digits.len() == 20 && digits.bytes().all(|b| b.is_ascii_digit());
+        digits.parse::<u64>().ok().filter(|_| is_canonical)
     };
-    if let Some(base) = number(SEGMENT) {
+    if let Some(base) = parse_base(SEGMENT_SUFFIX) {
         Name::Segment(base)
-    } else if let Some(base) = number(INDEX) {
+    } else if let Some(base) = parse_base(INDEX_SUFFIX) {
         Name::Index(base)
-    } else if number(FREE).is_some() {
+    } else if parse_base(FREE_SUFFIX).is_some() {
         Name::Free
     } else if CHECKPOINTS.contains(&name) {
         Name::Checkpoint
@@ -82,10 +82,10 @@ pub(crate) fn parse(name: &str) -> Name {
         Name::Reserve
     } else if name == ORIGIN {
         Name::Origin
-    } else if name.ends_with(ASIDE) && name.starts_with(|c: char| c.is_ascii_digit()) {
-        Name::Aside
-    } else if let Some(stem) = name.strip_suffix(TEMPORARY) {
-        // Only what this crate would have named so.
+    } else if name.ends_with(QUARANTINE_SUFFIX) && name.starts_with(|c: char| c.is_ascii_digit()) {
+        Name::Quarantined
+    } else if let Some(stem) = name.strip_suffix(TEMP_SUFFIX) {
+        // Temporary files are deleted on open, so only accept names that the log itself generates.
         if matches!(parse(stem), Name::Foreign | Name::Temporary) { Name::Foreign } else { Name::Temporary }
     } else {
         Name::Foreign
@@ -98,20 +98,20 @@ mod tests {
     use crate::storage::atomic_file::temporary;
 
     #[test]
-    fn names_are_read_back() {
+    fn parses_generated_names() {
         assert_eq!(parse(&segment(42)), Name::Segment(42));
         assert_eq!(parse(&index(u64::MAX)), Name::Index(u64::MAX));
         assert_eq!(parse(&free(42)), Name::Free);
         assert_eq!(parse(&temporary(&segment(1))), Name::Temporary);
         assert_eq!(parse(&temporary(SPARE)), Name::Temporary);
         assert_eq!(parse(&temporary(ORIGIN)), Name::Temporary);
-        assert_eq!(parse(&aside(3, 99)), Name::Aside);
-        assert_eq!(parse(&kept(3, "damaged", 0xbeef)), Name::Aside);
-        assert_eq!(parse(&temporary(&kept(3, "damaged", 0xbeef))), Name::Temporary);
+        assert_eq!(parse(&quarantine(3, 99)), Name::Quarantined);
+        assert_eq!(parse(&backup(3, "damaged", 0xbeef)), Name::Quarantined);
+        assert_eq!(parse(&temporary(&backup(3, "damaged", 0xbeef))), Name::Temporary);
     }
 
     #[test]
-    fn only_our_own_debris_is_debris() {
+    fn unrelated_names_are_foreign() {
         for foreign in ["notes.tmp", "1.segment", "+0000000000000000001.segment", ".tmp", "photo.jpg"] {
             assert_eq!(parse(foreign), Name::Foreign, "{foreign}");
         }

@@ -1,60 +1,65 @@
-//! One file of a segment, as it was opened.
+//! An open segment file: reading its frames and locating them by SeqId, stream or timestamp.
 
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use super::scan::read_header;
-use super::{LogContext, MemoryIndex, SegmentIndex, check_identity, names};
+use super::scan::{Scanner, read_header, read_table};
+use super::view::Frame;
+use super::{LogContext, MemoryIndex, SegmentIndex, StreamFrames, View, check_identity, names, search_first};
 use crate::error::{Error, Result};
-use crate::format::DATA_START;
+use crate::format::frame::{self, FrameHeader, Kind};
+use crate::format::index::{self, Identity, Index, IndexEntry};
 use crate::format::segment_header::SegmentHeader;
+use crate::format::{ALIGNMENT, DATA_START, FRAME_HEADER_BYTES, FormatError};
+use crate::ids::StreamId;
 use crate::options::ReadMode;
-use crate::storage::{MappedFile, Mapping, StorageFile, named};
+use crate::storage::{MappedFile, Mapping, StorageFile, atomic_file, file_ops, read_full};
 use crate::sync::RwLock;
 use crate::sync::atomic::{AtomicU64, Ordering};
 
-/// Where the committed frames of a segment end in one of its files: the one with this salt.
+const UNKNOWN: u64 = u64::MAX;
+
+/// The maximum length of [`StreamFrames`].
+const MAX_STREAM_FRAMES: usize = 512;
+
+/// The end position of the committed frames. It is only valid for the file with this salt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileEnd {
     pub(crate) salt: u32,
     pub(crate) position: u64,
 }
 
-/// The file of a segment, opened and its header checked.
+/// An open segment file with a validated header.
 ///
-/// A segment may get another file, with the same records at other places. So **a position means something within
-/// one of these only**: what takes or returns one is a method of it, and a reader keeps the one it began with.
+/// A rewrite moves records to different positions in a new file, so **a position is only meaningful for the
+/// `OpenSegment` that returned it**. A reader keeps using the one it started with.
 ///
-/// The frames before `end_position` hold exactly the committed records in `base..end_seq`. `end_position` moves
-/// before `end_seq`, so a reader that has seen the second may use the first.
+/// The frames before `end_position` contain exactly the committed records in `base..end_seq`. `end_position`
+/// is stored first, so it is up to date for any `end_seq` that a reader has loaded.
 #[derive(Debug)]
 pub(crate) struct OpenSegment {
-    pub(super) context: Arc<LogContext>,
-    pub(super) name: String,
+    context: Arc<LogContext>,
+    name: String,
     pub(crate) header: SegmentHeader,
-    /// What is read by position: the file, or else the map, which needs no descriptor.
-    pub(super) file: Arc<dyn StorageFile>,
-    pub(super) mapping: Option<Mapping>,
-    /// Bytes of the file when it was opened.
+    /// The target of positioned reads. If the file is mapped, this wraps the mapping to save a descriptor.
+    file: Arc<dyn StorageFile>,
+    mapping: Option<Mapping>,
     size: u64,
     end_seq: AtomicU64,
-    /// [`UNKNOWN`] if it was never looked up.
+    /// [`UNKNOWN`] until the file has been scanned or appended to.
     end_position: AtomicU64,
-    /// The committed bytes as seen so far, when mapped.
-    pub(super) view: RwLock<Bytes>,
-    /// All of them, of a segment whose index is in its file.
-    pub(super) whole: OnceLock<Bytes>,
-    pub(super) index: RwLock<SegmentIndex>,
-    /// The one in its file, checked: what `index` holds counts for nothing then.
-    pub(super) stored: OnceLock<SegmentIndex>,
+    /// The largest committed prefix of the mapping requested so far.
+    view: RwLock<Bytes>,
+    /// All committed bytes of a sealed segment, readable without locking `view`.
+    sealed_view: OnceLock<Bytes>,
+    index: RwLock<SegmentIndex>,
+    /// The index loaded from disk. Once set, it supersedes `index`.
+    stored: OnceLock<SegmentIndex>,
 }
 
-const UNKNOWN: u64 = u64::MAX;
-
 impl OpenSegment {
-    /// Opens the file that has the name of segment `base`. What is known of the `end` counts only if that was
-    /// learnt from this very file.
+    /// Opens the file of segment `base`. `end` is ignored if its salt belongs to a different file.
     pub(super) fn open(
         context: &Arc<LogContext>,
         base: u64,
@@ -62,10 +67,10 @@ impl OpenSegment {
         end: Option<FileEnd>,
     ) -> Result<Self> {
         let name = names::segment(base);
-        let file = context.with_descriptor(|| named::open(context.storage.as_ref(), &name))?;
+        let file = context.with_descriptor(|| file_ops::open(context.storage.as_ref(), &name))?;
         let header = read_header(file.as_ref(), &name)?;
         check_identity(&header, context.log_id(header.log_id), base, &name)?;
-        let size = named::size(file.as_ref(), &name)?;
+        let size = file_ops::size(file.as_ref(), &name)?;
         let mapping = match context.read_mode {
             ReadMode::Mapped => context.map(file.as_ref(), size).map_err(|e| Error::io("map", &name, e))?,
             ReadMode::Positioned => None,
@@ -81,26 +86,26 @@ impl OpenSegment {
             end_seq: AtomicU64::new(end_seq),
             end_position: AtomicU64::new(end),
             view: RwLock::new(Bytes::new()),
-            whole: OnceLock::new(),
-            index: RwLock::new(SegmentIndex::Unread),
+            sealed_view: OnceLock::new(),
+            index: RwLock::new(SegmentIndex::Unloaded),
             stored: OnceLock::new(),
         })
     }
 
-    /// As [`open`](Self::open), of a file without frames, which the log will append to.
-    pub(super) fn begun(context: &Arc<LogContext>, base: u64) -> Result<Self> {
-        let mut begun = Self::open(context, base, base, None)?;
-        *begun.end_position.get_mut() = DATA_START;
-        *begun.index.get_mut() = SegmentIndex::Built(MemoryIndex::new(base));
-        Ok(begun)
+    /// Opens a newly created, empty segment file as the active segment.
+    pub(super) fn open_active(context: &Arc<LogContext>, base: u64) -> Result<Self> {
+        let mut segment = Self::open(context, base, base, None)?;
+        *segment.end_position.get_mut() = DATA_START;
+        *segment.index.get_mut() = SegmentIndex::Built(MemoryIndex::new(base));
+        Ok(segment)
     }
 
-    /// Whether it takes address space, and no descriptor.
+    /// Returns `true` if the file is mapped, in which case it holds no file descriptor.
     pub(super) fn is_mapped(&self) -> bool {
         self.mapping.is_some()
     }
 
-    /// Bytes of the file when it was opened.
+    /// Returns the size of the file at the time it was opened.
     pub(super) fn size(&self) -> u64 {
         self.size
     }
@@ -113,31 +118,31 @@ impl OpenSegment {
         &self.name
     }
 
-    /// What distinguishes this file from any other that has or had its name.
+    /// Returns the salt, which distinguishes this file from others that have had the same name.
     pub(crate) fn salt(&self) -> u32 {
         self.header.salt
     }
 
-    /// The SeqId after the last committed one in here.
+    /// Returns the SeqId after the last committed record.
     #[inline]
     pub(crate) fn end_seq(&self) -> u64 {
         self.end_seq.load(Ordering::Acquire)
     }
 
-    /// Where the committed frames end; `None` if that was never looked up.
+    /// Returns the end position of the committed frames, if known.
     pub(crate) fn end(&self) -> Option<FileEnd> {
         let position = self.end_position.load(Ordering::Acquire);
         (position != UNKNOWN).then_some(FileEnd { salt: self.salt(), position })
     }
 
-    /// Shows readers more of the file, which the log appends to.
+    /// Publishes newly committed frames to readers.
     #[inline]
     pub(super) fn grow(&self, end_seq: u64, end_position: u64) {
         self.end_position.store(end_position, Ordering::Release);
         self.end_seq.store(end_seq, Ordering::Release);
     }
 
-    /// Takes over what a scan found: see [`Segment::set_end`](super::Segment::set_end).
+    /// See [`Segment::set_end`](super::Segment::set_end).
     pub(super) fn set_end(&self, end_seq: u64, end: Option<FileEnd>) {
         if let Some(end) = end.filter(|end| end.salt == self.salt()) {
             self.end_position.store(end.position, Ordering::Release);
@@ -145,8 +150,441 @@ impl OpenSegment {
         self.end_seq.store(end_seq, Ordering::Release);
     }
 
-    /// An upper bound for positions of frames.
+    /// Returns an upper bound on frame positions.
     pub(super) fn limit(&self) -> u64 {
         self.end().map_or(self.size, |end| end.position)
+    }
+
+    /// Fills `view` with the committed part of `start..end`.
+    fn fill(&self, view: &mut View, start: u64, end: u64) -> Result<()> {
+        debug_assert!(view.bytes.is_empty() || view.salt == self.salt(), "view belongs to a different file");
+        let limit = self.limit();
+        view.salt = self.salt();
+        (view.start, view.bytes) = if let Some(mapping) = &self.mapping {
+            (0, self.mapped_window(mapping, end.min(limit), limit))
+        } else {
+            let end = end.max(start + view.read_ahead).min(limit);
+            let mut bytes = vec![0; end.saturating_sub(start) as usize];
+            let n = read_full(self.file.as_ref(), &mut bytes, start)
+                .map_err(|e| Error::io("read", self.name(), e))?;
+            bytes.truncate(n);
+            (start, bytes.into())
+        };
+        Ok(())
+    }
+
+    /// Returns a cached window of the mapping that covers at least `0..end`.
+    fn mapped_window(&self, mapping: &Mapping, end: u64, limit: u64) -> Bytes {
+        let window = || mapping.window(0, limit as usize);
+        // Only sealed segments have an index file, so their window never grows.
+        let sealed_view = self
+            .sealed_view
+            .get()
+            .or_else(|| self.stored.get().map(|_| self.sealed_view.get_or_init(window)));
+        if let Some(sealed_view) = sealed_view.filter(|sealed_view| sealed_view.len() as u64 >= end) {
+            return sealed_view.clone();
+        }
+        let cached = self.view.read().clone();
+        if cached.len() as u64 >= end {
+            return cached;
+        }
+        let window = window();
+        let mut view = self.view.write();
+        if window.len() > view.len() {
+            view.clone_from(&window);
+        }
+        window
+    }
+
+    /// Ensures that `view` contains the frame header at `position`.
+    pub(super) fn fill_header(&self, view: &mut View, position: u64) -> Result<()> {
+        self.read_into(view, position, FRAME_HEADER_BYTES).map(drop)
+    }
+
+    /// Returns `len` bytes at `position`, refilling `view` if needed, or an empty slice if fewer exist.
+    #[inline]
+    fn read_into<'v>(&self, view: &'v mut View, position: u64, len: usize) -> Result<&'v [u8]> {
+        if view.peek(position, len).is_none() {
+            self.fill(view, position, position + len as u64)?;
+        }
+        Ok(view.peek(position, len).unwrap_or_default())
+    }
+
+    /// Reads the frame at `position`. The inner error means that its header or table is invalid.
+    pub(crate) fn frame_at(&self, view: &mut View, position: u64) -> Result<Result<Frame, FormatError>> {
+        let mut frame = Frame::NONE;
+        Ok(self.load_frame(view, position, &mut frame)?.map(|()| frame))
+    }
+
+    /// Like [`frame_at`](Self::frame_at), but avoids a copy. The contents of `frame` are unspecified on
+    /// error.
+    #[inline(always)]
+    pub(crate) fn load_frame(
+        &self,
+        view: &mut View,
+        position: u64,
+        frame: &mut Frame,
+    ) -> Result<Result<(), FormatError>> {
+        if view.load(position, frame) { Ok(Ok(())) } else { self.read_frame(view, position, frame) }
+    }
+
+    /// The slow path of [`load_frame`](Self::load_frame), for a frame that is invalid or not in view.
+    #[cold]
+    fn read_frame(
+        &self,
+        view: &mut View,
+        position: u64,
+        frame: &mut Frame,
+    ) -> Result<Result<(), FormatError>> {
+        let remaining = self.limit().saturating_sub(position);
+        frame.position = position;
+        let header = &mut frame.header;
+        if let Err(error) = header.read(self.read_into(view, position, FRAME_HEADER_BYTES)?, remaining) {
+            return Ok(Err(error));
+        }
+        // Verify the head before trusting the frame length enough to read the body.
+        let head = self.read_into(view, position, header.head_bytes())?;
+        if let Err(error) = header.verify(head, frame::seed(self.salt(), position)) {
+            return Ok(Err(error));
+        }
+        let frame_bytes = header.frame_bytes();
+        if self.read_into(view, position, frame_bytes as usize)?.is_empty() {
+            let expected = format!("a frame of {frame_bytes} bytes");
+            return Ok(Err(FormatError::new(0, expected, "the end of the file")));
+        }
+        Ok(Ok(()))
+    }
+
+    /// Resynchronizes after corruption. Returns the first frame at or after `from` that has a valid head and
+    /// SeqIds in `min_seq..end_seq`.
+    pub(crate) fn next_valid_frame(&self, view: &mut View, from: u64, min_seq: u64) -> Result<Option<Frame>> {
+        let end_seq = self.end_seq();
+        let mut scanner = Scanner::new(self.file.as_ref(), self.name(), self.salt())?.up_to(self.limit());
+        let accept = |head: &FrameHeader| head.first_seq >= min_seq && head.next_seq() <= end_seq;
+        match scanner.next_head(from, accept)? {
+            Some((position, _)) => self.frame_at(view, position).map(Result::ok),
+            None => Ok(None),
+        }
+    }
+
+    /// Calls `f` with an index that covers all frames committed so far.
+    pub(super) fn with_index<T>(&self, f: impl FnOnce(&SegmentIndex) -> T) -> Result<T> {
+        if let Some(stored) = self.stored.get() {
+            return Ok(f(stored));
+        }
+        let end = self.end_seq();
+        {
+            let index = self.index.read();
+            if matches!(&*index, SegmentIndex::Built(built) if built.next_seq >= end) {
+                return Ok(f(&index));
+            }
+        }
+        let mut index = self.index.write();
+        self.refresh_index(&mut index, end)?;
+        Ok(f(self.stored.get().unwrap_or(&index)))
+    }
+
+    fn refresh_index(&self, index: &mut SegmentIndex, end: u64) -> Result<()> {
+        if self.stored.get().is_some() {
+            return Ok(());
+        }
+        if matches!(index, SegmentIndex::Unloaded) {
+            if let Some(stored) = self.load_index()? {
+                let _ = self.stored.set(SegmentIndex::Stored(stored));
+                return Ok(());
+            }
+            *index = SegmentIndex::Built(MemoryIndex::new(self.base()));
+        }
+        if let SegmentIndex::Built(built) = index {
+            self.extend_index(built, end)?;
+        }
+        Ok(())
+    }
+
+    /// Extends `index` up to SeqId `end`. Corrupt frames are skipped here and reported when they are read.
+    fn extend_index(&self, index: &mut MemoryIndex, end: u64) -> Result<()> {
+        let mut view = View::sequential();
+        while index.next_seq < end {
+            let frame = match self.frame_at(&mut view, index.next_position)? {
+                Ok(frame) if frame.header.first_seq >= index.next_seq => Some(frame),
+                _ => {
+                    index.corrupt = true;
+                    self.next_valid_frame(&mut view, index.next_position + ALIGNMENT, index.next_seq)?
+                }
+            };
+            match frame {
+                // A compacted file may also contain the records of the segments that were merged into it.
+                Some(frame) if frame.header.next_seq() > end && self.header.compacted => index.next_seq = end,
+                Some(frame) => index.add(frame.position, &frame.header),
+                None => {
+                    index.next_seq = end;
+                    index.next_position = self.limit();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the position after the last record. A witness frame may follow it.
+    pub(crate) fn data_end(&self) -> Result<u64> {
+        self.with_index(|index| match index {
+            SegmentIndex::Unloaded => DATA_START,
+            SegmentIndex::Stored(index) => index.identity.data_end,
+            SegmentIndex::Built(built) => built.next_position,
+        })
+    }
+
+    /// Loads the index file. Returns `None` if it is missing, corrupt or stale, since it can be rebuilt.
+    fn load_index(&self) -> Result<Option<Index>> {
+        let name = names::index(self.base());
+        let storage = self.context.storage.as_ref();
+        let Ok(file) = self.context.with_descriptor(|| file_ops::open(storage, &name)) else {
+            return Ok(None);
+        };
+        let bytes = read_table(file.as_ref(), &name, self.context.read_mode)?;
+        let index = Index::decode(&bytes).ok();
+        Ok(index.filter(|index| index.identity == self.identity(index.identity.data_end)))
+    }
+
+    fn identity(&self, data_end: u64) -> Identity {
+        Identity {
+            log_id: self.context.log_id(self.header.log_id),
+            base: self.base(),
+            end: self.end_seq(),
+            data_end,
+            salt: self.salt(),
+        }
+    }
+
+    /// Writes the index file of a sealed segment and releases the in-memory index.
+    pub(super) fn store_index(&self) -> Result<()> {
+        let bytes = self.with_index(|index| match index {
+            // Persisting the index of a corrupt segment would hide the fact that it is incomplete.
+            SegmentIndex::Built(built) if !built.corrupt => Some(index::encode(
+                &self.identity(built.next_position),
+                built.entries(),
+                &built.sorted_runs(),
+            )),
+            _ => None,
+        })?;
+        let Some(bytes) = bytes else { return Ok(()) };
+        // The directory is not synced, because a lost index is simply rebuilt.
+        atomic_file::write(self.context.storage.as_ref(), &names::index(self.base()), &bytes)?;
+        drop(bytes);
+        if let Some(stored) = self.load_index()? {
+            let _ = self.stored.set(SegmentIndex::Stored(stored));
+            *self.index.write() = SegmentIndex::Unloaded;
+        }
+        Ok(())
+    }
+
+    /// Returns the frame containing `seq`, which must be in `base..end_seq`.
+    ///
+    /// # Errors
+    /// Returns a corruption error if the frame is invalid or missing, or `Gone` if a rewrite removed it.
+    pub(crate) fn find_frame(&self, view: &mut View, seq: u64) -> Result<Frame> {
+        let frame = self.seek_frame(view, seq)?;
+        if frame.header.first_seq > seq {
+            return Err(self.missing_seq_error(seq, frame.position, None, Some(&frame)));
+        }
+        Ok(frame)
+    }
+
+    /// Like [`find_frame`](Self::find_frame), but returns the next frame if compaction removed `seq`.
+    pub(crate) fn seek_frame(&self, view: &mut View, seq: u64) -> Result<Frame> {
+        let delta = seq.saturating_sub(self.base());
+        self.fill_header(view, DATA_START)?;
+        let entries = self.with_index(|index| {
+            if let Some((first, last)) = index.bounds() {
+                view.prefetch_estimate(first, last, delta);
+            }
+            index.entry_at(delta)
+        })?;
+        let position = entries.map_or(DATA_START, |(entry, _)| entry.position());
+        self.fill_header(view, position)?;
+        if let Some((entry, Some(next))) = entries {
+            let bytes = next.position().saturating_sub(entry.position());
+            let records = u64::from(next.delta.saturating_sub(entry.delta));
+            view.prefetch_record(position, bytes, records, delta.saturating_sub(u64::from(entry.delta)));
+        }
+        match self.skip_to(view, position, seq) {
+            Some(frame) => Ok(frame),
+            None => self.scan_to(view, position, seq),
+        }
+    }
+
+    /// Skips from `position` to the frame containing `seq`, verifying only that frame.
+    ///
+    /// Following unverified headers is safe because a frame's checksum is only valid at its own position.
+    fn skip_to(&self, view: &View, mut position: u64, seq: u64) -> Option<Frame> {
+        while let Some((next_seq, bytes)) = view.stride(position) {
+            if next_seq > seq {
+                let mut frame = Frame::NONE;
+                let is_match = view.load(position, &mut frame) && frame.header.first_seq <= seq;
+                return is_match.then_some(frame);
+            }
+            position += bytes;
+        }
+        None
+    }
+
+    /// The slow path of [`seek_frame`](Self::seek_frame), which verifies every frame from `position` on.
+    #[cold]
+    fn scan_to(&self, view: &mut View, mut position: u64, seq: u64) -> Result<Frame> {
+        let mut expected_seq = self.base();
+        loop {
+            let (frame, corruption) = match self.frame_at(view, position)? {
+                Ok(frame) => (Some(frame), None),
+                Err(error) => (self.next_valid_frame(view, position + ALIGNMENT, expected_seq)?, Some(error)),
+            };
+            match frame {
+                Some(frame) if frame.header.next_seq() <= seq => {
+                    position = frame.position + frame.header.frame_bytes();
+                    expected_seq = frame.header.next_seq();
+                }
+                Some(frame) if frame.header.first_seq <= seq => return Ok(frame),
+                Some(frame) if corruption.is_none() && self.is_compacted_gap(seq, &frame) => {
+                    return Ok(frame);
+                }
+                next_frame => {
+                    return Err(self.missing_seq_error(seq, position, corruption, next_frame.as_ref()));
+                }
+            }
+        }
+    }
+
+    /// Returns `true` if the SeqIds between `expected_seq` and `frame` were removed by compaction rather than
+    /// lost.
+    pub(crate) fn is_compacted_gap(&self, expected_seq: u64, frame: &Frame) -> bool {
+        self.header.compacted && frame.header.lost_from().max(expected_seq) >= frame.header.first_seq
+    }
+
+    /// Builds the error for a SeqId that was not found at `position`.
+    pub(crate) fn missing_seq_error(
+        &self,
+        seq: u64,
+        position: u64,
+        corruption: Option<FormatError>,
+        next_frame: Option<&Frame>,
+    ) -> Error {
+        let next = next_frame.map_or(self.end_seq(), |frame| frame.header.first_seq);
+        match corruption {
+            Some(error) => error.in_file(&self.name, position),
+            None if self.header.rewritten => {
+                Error::Gone { first: crate::SeqId(seq), next: crate::SeqId(next) }
+            }
+            None => Error::corrupt(&self.name, position, format!("SeqId {seq}"), format!("SeqId {next}")),
+        }
+    }
+
+    /// Builds the error for an index entry of `stream` that points to an unrelated frame.
+    #[cold]
+    pub(crate) fn index_mismatch_error(&self, position: u64, stream: &StreamId) -> Error {
+        let expected = format!("a frame of stream {stream}");
+        let found = format!(
+            "a different frame at position {position}; remove the file or run a repair to rebuild the index"
+        );
+        Error::corrupt(names::index(self.base()), 0, expected, found)
+    }
+
+    /// Returns the next page of frames of `stream` that start after file position `after` and may contain
+    /// offsets at or after `log_offset`.
+    pub(crate) fn stream_frames(
+        &self,
+        stream: &StreamId,
+        log_offset: u64,
+        after: u64,
+    ) -> Result<StreamFrames> {
+        self.with_index(|index| match index {
+            SegmentIndex::Unloaded => StreamFrames::new(),
+            SegmentIndex::Stored(index) => index.run(stream).map_or_else(StreamFrames::new, |run| {
+                let first = run.frame_containing(log_offset).unwrap_or(0);
+                let first = first.max(run.partition_point(|entry| entry.position() <= after));
+                run.entries(first).take(MAX_STREAM_FRAMES).map(IndexEntry::position).collect()
+            }),
+            SegmentIndex::Built(index) => {
+                index.run(stream).map_or_else(StreamFrames::new, |(base, frames)| {
+                    let delta = u32::try_from(log_offset.saturating_sub(base)).unwrap_or(u32::MAX);
+                    let first = frames.partition_point(|entry| entry.delta <= delta).saturating_sub(1);
+                    let first = first.max(frames.partition_point(|entry| entry.position() <= after));
+                    frames.iter().skip(first).take(MAX_STREAM_FRAMES).map(|entry| entry.position()).collect()
+                })
+            }
+        })
+    }
+
+    /// Returns the timestamp of the first frame, or `None` if that frame is corrupt or has no records.
+    pub(super) fn read_first_time(&self) -> Result<Option<i64>> {
+        let first = self.frame_at(&mut View::random_access(), DATA_START)?.ok();
+        Ok(first.filter(|frame| frame.header.kind != Kind::Witness).map(|frame| frame.header.unix_micros))
+    }
+
+    /// Returns the first batch appended at or after `unix_micros` that satisfies `accept`.
+    pub(crate) fn batch_since(
+        &self,
+        unix_micros: i64,
+        mut accept: impl FnMut(&FrameHeader) -> bool,
+    ) -> Result<Option<Frame>> {
+        let mut view = View::random_access();
+        let previous = self.last_entry_before(&mut view, unix_micros, SegmentIndex::entry)?;
+        let (mut position, mut expected_seq) =
+            (previous.map_or(DATA_START, IndexEntry::position), self.base());
+        while expected_seq < self.end_seq() {
+            let frame = match self.frame_at(&mut view, position)? {
+                Ok(frame) => Some(frame),
+                Err(_) => self.next_valid_frame(&mut view, position + ALIGNMENT, expected_seq)?,
+            };
+            let Some(frame) = frame else { break };
+            let header = &frame.header;
+            if header.kind == Kind::Batch && header.unix_micros >= unix_micros && accept(header) {
+                return Ok(Some(frame));
+            }
+            (position, expected_seq) = (frame.position + header.frame_bytes(), header.next_seq());
+        }
+        Ok(None)
+    }
+
+    /// Returns the first log offset of `stream` above `after` that was appended at or after `unix_micros`.
+    pub(crate) fn log_offset_since(
+        &self,
+        stream: &StreamId,
+        unix_micros: i64,
+        after: u64,
+    ) -> Result<Option<u64>> {
+        let mut view = View::random_access();
+        let previous =
+            self.last_entry_before(&mut view, unix_micros, |index, i| index.stream_entry(stream, i))?;
+        let mut previous = previous.map_or(0, IndexEntry::position);
+        loop {
+            let positions = self.stream_frames(stream, after + 1, previous)?;
+            if positions.is_empty() {
+                return Ok(None);
+            }
+            for position in positions {
+                previous = position;
+                let Ok(frame) = self.frame_at(&mut view, position)? else { continue };
+                let FrameHeader { first_log_offset: first, count, .. } = frame.header;
+                if frame.header.is_batch_of(stream) && first + u64::from(count) > after + 1 {
+                    return Ok(Some(first.max(after + 1)));
+                }
+            }
+        }
+    }
+
+    /// Returns the last entry from `lookup` whose frame is older than `unix_micros`. Timestamps never
+    /// decrease within a log, so a binary search applies.
+    fn last_entry_before(
+        &self,
+        view: &mut View,
+        unix_micros: i64,
+        lookup: impl Fn(&SegmentIndex, usize) -> (usize, Option<IndexEntry>),
+    ) -> Result<Option<IndexEntry>> {
+        let get = |i| self.with_index(|index| lookup(index, i));
+        let end = search_first(get(0)?.0, |i| {
+            let Some(entry) = get(i)?.1 else { return Ok(None) };
+            let frame = self.frame_at(view, entry.position())?.ok();
+            Ok(frame.map(|frame| frame.header.unix_micros >= unix_micros))
+        })?;
+        Ok(end.checked_sub(1).map(get).transpose()?.and_then(|(_, entry)| entry))
     }
 }

@@ -1,52 +1,61 @@
-//! Frames of one segment, read with positioned reads: a bad sector is an error here, where a
-//! map would end the process.
+//! Sequential scanning of segment files for recovery, verification and compaction.
+//!
+//! Scans use positioned reads so that a bad sector causes an error. With a memory map it would raise
+//! `SIGBUS`.
 
 use std::io::ErrorKind;
 
+use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 
-use super::heads::Heads;
 use crate::error::{Error, Result};
-use crate::format::frame::{self, FrameHeader};
+use crate::format::control::Control;
+use crate::format::frame::{self, FrameHeader, Kind};
 use crate::format::segment_header::SegmentHeader;
-use crate::format::{ALIGNMENT, DATA_START, FRAME_HEADER_BYTES, Invalid, SEGMENT_HEADER_BYTES, whole_bytes};
+use crate::format::{
+    ALIGNMENT, DATA_START, FRAME_HEADER_BYTES, FormatError, SEGMENT_HEADER_BYTES, declared_file_size,
+};
 use crate::options::ReadMode;
-use crate::storage::{StorageFile, named};
+use crate::storage::{StorageFile, file_ops};
 
-const CHUNK: u64 = 256 << 10;
-/// Zeros are looked for in pieces of this size.
-const PAGE: u64 = 4096;
+const READ_AHEAD_BYTES: u64 = 256 << 10;
+/// The granularity at which zero-filled regions are skipped.
+const PAGE_BYTES: u64 = 4096;
 
-/// Reads and checks the header of a segment.
+/// The distance between cached checksums. Shorter frame heads are cheap enough to verify directly.
+const CHECKSUM_INTERVAL: u64 = 4096;
+
+/// Reads and validates the header of a segment.
 pub(crate) fn read_header(file: &dyn StorageFile, name: &str) -> Result<SegmentHeader> {
     let mut bytes = [0u8; SEGMENT_HEADER_BYTES];
-    let n = named::read(file, name, &mut bytes, 0)?;
+    let n = file_ops::read(file, name, &mut bytes, 0)?;
     SegmentHeader::decode(bytes.get(..n).unwrap_or_default()).map_err(|e| e.in_file(name))
 }
 
-/// A whole checkpoint or index, mapped where that is possible and wanted. Of a file that is larger
-/// than it says, no more than shows that it is damaged.
+/// Reads or maps a checkpoint or index file.
+///
+/// At most one byte beyond the declared size is included, which is enough to detect an oversized file.
 pub(crate) fn read_table(file: &dyn StorageFile, name: &str, mode: ReadMode) -> Result<Bytes> {
-    let read = |buffer: &mut [u8]| named::read(file, name, buffer, 0);
+    let read = |buffer: &mut [u8]| file_ops::read(file, name, buffer, 0);
     let mut head = [0u8; SEGMENT_HEADER_BYTES];
     let n = read(&mut head)?;
-    let whole = whole_bytes(head.get(..n).unwrap_or_default());
-    let size = named::size(file, name)?.min(whole.saturating_add(1));
+    let declared_len = declared_file_size(head.get(..n).unwrap_or_default());
+    let size = file_ops::size(file, name)?.min(declared_len.saturating_add(1));
     if mode == ReadMode::Mapped
         && let Ok(Some(mapping)) = file.map(size)
     {
         return Ok(mapping.window(0, mapping.len()));
     }
     let mut bytes = Vec::new();
-    let room = usize::try_from(size).ok().filter(|room| bytes.try_reserve_exact(*room).is_ok());
-    let room = room.ok_or_else(|| Error::io("read", name, ErrorKind::OutOfMemory.into()))?;
-    bytes.resize(room, 0);
+    let capacity = usize::try_from(size).ok().filter(|capacity| bytes.try_reserve_exact(*capacity).is_ok());
+    let capacity = capacity.ok_or_else(|| Error::io("read", name, ErrorKind::OutOfMemory.into()))?;
+    bytes.resize(capacity, 0);
     let n = read(&mut bytes)?;
     bytes.truncate(n);
     Ok(bytes.into())
 }
 
-/// A window that slides over a segment's file.
+/// A buffered reader for the frames of a segment file.
 #[derive(Debug)]
 pub(crate) struct Scanner<'a> {
     file: &'a dyn StorageFile,
@@ -59,11 +68,11 @@ pub(crate) struct Scanner<'a> {
 
 impl<'a> Scanner<'a> {
     pub(crate) fn new(file: &'a dyn StorageFile, name: &'a str, salt: u32) -> Result<Self> {
-        let size = named::size(file, name)?;
+        let size = file_ops::size(file, name)?;
         Ok(Scanner { file, name, salt, size, buffer: Vec::new(), start: 0 })
     }
 
-    /// Nothing from `limit` on is read.
+    /// Treats `limit` as the end of the file.
     pub(crate) fn up_to(mut self, limit: u64) -> Self {
         self.size = self.size.min(limit);
         self
@@ -73,14 +82,14 @@ impl<'a> Scanner<'a> {
         self.size
     }
 
-    /// Up to `len` bytes from `position`; fewer at the end of the file.
+    /// Returns `len` bytes at `position`, or fewer at the end of the file.
     pub(crate) fn bytes(&mut self, position: u64, len: u64) -> Result<&[u8]> {
         let len = len.min(self.size.saturating_sub(position));
-        let held = self.start + self.buffer.len() as u64;
-        if position < self.start || position + len > held {
-            let want = len.max(CHUNK).min(self.size.saturating_sub(position));
-            self.buffer.resize(want as usize, 0);
-            let n = named::read(self.file, self.name, &mut self.buffer, position)?;
+        let buffer_end = self.start + self.buffer.len() as u64;
+        if position < self.start || position + len > buffer_end {
+            let read_len = len.max(READ_AHEAD_BYTES).min(self.size.saturating_sub(position));
+            self.buffer.resize(read_len as usize, 0);
+            let n = file_ops::read(self.file, self.name, &mut self.buffer, position)?;
             self.buffer.truncate(n);
             self.start = position;
         }
@@ -89,45 +98,44 @@ impl<'a> Scanner<'a> {
         Ok(self.buffer.get(from..to).unwrap_or_default())
     }
 
-    /// A header at `position` of which only the shape was checked: nothing in it may be trusted.
-    pub(crate) fn claim_at(&mut self, position: u64) -> Result<Result<FrameHeader, Invalid>> {
+    /// Parses the header at `position` without verifying its checksum.
+    pub(crate) fn peek_header(&mut self, position: u64) -> Result<Result<FrameHeader, FormatError>> {
         let remaining = self.size.saturating_sub(position);
         Ok(FrameHeader::peek(self.bytes(position, FRAME_HEADER_BYTES as u64)?, remaining))
     }
 
-    /// The header at `position`, its checksum and table verified, or why there is none. A frame's length is
-    /// believed only once that checksum holds.
-    pub(crate) fn head_at(&mut self, position: u64) -> Result<Result<FrameHeader, Invalid>> {
+    /// Reads the header at `position` and verifies it and the table, so the frame length can be trusted.
+    pub(crate) fn head_at(&mut self, position: u64) -> Result<Result<FrameHeader, FormatError>> {
         let seed = frame::seed(self.salt, position);
-        Ok(match self.claim_at(position)? {
+        Ok(match self.peek_header(position)? {
             Ok(header) => {
                 header.verify(self.bytes(position, header.head_bytes() as u64)?, seed).map(|()| header)
             }
-            invalid => invalid,
+            error => error,
         })
     }
 
-    /// The frame at `position`, every checksum verified, or why there is none.
-    pub(crate) fn frame_at(&mut self, position: u64) -> Result<Result<FrameHeader, Invalid>> {
+    /// Reads the header at `position` and verifies the entire frame.
+    pub(crate) fn frame_at(&mut self, position: u64) -> Result<Result<FrameHeader, FormatError>> {
         let header = match self.head_at(position)? {
             Ok(header) => header,
-            invalid => return Ok(invalid),
+            error => return Ok(error),
         };
         let (table, body) = header.split(self.bytes(position, header.frame_bytes())?);
-        let verified = frame::verify_body(table, body);
-        Ok(verified.map(|()| header).map_err(|invalid| invalid.after(header.head_bytes() as u64)))
+        let result = frame::verify_body(table, body);
+        Ok(result.map(|()| header).map_err(|error| error.offset_by(header.head_bytes() as u64)))
     }
 
-    /// The bytes of a frame that [`frame_at`](Self::frame_at) found valid.
+    /// Returns the bytes of a frame whose header has been verified.
     pub(crate) fn frame_content(&mut self, position: u64, header: &FrameHeader) -> Result<&[u8]> {
         self.bytes(position, header.frame_bytes())
     }
 
-    /// Bytes from `position` to the last one that is not zero.
+    /// Returns the distance from `position` to the end of the last non-zero byte.
     pub(crate) fn written_bytes(&mut self, position: u64) -> Result<u64> {
-        let (mut at, mut end) = (position, position);
-        while at < self.size {
-            let bytes = self.bytes(at, PAGE)?;
+        let (mut offset, mut end) = (position, position);
+        while offset < self.size {
+            let bytes = self.bytes(offset, PAGE_BYTES)?;
             if bytes.is_empty() {
                 break;
             }
@@ -135,48 +143,57 @@ impl<'a> Scanner<'a> {
             if !is_zeros(bytes)
                 && let Some(last) = bytes.iter().rposition(|byte| *byte != 0)
             {
-                end = at + last as u64 + 1;
+                end = offset + last as u64 + 1;
             }
-            at += len;
+            offset += len;
         }
         Ok(end - position)
     }
 
-    /// Bytes from `position`, where `due` was due, to the last one that was written in this use of the file. In
-    /// a recycled one that is known of whole frames and of a head that speaks of this use, and of nothing else.
-    pub(crate) fn unfinished_bytes(
+    /// Returns the length of the torn tail at `position`, where SeqId `expected_seq` should have been.
+    ///
+    /// A recycled file also contains stale data, so only valid frames and a partial frame at `position`
+    /// count.
+    pub(crate) fn torn_tail_bytes(
         &mut self,
         position: u64,
-        due: u64,
+        expected_seq: u64,
         header: &SegmentHeader,
     ) -> Result<u64> {
         if !header.recycled {
             return self.written_bytes(position);
         }
-        let mut end = position + self.begun_bytes(position, due, header)?;
+        let mut end = position + self.partial_frame_bytes(position, expected_seq, header)?;
         let mut from = position + ALIGNMENT;
-        while let Some((at, frame)) = self.next_frame(from, |frame| frame.first_seq >= due)? {
-            end = end.max(at + frame.frame_bytes());
-            from = at + frame.frame_bytes();
+        while let Some((offset, frame)) = self.next_frame(from, |frame| frame.first_seq >= expected_seq)? {
+            end = end.max(offset + frame.frame_bytes());
+            from = offset + frame.frame_bytes();
         }
         Ok(end - position)
     }
 
-    /// In a recycled segment, bytes of the frame that was begun at `position`, where `due` was due; 0 if none
-    /// was. Numbers of an earlier use are lower than those of this one, so either of a head's two numbers says whose
-    /// it is, even if the other is damaged or torn. (Numbers that a failed write left are not lower: then a torn
-    /// tail is reported that is none.) Where its length is unknown, it is all there is.
-    pub(crate) fn begun_bytes(&mut self, position: u64, due: u64, header: &SegmentHeader) -> Result<u64> {
+    /// Returns the length of a partially written frame at `position` in a recycled file, or 0 for stale data.
+    /// If the length is unreadable, the frame is assumed to extend to the end of the file.
+    ///
+    /// Stale frames have lower SeqIds, so either SeqId field identifies a new header even if the other is
+    /// torn. Leftovers from a failed write are not lower and can cause a spurious report of a torn tail.
+    pub(crate) fn partial_frame_bytes(
+        &mut self,
+        position: u64,
+        expected_seq: u64,
+        header: &SegmentHeader,
+    ) -> Result<u64> {
         let remaining = self.size.saturating_sub(position);
         let head = self.bytes(position, FRAME_HEADER_BYTES as u64)?;
-        let Some(numbers) = FrameHeader::numbers(head) else { return Ok(0) };
-        let ours = numbers.0 == due || (header.base.saturating_sub(1)..due).contains(&numbers.1);
-        let whole = FrameHeader::peek(head, remaining).map_or(remaining, |frame| frame.frame_bytes());
-        Ok(if ours { whole } else { 0 })
+        let Some((first_seq, durable_upto)) = FrameHeader::unchecked_seqs(head) else { return Ok(0) };
+        let is_current = first_seq == expected_seq
+            || (header.base.saturating_sub(1)..expected_seq).contains(&durable_upto);
+        let declared_len = FrameHeader::peek(head, remaining).map_or(remaining, |frame| frame.frame_bytes());
+        Ok(if is_current { declared_len } else { 0 })
     }
 
-    /// The first valid frame at or after `from` that `accept` takes. Looks at every eighth byte, so it is
-    /// for damaged files only.
+    /// Returns the first valid frame at or after `from` that satisfies `accept`. This tries every aligned
+    /// position, so it is only suitable for resynchronizing after corruption.
     pub(crate) fn next_frame(
         &mut self,
         from: u64,
@@ -185,7 +202,7 @@ impl<'a> Scanner<'a> {
         self.search(from, accept, Self::frame_at)
     }
 
-    /// As [`next_frame`](Self::next_frame), of frames whose header and table are valid; records may be damaged.
+    /// Like [`next_frame`](Self::next_frame), but does not verify the records.
     pub(crate) fn next_head(
         &mut self,
         from: u64,
@@ -198,22 +215,22 @@ impl<'a> Scanner<'a> {
         &mut self,
         from: u64,
         mut accept: impl FnMut(&FrameHeader) -> bool,
-        mut check: impl FnMut(&mut Self, u64) -> Result<Result<FrameHeader, Invalid>>,
+        mut check: impl FnMut(&mut Self, u64) -> Result<Result<FrameHeader, FormatError>>,
     ) -> Result<Option<(u64, FrameHeader)>> {
         let mut position = from.max(DATA_START).next_multiple_of(ALIGNMENT);
-        let mut heads = Heads::new(self.file, self.name, self.salt, position);
+        let mut checksums = PrefixChecksums::new(self.file, self.name, self.salt, position);
         while position + FRAME_HEADER_BYTES as u64 <= self.size {
-            // Most of what was preallocated is zeros still: no frame begins in a page of them.
-            if position.is_multiple_of(PAGE) && is_zeros(self.bytes(position, PAGE)?) {
-                position += PAGE;
+            // Preallocated space is mostly zeros, which cannot start a frame.
+            if position.is_multiple_of(PAGE_BYTES) && is_zeros(self.bytes(position, PAGE_BYTES)?) {
+                position += PAGE_BYTES;
                 continue;
             }
             let remaining = self.size - position;
             let bytes = self.bytes(position, FRAME_HEADER_BYTES as u64)?;
-            if FrameHeader::may_begin(bytes)
+            if FrameHeader::is_plausible(bytes)
                 && let Ok(header) = FrameHeader::peek(bytes, remaining)
                 && accept(&header)
-                && heads.may_hold(position, &header)?
+                && checksums.may_be_valid(position, &header)?
                 && let Ok(header) = check(self, position)?
             {
                 return Ok(Some((position, header)));
@@ -224,8 +241,176 @@ impl<'a> Scanner<'a> {
     }
 }
 
-/// Sixteen bytes at a time: most of what was preallocated is passed over this way.
+/// Returns `true` if all bytes are zero, comparing 16 at a time.
 fn is_zeros(bytes: &[u8]) -> bool {
     let (words, rest) = bytes.as_chunks::<16>();
     words.iter().all(|word| u128::from_ne_bytes(*word) == 0) && rest.iter().all(|byte| *byte == 0)
+}
+
+/// Cached checksums of a file's prefixes, from which the checksum of any range can be derived.
+///
+/// This keeps the search for a valid frame linear. A crafted payload can contain millions of overlapping
+/// headers that each declare a table of several megabytes.
+#[derive(Debug)]
+struct PrefixChecksums<'a> {
+    file: &'a dyn StorageFile,
+    name: &'a str,
+    salt: u32,
+    start: u64,
+    checksums: Vec<u32>,
+}
+
+impl<'a> PrefixChecksums<'a> {
+    /// Creates a cache for positions at or after `start`.
+    fn new(file: &'a dyn StorageFile, name: &'a str, salt: u32, start: u64) -> Self {
+        PrefixChecksums { file, name, salt, start, checksums: vec![0] }
+    }
+
+    /// Returns `false` if the header at `position` is known to have an invalid checksum.
+    fn may_be_valid(&mut self, position: u64, header: &FrameHeader) -> Result<bool> {
+        let len = header.head_bytes() as u64;
+        if len <= CHECKSUM_INTERVAL || position < self.start {
+            return Ok(true);
+        }
+        let mut stored = [0; frame::CHECKSUM_BYTES];
+        self.read(&mut stored, position)?;
+        let covered = position + stored.len() as u64;
+        let (before, after) = (self.checksum_to(covered)?, self.checksum_to(position + len)?);
+        let len = position + len - covered;
+        let table = after ^ frame::shift_checksum(before, len);
+        let seed = frame::seed(self.salt, position);
+        Ok(LittleEndian::read_u32(&stored) == table ^ frame::shift_checksum(seed, len))
+    }
+
+    /// Returns the checksum of `self.start..end`.
+    fn checksum_to(&mut self, end: u64) -> Result<u32> {
+        let mut chunk = [0; CHECKSUM_INTERVAL as usize];
+        let steps = (end - self.start) / CHECKSUM_INTERVAL;
+        while (self.checksums.len() as u64) <= steps {
+            self.read(&mut chunk, self.start + (self.checksums.len() as u64 - 1) * CHECKSUM_INTERVAL)?;
+            let last = self.checksums.last().copied().unwrap_or_default();
+            self.checksums.push(frame::checksum(last, &chunk));
+        }
+        let offset = self.start + steps * CHECKSUM_INTERVAL;
+        let rest = chunk.get_mut(..(end - offset) as usize).unwrap_or_default();
+        self.read(rest, offset)?;
+        let cached = self.checksums.get(steps as usize).copied().unwrap_or_default();
+        Ok(frame::checksum(cached, rest))
+    }
+
+    /// Fills `buffer`, padding with zeros past the end of the file.
+    fn read(&self, buffer: &mut [u8], position: u64) -> Result<()> {
+        buffer.fill(0);
+        file_ops::read(self.file, self.name, buffer, position).map(drop)
+    }
+}
+
+/// Iterates over the frames of a segment, including frames that contain corrupt records.
+pub(crate) struct FrameCursor<'a> {
+    pub(crate) scanner: Scanner<'a>,
+    /// The position of the next frame.
+    pub(crate) position: u64,
+}
+
+impl<'a> FrameCursor<'a> {
+    pub(crate) fn new(file: &'a dyn StorageFile, name: &'a str, salt: u32) -> Result<Self> {
+        Ok(FrameCursor { scanner: Scanner::new(file, name, salt)?, position: DATA_START })
+    }
+
+    /// Reads the frame at the current position. The inner error means that there is no valid header.
+    pub(crate) fn frame(&mut self) -> Result<Result<CheckedFrame, FormatError>> {
+        let position = self.position;
+        let header = match self.scanner.head_at(position)? {
+            Ok(header) => header,
+            Err(error) => return Ok(Err(error)),
+        };
+        let content = self.scanner.bytes(position, header.frame_bytes())?;
+        let corrupt =
+            (0..).zip(raw_records(&header, content)).filter_map(|(index, (offset, entry, bytes))| {
+                let corrupt = |error: FormatError, checksum_ok| CorruptRecord {
+                    index,
+                    error: error.offset_by(offset),
+                    checksum_ok,
+                };
+                match (frame::verify_record(entry, bytes), header.kind) {
+                    (Err(error), _) => Some(corrupt(error, false)),
+                    (Ok(()), Kind::Control) => {
+                        let decoded = Control::decode_at(bytes, header.first_seq + u64::from(index));
+                        decoded.err().map(|error| corrupt(error, true))
+                    }
+                    (Ok(()), Kind::Batch | Kind::Witness) => None,
+                }
+            });
+        Ok(Ok(CheckedFrame { position, header, corrupt_records: corrupt.collect() }))
+    }
+
+    /// Advances to the next frame whose header is valid and satisfies `accept`.
+    pub(crate) fn seek(&mut self, accept: impl FnMut(&FrameHeader) -> bool) -> Result<Option<FrameHeader>> {
+        let next = self.scanner.next_head(self.position, accept)?;
+        Ok(next.map(|(position, header)| {
+            self.position = position;
+            header
+        }))
+    }
+
+    /// Advances past `frame`.
+    pub(crate) fn advance_past(&mut self, frame: &CheckedFrame) {
+        self.position = frame.position + frame.header.frame_bytes();
+    }
+
+    /// Returns the bytes of `frame`.
+    pub(crate) fn content(&mut self, frame: &CheckedFrame) -> Result<&[u8]> {
+        self.scanner.frame_content(frame.position, &frame.header)
+    }
+}
+
+/// A frame with a valid header and table, and the result of verifying its records.
+#[derive(Debug)]
+pub(crate) struct CheckedFrame {
+    pub(crate) position: u64,
+    pub(crate) header: FrameHeader,
+    /// The corrupt records in ascending order. The producer sequence has the index after the last record.
+    pub(crate) corrupt_records: Vec<CorruptRecord>,
+}
+
+impl CheckedFrame {
+    pub(crate) fn is_record_corrupt(&self, index: u32) -> bool {
+        self.corrupt_records.binary_search_by_key(&index, |record| record.index).is_ok()
+    }
+
+    /// Returns `true` if all checksums are valid, which rules out a torn write.
+    pub(crate) fn checksums_ok(&self) -> bool {
+        self.corrupt_records.iter().all(|record| record.checksum_ok)
+    }
+
+    /// Returns `true` if the producer sequence is corrupt.
+    pub(crate) fn is_producer_corrupt(&self) -> bool {
+        self.is_record_corrupt(self.header.count)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct CorruptRecord {
+    pub(crate) index: u32,
+    /// The error, with an offset relative to the start of the frame.
+    pub(crate) error: FormatError,
+    /// True for a control record that has a valid checksum but invalid contents.
+    pub(crate) checksum_ok: bool,
+}
+
+/// Returns the offset, table entry and padded bytes of each record in a frame, and of its producer sequence.
+pub(crate) fn raw_records<'a>(
+    header: &FrameHeader,
+    content: &'a [u8],
+) -> impl Iterator<Item = (u64, frame::RecordEntry, &'a [u8])> {
+    let (table, mut body) = header.split(content);
+    let mut offset = header.head_bytes() as u64;
+    frame::entries(table).map(move |entry| {
+        let len = frame::padded(entry.len as usize);
+        let (bytes, rest) = body.split_at(len.min(body.len()));
+        let start = offset;
+        offset += len as u64;
+        body = rest;
+        (start, entry, bytes)
+    })
 }

@@ -1,36 +1,34 @@
-//! A file that has its name only once all of it is durable.
+//! Atomic file creation: write a temporary file, sync it, and rename it into place.
 
 use std::sync::Arc;
 
-use super::{Storage, StorageFile, named};
+use super::{Storage, StorageFile, file_ops};
 use crate::error::{Error, Result};
 
-/// The ending of a file that is being written. Whatever has it after a crash is debris.
-pub(crate) const TEMPORARY: &str = ".tmp";
+/// The suffix of temporary files. Any that remain after a crash can be deleted.
+pub(crate) const TEMP_SUFFIX: &str = ".tmp";
 
-/// The name under which `name` is written.
+/// Returns the temporary name used while writing `name`.
 pub(crate) fn temporary(name: &str) -> String {
-    format!("{name}{TEMPORARY}")
+    format!("{name}{TEMP_SUFFIX}")
 }
 
-/// A file under its temporary name.
+/// A temporary file that atomically replaces its target when committed.
 ///
-/// Crash order: create, write, sync, rename. A crash before the rename leaves debris and the old file.
-/// The name itself is durable once the directory is synced, which the caller does: some files need no
-/// durable name, and a live log must stop when that sync fails.
+/// A crash before the rename leaves the target unchanged. The caller must sync the directory to make the
+/// rename durable, because some files do not need that, and an open log must stop if that sync fails.
 ///
-/// Dropped before [`commit`](Self::commit), it removes the temporary file. A failure to do so leaves the
-/// file to the next open.
+/// Dropping an uncommitted file removes it. If that fails, it is removed when the log is next opened.
 pub(crate) struct AtomicFile<'a> {
     storage: &'a dyn Storage,
     name: String,
     temporary: String,
     file: Arc<dyn StorageFile>,
-    /// It has its name, or is written on later.
+    /// Set once the file is committed or paused, so that it is not removed on drop.
     keep: bool,
 }
 
-/// A file under its temporary name that is written on later. Nothing removes it by itself.
+/// A partially written [`AtomicFile`] that does not borrow the storage and is not removed on drop.
 #[derive(Debug)]
 pub(crate) struct PausedFile {
     name: String,
@@ -38,7 +36,7 @@ pub(crate) struct PausedFile {
 }
 
 impl<'a> AtomicFile<'a> {
-    /// Leaves the file as it is until it is [resumed](Self::resume).
+    /// Detaches the file so that writing can be [resumed](Self::resume) later.
     pub(crate) fn pause(mut self) -> PausedFile {
         self.keep = true;
         PausedFile { name: std::mem::take(&mut self.name), file: Arc::clone(&self.file) }
@@ -49,47 +47,44 @@ impl<'a> AtomicFile<'a> {
         AtomicFile { storage, temporary: temporary(&name), name, file, keep: false }
     }
 
-    /// A file of `len` zeros that will be called `name`.
-    ///
-    /// # Errors
-    /// As [`Storage::create`].
+    /// Creates a temporary file of `len` zeros that will be renamed to `name`.
     pub(crate) fn create(storage: &'a dyn Storage, name: &str, len: u64) -> Result<Self> {
         let temporary = temporary(name);
         match storage.create(&temporary, len) {
             Ok(file) => Ok(AtomicFile { storage, name: name.to_owned(), temporary, file, keep: false }),
             Err(error) => {
-                // Gives back what a full disk had left. A failure to do so is the same failure again.
+                // Release any partially allocated space. Only the original error is worth reporting.
                 let _ = storage.remove(&temporary);
                 Err(Error::io("create", &temporary, error).in_directory(|| storage.name()))
             }
         }
     }
 
-    fn failed(&self, operation: &'static str) -> impl FnOnce(std::io::Error) -> Error {
+    fn error_context(&self, operation: &'static str) -> impl FnOnce(std::io::Error) -> Error {
         move |error| Error::io(operation, &self.temporary, error).in_directory(|| self.storage.name())
     }
 
     pub(crate) fn write_at(&self, bytes: &[u8], position: u64) -> Result<()> {
-        self.file.write_at(bytes, position).map_err(self.failed("write"))
+        self.file.write_at(bytes, position).map_err(self.error_context("write"))
     }
 
     pub(crate) fn set_len(&self, len: u64) -> Result<()> {
-        self.file.set_len(len).map_err(self.failed("truncate"))
+        self.file.set_len(len).map_err(self.error_context("truncate"))
     }
 
     pub(crate) fn sync(&self) -> Result<()> {
-        self.file.sync().map_err(self.failed("sync"))
+        self.file.sync().map_err(self.error_context("sync"))
     }
 
-    /// Syncs the file, then gives it its name.
+    /// Syncs the file and renames it into place.
     pub(crate) fn commit(self) -> Result<Arc<dyn StorageFile>> {
         self.sync()?;
         self.commit_synced()
     }
 
-    /// As [`commit`](Self::commit), of a file that is durable as it is.
+    /// Renames a file that has already been synced into place.
     pub(crate) fn commit_synced(mut self) -> Result<Arc<dyn StorageFile>> {
-        named::rename(self.storage, &self.temporary, &self.name)?;
+        file_ops::rename(self.storage, &self.temporary, &self.name)?;
         self.keep = true;
         Ok(Arc::clone(&self.file))
     }
@@ -103,25 +98,25 @@ impl Drop for AtomicFile<'_> {
     }
 }
 
-/// Writes a small file that is there whole or not at all. The caller syncs the directory.
+/// Writes a small file atomically. The caller must sync the directory.
 pub(crate) fn write(storage: &dyn Storage, name: &str, bytes: &[u8]) -> Result<()> {
     let file = AtomicFile::create(storage, name, bytes.len() as u64)?;
     file.write_at(bytes, 0)?;
     file.commit().map(drop)
 }
 
-/// Keeps bytes `start..end` of the file `from` in the file `to`, durably, before `from` is changed. Run
-/// again, it writes the same file again.
-pub(crate) fn copy_aside(storage: &dyn Storage, from: &str, start: u64, end: u64, to: &str) -> Result<()> {
-    let source = named::open(storage, from)?;
+/// Durably backs up bytes `start..end` of the file `from` to the file `to`. This is idempotent.
+pub(crate) fn back_up_range(storage: &dyn Storage, from: &str, start: u64, end: u64, to: &str) -> Result<()> {
+    let source = file_ops::open(storage, from)?;
     let copy = AtomicFile::create(storage, to, end.saturating_sub(start))?;
-    named::read_through(source.as_ref(), from, start, end, |bytes, at| copy.write_at(bytes, at - start))?;
+    file_ops::read_chunks(source.as_ref(), from, start, end, |bytes, offset| {
+        copy.write_at(bytes, offset - start)
+    })?;
     copy.commit()?;
-    named::sync_directory(storage)
+    file_ops::sync_directory(storage)
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::storage::{Access, MemoryStorage};
@@ -134,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_has_its_name_once_it_is_committed() {
+    fn file_appears_on_commit() {
         let storage = MemoryStorage::new();
         let file = AtomicFile::create(&storage, "a", 3).unwrap();
         file.write_at(b"new", 0).unwrap();
@@ -145,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_given_up_leaves_the_old_one() {
+    fn drop_without_commit_keeps_old_file() {
         let storage = MemoryStorage::new();
         write(&storage, "a", b"old").unwrap();
         AtomicFile::create(&storage, "a", 3).unwrap().write_at(b"new", 0).unwrap();
@@ -154,10 +149,10 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_holds_the_range_it_was_asked_for() {
+    fn backup_contains_requested_range() {
         let storage = MemoryStorage::new();
         write(&storage, "a", b"0123456789").unwrap();
-        copy_aside(&storage, "a", 3, 7, "b").unwrap();
+        back_up_range(&storage, "a", 3, 7, "b").unwrap();
         assert_eq!(content(&storage, "b"), b"3456");
     }
 }

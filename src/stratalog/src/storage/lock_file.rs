@@ -1,98 +1,94 @@
-//! What stands in the lock file. It says that the directory is a log's, and which process writes to it.
+//! The contents of the `LOCK` file, which marks a directory as a log and identifies its writer.
 //!
-//! It is durable before any other file of a new log, so a directory is known as a log from then on. It always
-//! has the same length: it is written over in place, and is whole at any moment.
+//! It is the first file of a new log to become durable. Its length is fixed, so it can be overwritten in
+//! place without ever being incomplete.
 
 use std::io;
 
 use super::{Access, Storage, read_full};
 
-/// The file.
 pub(crate) const NAME: &str = "LOCK";
-/// Begins the content. Earlier builds wrote the process id alone.
-const MARK: &str = "stratalog, process ";
-const IN: &str = " in ";
-/// All of it.
+/// The start of the contents. Earlier versions wrote only the process ID.
+const PREFIX: &str = "stratalog, process ";
+const SEPARATOR: &str = " in ";
+/// The size of the file.
 pub(super) const BYTES: usize = 64;
 
-/// Whose lock file it is.
+/// The program that created a lock file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
-    /// A log's.
+pub(crate) enum Creator {
+    /// This library.
     Log,
-    /// Empty, or a process id alone: an earlier build may have written it, and so may another program.
-    Unclear,
-    /// Another program's.
+    /// Either an earlier version or another program: the file is empty or contains only a process ID.
+    Unknown,
+    /// Another program.
     Foreign,
 }
 
-/// `namespace` is where the process id counts: another container has other ids.
+/// Formats the contents. The PID namespace is included because process IDs differ between containers.
 pub(super) fn content(pid: u32, namespace: &str) -> String {
-    let line = format!("{MARK}{pid}{IN}{namespace}");
+    let line = format!("{PREFIX}{pid}{SEPARATOR}{namespace}");
     format!("{line:<width$.width$}\n", width = BYTES - 1)
 }
 
-/// The process that wrote it, if its id counts here.
+/// Returns the writer's process ID if it belongs to `namespace`.
 pub(super) fn holder(content: &[u8], namespace: &str) -> Option<u32> {
     let text = std::str::from_utf8(content).ok()?;
-    let (pid, of) = match text.strip_prefix(MARK) {
-        Some(line) => line.split_once(IN)?,
+    let (pid, holder_namespace) = match text.strip_prefix(PREFIX) {
+        Some(line) => line.split_once(SEPARATOR)?,
         None => (text, namespace),
     };
-    pid.trim().parse().ok().filter(|_| of.trim() == namespace)
+    pid.trim().parse().ok().filter(|_| holder_namespace.trim() == namespace)
 }
 
-pub(super) fn origin(content: &[u8]) -> Origin {
-    let blank = content.is_empty() || holder(content, "").is_some();
-    match content.starts_with(MARK.as_bytes()) {
-        true => Origin::Log,
-        false if blank => Origin::Unclear,
-        false => Origin::Foreign,
+pub(super) fn creator(content: &[u8]) -> Creator {
+    let is_legacy = content.is_empty() || holder(content, "").is_some();
+    match content.starts_with(PREFIX.as_bytes()) {
+        true => Creator::Log,
+        false if is_legacy => Creator::Unknown,
+        false => Creator::Foreign,
     }
 }
 
-/// Whose the lock file in a storage is.
-///
-/// # Errors
-/// Returns the I/O error reported by the operating system.
-pub(crate) fn origin_in(storage: &dyn Storage) -> io::Result<Origin> {
+/// Reads the lock file in `storage` and determines which program created it.
+pub(crate) fn read_creator(storage: &dyn Storage) -> io::Result<Creator> {
     let mut bytes = [0; BYTES];
-    let read = read_full(storage.open(NAME, Access::Read)?.as_ref(), &mut bytes, 0)?;
-    Ok(origin(bytes.get(..read).unwrap_or_default()))
+    let len = read_full(storage.open(NAME, Access::Read)?.as_ref(), &mut bytes, 0)?;
+    Ok(creator(bytes.get(..len).unwrap_or_default()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const HERE: &str = "pid:[4026531836]";
+    const NAMESPACE: &str = "pid:[4026531836]";
 
     #[test]
-    fn the_content_names_its_process_and_always_has_the_same_length() {
+    fn content_has_pid_and_fixed_length() {
         for pid in [1, 4_194_304, u32::MAX] {
-            let text = content(pid, HERE);
-            assert_eq!(holder(text.as_bytes(), HERE), Some(pid), "{text}");
-            assert_eq!(origin(text.as_bytes()), Origin::Log);
+            let text = content(pid, NAMESPACE);
+            assert_eq!(holder(text.as_bytes(), NAMESPACE), Some(pid), "{text}");
+            assert_eq!(creator(text.as_bytes()), Creator::Log);
             assert_eq!(text.len(), BYTES);
         }
     }
 
     #[test]
-    fn a_process_id_of_another_namespace_names_nobody_here() {
+    fn ignores_pid_from_other_namespace() {
         let text = content(1, "pid:[4026532999]");
-        assert_eq!(holder(text.as_bytes(), HERE), None);
-        assert_eq!(origin(text.as_bytes()), Origin::Log);
+        assert_eq!(holder(text.as_bytes(), NAMESPACE), None);
+        assert_eq!(creator(text.as_bytes()), Creator::Log);
     }
 
     #[test]
-    fn what_an_earlier_build_wrote_is_no_proof_and_no_contradiction() {
+    fn classifies_legacy_and_foreign_content() {
         for text in ["", "123\n"] {
-            assert_eq!(origin(text.as_bytes()), Origin::Unclear, "{text:?}");
+            assert_eq!(creator(text.as_bytes()), Creator::Unknown, "{text:?}");
         }
-        assert_eq!(holder(b"123\n", HERE), Some(123));
+        assert_eq!(holder(b"123\n", NAMESPACE), Some(123));
         for text in ["theirs", "stratalog", "\0\0\0\0", "123 456\n"] {
-            assert_eq!(origin(text.as_bytes()), Origin::Foreign, "{text:?}");
-            assert_eq!(holder(text.as_bytes(), HERE), None, "{text:?}");
+            assert_eq!(creator(text.as_bytes()), Creator::Foreign, "{text:?}");
+            assert_eq!(holder(text.as_bytes(), NAMESPACE), None, "{text:?}");
         }
     }
 }

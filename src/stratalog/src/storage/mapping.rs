@@ -1,4 +1,4 @@
-//! Memory that shows a file.
+//! Read-only memory mappings.
 
 #![allow(unsafe_code)]
 
@@ -10,10 +10,9 @@ use bytes::Bytes;
 
 use super::StorageFile;
 
-/// The first bytes of a file as memory, for as long as a piece of it is held.
+/// A reference-counted, read-only mapping of the start of a file.
 ///
-/// Only the storages of this crate make one; a storage of your own passes on the one it wraps,
-/// or none.
+/// Only this crate can create mappings. A custom storage can return those of a storage that it wraps.
 #[derive(Clone)]
 pub struct Mapping {
     base: *const u8,
@@ -21,10 +20,10 @@ pub struct Mapping {
     owner: Arc<dyn Any + Send + Sync>,
 }
 
-// SAFETY: `base` points into memory that `owner` keeps alive and that is never moved; it is read
-// only, through windows whose bytes are not written any more.
+// SAFETY: `owner` keeps the memory alive at a fixed address. It is only read, through windows onto bytes that
+// are no longer modified.
 unsafe impl Send for Mapping {}
-// SAFETY: as above; sharing adds nothing, all access is by shared reads.
+// SAFETY: All access is read-only, as described above.
 unsafe impl Sync for Mapping {}
 
 impl fmt::Debug for Mapping {
@@ -44,10 +43,9 @@ impl Mapping {
         self.len
     }
 
-    /// Bytes `start..end`, shared and not copied; nothing beyond the end of the mapping.
+    /// Returns bytes `start..end`, clamped to the mapping, without copying.
     ///
-    /// The bytes must not be written any more. The callers are in `segment` alone, which shows committed bytes
-    /// of a segment, and whole files that have their final name: neither ever changes.
+    /// The range must never be modified again. Callers only request committed frames and finished files.
     pub(crate) fn window(&self, start: usize, end: usize) -> Bytes {
         let end = end.min(self.len);
         if start >= end {
@@ -59,16 +57,13 @@ impl Mapping {
     }
 }
 
-/// A map as the file that it shows: for what reads by position, when the file itself is closed.
+/// Serves positioned reads from a mapping, so that the underlying file can be closed.
 #[derive(Debug)]
 pub(crate) struct MappedFile(pub(crate) Mapping);
 
 impl MappedFile {
-    fn refuse(&self) -> io::Result<()> {
-        Err(io::Error::new(
-            io::ErrorKind::PermissionDenied,
-            "expected a file to write to, found a map to read",
-        ))
+    fn reject_write(&self) -> io::Result<()> {
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, "cannot write to a read-only mapping"))
     }
 }
 
@@ -86,15 +81,15 @@ impl StorageFile for MappedFile {
     }
 
     fn write_at(&self, _bytes: &[u8], _position: u64) -> io::Result<()> {
-        self.refuse()
+        self.reject_write()
     }
 
     fn set_len(&self, _len: u64) -> io::Result<()> {
-        self.refuse()
+        self.reject_write()
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.refuse()
+        self.reject_write()
     }
 
     fn map(&self, _len: u64) -> io::Result<Option<Mapping>> {
@@ -102,13 +97,13 @@ impl StorageFile for MappedFile {
     }
 }
 
-/// Hints to the processor that these bytes will be read in a moment, where that is possible.
+/// Prefetches `bytes` into the CPU cache on supported platforms.
 #[inline]
 pub(crate) fn prefetch(bytes: &[u8]) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     for line in 0..bytes.len().div_ceil(64) {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        // SAFETY: a hint, which reads nothing and never fails.
+        // SAFETY: A prefetch is only a hint and cannot fault.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(bytes.as_ptr().wrapping_add(line * 64).cast()) };
     }
     #[cfg(not(all(target_arch = "x86_64", not(miri))))]
@@ -121,14 +116,14 @@ struct Window {
     _owner: Arc<dyn Any + Send + Sync>,
 }
 
-// SAFETY: as for `Mapping`.
+// SAFETY: See `Mapping`.
 unsafe impl Send for Window {}
-// SAFETY: as for `Mapping`.
+// SAFETY: See `Mapping`.
 unsafe impl Sync for Window {}
 
 impl AsRef<[u8]> for Window {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: inside the mapping (see `window`), alive with `_owner`, and not written any more.
+        // SAFETY: The range is inside the mapping, is kept alive by `_owner`, and is no longer modified.
         unsafe { std::slice::from_raw_parts(self.base, self.len) }
     }
 }

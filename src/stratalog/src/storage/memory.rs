@@ -1,4 +1,4 @@
-//! A directory in memory: for ephemeral logs, and for tools that cannot see through a real map.
+//! In-memory storage, for ephemeral logs and for tools such as Miri that do not support file mappings.
 
 #![allow(unsafe_code)]
 
@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use super::{Access, DirectoryEntry, Mapping, Storage, StorageFile, StorageLock, system};
+use super::{Access, DirectoryEntry, Mapping, Storage, StorageFile, StorageLock, os};
 use crate::error::{Error, Result};
 use crate::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use crate::sync::{Mutex, RwLock};
 
-/// Files that live as long as the value; clones show the same files.
+/// A [`Storage`] that keeps its files in memory. Clones share the same files.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryStorage {
     shared: Arc<Shared>,
@@ -23,34 +23,32 @@ pub struct MemoryStorage {
 struct Shared {
     files: Mutex<BTreeMap<String, Arc<MemoryFile>>>,
     locked: Arc<AtomicBool>,
-    /// Time and random numbers come from the operating system, and else from the counters.
-    of_system: bool,
+    /// Whether time and randomness come from the operating system instead of the counters below.
+    use_system_clock: bool,
     clock: AtomicI64,
     random: AtomicU64,
 }
 
 impl MemoryStorage {
-    /// An empty directory for tests and tools. Time and random numbers are counters, so that what is
-    /// written repeats: records carry times near 1970.
+    /// Creates an empty storage with a deterministic clock and random numbers, so that its contents are
+    /// reproducible. Timestamps start at the Unix epoch.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An empty directory with the time and the randomness of the operating system, as a log on a disk has
-    /// them.
+    /// Creates an empty storage that uses the operating system's clock and randomness.
     #[must_use]
     pub fn with_system_clock() -> Self {
-        MemoryStorage { shared: Arc::new(Shared { of_system: true, ..Shared::default() }) }
+        MemoryStorage { shared: Arc::new(Shared { use_system_clock: true, ..Shared::default() }) }
     }
 
-    /// A copy of all files as they are at this moment, unlocked: what a crash of the process
-    /// would leave.
+    /// Returns an unlocked, independent copy of all files, as a process crash would leave them.
     ///
     /// # Errors
-    /// If there is no memory for the copy.
+    /// Fails if memory for the copy cannot be allocated.
     pub fn copy(&self) -> io::Result<MemoryStorage> {
-        let copy = if self.shared.of_system { Self::with_system_clock() } else { Self::new() };
+        let copy = if self.shared.use_system_clock { Self::with_system_clock() } else { Self::new() };
         for (name, file) in self.shared.files.lock().iter() {
             let mut bytes = vec![0; file.size()? as usize];
             file.read_at(&mut bytes, 0)?;
@@ -63,7 +61,7 @@ impl MemoryStorage {
 }
 
 fn not_found(name: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("no file {name}"))
+    io::Error::new(io::ErrorKind::NotFound, format!("file {name} not found"))
 }
 
 impl Storage for MemoryStorage {
@@ -104,12 +102,12 @@ impl Storage for MemoryStorage {
     fn reclaim(&self, from: &str, to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
         let mut files = self.shared.files.lock();
         let mut file = files.remove(from).ok_or_else(|| not_found(from))?;
-        // Only a holder of a clone could make another. Here there is none, and none comes while this is locked.
-        let alone =
+        // If there are no other references, none can be created while `files` is locked.
+        let is_unique =
             Arc::get_mut(&mut file).is_some() && Arc::get_mut(&mut file.content.write().buffer).is_some();
-        let name = if alone { to } else { from };
+        let name = if is_unique { to } else { from };
         files.insert(name.to_owned(), Arc::clone(&file));
-        Ok(alone.then_some(file as Arc<dyn StorageFile>))
+        Ok(is_unique.then_some(file as Arc<dyn StorageFile>))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -121,17 +119,17 @@ impl Storage for MemoryStorage {
     }
 
     fn unix_micros(&self) -> i64 {
-        if self.shared.of_system {
-            return system::unix_micros();
+        if self.shared.use_system_clock {
+            return os::unix_micros();
         }
         self.shared.clock.fetch_add(1, Ordering::Relaxed)
     }
 
     fn random(&self) -> u64 {
-        if self.shared.of_system {
-            return system::random();
+        if self.shared.use_system_clock {
+            return os::random();
         }
-        // Weyl sequence through a 64-bit mixer: enough to tell two uses of a file apart.
+        // SplitMix64. The golden files contain salts and log IDs from this exact sequence.
         let mut x = self.shared.random.fetch_add(0x9E37_79B9_7F4A_7C15, Ordering::Relaxed);
         x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         x = (x ^ (x >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
@@ -152,8 +150,7 @@ impl Drop for MemoryLock {
     }
 }
 
-/// Positioned reads and writes exclude each other here; windows of a mapping read without a
-/// lock, but only bytes that are not written any more.
+/// A file in memory. Positioned I/O takes the lock, while mappings read immutable ranges without it.
 #[derive(Debug)]
 struct MemoryFile {
     content: RwLock<Content>,
@@ -171,18 +168,18 @@ impl Content {
         Ok(Content { buffer: Arc::new(Buffer::zeros(len)?), len })
     }
 
-    /// The same bytes in a buffer of another length; mappings keep the old one.
+    /// Moves the contents to a new buffer of `len` bytes. Existing mappings keep the old buffer.
     fn resize(&mut self, len: u64) -> io::Result<()> {
-        let grown = Content::zeros(len)?;
-        let keep = self.len.min(grown.len);
-        // SAFETY: both buffers hold at least `keep` bytes and are not the same.
-        unsafe { std::ptr::copy_nonoverlapping(self.buffer.base, grown.buffer.base, keep) };
-        *self = grown;
+        let resized = Content::zeros(len)?;
+        let copy_len = self.len.min(resized.len);
+        // SAFETY: The buffers are distinct, and both hold at least `copy_len` bytes.
+        unsafe { std::ptr::copy_nonoverlapping(self.buffer.base, resized.buffer.base, copy_len) };
+        *self = resized;
         Ok(())
     }
 }
 
-/// Bytes at a fixed address.
+/// A heap allocation with a stable address.
 #[derive(Debug)]
 struct Buffer {
     base: *mut u8,
@@ -190,13 +187,16 @@ struct Buffer {
 }
 
 impl Buffer {
-    /// Of the allocator's own zeros: memory that is never written costs none.
+    /// Allocates zeroed memory, which the operating system only commits once it is written.
     fn zeros(len: usize) -> io::Result<Self> {
         let layout = Layout::array::<u8>(len.max(1)).map_err(io::Error::other)?;
-        // SAFETY: the layout is of at least one byte.
+        // SAFETY: The layout has a non-zero size.
         let base = unsafe { alloc_zeroed(layout) };
         if base.is_null() {
-            return Err(io::Error::new(io::ErrorKind::StorageFull, format!("no memory for {len} bytes")));
+            return Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                format!("failed to allocate {len} bytes"),
+            ));
         }
         Ok(Buffer { base, layout })
     }
@@ -204,15 +204,14 @@ impl Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        // SAFETY: allocated in `zeros` with this layout, and freed only here.
+        // SAFETY: The memory was allocated in `zeros` with this layout and is only freed here.
         unsafe { dealloc(self.base, self.layout) };
     }
 }
 
-// SAFETY: all access goes through `MemoryFile`'s lock or a `Mapping` window, which never overlap
-// in a write and a read of the same bytes.
+// SAFETY: Access is either under the `MemoryFile` lock or through a `Mapping` window onto immutable bytes.
 unsafe impl Send for Buffer {}
-// SAFETY: as above.
+// SAFETY: See above.
 unsafe impl Sync for Buffer {}
 
 impl StorageFile for MemoryFile {
@@ -224,7 +223,7 @@ impl StorageFile for MemoryFile {
         let content = self.content.read();
         let start = usize::try_from(position).unwrap_or(usize::MAX).min(content.len);
         let len = buffer.len().min(content.len - start);
-        // SAFETY: start + len <= content.len <= the buffer's length; writers are kept out by the lock.
+        // SAFETY: The range is inside the buffer, and the lock excludes writers.
         unsafe { std::ptr::copy_nonoverlapping(content.buffer.base.add(start), buffer.as_mut_ptr(), len) };
         Ok(len)
     }
@@ -235,8 +234,8 @@ impl StorageFile for MemoryFile {
         if end > content.len {
             content.resize(end as u64)?;
         }
-        // SAFETY: the range lies inside the buffer; other writers and readers are kept out by the
-        // lock, and no window shows bytes that are still written.
+        // SAFETY: The range is inside the buffer, the lock excludes other positioned I/O, and windows never
+        // cover bytes that are still being written.
         unsafe {
             std::ptr::copy_nonoverlapping(
                 bytes.as_ptr(),
@@ -261,7 +260,7 @@ impl StorageFile for MemoryFile {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let owner: Arc<dyn Any + Send + Sync> = Arc::clone(&content.buffer) as _;
-        // SAFETY: the buffer keeps its bytes at `base` for as long as it lives, and `owner` is it.
+        // SAFETY: `owner` keeps the buffer alive at a fixed address.
         Ok(Some(unsafe { Mapping::new(content.buffer.base, len as usize, owner) }))
     }
 }

@@ -1,128 +1,105 @@
-//! The only way to a disk: a flat directory of files, and a file that is written, mapped, synced.
+//! The storage abstraction through which a log performs all I/O.
 //!
-//! Everything above works on any [`Storage`]: the real directory, memory, or one that loses, tears and
-//! refuses on purpose. Time and randomness come from here too. So a run repeats exactly on a storage that
-//! answers the same.
+//! A log can run on any [`Storage`]: [`DiskStorage`], [`MemoryStorage`], or a simulated disk that injects
+//! faults. The storage also supplies timestamps and random numbers, so that tests can be deterministic.
 
 pub(crate) mod atomic_file;
 mod disk;
-mod fork_guard;
-mod limits;
+pub(crate) mod file_ops;
 pub(crate) mod lock_file;
 mod mapping;
 mod memory;
-pub(crate) mod named;
+mod os;
 #[cfg(feature = "test-util")]
 mod simulated;
-mod system;
-mod timers;
 
 use std::fmt;
 use std::io;
 use std::sync::Arc;
 
 pub use disk::DiskStorage;
-pub(crate) use disk::{DirectoryPlace, LockedDirectory, Permissions};
-pub(crate) use fork_guard::ForkGuard;
-pub(crate) use limits::{descriptors, is_out_of_descriptors, no_space};
+pub(crate) use disk::{DirectoryPath, LockedDirectory, Permissions};
 pub use mapping::Mapping;
 pub(crate) use mapping::{MappedFile, prefetch};
 pub use memory::MemoryStorage;
+pub(crate) use os::{ForkGuard, is_out_of_descriptors, max_descriptors, minimize_timer_slack, no_space};
 #[cfg(feature = "test-util")]
 pub use simulated::{SimulatedStorage, Survives};
-pub(crate) use timers::end_waits_on_time;
 
 use crate::error::Result;
 
 /// A flat directory of files.
+///
+/// # Errors
+/// Methods that return [`io::Result`] report the errors of the underlying file system.
 pub trait Storage: Send + Sync + fmt::Debug {
-    /// What messages call this place.
+    /// Returns a name for this storage, such as its path, for use in error messages.
     fn name(&self) -> String;
 
-    /// Keeps all other writers out until the returned lock is dropped.
+    /// Acquires the exclusive writer lock, which is held until the returned guard is dropped.
     ///
     /// # Errors
-    /// Returns [`Error::Locked`](crate::Error::Locked) at once if another writer holds the lock.
+    /// Returns [`Error::Locked`](crate::Error::Locked) without blocking if another writer holds the lock.
     fn lock(&self) -> Result<Box<dyn StorageLock>>;
 
-    /// Every name in the directory, in any order.
-    ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system.
+    /// Returns all directory entries, in arbitrary order.
     fn list(&self) -> io::Result<Vec<DirectoryEntry>>;
 
-    /// A new file of `len` zeros. Its blocks exist, so writing within it never fails for want of room. A file of
-    /// that name is replaced. Neither content nor name is durable yet.
+    /// Creates a file of `len` zeros, replacing any file with the same name.
     ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system. The name may then exist with less in it.
+    /// The space is preallocated, so writes within it cannot run out of space. Neither the contents nor the
+    /// directory entry are durable yet. On error, a shorter file may be left behind.
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn StorageFile>>;
 
-    /// An existing file; anything but a regular file is an error. So is a file to write to that another name
-    /// leads to as well: it may be a copy's.
+    /// Opens an existing regular file.
     ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system.
+    /// Opening a file for writing fails if it has other hard links, since they may belong to a snapshot.
     fn open(&self, name: &str, access: Access) -> io::Result<Arc<dyn StorageFile>>;
 
-    /// Gives a file another name, atomically; a file that had that name is gone.
-    ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system. Nothing was renamed then.
+    /// Renames a file atomically, replacing any file named `to`. On error, nothing is renamed.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Gives a file another name, to write over its bytes from then on. It does so only if the file is open or
-    /// mapped nowhere, in this process or another, and no other name leads to it. All its blocks then exist, as
-    /// after [`create`](Self::create). Otherwise, and on a storage that cannot know, it does nothing and returns
-    /// `None`. Both names may be the same.
+    /// Renames an unused file and opens it for overwriting, with its space allocated as by
+    /// [`create`](Self::create). The two names may be equal. On error, nothing is renamed.
     ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system. Nothing was renamed then.
-    fn reclaim(&self, from: &str, to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
-        let _unused = (from, to);
+    /// Does nothing and returns `None` if the file has other hard links, if any process has it open or
+    /// mapped, or if the storage cannot determine this (the default).
+    fn reclaim(&self, _from: &str, _to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
         Ok(None)
     }
 
-    /// Gives the bytes of an open file, of this directory or another, the name `name` here and writes none of them: it
-    /// is a second name of the file, or that of a new one which shares its blocks. A file that had the name is gone.
-    /// Nobody may write to such a file any more. Returns false, and `name` is free, where that is not possible.
+    /// Creates a hard link or reflink to an open file from any directory, replacing any file with that name.
+    /// The file must not be modified afterwards.
     ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system. The name may exist then.
-    fn share(&self, file: &dyn StorageFile, name: &str) -> io::Result<bool> {
-        let _unused = (file, name);
+    /// Returns `false`, leaving the name unused, if this is not supported. On error, the name may exist.
+    fn share(&self, _file: &dyn StorageFile, _name: &str) -> io::Result<bool> {
         Ok(false)
     }
 
-    /// Removes a name; the file lives on while it is open or mapped.
-    ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system.
+    /// Unlinks a file. Existing handles and mappings remain valid.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Makes names durable: every create, rename and remove that returned before this call.
-    ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system. Which names are durable is then unknown.
+    /// Makes all completed creations, renames and removals durable. On error, any of them may be lost.
     fn sync_directory(&self) -> io::Result<()>;
 
-    /// Returns the operating system's handle of the directory, if there is one. A new snapshot takes its owner and
-    /// mode from it; without one, only the current user can access the snapshot.
+    /// Returns the operating system's handle of the directory, if there is one. A new snapshot takes its
+    /// owner and mode from it; without one, only the current user can access the snapshot.
     fn os_directory(&self) -> Option<&std::fs::File> {
         None
     }
 
-    /// Returns the size and free space of the volume, or `None` (the default) if they are unknown or unlimited.
+    /// Returns the size and free space of the volume, or `None` (the default) if they are unknown or
+    /// unlimited.
     ///
     /// A log reserves space for purges and recovery only if its storage reports them when it is opened.
     fn space(&self) -> Option<Space> {
         None
     }
 
-    /// Microseconds since 1970. May step back; the log does not.
+    /// Returns the time in microseconds since the Unix epoch. The clock does not have to be monotonic.
     fn unix_micros(&self) -> i64;
 
-    /// A number that cannot be predicted.
+    /// Returns an unpredictable number, for salts and log IDs.
     fn random(&self) -> u64;
 }
 
@@ -135,7 +112,7 @@ pub struct Space {
     pub available_bytes: u64,
 }
 
-/// What a file is opened for.
+/// The mode in which a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
     /// Reading and mapping.
@@ -144,105 +121,86 @@ pub enum Access {
     Write,
 }
 
-/// One name in a directory.
+/// An entry returned by [`Storage::list`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirectoryEntry {
     /// The name, without a path.
     pub name: String,
-    /// False for directories, links, sockets and the like.
+    /// Whether the entry is a regular file.
     pub is_file: bool,
 }
 
-/// Held while a directory is open for writing; dropping it gives the directory free.
+/// A guard that releases the writer lock when dropped.
 pub trait StorageLock: Send + Sync + fmt::Debug {}
 
-/// One file. Positions are bytes from its start.
+/// An open file. Positions are byte offsets from its start.
 ///
-/// A call that fails may have written any part of its bytes, and nothing outside them.
+/// # Errors
+/// Methods report the errors of the underlying file system. A failed write may have modified any part of its
+/// range, but nothing outside it.
 pub trait StorageFile: Send + Sync + fmt::Debug {
-    /// Bytes in the file.
-    ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system.
+    /// Returns the size of the file in bytes.
     fn size(&self) -> io::Result<u64>;
 
-    /// Reads up to `buffer.len()` bytes; fewer only at the end of the file.
-    ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system.
+    /// Reads into `buffer` and returns the number of bytes read, which is short only at the end of the file.
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize>;
 
-    /// Writes all of `bytes`. When it returns, every reader and mapping sees them, and a crash
-    /// of this process doesn't take them back.
-    ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system.
+    /// Writes all of `bytes`. On return, they are visible to all readers and mappings and will survive a
+    /// process crash.
     fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()>;
 
-    /// As [`write_at`](Self::write_at), by the way that is cheapest for small pieces which are
-    /// not synced one by one: a copy into a map, where the file system allows it.
-    ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system.
+    /// Like [`write_at`](Self::write_at), but optimized for small writes that are not synced individually,
+    /// for example by copying into a memory map.
     fn store_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
         self.write_at(bytes, position)
     }
 
-    /// Cuts the file, or extends it with a hole.
-    ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system.
+    /// Truncates the file or extends it with a hole.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Makes content and length durable. After an error nothing may be assumed of anything
-    /// written since the last success, not even after another call that succeeds.
+    /// Makes the contents and length durable.
     ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system.
+    /// On error, anything written since the last successful sync may be lost, even if a retry succeeds.
     fn sync(&self) -> io::Result<()>;
 
-    /// Writes the bytes from `start` to `end` to the disk before a [`sync`](Self::sync), which then has less to
-    /// do. It makes nothing durable by itself. A storage without a queue does nothing.
+    /// Writes back a range of dirty pages to shorten the next [`sync`](Self::sync). The default does nothing.
     ///
-    /// # Errors
-    /// Returns the I/O error reported by the operating system. As after an error of [`sync`](Self::sync),
-    /// nothing may be assumed any more.
-    fn write_out(&self, start: u64, end: u64) -> io::Result<()> {
-        let _unused = (start, end);
+    /// This does not guarantee durability. An error has the same consequences as a failed sync.
+    fn flush_range(&self, _start: u64, _end: u64) -> io::Result<()> {
         Ok(())
     }
 
-    /// Whether the first sync of a block takes longer than a later one, as the file was only reserved. A log that
-    /// syncs small pieces then writes zeros after some of them, ahead of the others.
-    fn wants_zeros(&self) -> bool {
+    /// Returns `true` if the first sync of a preallocated block is slower than later ones. The log then
+    /// zero-fills blocks ahead of small synchronous writes.
+    fn needs_zero_fill(&self) -> bool {
         false
     }
 
-    /// The file of the operating system, if it is one: [`Storage::share`] asks for it.
+    /// Returns the operating system's file handle, if there is one. It is used by [`Storage::share`].
     fn os_file(&self) -> Option<&std::fs::File> {
         None
     }
 
-    /// The first `len` bytes as memory, or nothing if this storage has no memory to show; they
-    /// are then read with [`read_at`](Self::read_at). The memory stays when the file is dropped.
+    /// Maps the first `len` bytes. The mapping remains valid after the file is dropped.
+    ///
+    /// Returns `None` if mapping is not supported, in which case the log uses [`read_at`](Self::read_at).
     ///
     /// # Errors
-    /// Returns the I/O error reported by the operating system, and an error if the file is shorter. One of the kind
-    /// [`OutOfMemory`](io::ErrorKind::OutOfMemory) says that the process has no address space left for it: the log
-    /// gives back other maps and tries again, and else reads by position.
+    /// Fails if the file is shorter than `len`. On [`OutOfMemory`](io::ErrorKind::OutOfMemory), the log
+    /// releases other mappings and retries before falling back to positioned reads.
     fn map(&self, len: u64) -> io::Result<Option<Mapping>>;
 }
 
-/// Reads until `buffer` is full or the file ends. Returns how much was read.
+/// Reads until `buffer` is full or the file ends, and returns the number of bytes read.
 pub(crate) fn read_full(file: &dyn StorageFile, buffer: &mut [u8], position: u64) -> io::Result<usize> {
-    let mut done = 0;
-    while let Some(rest) = buffer.get_mut(done..).filter(|rest| !rest.is_empty()) {
-        match file.read_at(rest, position + done as u64) {
+    let mut filled = 0;
+    while let Some(rest) = buffer.get_mut(filled..).filter(|rest| !rest.is_empty()) {
+        match file.read_at(rest, position + filled as u64) {
             Ok(0) => break,
-            Ok(n) => done += n,
+            Ok(n) => filled += n,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(done)
+    Ok(filled)
 }

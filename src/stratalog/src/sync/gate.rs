@@ -1,20 +1,20 @@
-//! A lock whose waiters are woken all at once.
+//! A mutex and condition variable that wake all waiters simultaneously.
 //!
-//! parking_lot's condition variable wakes one of them and lets each hand on to the next. Where 64 threads
-//! wait for one sync they would come back one by one, and share fewer of the syncs to come.
+//! parking_lot's `notify_all` wakes one waiter and requeues the rest on the mutex. Threads waiting for a
+//! group commit would then resume one at a time, and fewer of them would share the next sync.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 #[derive(Debug, Default)]
 pub(crate) struct Gate<T> {
     state: Mutex<T>,
-    opened: Condvar,
+    condvar: Condvar,
 }
 
 pub(crate) type GateGuard<'a, T> = MutexGuard<'a, T>;
 
 impl<T> Gate<T> {
-    /// A holder that panicked changes nothing, as with parking_lot's locks.
+    /// Acquires the lock, ignoring poisoning as parking_lot does.
     pub(crate) fn lock(&self) -> GateGuard<'_, T> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -24,10 +24,10 @@ impl<T> Gate<T> {
     }
 
     pub(crate) fn wait<'a>(&self, guard: GateGuard<'a, T>) -> GateGuard<'a, T> {
-        self.opened.wait(guard).unwrap_or_else(PoisonError::into_inner)
+        self.condvar.wait(guard).unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn notify_all(&self) {
-        self.opened.notify_all();
+        self.condvar.notify_all();
     }
 }

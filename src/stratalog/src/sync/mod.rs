@@ -1,22 +1,16 @@
-//! Where locks, atomics, threads and the monotonic clock come from: the one seam at which a scheduler
-//! can take them over.
+//! Locks, atomics, threads and the monotonic clock.
 //!
-//! They are parking_lot's and the standard library's. Built with `--cfg shuttle` they are those of
-//! shuttle, which decides at each of them which thread runs next, so that `tests/schedules` can try thousands of
-//! orders. A `static` keeps to the standard library's atomics: it outlives a schedule.
+//! These normally come from parking_lot and the standard library. With `--cfg shuttle`, they are replaced by
+//! versions that let `tests/schedules` explore thread interleavings. A `static` must use the standard
+//! library's atomics directly, because it outlives a shuttle execution.
 
 #[cfg(not(shuttle))]
 mod gate;
-
 mod ordered;
-
-mod rank;
 #[cfg(shuttle)]
 mod scheduled;
 
-pub(crate) use ordered::{OrderedMutex, OrderedMutexGuard, OrderedRwLock};
-
-pub(crate) use rank::{Layer, Rank};
+pub(crate) use ordered::{Layer, OrderedMutex, OrderedMutexGuard, OrderedRwLock, Rank};
 
 #[cfg(not(shuttle))]
 pub(crate) use gate::Gate;

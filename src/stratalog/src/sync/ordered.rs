@@ -1,32 +1,138 @@
-//! Locks with a place in the lock order. They cost what the plain ones cost, but in debug builds.
+//! Ranked locks, which detect lock order violations in debug and shuttle builds and add no cost in others.
 
+#[cfg(any(debug_assertions, shuttle))]
+use std::cell::RefCell;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
-use super::rank::{Held, Rank};
 use super::{Condvar, Instant, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// A mutex with a place in the lock order.
+/// The maximum number of locks tracked per thread. Additional locks are not checked.
+#[cfg(any(debug_assertions, shuttle))]
+const MAX_HELD: usize = 16;
+
+/// The layers that have locks, outermost first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Layer {
+    Hub,
+    Log,
+}
+
+/// A position in the lock order. A thread must acquire locks in strictly ascending order of rank.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Rank {
+    #[cfg(any(debug_assertions, shuttle))]
+    level: (Layer, u8),
+    #[cfg(any(debug_assertions, shuttle))]
+    name: &'static str,
+}
+
+impl Rank {
+    /// Creates a rank. `level` orders the locks within a layer, outermost first.
+    #[cfg(any(debug_assertions, shuttle))]
+    pub(crate) const fn new(layer: Layer, level: u8, name: &'static str) -> Self {
+        Rank { level: (layer, level), name }
+    }
+
+    #[cfg(not(any(debug_assertions, shuttle)))]
+    pub(crate) const fn new(_layer: Layer, _level: u8, _name: &'static str) -> Self {
+        Rank {}
+    }
+
+    /// Asserts that the current thread may block on a lock of this rank.
+    fn check(self) {
+        #[cfg(any(debug_assertions, shuttle))]
+        let _ = HELD.try_with(|held| {
+            if let Some(held) = held.borrow().find_conflict(self) {
+                // An unwinding thread must not panic a second time.
+                assert!(
+                    std::thread::panicking(),
+                    "lock order violation: acquiring `{}` while holding `{}`",
+                    self.name,
+                    held.name
+                );
+            }
+        });
+    }
+
+    /// Records that the current thread holds a lock of this rank.
+    fn hold(self) -> RankGuard {
+        #[cfg(any(debug_assertions, shuttle))]
+        let _ = HELD.try_with(|held| held.borrow_mut().push(self));
+        RankGuard {
+            #[cfg(any(debug_assertions, shuttle))]
+            rank: self,
+        }
+    }
+}
+
+/// Removes a rank from the current thread's held set when dropped.
+#[derive(Debug)]
+struct RankGuard {
+    #[cfg(any(debug_assertions, shuttle))]
+    rank: Rank,
+}
+
+#[cfg(any(debug_assertions, shuttle))]
+impl Drop for RankGuard {
+    fn drop(&mut self) {
+        let _ = HELD.try_with(|held| held.borrow_mut().remove(self.rank));
+    }
+}
+
+#[cfg(any(debug_assertions, shuttle))]
+super::thread_local! {
+    static HELD: RefCell<HeldRanks> = const { RefCell::new(HeldRanks { ranks: [None; MAX_HELD] }) };
+}
+
+/// The ranks held by a thread. This is an array so that it does not affect tests that count allocations.
+#[cfg(any(debug_assertions, shuttle))]
+struct HeldRanks {
+    ranks: [Option<Rank>; MAX_HELD],
+}
+
+#[cfg(any(debug_assertions, shuttle))]
+impl HeldRanks {
+    fn find_conflict(&self, rank: Rank) -> Option<Rank> {
+        let held = self.ranks.iter().flatten().max_by_key(|held| held.level)?;
+        (held.level >= rank.level).then_some(*held)
+    }
+
+    fn push(&mut self, rank: Rank) {
+        if let Some(slot) = self.ranks.iter_mut().find(|held| held.is_none()) {
+            *slot = Some(rank);
+        }
+    }
+
+    fn remove(&mut self, rank: Rank) {
+        let has_rank = |held: &&mut Option<Rank>| held.is_some_and(|held| held.level == rank.level);
+        if let Some(held) = self.ranks.iter_mut().find(has_rank) {
+            *held = None;
+        }
+    }
+}
+
+/// A mutex with a rank in the lock order.
 pub(crate) struct OrderedMutex<T> {
     rank: Rank,
     inner: Mutex<T>,
 }
 
-/// A read-write lock with a place in the lock order, the same for readers and writers.
+/// A reader-writer lock with a rank in the lock order. Readers and writers have the same rank.
 pub(crate) struct OrderedRwLock<T> {
     rank: Rank,
     inner: RwLock<T>,
 }
 
-/// A guard of either.
-pub(crate) struct Ordered<G> {
-    // Goes first: the lock is held no longer than its rank.
+/// A guard for an [`OrderedMutex`] or [`OrderedRwLock`].
+pub(crate) struct OrderedGuard<G> {
+    // Declared first so that the lock is released before its rank.
     guard: G,
-    _held: Held,
+    _rank: RankGuard,
 }
 
-pub(crate) type OrderedMutexGuard<'a, T> = Ordered<MutexGuard<'a, T>>;
+pub(crate) type OrderedMutexGuard<'a, T> = OrderedGuard<MutexGuard<'a, T>>;
 
 impl<T> OrderedMutex<T> {
     pub(crate) const fn new(rank: Rank, value: T) -> Self {
@@ -35,13 +141,13 @@ impl<T> OrderedMutex<T> {
 
     pub(crate) fn lock(&self) -> OrderedMutexGuard<'_, T> {
         self.rank.check();
-        Ordered { guard: self.inner.lock(), _held: self.rank.hold() }
+        OrderedGuard { guard: self.inner.lock(), _rank: self.rank.hold() }
     }
 
-    /// Waits for nothing, so it may be tried out of order.
+    /// Tries to acquire the lock. This cannot deadlock, so the lock order is not checked.
     pub(crate) fn try_lock(&self) -> Option<OrderedMutexGuard<'_, T>> {
         let guard = self.inner.try_lock()?;
-        Some(Ordered { guard, _held: self.rank.hold() })
+        Some(OrderedGuard { guard, _rank: self.rank.hold() })
     }
 }
 
@@ -50,42 +156,41 @@ impl<T> OrderedRwLock<T> {
         OrderedRwLock { rank, inner: RwLock::new(value) }
     }
 
-    pub(crate) fn read(&self) -> Ordered<RwLockReadGuard<'_, T>> {
+    pub(crate) fn read(&self) -> OrderedGuard<RwLockReadGuard<'_, T>> {
         self.rank.check();
-        Ordered { guard: self.inner.read(), _held: self.rank.hold() }
+        OrderedGuard { guard: self.inner.read(), _rank: self.rank.hold() }
     }
 
-    pub(crate) fn write(&self) -> Ordered<RwLockWriteGuard<'_, T>> {
+    pub(crate) fn write(&self) -> OrderedGuard<RwLockWriteGuard<'_, T>> {
         self.rank.check();
-        Ordered { guard: self.inner.write(), _held: self.rank.hold() }
+        OrderedGuard { guard: self.inner.write(), _rank: self.rank.hold() }
     }
 }
 
-/// A wait gives the lock up and takes it again, and keeps its rank meanwhile: it must be the innermost
-/// one that the thread holds.
+/// Waiting releases and reacquires the lock but keeps its rank, so it must be the innermost lock held.
 impl<T> OrderedMutexGuard<'_, T> {
     pub(crate) fn wait(&mut self, condvar: &Condvar) {
         condvar.wait(&mut self.guard);
     }
 
-    /// Threads that wait for the lock have it first.
-    pub(crate) fn give_way(&mut self) {
+    /// Temporarily yields the lock to a waiting thread, if there is one.
+    pub(crate) fn bump(&mut self) {
         #[cfg(not(shuttle))]
         MutexGuard::bump(&mut self.guard);
     }
 
-    /// True if the time is over.
+    /// Waits for a notification. Returns `true` if the deadline passed.
     pub(crate) fn wait_until(&mut self, condvar: &Condvar, deadline: Instant) -> bool {
         condvar.wait_until(&mut self.guard, deadline).timed_out()
     }
 
-    /// True if the time is over.
-    pub(crate) fn wait_for(&mut self, condvar: &Condvar, time: Duration) -> bool {
-        condvar.wait_for(&mut self.guard, time).timed_out()
+    /// Waits for a notification. Returns `true` if the timeout elapsed.
+    pub(crate) fn wait_for(&mut self, condvar: &Condvar, timeout: Duration) -> bool {
+        condvar.wait_for(&mut self.guard, timeout).timed_out()
     }
 }
 
-impl<G: Deref> Deref for Ordered<G> {
+impl<G: Deref> Deref for OrderedGuard<G> {
     type Target = G::Target;
 
     fn deref(&self) -> &Self::Target {
@@ -93,13 +198,13 @@ impl<G: Deref> Deref for Ordered<G> {
     }
 }
 
-impl<G: DerefMut> DerefMut for Ordered<G> {
+impl<G: DerefMut> DerefMut for OrderedGuard<G> {
     fn deref_mut(&mut self) -> &mut Self::Target {
         &mut self.guard
     }
 }
 
-impl<G: fmt::Debug> fmt::Debug for Ordered<G> {
+impl<G: fmt::Debug> fmt::Debug for OrderedGuard<G> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.guard.fmt(f)
     }
@@ -126,7 +231,7 @@ mod tests {
     const INNER: Rank = Rank::new(Layer::Log, 0, "inner");
 
     #[test]
-    fn locks_are_taken_in_order_and_let_go_in_any() {
+    fn locks_can_be_released_in_any_order() {
         let (outer, inner) = (OrderedMutex::new(OUTER, 1), OrderedRwLock::new(INNER, 2));
         for _ in 0..2 {
             let first = outer.lock();
@@ -137,8 +242,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "lock order: expected `outer` to be taken before `inner`, found the reverse")]
-    fn an_outer_lock_under_an_inner_one_is_refused() {
+    #[should_panic(expected = "lock order violation: acquiring `outer` while holding `inner`")]
+    fn locking_out_of_order_panics() {
         let (outer, inner) = (OrderedMutex::new(OUTER, ()), OrderedMutex::new(INNER, ()));
         let _second = inner.lock();
         let _first = outer.lock();
@@ -146,15 +251,15 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "lock order")]
-    fn two_locks_of_one_rank_are_refused() {
-        let (one, other) = (OrderedMutex::new(OUTER, ()), OrderedMutex::new(OUTER, ()));
-        let _one = one.lock();
-        let _other = other.lock();
+    fn locking_same_rank_twice_panics() {
+        let (first, second) = (OrderedMutex::new(OUTER, ()), OrderedMutex::new(OUTER, ()));
+        let _first = first.lock();
+        let _second = second.lock();
     }
 
     #[test]
     #[should_panic(expected = "lock order")]
-    fn a_lock_that_was_tried_out_of_order_counts_as_held() {
+    fn try_lock_records_rank() {
         let (outer, inner) = (OrderedMutex::new(OUTER, ()), OrderedMutex::new(INNER, ()));
         let second = inner.lock();
         let _first = outer.try_lock();
@@ -163,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_keeps_the_rank() {
+    fn wait_keeps_rank() {
         let outer = OrderedMutex::new(OUTER, ());
         let mut guard = outer.lock();
         assert!(guard.wait_for(&Condvar::new(), Duration::from_millis(1)));

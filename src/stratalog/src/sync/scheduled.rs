@@ -1,38 +1,37 @@
-//! The same names over shuttle, for `tests/schedules`.
+//! Synchronization primitives controlled by the shuttle scheduler.
 //!
-//! Time is part of the schedule. It stands still but for waits and sleeps that run out: those take it
-//! to their end. A wait with an end may run out whenever the scheduler likes, early or late, as it may
-//! on a busy machine, but one of more than a day never does. A test that must see a lost wake-up, and not
-//! the timeout that repairs it, sets such a time.
+//! Time is virtual and only advances when a sleep or timed wait expires. The scheduler may expire a wait at
+//! any point, unless its timeout exceeds one day. Tests use such timeouts so that lost wakeups are not
+//! masked.
 
 use std::cell::Cell;
+use std::duration::Duration;
 use std::ops::Add;
 use std::sync::{Arc, PoisonError};
-use std::time::Duration;
 
 use shuttle::future::batch_semaphore::{BatchSemaphore, Fairness};
 use shuttle::rand::{RngCore, thread_rng};
 pub(crate) use shuttle_parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// A wait that is longer has no end.
-const LONGEST: Duration = Duration::from_secs(24 * 3600);
+/// Longer timeouts never expire.
+const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 std::thread_local! {
-    /// All tasks of a schedule run on one thread of the system. It goes on from schedule to schedule;
-    /// only differences count.
-    static NOW: Cell<Duration> = const { Cell::new(LONGEST) };
+    /// The virtual clock, shared by all tasks because shuttle runs them on one OS thread. It is not reset
+    /// between executions, so only differences are meaningful.
+    static NOW: Cell<Duration> = const { Cell::new(MAX_TIMEOUT) };
 }
 
-/// Others may come first. Not a yield, which tells the scheduler that the caller has nothing to do.
+/// Allows a context switch. Unlike a yield, this does not tell the scheduler that the caller is idle.
 fn switch() {
     shuttle::thread::sleep(Duration::ZERO);
 }
 
-fn pass(until: Duration) {
+fn advance_clock(until: Duration) {
     NOW.set(NOW.get().max(until));
 }
 
-/// A moment of the schedule's time.
+/// A point in virtual time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Instant(Duration);
 
@@ -49,46 +48,46 @@ impl Instant {
         self.0.saturating_sub(earlier.0)
     }
 
-    pub(crate) fn checked_add(self, time: Duration) -> Option<Self> {
-        self.0.checked_add(time).map(Instant)
+    pub(crate) fn checked_add(self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration).map(Instant)
     }
 
-    pub(crate) fn checked_sub(self, time: Duration) -> Option<Self> {
-        self.0.checked_sub(time).map(Instant)
+    pub(crate) fn checked_sub(self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(duration).map(Instant)
     }
 }
 
 impl Add<Duration> for Instant {
     type Output = Self;
 
-    fn add(self, time: Duration) -> Self {
-        Instant(self.0.saturating_add(time))
+    fn add(self, duration: Duration) -> Self {
+        Instant(self.0.saturating_add(duration))
     }
 }
 
 pub(crate) mod thread {
     pub(crate) use shuttle::thread::{Builder, JoinHandle, Thread, ThreadId, current, park, yield_now};
 
-    use super::{Duration, NOW, pass};
+    use super::{Duration, NOW, advance_clock};
 
-    pub(crate) fn sleep(time: Duration) {
+    pub(crate) fn sleep(duration: Duration) {
         yield_now();
-        pass(NOW.get().saturating_add(time));
+        advance_clock(NOW.get().saturating_add(duration));
     }
 }
 
-/// parking_lot's, for the mutex above, which shuttle's own does not fit.
+/// A condition variable with parking_lot's API. shuttle's own does not work with this `Mutex`.
 #[derive(Debug, Default)]
 pub(crate) struct Condvar {
     /// Never contended and never held across a switch.
     waiters: std::sync::Mutex<Vec<Arc<Waiter>>>,
 }
 
-/// Blocks on a permit of its own rather than parks: a call that came too late would leave its mark
-/// for the thread that parks next, and hide that no call woke it.
+/// A blocked thread. It uses a semaphore instead of parking, because a late unpark would leave a token behind
+/// that could mask a lost wakeup.
 #[derive(Debug)]
 struct Waiter {
-    call: BatchSemaphore,
+    semaphore: BatchSemaphore,
 }
 
 #[derive(Debug)]
@@ -107,27 +106,27 @@ impl Condvar {
 
     pub(crate) fn notify_one(&self) {
         switch();
-        let called = self.with(|waiters| {
-            let one = (!waiters.is_empty()).then(|| thread_rng().next_u64() as usize % waiters.len());
-            one.map(|one| waiters.swap_remove(one))
+        let waiter = self.with_waiters(|waiters| {
+            let index = (!waiters.is_empty()).then(|| thread_rng().next_u64() as usize % waiters.len());
+            index.map(|index| waiters.swap_remove(index))
         });
-        if let Some(waiter) = called {
-            waiter.call.release(1);
+        if let Some(waiter) = waiter {
+            waiter.semaphore.release(1);
         }
     }
 
     pub(crate) fn notify_all(&self) {
         switch();
-        for waiter in self.with(std::mem::take) {
-            waiter.call.release(1);
+        for waiter in self.with_waiters(std::mem::take) {
+            waiter.semaphore.release(1);
         }
     }
 
     pub(crate) fn wait<T: ?Sized>(&self, guard: &mut MutexGuard<'_, T>) {
-        // Between the last look at what is waited for and the wait.
+        // Let other threads run between the caller's check of its condition and the wait.
         switch();
-        let waiter = self.enlist();
-        MutexGuard::unlocked(guard, || drop(waiter.call.acquire_blocking(1)));
+        let waiter = self.register();
+        MutexGuard::unlocked(guard, || drop(waiter.semaphore.acquire_blocking(1)));
     }
 
     pub(crate) fn wait_until<T: ?Sized>(
@@ -135,26 +134,26 @@ impl Condvar {
         guard: &mut MutexGuard<'_, T>,
         deadline: Instant,
     ) -> WaitTimeoutResult {
-        if deadline.saturating_duration_since(Instant::now()) > LONGEST {
+        if deadline.saturating_duration_since(Instant::now()) > MAX_TIMEOUT {
             self.wait(guard);
             return WaitTimeoutResult(false);
         }
         switch();
-        let waiter = self.enlist();
+        let waiter = self.register();
         let timed_out = MutexGuard::unlocked(guard, || {
-            // Now and then very patient, so that other waits run out before this one.
-            let most = (1_u64 << (thread_rng().next_u64() % 8)) - 1;
-            for _ in 0..most {
-                if self.has_called(&waiter) {
+            // Vary the delay widely, so that concurrent waits expire in different orders.
+            let max_yields = (1_u64 << (thread_rng().next_u64() % 8)) - 1;
+            for _ in 0..max_yields {
+                if self.is_notified(&waiter) {
                     return false;
                 }
                 shuttle::thread::yield_now();
             }
-            if self.has_called(&waiter) {
+            if self.is_notified(&waiter) {
                 return false;
             }
-            self.with(|waiters| waiters.retain(|other| !Arc::ptr_eq(other, &waiter)));
-            pass(deadline.0);
+            self.with_waiters(|waiters| waiters.retain(|other| !Arc::ptr_eq(other, &waiter)));
+            advance_clock(deadline.0);
             true
         });
         WaitTimeoutResult(timed_out)
@@ -163,31 +162,31 @@ impl Condvar {
     pub(crate) fn wait_for<T: ?Sized>(
         &self,
         guard: &mut MutexGuard<'_, T>,
-        time: Duration,
+        duration: Duration,
     ) -> WaitTimeoutResult {
-        self.wait_until(guard, Instant::now() + time)
+        self.wait_until(guard, Instant::now() + duration)
     }
 
-    fn enlist(&self) -> Arc<Waiter> {
-        let waiter = Arc::new(Waiter { call: BatchSemaphore::new(0, Fairness::StrictlyFair) });
-        self.with(|waiters| waiters.push(Arc::clone(&waiter)));
+    fn register(&self) -> Arc<Waiter> {
+        let waiter = Arc::new(Waiter { semaphore: BatchSemaphore::new(0, Fairness::StrictlyFair) });
+        self.with_waiters(|waiters| waiters.push(Arc::clone(&waiter)));
         waiter
     }
 
-    fn has_called(&self, waiter: &Arc<Waiter>) -> bool {
-        self.with(|waiters| !waiters.iter().any(|other| Arc::ptr_eq(other, waiter)))
+    fn is_notified(&self, waiter: &Arc<Waiter>) -> bool {
+        self.with_waiters(|waiters| !waiters.iter().any(|other| Arc::ptr_eq(other, waiter)))
     }
 
-    fn with<T>(&self, act: impl FnOnce(&mut Vec<Arc<Waiter>>) -> T) -> T {
-        act(&mut self.waiters.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with_waiters<T>(&self, f: impl FnOnce(&mut Vec<Arc<Waiter>>) -> T) -> T {
+        f(&mut self.waiters.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// A lock whose waiters are woken all at once.
+/// A mutex and condition variable that wake all waiters simultaneously.
 #[derive(Debug, Default)]
 pub(crate) struct Gate<T> {
     state: Mutex<T>,
-    opened: Condvar,
+    condvar: Condvar,
 }
 
 impl<T> Gate<T> {
@@ -200,11 +199,11 @@ impl<T> Gate<T> {
     }
 
     pub(crate) fn wait<'a>(&self, mut guard: MutexGuard<'a, T>) -> MutexGuard<'a, T> {
-        self.opened.wait(&mut guard);
+        self.condvar.wait(&mut guard);
         guard
     }
 
     pub(crate) fn notify_all(&self) {
-        self.opened.notify_all();
+        self.condvar.notify_all();
     }
 }

@@ -1,5 +1,4 @@
-//! A directory by its handle. The path is looked at once, when it is opened. Whatever is done to the path later,
-//! every call reaches this directory and no other.
+//! An open directory. All operations are relative to its handle, so later changes to the path have no effect.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,62 +10,63 @@ use std::sync::OnceLock;
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, Timespec, Timestamps, UTIME_NOW};
 use rustix::io::{Errno, retry_on_intr};
 
-use super::facts;
 use super::file_system::FileSystem;
 use super::permissions::Permissions;
+use super::stat;
 use crate::error::{Error, Result};
 use crate::storage::DirectoryEntry;
 use crate::sync::Mutex;
 
-/// The usual mode of a new file, before the umask.
-const NEW_FILE: u32 = 0o666;
+/// The default mode of a new file, before the umask is applied.
+const DEFAULT_FILE_MODE: u32 = 0o666;
 /// The missing feature to report when a file system cannot sync a directory.
-const DURABLE_NAMES: &str = "durable names (fsync of a directory)";
+const DIRECTORY_SYNC: &str = "fsync on directories";
 
 #[derive(Debug)]
 pub(super) struct Directory {
     handle: File,
-    /// The path when it was opened, for messages.
-    shown: String,
+    /// The path at the time of opening, for error messages.
+    display_path: String,
     file_system: FileSystem,
-    /// A sync failed: the next one would succeed, and prove nothing. Held during a sync, so that none is told of a
-    /// failure in the place of another.
+    /// Makes sync failures sticky, since a retry could succeed without persisting anything. The lock is held
+    /// during a sync because the kernel reports a failure to only one of several concurrent callers.
     sync_failed: Mutex<bool>,
-    /// A file system that counts no links cannot say that the directory was removed.
+    /// Whether the file system reports link counts, which are needed to detect removal of the directory.
     counts_links: bool,
     /// The owner and mode of new files. If unset, the process's user and umask apply.
     pub(super) file_permissions: OnceLock<Permissions>,
 }
 
 impl Directory {
-    /// The directory, made durably if it isn't there.
+    /// Opens a directory, creating it and its ancestors durably if necessary.
     pub(super) fn create(path: &Path) -> Result<Self> {
         check_is_path(path)?;
-        if path.metadata().is_ok_and(|found| !found.is_dir()) {
-            // It says that the path is no directory.
+        if path.metadata().is_ok_and(|metadata| !metadata.is_dir()) {
+            // Let `open` report that the path is not a directory.
             return Self::open(path);
         }
         let missing: Vec<&Path> =
             path.ancestors().take_while(|p| !p.as_os_str().is_empty() && !p.exists()).collect();
         fs::create_dir_all(path).map_err(|e| Error::io("create directory", path.display().to_string(), e))?;
         let directory = Self::open(path)?;
-        // A new directory is durable once its parent is synced; an empty one may be as new, made by a process
-        // that was killed before it came to that.
-        let as_new = missing.is_empty().then_some(path).filter(|_| directory.is_empty());
-        for new in missing.into_iter().chain(as_new) {
-            let new = Self::open(new)?;
-            let synced = new.sync_parent().map_err(|e| new.file_system.explain(e, DURABLE_NAMES));
-            synced.map_err(|e| Error::io("sync the parent of", new.shown(), e))?;
+        // A new directory is durable once its parent is synced. An existing empty one is treated as new,
+        // since its creator may have been killed before syncing.
+        let empty_dir = missing.is_empty().then_some(path).filter(|_| directory.is_empty());
+        for path in missing.into_iter().chain(empty_dir) {
+            let child = Self::open(path)?;
+            let result = child.sync_parent().map_err(|e| child.file_system.explain(e, DIRECTORY_SYNC));
+            result.map_err(|e| Error::io("sync the parent of", child.display_path(), e))?;
         }
         Ok(directory)
     }
 
-    /// Makes this directory's entry in its parent durable, without needing read or write access to the parent.
+    /// Makes this directory's entry in its parent durable, without needing read or write access to the
+    /// parent.
     ///
-    /// This skips [`check_journal`](Self::check_journal), which would modify the parent. The journal is shared, so
-    /// the first sync inside this directory detects its failure before anything is acknowledged.
+    /// This skips [`check_journal`](Self::check_journal), which would modify the parent. The journal is
+    /// shared, so the first sync inside this directory detects its failure before anything is acknowledged.
     fn sync_parent(&self) -> io::Result<()> {
-        if facts::is_mount_point(&self.handle)? {
+        if stat::is_mount_point(&self.handle)? {
             // The parent belongs to another mount, which may not support syncing at all.
             return self.handle.sync_all();
         }
@@ -84,37 +84,38 @@ impl Directory {
 
     pub(super) fn open(path: &Path) -> Result<Self> {
         check_is_path(path)?;
-        let shown = std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string();
-        let handle = File::open(path).map_err(|e| Error::io("open directory", &shown, e))?;
-        let kind = handle.metadata().map_err(|e| Error::io("stat", &shown, e))?;
-        if !kind.is_dir() {
-            return Err(Error::NotALog { directory: shown, found: "a file".into() });
+        let display_path =
+            std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string();
+        let handle = File::open(path).map_err(|e| Error::io("open directory", &display_path, e))?;
+        let metadata = handle.metadata().map_err(|e| Error::io("stat", &display_path, e))?;
+        if !metadata.is_dir() {
+            return Err(Error::NotALog { directory: display_path, found: "a file".into() });
         }
-        let (file_system, counts_links) = (FileSystem::of(&handle), kind.nlink() > 0);
+        let (file_system, counts_links) = (FileSystem::detect(&handle), metadata.nlink() > 0);
         Ok(Directory {
             file_system,
             counts_links,
             handle,
-            shown,
+            display_path,
             sync_failed: Mutex::new(false),
             file_permissions: OnceLock::new(),
         })
     }
 
-    pub(super) fn shown(&self) -> &str {
-        &self.shown
+    pub(super) fn display_path(&self) -> &str {
+        &self.display_path
     }
 
     pub(super) fn file_system(&self) -> FileSystem {
         self.file_system
     }
 
-    /// Device and number.
+    /// Returns the device and inode numbers.
     pub(super) fn identity(&self) -> io::Result<(u64, u64)> {
-        self.handle.metadata().map(|found| (found.dev(), found.ino()))
+        self.handle.metadata().map(|metadata| (metadata.dev(), metadata.ino()))
     }
 
-    /// The same directory, opened once more: a lock on this handle excludes all others.
+    /// Opens an independent handle to the directory, for locking.
     pub(super) fn reopen(&self) -> io::Result<File> {
         self.open_at(".", OFlags::RDONLY | OFlags::DIRECTORY)
     }
@@ -123,37 +124,39 @@ impl Directory {
         let mut failed = self.sync_failed.lock();
         if *failed {
             return Err(io::Error::other(
-                "expected that all names are durable, found that an earlier sync failed; open the log again",
+                "an earlier sync failed, so changes to the directory may not be durable; open the log again",
             ));
         }
-        let synced = self.handle.sync_all();
-        let synced = synced
-            .map_err(|e| self.file_system.explain(e, DURABLE_NAMES))
+        let result = self.handle.sync_all();
+        let result = result
+            .map_err(|e| self.file_system.explain(e, DIRECTORY_SYNC))
             .and_then(|()| self.check_journal());
-        *failed = synced.is_err();
-        synced
+        *failed = result.is_err();
+        result
     }
 
-    /// A log is opened: it takes no name for durable that it did not sync itself.
-    pub(super) fn begin_again(&self) {
+    /// Clears a sync failure. This is safe when opening a log, which only relies on its own directory syncs.
+    pub(super) fn clear_sync_failure(&self) {
         *self.sync_failed.lock() = false;
     }
 
-    /// Makes the bytes and the length of a file in this directory durable.
+    /// Makes the contents and length of a file in this directory durable.
     ///
-    /// ext4 keeps metadata in a journal. When the journal can't be written, a sync that waits for it fails. One that
-    /// begins a moment later succeeds, although what it asked for is lost: where new bytes of the file are, say. (To
-    /// `jbd2_complete_transaction` of Linux, up to 6.18 at least, a transaction that is over was committed.)
+    /// When ext4 fails to write its journal, only syncs that are already waiting fail. A later sync succeeds
+    /// even though its metadata was lost, because `jbd2_complete_transaction` treats every finished
+    /// transaction as committed (as of Linux 6.18). The journal is therefore checked separately.
     pub(super) fn sync_data(&self, file: &File) -> io::Result<()> {
         file.sync_data()?;
         self.check_journal()
     }
 
-    /// ext4 sees that its journal has stopped when metadata is changed next. It refuses every change after that one.
-    /// So the times of the directory are set twice; that alone writes nothing. Those of the file itself would make its
-    /// next sync write the journal, and take half as long again.
+    /// Fails if the ext4 journal has aborted.
+    ///
+    /// ext4 notices an abort on the next metadata change and rejects the one after that, so this updates the
+    /// directory's timestamps twice, which causes no I/O. Updating the file's timestamps instead would force
+    /// a journal commit and slow its next sync by about 50%.
     fn check_journal(&self) -> io::Result<()> {
-        if self.file_system.forgets_failures() {
+        if self.file_system.hides_journal_errors() {
             let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
             let times = Timestamps { last_access: now, last_modification: now };
             rustix::fs::futimens(&self.handle, &times)?;
@@ -162,9 +165,9 @@ impl Directory {
         Ok(())
     }
 
-    /// Whether the directory still has a place in the file system.
+    /// Returns `false` if the directory has been removed.
     pub(super) fn is_linked(&self) -> io::Result<bool> {
-        Ok(!self.counts_links || facts::links(&self.handle)? > 0)
+        Ok(!self.counts_links || stat::links(&self.handle)? > 0)
     }
 
     pub(super) fn list(&self) -> io::Result<Vec<DirectoryEntry>> {
@@ -176,9 +179,9 @@ impl Directory {
             }
             let kind = match entry.file_type() {
                 FileType::Unknown => self.kind_at(entry.file_name())?,
-                known => Some(known),
+                kind => Some(kind),
             };
-            // Removed while it was listed.
+            // The entry was removed concurrently.
             let Some(kind) = kind else { continue };
             let name = entry.file_name().to_string_lossy().into_owned();
             entries.push(DirectoryEntry { name, is_file: kind == FileType::RegularFile });
@@ -187,19 +190,19 @@ impl Directory {
     }
 
     fn is_empty(&self) -> bool {
-        let named = |entry: &rustix::fs::DirEntry| !matches!(entry.file_name().to_bytes(), b"." | b"..");
-        Dir::read_from(&self.handle).is_ok_and(|entries| !entries.flatten().any(|entry| named(&entry)))
+        let is_child = |entry: &rustix::fs::DirEntry| !matches!(entry.file_name().to_bytes(), b"." | b"..");
+        Dir::read_from(&self.handle).is_ok_and(|entries| !entries.flatten().any(|entry| is_child(&entry)))
     }
 
     fn kind_at(&self, name: impl rustix::path::Arg + Copy) -> io::Result<Option<FileType>> {
-        match facts::named(&self.handle, name) {
+        match stat::entry(&self.handle, name) {
             Ok((_, kind)) => Ok(Some(kind)),
             Err(Errno::NOENT) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// An existing regular file, and no link to one.
+    /// Opens an existing regular file without following symbolic links.
     pub(super) fn open_file(&self, name: &str, writable: bool) -> io::Result<File> {
         let found = match self.kind_at(name)? {
             None => return Err(Errno::NOENT.into()),
@@ -213,25 +216,25 @@ impl Directory {
                 format!("expected a regular file, found {found}"),
             ));
         }
-        // Should a pipe have the name by now, the open does not wait for its other end.
+        // `NONBLOCK` prevents a hang if the file has been replaced by a FIFO since the check.
         self.open_at(name, if writable { OFlags::RDWR } else { OFlags::RDONLY } | OFlags::NONBLOCK)
     }
 
-    /// A new file. What has the name loses it, and is not written to: it may be a copy's by a hard link, or a link.
-    pub(super) fn new_file(&self, name: &str) -> io::Result<File> {
+    /// Creates a file. An existing file is unlinked rather than truncated, as it may be linked to a snapshot.
+    pub(super) fn create_file(&self, name: &str) -> io::Result<File> {
         loop {
-            match self.try_new_file(name) {
+            match self.create_new_file(name) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => match self.remove(name) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                     _ => {}
                 },
-                outcome => return outcome,
+                result => return result,
             }
         }
     }
 
-    /// A new file; an error of the kind `AlreadyExists` if something has the name.
-    pub(super) fn try_new_file(&self, name: &str) -> io::Result<File> {
+    /// Creates a file, failing with `AlreadyExists` if the name is in use.
+    pub(super) fn create_new_file(&self, name: &str) -> io::Result<File> {
         let file = self.open_at(name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)?;
         if let Some(permissions) = self.file_permissions.get() {
             permissions.apply(&file)?;
@@ -242,13 +245,17 @@ impl Directory {
     fn open_at(&self, name: &str, flags: OFlags) -> io::Result<File> {
         let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW;
         // Another user must not be able to open the file before its permissions are applied.
-        let mode = Mode::from_raw_mode(if self.file_permissions.get().is_some() { 0o600 } else { NEW_FILE });
+        let mode = Mode::from_raw_mode(if self.file_permissions.get().is_some() {
+            0o600
+        } else {
+            DEFAULT_FILE_MODE
+        });
         Ok(File::from(retry_on_intr(|| rustix::fs::openat(&self.handle, name, flags, mode))?))
     }
 
-    /// Whether this is the file that has the name now.
-    pub(super) fn names(&self, name: &str, file: &File) -> io::Result<bool> {
-        Ok(facts::id(file)? == facts::named(&self.handle, name)?.0)
+    /// Returns `true` if `name` currently refers to `file`.
+    pub(super) fn is_same_file(&self, name: &str, file: &File) -> io::Result<bool> {
+        Ok(stat::id(file)? == stat::entry(&self.handle, name)?.0)
     }
 
     pub(super) fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -259,14 +266,39 @@ impl Directory {
         Ok(rustix::fs::unlinkat(&self.handle, name, AtFlags::empty())?)
     }
 
-    /// Gives an open file of any directory a name here, too.
+    /// Creates a hard link to an open file.
     pub(super) fn link(&self, file: &File, name: &str) -> io::Result<()> {
-        let opened = format!("/proc/self/fd/{}", file.as_raw_fd());
-        Ok(rustix::fs::linkat(CWD, opened, &self.handle, name, AtFlags::SYMLINK_FOLLOW)?)
+        let fd_path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        Ok(rustix::fs::linkat(CWD, fd_path, &self.handle, name, AtFlags::SYMLINK_FOLLOW)?)
+    }
+
+    /// Creates `name` as a hard link to `file` or, failing that, as a reflink. Returns `false` and leaves the
+    /// name unused if neither is possible.
+    ///
+    /// The file cannot be recycled concurrently, because the caller holds it open.
+    pub(super) fn share(&self, file: &File, name: &str) -> io::Result<bool> {
+        match self.remove(name) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let may_link =
+            self.file_permissions.get().map_or(Ok(true), |permissions| permissions.allows_link_to(file))?;
+        // Errors are ignored because the caller falls back to copying, which reports any that still apply.
+        Ok((may_link && self.link(file, name).is_ok()) || self.reflink(file, name)?)
+    }
+
+    fn reflink(&self, file: &File, name: &str) -> io::Result<bool> {
+        let copy = self.create_new_file(name)?;
+        if rustix::fs::ioctl_ficlone(&copy, file).is_err() {
+            self.remove(name)?;
+            return Ok(false);
+        }
+        self.sync_data(&copy)?;
+        Ok(true)
     }
 }
 
-/// Refuses a URL or connection string, which would otherwise become the name of a directory.
+/// Rejects a URL or connection string, which would otherwise become the name of a directory.
 ///
 /// The error does not quote the path because it may contain a password.
 pub(super) fn check_is_path(path: &Path) -> Result<()> {
@@ -276,8 +308,8 @@ pub(super) fn check_is_path(path: &Path) -> Result<()> {
         || text.contains("password=")
         || text.split_once(':').is_some_and(|(_, rest)| rest.contains('@'));
     if text.contains("://") || is_connection_string && !text.starts_with(['/', '.']) {
-        let text = "directory: expected a path, found an address or connection string. Where PostgreSQL is supported, \
-                    use a postgres:// URL; if this is a directory, start its path with ./";
+        let text = "directory: expected a path, found an address or connection string. Where PostgreSQL is \
+                    supported, use a postgres:// URL; if this is a directory, start its path with ./";
         return Err(Error::Invalid(text.to_owned()));
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! One open file.
+//! Files on a local file system: preallocation, writes, syncs and memory maps.
 
 #![allow(unsafe_code)]
 
@@ -10,86 +10,92 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use memmap2::{MmapOptions, MmapRaw, UncheckedAdvice};
-use rustix::io::Errno;
+use rustix::fs::FallocateFlags;
+use rustix::io::{Errno, retry_on_intr};
 
 use super::directory::Directory;
-use super::facts;
-use crate::storage::limits::AddressSpace;
+use super::stat;
+use crate::storage::os::AddressSpace;
 use crate::storage::{Mapping, StorageFile};
 
-/// So often a write looks whether the file still has a name. A sync always looks.
-const WRITES_BETWEEN_LOOKS: u32 = 64;
+/// The number of writes between checks that the file has not been unlinked. Every sync also checks.
+const LINK_CHECK_INTERVAL: u32 = 64;
+
+const ZERO_CHUNK_BYTES: usize = 1 << 20;
+
+/// Up to this size, writing zeros is cheaper than `fallocate`.
+const SMALL_FILE_BYTES: u64 = 4 << 10;
+
+/// `FALLOC_FL_WRITE_ZEROES`, which allocates initialized extents as cheaply as unwritten ones. It requires
+/// Linux 6.17 and device support.
+const WRITE_ZEROES: FallocateFlags = FallocateFlags::from_bits_retain(0x80);
 
 #[derive(Debug)]
 pub(super) struct DiskFile {
-    /// Its lock lasts for as long as this is open or a map of it is left.
+    /// The shared lock on this file lasts until it is closed and all its mappings are dropped.
     file: File,
     directory: Arc<Directory>,
-    store_through_map: bool,
-    wants_zeros: bool,
-    /// Made at the first small store; `None` if it can't be mapped.
-    stores: OnceLock<Option<Map>>,
-    /// Writes since the file was opened. One thread at a time writes; a wrong count costs nothing.
+    mmap_writes: bool,
+    needs_zero_fill: bool,
+    /// The writable mapping, created on first use. It is `None` if the file cannot be mapped.
+    write_map: OnceLock<Option<WriteMap>>,
+    /// The number of writes so far. There is only one writer at a time, and a lost update would be harmless.
     writes: AtomicU32,
-    /// It has no name any more: what is written to it is lost.
+    /// Set once the file is known to be unlinked, which means that its data will be lost.
     removed: AtomicBool,
 }
 
-/// A map, and what it takes of the address space.
-#[derive(Debug)]
-struct Map {
-    map: MmapRaw,
-    _taken: AddressSpace,
-}
-
 impl DiskFile {
-    /// `store_through_map` only if the file has all its blocks.
-    pub(super) fn new(file: File, directory: Arc<Directory>, store_through_map: bool) -> Self {
+    /// Wraps `file`. `mmap_writes` requires all of its blocks to be allocated.
+    pub(super) fn new(file: File, directory: Arc<Directory>, mmap_writes: bool) -> Self {
         DiskFile {
             file,
             directory,
-            store_through_map,
-            wants_zeros: false,
-            stores: OnceLock::new(),
+            mmap_writes,
+            needs_zero_fill: false,
+            write_map: OnceLock::new(),
             writes: AtomicU32::new(0),
             removed: AtomicBool::new(false),
         }
     }
 
-    pub(super) fn wanting_zeros(self, wants_zeros: bool) -> Self {
-        DiskFile { wants_zeros, ..self }
+    pub(super) fn with_zero_fill(self, needs_zero_fill: bool) -> Self {
+        DiskFile { needs_zero_fill, ..self }
     }
 
     #[inline]
-    fn stores(&self) -> Option<&MmapRaw> {
-        let stores = self.stores.get().unwrap_or_else(|| self.map_for_stores());
-        stores.as_ref().map(|stores| &stores.map)
+    fn write_map(&self) -> Option<&MmapRaw> {
+        let write_map = self.write_map.get().unwrap_or_else(|| self.init_write_map());
+        write_map.as_ref().map(|write_map| &write_map.map)
     }
 
     #[cold]
-    fn map_for_stores(&self) -> &Option<Map> {
+    fn init_write_map(&self) -> &Option<WriteMap> {
         let map = || {
-            let taken = AddressSpace::take(self.size()?)?;
-            Ok::<_, io::Error>(Map { map: MmapOptions::new().map_raw(&self.file)?, _taken: taken })
+            let reservation = AddressSpace::reserve(self.size()?)?;
+            Ok::<_, io::Error>(WriteMap {
+                map: MmapOptions::new().map_raw(&self.file)?,
+                _reservation: reservation,
+            })
         };
-        self.stores.get_or_init(|| map().ok())
+        self.write_map.get_or_init(|| map().ok())
     }
 
-    /// Nothing that only a file without a name holds may be acknowledged. Once found, it stays so.
-    fn check_named(&self) -> io::Result<()> {
-        if facts::links(&self.file)? == 0 {
+    /// Fails permanently if the file has been unlinked, since writes to it must not be acknowledged.
+    fn check_linked(&self) -> io::Result<()> {
+        if stat::links(&self.file)? == 0 {
             self.removed.store(true, Ordering::Relaxed);
         }
         self.check_not_removed()
     }
 
-    /// For each write, as no sync may follow.
+    /// Checks the link count periodically, for durability modes in which no sync follows a write.
     #[inline]
-    fn check_now_and_then(&self) -> io::Result<()> {
+    fn check_linked_periodically(&self) -> io::Result<()> {
         let writes = self.writes.load(Ordering::Relaxed).wrapping_add(1);
         self.writes.store(writes, Ordering::Relaxed);
-        if writes.is_multiple_of(WRITES_BETWEEN_LOOKS) {
-            self.check_named()
+        if writes.is_multiple_of(LINK_CHECK_INTERVAL) {
+            self.check_linked()
         } else {
             self.check_not_removed()
         }
@@ -98,23 +104,29 @@ impl DiskFile {
     fn check_not_removed(&self) -> io::Result<()> {
         if self.removed.load(Ordering::Relaxed) {
             return Err(io::Error::other(
-                "expected the file in its directory, found that it was removed from there, and what is written \
-                 to it is lost; restore the directory, and open the log again",
+                "the file was removed while the log was open; restore the directory and open the log again",
             ));
         }
         Ok(())
     }
 }
 
-/// Some network and pass-through file systems have no shared maps.
-fn knows_no_maps(error: &io::Error) -> bool {
-    let refused = [Errno::NODEV, Errno::INVAL, Errno::OPNOTSUPP, Errno::NOSYS];
-    Errno::from_io_error(error).is_some_and(|error| refused.contains(&error))
+/// A mapping and its address space reservation.
+#[derive(Debug)]
+struct WriteMap {
+    map: MmapRaw,
+    _reservation: AddressSpace,
+}
+
+/// Returns `true` if the file system lacks shared mappings, as some network and FUSE file systems do.
+fn is_mmap_unsupported(error: &io::Error) -> bool {
+    let codes = [Errno::NODEV, Errno::INVAL, Errno::OPNOTSUPP, Errno::NOSYS];
+    Errno::from_io_error(error).is_some_and(|error| codes.contains(&error))
 }
 
 impl StorageFile for DiskFile {
     fn size(&self) -> io::Result<u64> {
-        facts::len(&self.file)
+        stat::len(&self.file)
     }
 
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
@@ -122,23 +134,23 @@ impl StorageFile for DiskFile {
     }
 
     fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
-        self.check_now_and_then()?;
+        self.check_linked_periodically()?;
         self.file.write_all_at(bytes, position)
     }
 
     fn store_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
-        if !self.store_through_map {
+        if !self.mmap_writes {
             return self.write_at(bytes, position);
         }
-        self.check_now_and_then()?;
-        let Some(map) = self.stores() else { return self.write_at(bytes, position) };
+        self.check_linked_periodically()?;
+        let Some(map) = self.write_map() else { return self.write_at(bytes, position) };
         let end = position.checked_add(bytes.len() as u64);
         if end.is_none_or(|end| end > map.len() as u64) {
             return self.write_at(bytes, position);
         }
-        // SAFETY: the range lies inside the map, whose blocks were written or reserved when the
-        // file was made and which is never cut while it is written to. These bytes are not read yet:
-        // readers see a range only after the commit that follows this call.
+        // SAFETY: The range is inside the mapping, whose blocks were allocated when the file was created, and
+        // the file is never truncated while it is being written. Readers only access the range after the
+        // commit that follows this call.
         unsafe {
             std::ptr::copy_nonoverlapping(
                 bytes.as_ptr(),
@@ -154,27 +166,27 @@ impl StorageFile for DiskFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        if let Some(Some(stores)) = self.stores.get() {
-            // SAFETY: pages of a shared map of a file: what was stored stays in the file's cache.
-            unsafe { stores.map.unchecked_advise(UncheckedAdvice::DontNeed)? };
+        if let Some(Some(write_map)) = self.write_map.get() {
+            // SAFETY: This is a shared file mapping, so modified pages remain in the page cache.
+            unsafe { write_map.map.unchecked_advise(UncheckedAdvice::DontNeed)? };
         }
         self.directory.sync_data(&self.file)?;
-        self.check_named()
+        self.check_linked()
     }
 
-    fn write_out(&self, start: u64, end: u64) -> io::Result<()> {
-        // Without a map the sync does all.
-        let Some(map) = self.stores() else { return Ok(()) };
+    fn flush_range(&self, start: u64, end: u64) -> io::Result<()> {
+        // Without a mapping, leave the writeback to `sync`.
+        let Some(map) = self.write_map() else { return Ok(()) };
         let end = end.min(map.len() as u64);
         let Some(len) = end.checked_sub(start).filter(|len| *len > 0) else { return Ok(()) };
         let (start, len) = (start as usize, len as usize);
-        // SAFETY: as in `sync`; the range lies inside the map.
+        // SAFETY: The range is inside a shared file mapping, so modified pages remain in the page cache.
         unsafe { map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, len)? };
         map.flush_range(start, len)
     }
 
-    fn wants_zeros(&self) -> bool {
-        self.wants_zeros
+    fn needs_zero_fill(&self) -> bool {
+        self.needs_zero_fill
     }
 
     fn os_file(&self) -> Option<&File> {
@@ -192,16 +204,75 @@ impl StorageFile for DiskFile {
         if len == 0 {
             return Ok(None);
         }
-        let taken = AddressSpace::take(len)?;
-        // Raw, because the file may still be written to beyond what readers look at.
+        let reservation = AddressSpace::reserve(len)?;
+        // Use a raw mapping, because the writer may still modify bytes beyond those that readers access.
         let map = match MmapOptions::new().len(len as usize).map_raw_read_only(&self.file) {
             Ok(map) => map,
-            Err(error) if knows_no_maps(&error) => return Ok(None),
+            Err(error) if is_mmap_unsupported(&error) => return Ok(None),
             Err(error) => return Err(error),
         };
         let (base, len) = (map.as_ptr(), map.len());
-        let owner: Arc<dyn Any + Send + Sync> = Arc::new((map, taken));
-        // SAFETY: `owner` has the map itself; its address does not change when the Arc moves.
+        let owner: Arc<dyn Any + Send + Sync> = Arc::new((map, reservation));
+        // SAFETY: `owner` keeps the mapping alive, and moving it does not change the mapped address.
         Ok(Some(unsafe { Mapping::new(base, len, owner) }))
     }
+}
+
+/// The state of a file's preallocated extents.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extents {
+    Written,
+    /// The first write to each block also has to update the file system's journal.
+    Unwritten,
+}
+
+/// Zero-fills a file, syncing after each chunk so that a backlog does not delay syncs of other files.
+fn write_zeros(file: &File, len: u64) -> io::Result<()> {
+    let zeros = vec![0u8; (ZERO_CHUNK_BYTES as u64).min(len) as usize];
+    let mut position = 0;
+    while position < len {
+        let chunk = zeros.get(..(len - position).min(ZERO_CHUNK_BYTES as u64) as usize).unwrap_or(&zeros);
+        file.write_all_at(chunk, position)?;
+        position += chunk.len() as u64;
+        if chunk.len() == ZERO_CHUNK_BYTES {
+            file.sync_data()?;
+        }
+    }
+    Ok(())
+}
+
+/// Extends an empty file to `len` zeros and allocates its blocks, so that writes cannot run out of space.
+pub(super) fn preallocate(file: &File, len: u64) -> io::Result<Extents> {
+    if len <= SMALL_FILE_BYTES {
+        return write_zeros(file, len).map(|()| Extents::Written);
+    }
+    if allocate(file, WRITE_ZEROES, 0, len).is_ok() {
+        return Ok(Extents::Written);
+    }
+    match allocate(file, FallocateFlags::empty(), 0, len) {
+        Err(Errno::OPNOTSUPP | Errno::NOSYS) => write_zeros(file, len).map(|()| Extents::Written),
+        other => Ok(other.map(|()| Extents::Unwritten)?),
+    }
+}
+
+/// Allocates any holes and unshares any reflinked blocks, which a copied file may have. The contents do not
+/// change. Returns `false` if the file system does not support `fallocate`.
+pub(super) fn ensure_allocated(file: &File) -> io::Result<bool> {
+    let len = stat::len(file)?;
+    if len == 0 {
+        return Ok(true);
+    }
+    match allocate(file, FallocateFlags::empty(), 0, len) {
+        Err(Errno::OPNOTSUPP | Errno::NOSYS) => return Ok(false),
+        other => other?,
+    }
+    match allocate(file, FallocateFlags::UNSHARE_RANGE, 0, len) {
+        // The file system does not support shared blocks.
+        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(true),
+        other => Ok(other.map(|()| true)?),
+    }
+}
+
+fn allocate(file: &File, flags: FallocateFlags, start: u64, len: u64) -> Result<(), Errno> {
+    retry_on_intr(|| rustix::fs::fallocate(file, flags, start, len))
 }

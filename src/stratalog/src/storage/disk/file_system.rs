@@ -1,4 +1,4 @@
-//! What a file system can do.
+//! File system detection. The magic numbers are those reported by `statfs(2)`.
 
 use std::fmt;
 use std::fs::File;
@@ -6,22 +6,22 @@ use std::io;
 
 use rustix::io::Errno;
 
-/// File systems that keep the blocks of a preallocated file: a store through a map can't fail
-/// there for want of room. Others (btrfs, zfs) copy on write, so they are never stored to.
-const KEEPS_BLOCKS: [u32; 4] = [
+/// File systems that overwrite preallocated blocks in place, so that writing to a mapping cannot run out of
+/// space. Mapped writes are never used on copy-on-write file systems such as btrfs and ZFS.
+const OVERWRITES_IN_PLACE: [u32; 4] = [
     EXT4,
     0x5846_5342, // xfs
     0x0102_1994, // tmpfs
     0xF2F5_2010, // f2fs
 ];
 
-/// Of ext2, ext3 and ext4.
+/// Also used by ext2 and ext3.
 const EXT4: u32 = 0xEF53;
 
-/// Of containers. What is written lies on another file system, often on ext4.
+/// overlayfs, which containers commonly layer on top of ext4.
 const OVERLAY: u32 = 0x794C_7630;
 
-/// Those that lack something that a log needs, or may lack it.
+/// Names of file systems that may lack a required feature, for error messages.
 const NAMES: [(u32, &str); 10] = [
     (0x0000_4D44, "vfat"),
     (0x2011_BAB0, "exfat"),
@@ -39,33 +39,33 @@ const NAMES: [(u32, &str); 10] = [
 pub(super) struct FileSystem(Option<u32>);
 
 impl FileSystem {
-    pub(super) fn of(directory: &File) -> Self {
+    pub(super) fn detect(directory: &File) -> Self {
         FileSystem(rustix::fs::fstatfs(directory).ok().map(|stat| stat.f_type as u32))
     }
 
-    pub(super) fn keeps_blocks(self) -> bool {
-        self.0.is_some_and(|kind| KEEPS_BLOCKS.contains(&kind))
+    pub(super) fn overwrites_in_place(self) -> bool {
+        self.0.is_some_and(|kind| OVERWRITES_IN_PLACE.contains(&kind))
     }
 
-    /// Whether the first sync of a reserved block may take longer than later ones.
-    pub(super) fn gains_by_zeros(self) -> bool {
-        self.keeps_blocks() || matches!(self.0, Some(OVERLAY))
+    /// Returns `true` if the first sync of an unwritten extent may be slower than later ones.
+    pub(super) fn benefits_from_zero_fill(self) -> bool {
+        self.overwrites_in_place() || matches!(self.0, Some(OVERLAY))
     }
 
-    /// Whether a sync may succeed although the journal could not be written just before.
-    pub(super) fn forgets_failures(self) -> bool {
+    /// Returns `true` if a sync can succeed after a journal write has failed.
+    pub(super) fn hides_journal_errors(self) -> bool {
         matches!(self.0, Some(EXT4 | OVERLAY))
     }
 
-    /// The error of a call that this file system may not know at all; `what` the log needs.
-    pub(super) fn explain(self, error: io::Error, what: &str) -> io::Error {
+    /// Adds advice to `error` if it indicates that the file system does not support `feature`.
+    pub(super) fn explain(self, error: io::Error, feature: &str) -> io::Error {
         match Errno::from_io_error(&error) {
             Some(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOTTY | Errno::NOLCK) => {}
             _ => return error,
         }
         let text = format!(
-            "expected a file system with {what}, found {self}, which refused it ({error}); keep the log on a \
-             local file system, such as ext4 or xfs"
+            "the file system ({self}) does not support {feature}: {error}; keep the log on a local file \
+             system such as ext4 or xfs"
         );
         io::Error::new(io::ErrorKind::Unsupported, text)
     }
@@ -75,8 +75,8 @@ impl fmt::Display for FileSystem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0.map(|kind| (kind, NAMES.iter().find(|(number, _)| *number == kind))) {
             Some((_, Some((_, name)))) => f.write_str(name),
-            Some((kind, None)) => write!(f, "one of kind {kind:#x}"),
-            None => f.write_str("an unknown one"),
+            Some((kind, None)) => write!(f, "type {kind:#x}"),
+            None => f.write_str("unknown type"),
         }
     }
 }
@@ -86,14 +86,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_that_a_file_system_lacks_names_it_and_what_to_do_and_other_errors_stay() {
+    fn explains_only_unsupported_feature_errors() {
         let cifs = FileSystem(Some(0xFF53_4D42));
-        for lacking in [Errno::INVAL, Errno::OPNOTSUPP, Errno::NOLCK] {
-            let text = cifs.explain(lacking.into(), "locks of files (flock)").to_string();
+        for errno in [Errno::INVAL, Errno::OPNOTSUPP, Errno::NOLCK] {
+            let text = cifs.explain(errno.into(), "file locking (flock)").to_string();
             assert!(text.contains("cifs") && text.contains("flock") && text.contains("ext4"), "{text}");
         }
-        let full = cifs.explain(Errno::NOSPC.into(), "locks of files (flock)");
+        let full = cifs.explain(Errno::NOSPC.into(), "file locking (flock)");
         assert_eq!(full.kind(), io::ErrorKind::StorageFull);
-        assert_eq!(FileSystem(Some(7)).to_string(), "one of kind 0x7");
+        assert_eq!(FileSystem(Some(7)).to_string(), "type 0x7");
     }
 }

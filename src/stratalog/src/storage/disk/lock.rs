@@ -1,8 +1,8 @@
-//! The lock of a directory's one writer: on the directory itself, and on the file LOCK in it.
+//! The single-writer lock, which is held on both the directory and its `LOCK` file.
 //!
-//! The file may be removed or replaced while its holder lives; the lock on the directory then keeps others out.
-//! Some file systems lock no directories, and earlier builds lock only the file. So the holder looks, before it
-//! gives or takes a name, whether LOCK is still its own.
+//! The directory lock excludes other writers even if `LOCK` is removed or replaced. However, some file
+//! systems cannot lock directories and earlier versions only lock the file, so the writer also verifies that
+//! it still owns `LOCK` before it creates, renames or removes a file.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -14,125 +14,123 @@ use super::permissions::Permissions;
 use crate::error::{Error, Result};
 use crate::storage::ForkGuard;
 use crate::storage::StorageLock;
-use crate::storage::lock_file::{self, BYTES, NAME, Origin};
+use crate::storage::lock_file::{self, BYTES, Creator, NAME};
 use crate::sync::Mutex;
 
-/// How often LOCK is looked up again, because another file has the name by then.
-const LOOKS: u32 = 200;
+/// The number of attempts to lock `LOCK` if it keeps being replaced.
+const MAX_ATTEMPTS: u32 = 200;
 
-/// The lock, where the storage finds it before it writes.
-pub(super) type Held = Arc<Mutex<Holding>>;
+/// The lock state, shared between the storage and the lock guard.
+pub(super) type SharedLockState = Arc<Mutex<LockState>>;
 
 #[derive(Debug, Default)]
-pub(super) enum Holding {
-    /// Nobody asked for it.
+pub(super) enum LockState {
+    /// The lock has never been acquired.
     #[default]
-    Never,
-    Now(DirectoryLock),
-    /// The directory may be another writer's by now.
-    GivenBack,
+    Unlocked,
+    Held(DirectoryLock),
+    /// The lock was released, so another writer may own the directory.
+    Released,
 }
 
-/// Both locks.
+/// The locks on the directory and on `LOCK`.
 #[derive(Debug)]
 pub(super) struct DirectoryLock {
-    /// `None` where the file system locks no directories.
-    directory: Option<Locked>,
-    file: Locked,
+    /// `None` if the file system cannot lock directories.
+    directory: Option<FileLock>,
+    file: FileLock,
 }
 
 impl DirectoryLock {
-    /// # Errors
-    /// `Locked` if another writer has one of the two.
-    fn take(directory: &Directory, here: ForkGuard) -> Result<Self> {
-        let io = |operation| {
-            let file = format!("{}/{NAME}", directory.shown());
+    /// Acquires both locks, or fails with `Locked` if another writer holds either.
+    fn acquire(directory: &Directory, process: ForkGuard) -> Result<Self> {
+        let io_error = |operation| {
+            let file = format!("{}/{NAME}", directory.display_path());
             move |e| Error::io(operation, file, e)
         };
-        let locked = || Error::Locked { directory: directory.shown().to_owned(), pid: holder(directory) };
-        let whole = directory.reopen().map_err(|e| Error::io("open directory", directory.shown(), e))?;
-        // Nothing is made or changed before this one is held.
-        let whole = match Locked::try_lock(whole, here) {
-            Ok(locked) => Some(locked),
-            Err(TryLockError::WouldBlock) => return Err(locked()),
+        let locked_error =
+            || Error::Locked { directory: directory.display_path().to_owned(), pid: holder(directory) };
+        let directory_lock =
+            directory.reopen().map_err(|e| Error::io("open directory", directory.display_path(), e))?;
+        // Lock the directory before modifying anything in it.
+        let directory_lock = match FileLock::try_lock(directory_lock, process) {
+            Ok(lock) => Some(lock),
+            Err(TryLockError::WouldBlock) => return Err(locked_error()),
             Err(TryLockError::Error(_)) => None,
         };
-        for _ in 0..LOOKS {
-            let file = match directory.try_new_file(NAME) {
+        for _ in 0..MAX_ATTEMPTS {
+            let file = match directory.create_new_file(NAME) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => directory.open_file(NAME, true),
-                made => made.and_then(|file| inherit_owner(&file, directory).map(|()| file)),
+                result => result.and_then(|file| inherit_owner(&file, directory).map(|()| file)),
             };
             let file = match file {
                 Err(error) if error.kind() == io::ErrorKind::NotFound && is_linked(directory) => continue,
-                opened => opened.map_err(io("open"))?,
+                result => result.map_err(io_error("open"))?,
             };
-            let file = match Locked::try_lock(file, here) {
+            let file = match FileLock::try_lock(file, process) {
                 Ok(file) => file,
-                Err(TryLockError::WouldBlock) => return Err(locked()),
+                Err(TryLockError::WouldBlock) => return Err(locked_error()),
                 Err(TryLockError::Error(error)) => {
-                    return Err(io("lock")(directory.file_system().explain(error, "locks of files (flock)")));
+                    return Err(io_error("lock")(
+                        directory.file_system().explain(error, "file locking (flock)"),
+                    ));
                 }
             };
-            if !directory.names(NAME, &file.file).unwrap_or(false) {
+            if !directory.is_same_file(NAME, &file.file).unwrap_or(false) {
                 continue;
             }
-            // In a copy by hard links it is the original's too: each directory has a LOCK of its own.
-            let links = file.file.metadata().map_err(io("stat"))?.nlink();
-            if whole.is_some() && links > 1 {
-                directory.remove(NAME).map_err(io("remove"))?;
+            // A hard-linked copy shares `LOCK` with the original, but each directory needs its own.
+            let links = file.file.metadata().map_err(io_error("stat"))?.nlink();
+            if directory_lock.is_some() && links > 1 {
+                directory.remove(NAME).map_err(io_error("remove"))?;
                 continue;
             }
             // Files that root creates in another user's log must stay accessible to that user.
-            if let Some(owner) = Permissions::to_inherit(&file.file).map_err(io("stat"))? {
+            if let Some(owner) = Permissions::to_inherit(&file.file).map_err(io_error("stat"))? {
                 directory.file_permissions.get_or_init(|| owner.with_mode(owner.mode & 0o666));
             }
-            directory.begin_again();
-            file.say_so(directory).map_err(io("write"))?;
-            return Ok(DirectoryLock { directory: whole, file });
+            directory.clear_sync_failure();
+            file.write_holder(directory).map_err(io_error("write"))?;
+            return Ok(DirectoryLock { directory: directory_lock, file });
         }
-        Err(locked())
+        Err(locked_error())
     }
 
-    /// Whether the holder may still give and take names here. LOCK is made again where it was removed and the
-    /// lock on the directory kept others out.
-    ///
-    /// # Errors
-    /// Says what happened to the directory or to LOCK.
+    /// Checks that this writer still owns the directory. If `LOCK` was removed while the directory lock
+    /// excluded other writers, it is recreated.
     pub(super) fn check(&mut self, directory: &Directory) -> io::Result<()> {
         if !directory.is_linked()? {
-            return Err(io::Error::other(
-                "expected the directory of the log, found that it was removed; restore it, and open the log again",
-            ));
+            return Err(io::Error::other("the log directory was removed; restore it and open the log again"));
         }
-        match directory.names(NAME, &self.file.file) {
+        match directory.is_same_file(NAME, &self.file.file) {
             Ok(true) => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound && self.directory.is_some() => {}
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => return Err(not_ours()),
+            _ => return Err(lock_lost_error()),
         }
-        let made = match directory.try_new_file(NAME) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(not_ours()),
-            made => made?,
+        let file = match directory.create_new_file(NAME) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(lock_lost_error()),
+            result => result?,
         };
-        match Locked::try_lock(made, self.file.here) {
+        match FileLock::try_lock(file, self.file.process) {
             Ok(file) => self.file = file,
-            Err(TryLockError::WouldBlock) => return Err(not_ours()),
+            Err(TryLockError::WouldBlock) => return Err(lock_lost_error()),
             Err(TryLockError::Error(error)) => return Err(error),
         }
-        self.file.say_so(directory)
+        self.file.write_holder(directory)
     }
 }
 
 /// Gives a lock file that root has just created to the owner of the directory.
 fn inherit_owner(file: &File, directory: &Directory) -> io::Result<()> {
     let Some(owner) = Permissions::to_inherit(directory.handle())? else { return Ok(()) };
-    owner.with_mode(Permissions::of(file)?.mode).apply(file)
+    owner.with_mode(Permissions::from_file(file)?.mode).apply(file)
 }
 
-fn not_ours() -> io::Error {
+fn lock_lost_error() -> io::Error {
     io::Error::other(
-        "expected the file LOCK that this writer made, found none or another: another writer may be at work in \
-         this directory; close this log, and see that there is one writer",
+        "the LOCK file was removed or replaced, so another writer may be using this directory; close the log \
+         and make sure that it has only one writer",
     )
 }
 
@@ -140,44 +138,45 @@ fn is_linked(directory: &Directory) -> bool {
     directory.is_linked().unwrap_or(true)
 }
 
-/// The process that LOCK names.
+/// Returns the process ID recorded in `LOCK`.
 fn holder(directory: &Directory) -> Option<u32> {
-    lock_file::holder(&content(&directory.open_file(NAME, false).ok()?).ok()?, &namespace())
+    lock_file::holder(&read_content(&directory.open_file(NAME, false).ok()?).ok()?, &namespace())
 }
 
-/// Where the ids of processes count, if the system says so.
+/// Returns this process's PID namespace, or an empty string if it is unknown.
 fn namespace() -> String {
     std::fs::read_link("/proc/self/ns/pid").map_or(String::new(), |link| link.display().to_string())
 }
 
-/// The first bytes of LOCK.
-fn content(file: &File) -> io::Result<Vec<u8>> {
+/// Reads up to [`BYTES`] bytes of the lock file.
+fn read_content(file: &File) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; BYTES];
-    let read = file.read_at(&mut bytes, 0)?;
-    bytes.truncate(read);
+    let len = file.read_at(&mut bytes, 0)?;
+    bytes.truncate(len);
     Ok(bytes)
 }
 
-/// A lock of the operating system on an open file. The system drops it with the file, however the process ends.
+/// An exclusive `flock`, which the operating system releases when the process exits.
 #[derive(Debug)]
-struct Locked {
+struct FileLock {
     file: File,
-    here: ForkGuard,
+    process: ForkGuard,
 }
 
-impl Locked {
-    fn try_lock(file: File, here: ForkGuard) -> Result<Self, TryLockError> {
+impl FileLock {
+    fn try_lock(file: File, process: ForkGuard) -> Result<Self, TryLockError> {
         file.try_lock()?;
-        Ok(Locked { file, here })
+        Ok(FileLock { file, process })
     }
 
-    /// Writes down whose lock it is: durably, before any other file, where the directory may be a new log's.
-    fn say_so(&self, directory: &Directory) -> io::Result<()> {
-        let before = content(&self.file)?;
-        let text = lock_file::content(self.here.pid(), &namespace());
+    /// Records this process as the holder. In a new log, the record is synced before any other file is
+    /// created.
+    fn write_holder(&self, directory: &Directory) -> io::Result<()> {
+        let previous = read_content(&self.file)?;
+        let text = lock_file::content(self.process.pid(), &namespace());
         self.file.write_all_at(text.as_bytes(), 0)?;
         self.file.set_len(text.len() as u64)?;
-        if lock_file::origin(&before) != Origin::Log {
+        if lock_file::creator(&previous) != Creator::Log {
             directory.sync_data(&self.file)?;
             directory.sync()?;
         }
@@ -185,38 +184,38 @@ impl Locked {
     }
 }
 
-impl Drop for Locked {
-    /// Explicit, because closing the file is not enough while another thread starts a process: between its
-    /// fork and its exec the child has the file too, and the lock with it.
+impl Drop for FileLock {
+    /// Unlocks explicitly, because a child process shares the descriptor and its lock between `fork` and
+    /// `exec`.
     fn drop(&mut self) {
-        if self.here.is_here() {
+        if self.process.is_same_process() {
             let _ = self.file.unlock();
         }
     }
 }
 
-/// What the log holds while it is open for writing.
+/// The guard that a log holds while it is open for writing.
 #[derive(Debug)]
 pub(super) struct DiskLock {
-    held: Held,
-    here: ForkGuard,
+    lock_state: SharedLockState,
+    process: ForkGuard,
 }
 
 impl DiskLock {
-    /// Takes both locks, and puts them where the storage finds them.
-    pub(super) fn take(directory: &Directory, held: &Held) -> Result<Self> {
-        let here = ForkGuard::here();
-        let lock = DirectoryLock::take(directory, here)?;
-        *held.lock() = Holding::Now(lock);
-        Ok(DiskLock { held: Arc::clone(held), here })
+    /// Acquires both locks and stores them in `lock_state`.
+    pub(super) fn acquire(directory: &Directory, lock_state: &SharedLockState) -> Result<Self> {
+        let process = ForkGuard::new();
+        let lock = DirectoryLock::acquire(directory, process)?;
+        *lock_state.lock() = LockState::Held(lock);
+        Ok(DiskLock { lock_state: Arc::clone(lock_state), process })
     }
 }
 
 impl Drop for DiskLock {
     fn drop(&mut self) {
-        // In a forked child the other threads are gone, and one of them may have had this.
-        if self.here.is_here() {
-            *self.held.lock() = Holding::GivenBack;
+        // In a forked child, the mutex may be held by a thread that no longer exists.
+        if self.process.is_same_process() {
+            *self.lock_state.lock() = LockState::Released;
         }
     }
 }

@@ -1,141 +1,141 @@
-//! A real directory.
+//! Storage backed by a directory on a local file system.
 
-mod blocks;
 mod directory;
-mod facts;
 mod file;
 mod file_system;
 mod lock;
+mod path;
 mod permissions;
-mod place;
-mod share;
+mod stat;
 
-use std::collections::hash_map::RandomState;
 use std::fs::{File, TryLockError};
-use std::hash::{BuildHasher, Hasher};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use super::{Access, DirectoryEntry, Space, Storage, StorageFile, StorageLock, lock_file};
+use super::{Access, DirectoryEntry, Space, Storage, StorageFile, StorageLock, lock_file, os};
 use crate::error::Result;
-use blocks::Room;
 use directory::Directory;
-use file::DiskFile;
+use file::{DiskFile, Extents, ensure_allocated, preallocate};
 use file_system::FileSystem;
-use lock::{DiskLock, Held, Holding};
+use lock::{DiskLock, LockState, SharedLockState};
+pub(crate) use path::{DirectoryPath, LockedDirectory};
 pub(crate) use permissions::Permissions;
-pub(crate) use place::{DirectoryPlace, LockedDirectory};
 
-/// How often a name is looked up again, because it leads to another file by then or to a locked one.
-const LOOKS: u32 = 200;
-const LOCKED_PAUSE: Duration = Duration::from_millis(5);
+/// The number of attempts to open a file that is being replaced or is locked for recycling.
+const MAX_OPEN_ATTEMPTS: u32 = 200;
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// A directory of the file system, held open: it stays the same one when its path is given to another, or when
-/// the process changes its own directory.
+/// A [`Storage`] backed by a directory on a local file system.
+///
+/// The directory is held open, so renaming it or changing the working directory does not affect the storage.
 #[derive(Debug)]
 pub struct DiskStorage {
     directory: Arc<Directory>,
     /// The writer's lock, while a log is open for writing.
-    held: Held,
+    lock_state: SharedLockState,
 }
 
 impl DiskStorage {
-    /// The directory, made if it isn't there.
+    /// Opens `directory`, creating it and its ancestors if necessary.
     ///
     /// # Errors
     /// Returns the I/O error reported by the operating system.
     pub fn create(directory: &Path) -> Result<Self> {
-        Directory::create(directory).map(Self::of)
+        Directory::create(directory).map(Self::new)
     }
 
-    /// The directory, which must be there.
+    /// Opens an existing directory.
     ///
     /// # Errors
     /// Returns the I/O error reported by the operating system.
     pub fn existing(directory: &Path) -> Result<Self> {
-        Directory::open(directory).map(Self::of)
+        Directory::open(directory).map(Self::new)
     }
 
-    fn of(directory: Directory) -> Self {
-        DiskStorage { directory: Arc::new(directory), held: Held::default() }
+    fn new(directory: Directory) -> Self {
+        DiskStorage { directory: Arc::new(directory), lock_state: SharedLockState::default() }
     }
 
     fn file_system(&self) -> FileSystem {
         self.directory.file_system()
     }
 
-    /// Names are given and taken only where the lock is still held, if there is one.
+    /// Fails if the writer lock was acquired and has since been lost or released.
     fn check_lock(&self) -> io::Result<()> {
-        match &mut *self.held.lock() {
-            Holding::Never => Ok(()),
-            Holding::Now(lock) => lock.check(&self.directory),
-            Holding::GivenBack => Err(io::Error::other(
-                "expected the lock of this writer, found that it gave it back: the log was closed; open it again",
-            )),
+        match &mut *self.lock_state.lock() {
+            LockState::Unlocked => Ok(()),
+            LockState::Held(lock) => lock.check(&self.directory),
+            LockState::Released => {
+                Err(io::Error::other("the log was closed and its lock released; open it again"))
+            }
         }
     }
 
-    fn new_file(&self, name: &str) -> io::Result<File> {
+    fn create_file(&self, name: &str) -> io::Result<File> {
         self.check_lock()?;
-        let file = self.directory.new_file(name)?;
-        if self.file_system().keeps_blocks() {
+        let file = self.directory.create_file(name)?;
+        if self.file_system().overwrites_in_place() {
             file.lock_shared()?;
         }
         Ok(file)
     }
 
-    /// A file of ours alone that has all its blocks.
-    fn whole_file(&self, file: File, room: Room) -> Arc<dyn StorageFile> {
+    /// Wraps a file whose blocks are fully allocated and not shared.
+    fn preallocated_file(&self, file: File, extents: Extents) -> Arc<dyn StorageFile> {
         let file_system = self.file_system();
-        let wants_zeros = file_system.gains_by_zeros() && room == Room::Reserved;
-        let file = DiskFile::new(file, Arc::clone(&self.directory), file_system.keeps_blocks());
-        Arc::new(file.wanting_zeros(wants_zeros))
+        let needs_zero_fill = file_system.benefits_from_zero_fill() && extents == Extents::Unwritten;
+        let file = DiskFile::new(file, Arc::clone(&self.directory), file_system.overwrites_in_place());
+        Arc::new(file.with_zero_fill(needs_zero_fill))
     }
 
-    /// Opens an existing file and takes a shared lock on it, which every open or mapped file has. A file that was
-    /// renamed before it was locked may be written over: then the name is looked up again.
-    fn existing_file(&self, name: &str, access: Access) -> io::Result<File> {
-        for _ in 0..LOOKS {
+    /// Opens an existing file with a shared lock, which prevents it from being recycled while open or mapped.
+    /// Retries if the file was renamed before the lock was acquired.
+    fn open_shared(&self, name: &str, access: Access) -> io::Result<File> {
+        for _ in 0..MAX_OPEN_ATTEMPTS {
             let file = self.directory.open_file(name, access == Access::Write)?;
-            // Where nothing is reclaimed, nothing asks for the lock. LOCK itself has a lock of another kind.
-            if !self.file_system().keeps_blocks() || name == lock_file::NAME {
+            // The lock is only needed on file systems that allow recycling. `LOCK` has its own exclusive
+            // lock.
+            if !self.file_system().overwrites_in_place() || name == lock_file::NAME {
                 return Ok(file);
             }
             match file.try_lock_shared() {
-                Ok(()) if self.directory.names(name, &file)? => return Ok(file),
+                Ok(()) if self.directory.is_same_file(name, &file)? => return Ok(file),
                 Ok(()) => {}
-                // For a moment: it is being reclaimed.
-                Err(TryLockError::WouldBlock) => std::thread::sleep(LOCKED_PAUSE),
+                // The file is locked briefly while it is being recycled.
+                Err(TryLockError::WouldBlock) => std::thread::sleep(RETRY_DELAY),
                 Err(TryLockError::Error(error)) => return Err(error),
             }
         }
         Err(io::Error::new(
             io::ErrorKind::WouldBlock,
-            format!("file is still locked exclusively after {} ms", LOOKS * LOCKED_PAUSE.as_millis() as u32),
+            format!(
+                "file is still locked exclusively after {} ms",
+                MAX_OPEN_ATTEMPTS * RETRY_DELAY.as_millis() as u32
+            ),
         ))
     }
 }
 
-/// What is written to an existing file must not show in a copy of it.
-fn check_one_link(file: &File) -> io::Result<()> {
-    match facts::links(file)? {
+/// Rejects a file with several hard links, because writing to it would also modify a copy of the log.
+fn check_not_hard_linked(file: &File) -> io::Result<()> {
+    match stat::links(file)? {
         0 | 1 => Ok(()),
         links => Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            format!("expected a file with one name, found {links} hard links: it is not written to"),
+            format!("cannot write to a file that has {links} hard links"),
         )),
     }
 }
 
 impl Storage for DiskStorage {
     fn name(&self) -> String {
-        self.directory.shown().to_owned()
+        self.directory.display_path().to_owned()
     }
 
     fn lock(&self) -> Result<Box<dyn StorageLock>> {
-        Ok(Box::new(DiskLock::take(&self.directory, &self.held)?))
+        Ok(Box::new(DiskLock::acquire(&self.directory, &self.lock_state)?))
     }
 
     fn list(&self) -> io::Result<Vec<DirectoryEntry>> {
@@ -143,17 +143,17 @@ impl Storage for DiskStorage {
     }
 
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn StorageFile>> {
-        let file = self.new_file(name)?;
-        let room = blocks::make_room(&file, len)?;
-        Ok(self.whole_file(file, room))
+        let file = self.create_file(name)?;
+        let extents = preallocate(&file, len)?;
+        Ok(self.preallocated_file(file, extents))
     }
 
     fn open(&self, name: &str, access: Access) -> io::Result<Arc<dyn StorageFile>> {
-        let file = self.existing_file(name, access)?;
+        let file = self.open_shared(name, access)?;
         if access == Access::Write {
-            check_one_link(&file)?;
+            check_not_hard_linked(&file)?;
         }
-        // It may have holes.
+        // The file may have holes, so writing through a mapping could run out of space.
         Ok(Arc::new(DiskFile::new(file, Arc::clone(&self.directory), false)))
     }
 
@@ -163,36 +163,37 @@ impl Storage for DiskStorage {
     }
 
     fn reclaim(&self, from: &str, to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
-        // Elsewhere a lock may belong to a process and not to an open file (NFS), and so say nothing.
-        if !self.file_system().keeps_blocks() {
+        // On other file systems, such as NFS, locks may be per process and would not detect our own readers.
+        if !self.file_system().overwrites_in_place() {
             return Ok(None);
         }
         self.check_lock()?;
         let file = self.directory.open_file(from, true)?;
         match file.try_lock() {
-            Ok(()) if self.directory.names(from, &file)? => {}
+            Ok(()) if self.directory.is_same_file(from, &file)? => {}
             Ok(()) | Err(TryLockError::WouldBlock) => return Ok(None),
             Err(TryLockError::Error(error)) => return Err(error),
         }
-        // A copy may lack some of its blocks.
-        if !blocks::reserve_all(&file)? {
+        // A copied file may be sparse or share its blocks.
+        if !ensure_allocated(&file)? {
             return Ok(None);
         }
         self.directory.rename(from, to)?;
-        // A second name is a copy, by a hard link. None is made by the old name any more.
-        if facts::links(&file)? != 1 {
+        // Another hard link belongs to a copy. Check after the rename, when the old name can no longer be
+        // linked.
+        if stat::links(&file)? != 1 {
             self.directory.rename(to, from)?;
             return Ok(None);
         }
-        // An open that began before the rename and locks only now finds that the name is gone.
+        // A reader that opened the file before the rename will notice that after acquiring its lock.
         file.lock_shared()?;
-        // It may be a spare in which nothing was written yet.
-        Ok(Some(self.whole_file(file, Room::Reserved)))
+        // The file may be a spare segment that was never written.
+        Ok(Some(self.preallocated_file(file, Extents::Unwritten)))
     }
 
     fn share(&self, file: &dyn StorageFile, name: &str) -> io::Result<bool> {
         self.check_lock()?;
-        file.os_file().map_or(Ok(false), |file| share::share(&self.directory, file, name))
+        file.os_file().map_or(Ok(false), |file| self.directory.share(file, name))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -218,16 +219,10 @@ impl Storage for DiskStorage {
     }
 
     fn unix_micros(&self) -> i64 {
-        SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .map_or(0, |since| i64::try_from(since.as_micros()).unwrap_or(i64::MAX))
+        os::unix_micros()
     }
 
     fn random(&self) -> u64 {
-        // The standard library seeds each state from the system's source of randomness.
-        let mut hasher = RandomState::new().build_hasher();
-        hasher.write_i64(self.unix_micros());
-        hasher.write_u32(std::process::id());
-        hasher.finish()
+        os::random()
     }
 }

@@ -13,7 +13,7 @@ pub(crate) struct Permissions {
 }
 
 impl Permissions {
-    pub(crate) fn of(file: &File) -> io::Result<Self> {
+    pub(crate) fn from_file(file: &File) -> io::Result<Self> {
         let metadata = file.metadata()?;
         Ok(Permissions { uid: metadata.uid(), gid: metadata.gid(), mode: metadata.mode() & 0o7777 })
     }
@@ -23,7 +23,7 @@ impl Permissions {
         if !rustix::process::geteuid().is_root() {
             return Ok(None);
         }
-        Ok(Some(Self::of(file)?).filter(|found| found.uid != 0))
+        Ok(Some(Self::from_file(file)?).filter(|permissions| permissions.uid != 0))
     }
 
     pub(crate) fn with_mode(self, mode: u32) -> Self {
@@ -39,15 +39,15 @@ impl Permissions {
         permitted(file.set_permissions(fs::Permissions::from_mode(mode))).map(drop)
     }
 
-    /// Returns false if `file` has the wrong owner and a copy could be given the right one. A hard link always has
-    /// the owner of the original.
+    /// Returns false if `file` has the wrong owner and a copy could be given the right one. A hard link
+    /// always has the owner of the original.
     pub(super) fn allows_link_to(self, file: &File) -> io::Result<bool> {
         Ok(!rustix::process::geteuid().is_root() || file.metadata()?.uid() == self.uid)
     }
 }
 
-/// Returns false if a call failed for lack of privileges, because the file system has no owners or modes, or because
-/// an ID is not mapped in this user namespace (`EINVAL`).
+/// Returns false if a call failed for lack of privileges, because the file system has no owners or modes, or
+/// because an ID is not mapped in this user namespace (`EINVAL`).
 fn permitted(result: io::Result<()>) -> io::Result<bool> {
     match result.as_ref().map_err(io::Error::kind) {
         Err(ErrorKind::PermissionDenied | ErrorKind::Unsupported | ErrorKind::InvalidInput) => Ok(false),

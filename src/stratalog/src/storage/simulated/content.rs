@@ -1,44 +1,44 @@
-//! What one file holds: in the cache, and on the disk.
+//! The cached and durable contents of a simulated file.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::random::Random;
+use fastrand::Rng;
 
-const BLOCK: usize = 4096;
-const SECTOR: usize = 512;
-const SECTORS: usize = BLOCK / SECTOR;
+const BLOCK_BYTES: usize = 4096;
+const SECTOR_BYTES: usize = 512;
+const SECTORS_PER_BLOCK: usize = BLOCK_BYTES / SECTOR_BYTES;
 
-/// Zeros where there is no block. Blocks are shared between images that hold the same.
+/// A sparse, copy-on-write file image. Missing blocks read as zeros.
 #[derive(Debug, Clone, Default)]
 struct Image {
     len: usize,
-    /// May go on after `len`: content can reach the disk before the length.
-    blocks: Vec<Option<Arc<[u8; BLOCK]>>>,
+    /// May extend beyond `len`, because data can reach the disk before the length does.
+    blocks: Vec<Option<Arc<[u8; BLOCK_BYTES]>>>,
 }
 
 impl Image {
-    fn block(&mut self, at: usize) -> &mut Option<Arc<[u8; BLOCK]>> {
-        if self.blocks.len() <= at {
-            self.blocks.resize(at + 1, None);
+    fn block(&mut self, index: usize) -> &mut Option<Arc<[u8; BLOCK_BYTES]>> {
+        if self.blocks.len() <= index {
+            self.blocks.resize(index + 1, None);
         }
-        &mut self.blocks[at]
+        &mut self.blocks[index]
     }
 
-    fn bytes(&mut self, at: usize) -> &mut [u8; BLOCK] {
-        Arc::make_mut(self.block(at).get_or_insert_with(|| Arc::new([0; BLOCK])))
+    fn bytes(&mut self, index: usize) -> &mut [u8; BLOCK_BYTES] {
+        Arc::make_mut(self.block(index).get_or_insert_with(|| Arc::new([0; BLOCK_BYTES])))
     }
 
     fn read(&self, mut buffer: &mut [u8], mut position: usize) -> usize {
         let len = self.len.saturating_sub(position).min(buffer.len());
         buffer = &mut buffer[..len];
         while !buffer.is_empty() {
-            let (at, start) = (position / BLOCK, position % BLOCK);
-            let n = (BLOCK - start).min(buffer.len());
-            let (piece, rest) = buffer.split_at_mut(n);
-            match self.blocks.get(at).and_then(Option::as_ref) {
-                Some(block) => piece.copy_from_slice(&block[start..start + n]),
-                None => piece.fill(0),
+            let (index, start) = (position / BLOCK_BYTES, position % BLOCK_BYTES);
+            let n = (BLOCK_BYTES - start).min(buffer.len());
+            let (chunk, rest) = buffer.split_at_mut(n);
+            match self.blocks.get(index).and_then(Option::as_ref) {
+                Some(block) => chunk.copy_from_slice(&block[start..start + n]),
+                None => chunk.fill(0),
             }
             (buffer, position) = (rest, position + n);
         }
@@ -47,44 +47,46 @@ impl Image {
 
     fn write(&mut self, mut bytes: &[u8], mut position: usize) {
         while !bytes.is_empty() {
-            let start = position % BLOCK;
-            let (piece, rest) = bytes.split_at((BLOCK - start).min(bytes.len()));
-            self.bytes(position / BLOCK)[start..start + piece.len()].copy_from_slice(piece);
-            (bytes, position) = (rest, position + piece.len());
+            let start = position % BLOCK_BYTES;
+            let (chunk, rest) = bytes.split_at((BLOCK_BYTES - start).min(bytes.len()));
+            self.bytes(position / BLOCK_BYTES)[start..start + chunk.len()].copy_from_slice(chunk);
+            (bytes, position) = (rest, position + chunk.len());
         }
         self.len = self.len.max(position);
     }
 
-    /// What lies after a cut is zeros if the file grows again.
+    /// Sets the length. Truncated bytes read as zeros if the file grows again.
     fn set_len(&mut self, len: usize) {
         if len < self.len {
-            self.blocks.truncate(len.div_ceil(BLOCK));
-            if !len.is_multiple_of(BLOCK) && self.blocks.get(len / BLOCK).is_some_and(Option::is_some) {
-                self.bytes(len / BLOCK)[len % BLOCK..].fill(0);
+            self.blocks.truncate(len.div_ceil(BLOCK_BYTES));
+            if !len.is_multiple_of(BLOCK_BYTES)
+                && self.blocks.get(len / BLOCK_BYTES).is_some_and(Option::is_some)
+            {
+                self.bytes(len / BLOCK_BYTES)[len % BLOCK_BYTES..].fill(0);
             }
         }
         self.len = len;
     }
 
-    fn sector(&self, sector: usize) -> [u8; SECTOR] {
-        let mut bytes = [0; SECTOR];
-        if let Some(block) = self.blocks.get(sector / SECTORS).and_then(Option::as_ref) {
-            let start = sector % SECTORS * SECTOR;
-            bytes.copy_from_slice(&block[start..start + SECTOR]);
+    fn sector(&self, sector: usize) -> [u8; SECTOR_BYTES] {
+        let mut bytes = [0; SECTOR_BYTES];
+        if let Some(block) = self.blocks.get(sector / SECTORS_PER_BLOCK).and_then(Option::as_ref) {
+            let start = sector % SECTORS_PER_BLOCK * SECTOR_BYTES;
+            bytes.copy_from_slice(&block[start..start + SECTOR_BYTES]);
         }
         bytes
     }
 
-    /// Takes some sectors of a block from another image.
-    fn take(&mut self, from: &Image, at: usize, sectors: u8) {
-        let source = from.blocks.get(at).and_then(Option::as_ref);
+    /// Copies the sectors in the bit mask `sectors` of one block from another image.
+    fn copy_sectors(&mut self, from: &Image, index: usize, sectors: u8) {
+        let source = from.blocks.get(index).and_then(Option::as_ref);
         if sectors == u8::MAX {
-            *self.block(at) = source.cloned();
+            *self.block(index) = source.cloned();
             return;
         }
-        let to = self.bytes(at);
-        for sector in (0..SECTORS).filter(|sector| sectors & (1 << sector) != 0) {
-            let range = sector * SECTOR..(sector + 1) * SECTOR;
+        let to = self.bytes(index);
+        for sector in (0..SECTORS_PER_BLOCK).filter(|sector| sectors & (1 << sector) != 0) {
+            let range = sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES;
             match source {
                 Some(source) => to[range.clone()].copy_from_slice(&source[range]),
                 None => to[range].fill(0),
@@ -93,17 +95,17 @@ impl Image {
     }
 }
 
-/// Where `cached` and `durable` differ, the sector is in `dirty`, or a failed sync has lost it.
+/// A file's contents. A sector that differs between the images is either dirty or was lost by a failed sync.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Content {
     cached: Image,
     durable: Image,
-    /// Sectors by block that were written and not synced.
+    /// A bit mask of the unsynced sectors in each block.
     dirty: BTreeMap<usize, u8>,
 }
 
 impl Content {
-    /// Zeros, which need not be written: a block that does not exist reads as zeros, too.
+    /// Creates a sparse file of `len` zeros.
     pub(super) fn zeros(len: usize) -> Self {
         Content { cached: Image { len, blocks: Vec::new() }, ..Content::default() }
     }
@@ -118,76 +120,76 @@ impl Content {
 
     pub(super) fn write(&mut self, bytes: &[u8], position: usize) {
         self.cached.write(bytes, position);
-        self.mark(position, position + bytes.len());
+        self.mark_dirty(position, position + bytes.len());
     }
 
     pub(super) fn set_len(&mut self, len: usize) {
         let old = self.cached.len;
         self.cached.set_len(len);
-        self.mark(len.min(old), len.max(old));
+        self.mark_dirty(len.min(old), len.max(old));
     }
 
-    fn mark(&mut self, start: usize, end: usize) {
-        for sector in start / SECTOR..end.div_ceil(SECTOR) {
-            *self.dirty.entry(sector / SECTORS).or_default() |= 1 << (sector % SECTORS);
+    fn mark_dirty(&mut self, start: usize, end: usize) {
+        for sector in start / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES) {
+            *self.dirty.entry(sector / SECTORS_PER_BLOCK).or_default() |= 1 << (sector % SECTORS_PER_BLOCK);
         }
     }
 
     pub(super) fn sync(&mut self) {
         self.durable.set_len(self.cached.len);
         for (block, sectors) in std::mem::take(&mut self.dirty) {
-            self.durable.take(&self.cached, block, sectors);
+            self.durable.copy_sectors(&self.cached, block, sectors);
         }
     }
 
-    /// A sync that fails: any of the blocks are written, and all of them count as clean, so that no
-    /// later sync writes the others.
-    pub(super) fn fail_sync(&mut self, random: &mut Random) {
-        if random.below(2) == 0 {
+    /// Simulates a failed sync, which persists a random subset of the dirty blocks but marks them all clean.
+    pub(super) fn fail_sync(&mut self, rng: &mut Rng) {
+        if rng.bool() {
             self.durable.set_len(self.cached.len);
         }
         for (block, sectors) in std::mem::take(&mut self.dirty) {
-            if random.below(2) == 0 {
-                self.durable.take(&self.cached, block, sectors);
+            if rng.bool() {
+                self.durable.copy_sectors(&self.cached, block, sectors);
             }
         }
     }
 
-    /// The disk is written to unasked: one block, or the length.
-    pub(super) fn write_back(&mut self, random: &mut Random) {
-        if random.below(4) == 0 {
+    /// Simulates background writeback of one block or of the length.
+    pub(super) fn write_back(&mut self, rng: &mut Rng) {
+        if rng.u8(..4) == 0 {
             return self.durable.set_len(self.cached.len);
         }
-        let start = random.below(1 + self.cached.len.div_ceil(BLOCK) as u64) as usize;
+        let start = rng.usize(..=self.cached.len.div_ceil(BLOCK_BYTES));
         let next = self.dirty.range(start..).next().or_else(|| self.dirty.iter().next());
         let Some((&block, &sectors)) = next else { return };
-        self.durable.take(&self.cached, block, sectors);
+        self.durable.copy_sectors(&self.cached, block, sectors);
         self.dirty.remove(&block);
     }
 
-    /// What a power cut leaves: of each block not synced everything, nothing, or some of its sectors.
-    pub(super) fn cut(&mut self, lives: &mut impl FnMut() -> bool) {
-        if lives() {
+    /// Simulates a power cut, in which each dirty block is persisted, lost or torn.
+    pub(super) fn power_cut(&mut self, survives: &mut impl FnMut() -> bool) {
+        if survives() {
             self.durable.set_len(self.cached.len);
         }
         for (block, sectors) in std::mem::take(&mut self.dirty) {
-            let torn = lives();
-            if !torn && lives() {
-                self.durable.take(&self.cached, block, sectors);
+            let torn = survives();
+            if !torn && survives() {
+                self.durable.copy_sectors(&self.cached, block, sectors);
             } else if torn {
-                let kept = (0..SECTORS).filter(|_| lives()).fold(0, |kept, sector| kept | 1 << sector);
-                if sectors & kept != 0 {
-                    self.durable.take(&self.cached, block, sectors & kept);
+                let mask =
+                    (0..SECTORS_PER_BLOCK).filter(|_| survives()).fold(0, |mask, sector| mask | 1 << sector);
+                if sectors & mask != 0 {
+                    self.durable.copy_sectors(&self.cached, block, sectors & mask);
                 }
             }
         }
-        self.apply_cut();
+        self.discard_cache();
     }
 
-    fn apply_cut(&mut self) {
-        // Blocks that came ahead of the length are lost with it.
+    fn discard_cache(&mut self) {
+        // Discard blocks beyond the durable length.
         let len = self.durable.len;
-        self.durable.len = len.max(self.durable.blocks.len() * BLOCK);
+        self.durable.len = len.max(self.durable.blocks.len() * BLOCK_BYTES);
         self.durable.set_len(len);
         self.cached = self.durable.clone();
     }
@@ -196,27 +198,28 @@ impl Content {
         self.cached.len != self.durable.len
     }
 
-    /// Sectors, by number in the file, of which a cut can leave either of two contents.
+    /// Returns the indices of the dirty sectors that differ from their durable contents.
     pub(super) fn unsynced_sectors(&self) -> Vec<usize> {
-        let all = self.dirty.iter().flat_map(|(block, sectors)| {
-            let set = (0..SECTORS).filter(|sector| *sectors & (1 << *sector) != 0);
-            set.map(|sector| *block * SECTORS + sector)
+        let dirty = self.dirty.iter().flat_map(|(block, sectors)| {
+            let set = (0..SECTORS_PER_BLOCK).filter(|sector| *sectors & (1 << *sector) != 0);
+            set.map(|sector| *block * SECTORS_PER_BLOCK + sector)
         });
-        all.filter(|sector| self.cached.sector(*sector) != self.durable.sector(*sector)).collect()
+        dirty.filter(|sector| self.cached.sector(*sector) != self.durable.sector(*sector)).collect()
     }
 
-    /// What a power cut leaves if `choice` decides.
-    pub(super) fn cut_leaving(&mut self, length: bool, lives: impl Fn(usize) -> bool) {
-        if length {
+    /// Simulates a power cut that keeps the selected sectors, and the new length if `keep_length` is set.
+    pub(super) fn power_cut_keeping(&mut self, keep_length: bool, survives: impl Fn(usize) -> bool) {
+        if keep_length {
             self.durable.set_len(self.cached.len);
         }
         for (block, sectors) in std::mem::take(&mut self.dirty) {
-            let live = (0..SECTORS).filter(|sector| lives(block * SECTORS + sector));
-            let kept = sectors & live.fold(0, |kept, sector| kept | 1 << sector);
-            if kept != 0 {
-                self.durable.take(&self.cached, block, kept);
+            let survivors =
+                (0..SECTORS_PER_BLOCK).filter(|sector| survives(block * SECTORS_PER_BLOCK + sector));
+            let mask = sectors & survivors.fold(0, |mask, sector| mask | 1 << sector);
+            if mask != 0 {
+                self.durable.copy_sectors(&self.cached, block, mask);
             }
         }
-        self.apply_cut();
+        self.discard_cache();
     }
 }

@@ -1,49 +1,196 @@
-//! The state of a simulated disk, and what goes wrong on it.
+//! The state of a simulated disk and its scheduled faults.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::content::Content;
-use super::random::Random;
+use fastrand::Rng;
+use rustix::io::Errno;
 
-/// Error numbers of the operating system: EIO, EMFILE, ENOSPC, EROFS, EDQUOT.
-const ERRORS: [i32; 5] = [5, 24, 28, 30, 122];
-const NO_SPACE: i32 = 28;
-const INPUT_OUTPUT: i32 = 5;
+use super::content::Content;
+
+/// The errors that an injected failure chooses from.
+const ERRORS: [Errno; 5] = [Errno::IO, Errno::MFILE, Errno::NOSPC, Errno::ROFS, Errno::DQUOT];
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disk {
     pub(super) files: Vec<Content>,
     pub(super) names: BTreeMap<String, usize>,
     pub(super) durable_names: BTreeMap<String, usize>,
-    /// Oldest first; not synced.
+    /// Unsynced directory updates, oldest first.
     pub(super) name_changes: VecDeque<NameChange>,
     pub(super) locked: bool,
-    /// How often each file is open.
+    /// The number of open handles to each file.
     pub(super) open: BTreeMap<usize, usize>,
     pub(super) clock: i64,
-    pub(super) random: Random,
+    pub(super) rng: Rng,
     pub(super) calls: u64,
     pub(super) syncs: u64,
     pub(super) injected: u64,
     pub(super) faults: Faults,
-    /// Decides what goes wrong; apart from `random`, which is the log's own.
-    pub(super) fault_rng: Random,
-    /// In 256, at each call.
+    /// Drives fault injection. It is separate from `rng` so that faults do not change the log's salts.
+    pub(super) fault_rng: Rng,
+    /// The probability of a background writeback on each call, out of 256.
     pub(super) write_back: u8,
     pub(super) capacity: Option<u64>,
 }
 
-/// What is to go wrong, at which call.
+impl Disk {
+    /// Counts a storage call and triggers any fault scheduled for it.
+    pub(super) fn count_call(&mut self) -> io::Result<()> {
+        if self.faults.crashed.is_some() {
+            return Err(io::Error::other("simulated crash"));
+        }
+        self.calls += 1;
+        if self.write_back > 0 && self.fault_rng.u8(..) < self.write_back {
+            self.write_back_one();
+        }
+        let now = self.calls;
+        if let Some((_, progress)) = self.faults.capture_at.take_if(|(call, _)| *call == now) {
+            self.faults.capture = Some((Box::new(self.fork()), progress.load(Ordering::SeqCst)));
+        }
+        if self.faults.crash_at == Some(now) {
+            self.faults.crashed = Some(Box::new(self.fork()));
+            return Err(io::Error::other("simulated crash"));
+        }
+        if self.faults.full_from.take_if(|call| *call <= now).is_some() {
+            self.capacity = Some(self.used());
+        }
+        if self.faults.calls.remove(&now) {
+            self.injected += 1;
+            return Err(self.fault_rng.choice(ERRORS).unwrap_or(Errno::IO).into());
+        }
+        Ok(())
+    }
+
+    /// Counts a file sync and triggers any fault scheduled for it.
+    pub(super) fn count_sync(&mut self) -> io::Result<()> {
+        self.count_call()?;
+        self.syncs += 1;
+        let now = self.syncs;
+        if self.faults.syncs.remove(&now) {
+            self.injected += 1;
+            return Err(Errno::IO.into());
+        }
+        Ok(())
+    }
+
+    /// Returns `false` after a crash, when failed calls no longer have partial effects.
+    pub(super) fn is_running(&self) -> bool {
+        self.faults.crashed.is_none()
+    }
+
+    pub(super) fn used(&self) -> u64 {
+        let reachable: BTreeSet<usize> = self.names.values().copied().collect();
+        reachable
+            .into_iter()
+            .filter_map(|file| self.files.get(file))
+            .map(|content| content.len() as u64)
+            .sum()
+    }
+
+    /// Fails if allocating `additional` bytes would exceed the capacity.
+    pub(super) fn reserve(&mut self, additional: u64) -> io::Result<()> {
+        match self.capacity {
+            Some(capacity) if additional > 0 && self.used() + additional > capacity => {
+                self.injected += 1;
+                Err(Errno::NOSPC.into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn write_back_one(&mut self) {
+        if self.fault_rng.u8(..8) == 0 {
+            // A journaling file system persists directory updates in order.
+            if let Some(change) = self.name_changes.pop_front() {
+                apply(&mut self.durable_names, change);
+            }
+            return;
+        }
+        let file = self.fault_rng.choice(self.names.values()).copied();
+        if let Some(content) = file.and_then(|file| self.files.get_mut(file)) {
+            content.write_back(&mut self.fault_rng);
+        }
+    }
+
+    pub(super) fn find(&self, name: &str) -> io::Result<usize> {
+        self.names.get(name).copied().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, name.to_owned()))
+    }
+
+    pub(super) fn change(&mut self, change: NameChange) {
+        apply(&mut self.names, change.clone());
+        self.name_changes.push_back(change);
+    }
+
+    pub(super) fn sync_names(&mut self) {
+        self.name_changes.clear();
+        self.durable_names = self.names.clone();
+    }
+
+    /// Returns a copy of the disk as a new process would see it, with the page cache intact.
+    pub(super) fn fork(&self) -> Disk {
+        let mut disk = Disk {
+            files: self.files.clone(),
+            names: self.names.clone(),
+            durable_names: self.durable_names.clone(),
+            name_changes: self.name_changes.clone(),
+            clock: self.clock,
+            rng: self.rng.clone().fork(),
+            fault_rng: self.fault_rng.clone().fork(),
+            write_back: self.write_back,
+            capacity: self.capacity,
+            ..Disk::default()
+        };
+        disk.free_unreachable();
+        disk
+    }
+
+    /// Frees the files that no current, durable or pending directory entry refers to.
+    fn free_unreachable(&mut self) {
+        let pending = self.name_changes.iter().filter_map(|change| match change {
+            NameChange::Set(_, file) | NameChange::Rename(_, _, file) => Some(file),
+            NameChange::Remove(_) => None,
+        });
+        let reachable: BTreeSet<usize> =
+            self.names.values().chain(self.durable_names.values()).chain(pending).copied().collect();
+        for (index, content) in self.files.iter_mut().enumerate() {
+            if !reachable.contains(&index) {
+                *content = Content::default();
+            }
+        }
+    }
+
+    /// Simulates a power cut, calling `survives` to decide whether each unsynced change persists.
+    pub(super) fn power_cut(&mut self, survives: &mut impl FnMut() -> bool) {
+        for change in std::mem::take(&mut self.name_changes).into_iter().filter(|_| survives()) {
+            apply(&mut self.durable_names, change);
+        }
+        self.names = self.durable_names.clone();
+        self.free_unreachable();
+        self.files.iter_mut().for_each(|file| file.power_cut(survives));
+    }
+
+    /// Lists the unsynced changes. Call this on a [`fork`](Self::fork), which excludes unreachable files.
+    pub(super) fn unsynced(&self) -> Vec<Unsynced> {
+        let mut items: Vec<Unsynced> = (0..self.name_changes.len()).map(Unsynced::Name).collect();
+        for (i, file) in self.files.iter().enumerate() {
+            items.extend(file.has_unsynced_length().then_some(Unsynced::Length(i)));
+            items.extend(file.unsynced_sectors().into_iter().map(|sector| Unsynced::Sector(i, sector)));
+        }
+        items
+    }
+}
+
+/// Faults scheduled by call number, and the disk states that they captured.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Faults {
     pub(super) calls: BTreeSet<u64>,
     pub(super) syncs: BTreeSet<u64>,
     pub(super) full_from: Option<u64>,
-    pub(super) cut_at: Option<(u64, Arc<AtomicU64>)>,
-    pub(super) cut: Option<(Box<Disk>, u64)>,
+    pub(super) capture_at: Option<(u64, Arc<AtomicU64>)>,
+    pub(super) capture: Option<(Box<Disk>, u64)>,
     pub(super) crash_at: Option<u64>,
     pub(super) crashed: Option<Box<Disk>>,
 }
@@ -70,137 +217,10 @@ pub(super) fn apply(names: &mut BTreeMap<String, usize>, change: NameChange) {
     }
 }
 
-impl Disk {
-    /// Counts a call; the moment for a cut, a crash or a fault may have come.
-    pub(super) fn count(&mut self) -> io::Result<()> {
-        if self.faults.crashed.is_some() {
-            return Err(io::Error::other("the machine has stopped"));
-        }
-        self.calls += 1;
-        if self.write_back > 0 && self.fault_rng.below(256) < u64::from(self.write_back) {
-            self.write_something_back();
-        }
-        let now = self.calls;
-        if let Some((_, witness)) = self.faults.cut_at.take_if(|(call, _)| *call == now) {
-            self.faults.cut = Some((Box::new(self.fork()), witness.load(Ordering::SeqCst)));
-        }
-        if self.faults.crash_at == Some(now) {
-            self.faults.crashed = Some(Box::new(self.fork()));
-            return Err(io::Error::other("the machine has stopped"));
-        }
-        if self.faults.full_from.take_if(|call| *call <= now).is_some() {
-            self.capacity = Some(self.used());
-        }
-        if self.faults.calls.remove(&now) {
-            self.injected += 1;
-            let at = self.fault_rng.below(ERRORS.len() as u64) as usize;
-            return Err(io::Error::from_raw_os_error(ERRORS.get(at).copied().unwrap_or(INPUT_OUTPUT)));
-        }
-        Ok(())
-    }
-
-    /// Counts a sync of a file.
-    pub(super) fn count_sync(&mut self) -> io::Result<()> {
-        self.count()?;
-        self.syncs += 1;
-        let now = self.syncs;
-        if self.faults.syncs.remove(&now) {
-            self.injected += 1;
-            return Err(io::Error::from_raw_os_error(INPUT_OUTPUT));
-        }
-        Ok(())
-    }
-
-    /// Whether the machine still runs: a call that fails after it stopped has no effect.
-    pub(super) fn runs(&self) -> bool {
-        self.faults.crashed.is_none()
-    }
-
-    pub(super) fn used(&self) -> u64 {
-        let named: BTreeSet<usize> = self.names.values().copied().collect();
-        named.into_iter().filter_map(|file| self.files.get(file)).map(|content| content.len() as u64).sum()
-    }
-
-    /// An error if the disk has no room for so many bytes more.
-    pub(super) fn reserve(&mut self, more: u64) -> io::Result<()> {
-        match self.capacity {
-            Some(capacity) if more > 0 && self.used() + more > capacity => {
-                self.injected += 1;
-                Err(io::Error::from_raw_os_error(NO_SPACE))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn write_something_back(&mut self) {
-        if self.fault_rng.below(8) == 0 {
-            // A journal keeps the order of names.
-            if let Some(change) = self.name_changes.pop_front() {
-                apply(&mut self.durable_names, change);
-            }
-            return;
-        }
-        let at = self.fault_rng.below(self.names.len() as u64) as usize;
-        let file = self.names.values().nth(at).copied();
-        if let Some(content) = file.and_then(|file| self.files.get_mut(file)) {
-            content.write_back(&mut self.fault_rng);
-        }
-    }
-
-    pub(super) fn find(&self, name: &str) -> io::Result<usize> {
-        self.names.get(name).copied().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, name.to_owned()))
-    }
-
-    pub(super) fn change(&mut self, change: NameChange) {
-        apply(&mut self.names, change.clone());
-        self.name_changes.push_back(change);
-    }
-
-    pub(super) fn sync_names(&mut self) {
-        self.name_changes.clear();
-        self.durable_names = self.names.clone();
-    }
-
-    /// As the next process of the same boot finds it.
-    pub(super) fn fork(&self) -> Disk {
-        let mut disk = Disk {
-            files: self.files.clone(),
-            names: self.names.clone(),
-            durable_names: self.durable_names.clone(),
-            name_changes: self.name_changes.clone(),
-            clock: self.clock,
-            random: Random(self.random.0 ^ 0x00A5_A5A5),
-            fault_rng: Random(self.fault_rng.0 ^ 0x005A_5A5A),
-            write_back: self.write_back,
-            capacity: self.capacity,
-            ..Disk::default()
-        };
-        disk.forget_unnamed();
-        disk
-    }
-
-    /// Gives back what no name leads to.
-    fn forget_unnamed(&mut self) {
-        let changed = self.name_changes.iter().filter_map(|change| match change {
-            NameChange::Set(_, file) | NameChange::Rename(_, _, file) => Some(file),
-            NameChange::Remove(_) => None,
-        });
-        let named: BTreeSet<usize> =
-            self.names.values().chain(self.durable_names.values()).chain(changed).copied().collect();
-        for (at, content) in self.files.iter_mut().enumerate() {
-            if !named.contains(&at) {
-                *content = Content::default();
-            }
-        }
-    }
-
-    /// Only what is durable is left, and of the rest what `lives`.
-    pub(super) fn cut(&mut self, lives: &mut impl FnMut() -> bool) {
-        for change in std::mem::take(&mut self.name_changes).into_iter().filter(|_| lives()) {
-            apply(&mut self.durable_names, change);
-        }
-        self.names = self.durable_names.clone();
-        self.forget_unnamed();
-        self.files.iter_mut().for_each(|file| file.cut(lives));
-    }
+/// A change that a power cut can independently keep or lose.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Unsynced {
+    Name(usize),
+    Length(usize),
+    Sector(usize, usize),
 }

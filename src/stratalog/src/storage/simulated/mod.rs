@@ -1,149 +1,176 @@
-//! A disk that loses, tears and reorders what was not synced, fails and fills up, repeatably.
+//! A deterministic simulated disk for crash and fault injection tests.
 //!
-//! Every file has a cached and a durable image, in blocks of eight sectors. A write changes the cached
-//! one. A sync makes the durable one the same; blocks, lengths and names may also get there at any
-//! other time ([`SimulatedStorage::write_back`]). At a power cut each block that was written and not
-//! synced is there, is not, or is there in some of its sectors, independently of all others, as is each
-//! length of a file and each change of a name that was not followed by a sync of the directory. A sync
-//! that fails leaves its blocks marked clean: a later sync does not write them. A write that fails may
-//! have written a part.
+//! Each file has a cached and a durable image, divided into blocks of eight sectors. Writes modify the cached
+//! image, and a sync or [background writeback](SimulatedStorage::write_back) copies it to the durable one.
+//!
+//! * A power cut independently keeps, loses or tears each dirty block. It also keeps or loses each unsynced
+//!   file length and directory update.
+//! * A failed sync marks its blocks clean, so a later sync does not write them.
+//! * A failed write may be partially applied.
 
-mod choice;
 mod content;
 mod disk;
-mod random;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+
+use fastrand::Rng;
 
 use super::{Access, DirectoryEntry, Mapping, Space, Storage, StorageFile, StorageLock};
 use crate::error::{Error, Result};
 use crate::sync::Mutex;
 use content::Content;
-use disk::{Disk, NameChange};
-use random::Random;
+use disk::{Disk, NameChange, Unsynced, apply};
 
-/// A simulated disk; clones are the same disk.
-#[derive(Debug, Clone, Default)]
+/// A [`Storage`] that simulates power cuts, I/O errors and a full disk. Clones share the same disk.
+#[derive(Debug, Clone)]
 pub struct SimulatedStorage {
     disk: Arc<Mutex<Disk>>,
 }
 
-/// How much of what was not synced a power cut leaves.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Survives {
-    /// Nothing.
-    Nothing,
-    /// Everything.
-    Everything,
-    /// Each piece and each name with this chance in 256.
-    Chance(u8),
-}
-
 impl SimulatedStorage {
-    /// An empty disk; the same seed gives the same run.
+    /// Creates an empty disk whose random behavior is determined by `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        let fault_rng = Random(seed ^ 0x00C1_00D5);
-        Self::of(Disk { random: Random(seed), fault_rng, clock: 1_000_000, ..Disk::default() })
+        let mut rng = Rng::with_seed(seed);
+        Self::from_disk(Disk { fault_rng: rng.fork(), rng, clock: 1_000_000, ..Disk::default() })
     }
 
-    fn of(disk: Disk) -> Self {
+    fn from_disk(disk: Disk) -> Self {
         SimulatedStorage { disk: Arc::new(Mutex::new(disk)) }
     }
 
-    /// Storage calls so far.
+    /// Returns the number of storage calls so far.
     #[must_use]
     pub fn calls(&self) -> u64 {
         self.disk.lock().calls
     }
 
-    /// Calls that were made to fail so far, for want of room or on purpose. Reports of limited
+    /// Returns the number of injected failures, including those caused by a full disk. Reports of limited
     /// [space](Storage::space) count too, because a log may reject an append on that basis alone.
     #[must_use]
     pub fn injected(&self) -> u64 {
         self.disk.lock().injected
     }
 
-    /// The `call`-th storage call fails, once, with an error drawn from the seed.
+    /// Makes storage call number `call` fail with a random error. Calls are numbered from 1.
     pub fn fail_call(&self, call: u64) {
         self.disk.lock().faults.calls.insert(call);
     }
 
-    /// The `sync`-th sync of a file fails, once.
+    /// Makes file sync number `sync` fail. Syncs are numbered from 1.
     pub fn fail_sync(&self, sync: u64) {
         self.disk.lock().faults.syncs.insert(sync);
     }
 
-    /// From the `call`-th storage call on there is no room for a byte more than is in use then.
+    /// Limits the capacity to the space in use at storage call number `call`.
     pub fn full_from_call(&self, call: u64) {
         self.disk.lock().faults.full_from = Some(call);
     }
 
-    /// The most bytes that files may have together; `None`: no limit. What is there stays.
+    /// Limits the total size of all files, or removes the limit. Existing data is not affected.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.disk.lock().capacity = bytes;
     }
 
-    /// At each call, with this chance in 256, something unsynced is written to the disk.
+    /// Sets the probability, out of 256, that a storage call also persists one unsynced change.
     pub fn write_back(&self, chance: u8) {
         self.disk.lock().write_back = chance;
     }
 
-    /// Sets the clock, forward or back.
+    /// Sets the clock, which may move backwards.
     pub fn set_clock(&self, unix_micros: i64) {
         self.disk.lock().clock = unix_micros;
     }
 
-    /// Keeps, just before the `call`-th storage call, a copy of the disk and of `witness`.
-    pub fn cut_at_call(&self, call: u64, witness: Arc<AtomicU64>) {
-        self.disk.lock().faults.cut_at = Some((call, witness));
+    /// Captures the disk and the value of `progress` just before storage call number `call`.
+    pub fn capture_at_call(&self, call: u64, progress: Arc<AtomicU64>) {
+        self.disk.lock().faults.capture_at = Some((call, progress));
     }
 
-    /// The copy made by [`cut_at_call`](Self::cut_at_call): the disk as the next process of the
-    /// same boot finds it, and the witness of that moment.
+    /// Takes the disk, with its page cache intact, and the value captured by
+    /// [`capture_at_call`](Self::capture_at_call).
     #[must_use]
-    pub fn taken_cut(&self) -> Option<(SimulatedStorage, u64)> {
-        self.disk.lock().faults.cut.take().map(|(disk, known)| (Self::of(*disk), known))
+    pub fn take_capture(&self) -> Option<(SimulatedStorage, u64)> {
+        self.disk.lock().faults.capture.take().map(|(disk, progress)| (Self::from_disk(*disk), progress))
     }
 
-    /// The machine stops before the `call`-th storage call: this and every later one fails and does
-    /// nothing.
+    /// Schedules a crash: storage call number `call` and all later calls fail without any effect.
     pub fn crash_at_call(&self, call: u64) {
         self.disk.lock().faults.crash_at = Some(call);
     }
 
-    /// The disk as the next process of the same boot finds it, if the machine has stopped.
+    /// Returns the disk at the time of the scheduled crash, with its page cache intact, if that has occurred.
     #[must_use]
     pub fn crashed(&self) -> Option<SimulatedStorage> {
-        self.disk.lock().faults.crashed.as_ref().map(|disk| Self::of(disk.fork()))
+        self.disk.lock().faults.crashed.as_ref().map(|disk| Self::from_disk(disk.fork()))
     }
 
-    /// The disk after the process was killed: all that was written is still in the cache.
+    /// Returns a copy of the disk as killing the process would leave it, with its page cache intact.
     #[must_use]
     pub fn after_kill(&self) -> SimulatedStorage {
-        Self::of(self.disk.lock().fork())
+        Self::from_disk(self.disk.lock().fork())
     }
 
-    /// The disk after a power cut now.
+    /// Returns a copy of the disk as a power cut would leave it.
     #[must_use]
     pub fn after_power_cut(&self, survives: Survives, seed: u64) -> SimulatedStorage {
         let mut disk = self.disk.lock().fork();
-        let mut random = Random(seed);
-        disk.cut(&mut || match survives {
+        let mut rng = Rng::with_seed(seed);
+        disk.power_cut(&mut || match survives {
             Survives::Nothing => false,
             Survives::Everything => true,
-            Survives::Chance(chance) => random.below(256) < u64::from(chance),
+            Survives::Chance(chance) => rng.u8(..) < chance,
         });
-        Self::of(disk)
+        Self::from_disk(disk)
     }
 
-    fn call<T>(&self, act: impl FnOnce(&mut Disk) -> io::Result<T>) -> io::Result<T> {
+    fn call<T>(&self, f: impl FnOnce(&mut Disk) -> io::Result<T>) -> io::Result<T> {
         let mut disk = self.disk.lock();
-        disk.count()?;
-        act(&mut disk)
+        disk.count_call()?;
+        f(&mut disk)
     }
+
+    /// Returns the number of changes that a power cut could independently lose: directory updates, file
+    /// lengths and modified sectors. Files that would be unreachable in every outcome are excluded.
+    #[must_use]
+    pub fn unsynced(&self) -> usize {
+        self.disk.lock().fork().unsynced().len()
+    }
+
+    /// Returns the disk after a power cut that keeps exactly the [`unsynced`](Self::unsynced) changes whose
+    /// index satisfies `survives`. This lets tests enumerate every outcome.
+    #[must_use]
+    pub fn after_power_cut_keeping(&self, survives: impl Fn(usize) -> bool) -> SimulatedStorage {
+        let mut disk = self.disk.lock().fork();
+        let survivors = disk.unsynced().into_iter().enumerate().filter(|(i, _)| survives(*i));
+        let survivors: BTreeSet<Unsynced> = survivors.map(|(_, item)| item).collect();
+        for (i, change) in std::mem::take(&mut disk.name_changes).into_iter().enumerate() {
+            if survivors.contains(&Unsynced::Name(i)) {
+                apply(&mut disk.durable_names, change);
+            }
+        }
+        disk.names = disk.durable_names.clone();
+        for (i, file) in disk.files.iter_mut().enumerate() {
+            file.power_cut_keeping(survivors.contains(&Unsynced::Length(i)), |sector| {
+                survivors.contains(&Unsynced::Sector(i, sector))
+            });
+        }
+        Self::from_disk(disk)
+    }
+}
+
+/// Selects the unsynced changes that survive a power cut.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Survives {
+    /// All unsynced changes are lost.
+    Nothing,
+    /// All unsynced changes survive.
+    Everything,
+    /// Each change survives with this probability, out of 256.
+    Chance(u8),
 }
 
 impl Storage for SimulatedStorage {
@@ -167,17 +194,17 @@ impl Storage for SimulatedStorage {
 
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn StorageFile>> {
         let mut disk = self.disk.lock();
-        let made = disk.count().and_then(|()| disk.reserve(len));
-        // The name may exist with less in it.
-        let has = match made {
+        let result = disk.count_call().and_then(|()| disk.reserve(len));
+        // A failed creation may leave an empty file behind.
+        let size = match result {
             Ok(()) => len,
-            Err(_) if disk.runs() && disk.fault_rng.below(2) == 0 => 0,
+            Err(_) if disk.is_running() && disk.fault_rng.bool() => 0,
             Err(error) => return Err(error),
         };
         let file = disk.files.len();
-        disk.files.push(Content::zeros(has as usize));
+        disk.files.push(Content::zeros(size as usize));
         disk.change(NameChange::Set(name.to_owned(), file));
-        made.map(|()| SimulatedFile::open(self, &mut disk, file))
+        result.map(|()| SimulatedFile::open(self, &mut disk, file))
     }
 
     fn open(&self, name: &str, _access: Access) -> io::Result<Arc<dyn StorageFile>> {
@@ -197,7 +224,7 @@ impl Storage for SimulatedStorage {
 
     fn reclaim(&self, from: &str, to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
         let mut disk = self.disk.lock();
-        disk.count()?;
+        disk.count_call()?;
         let file = disk.find(from)?;
         if disk.open.get(&file).is_some_and(|open| *open > 0) {
             return Ok(None);
@@ -237,7 +264,7 @@ impl Storage for SimulatedStorage {
     }
 
     fn random(&self) -> u64 {
-        self.disk.lock().random.next()
+        self.disk.lock().rng.u64(..)
     }
 }
 
@@ -258,6 +285,21 @@ struct SimulatedFile {
     file: usize,
 }
 
+impl SimulatedFile {
+    fn open(storage: &SimulatedStorage, disk: &mut Disk, file: usize) -> Arc<dyn StorageFile> {
+        *disk.open.entry(file).or_default() += 1;
+        Arc::new(SimulatedFile { storage: storage.clone(), file })
+    }
+
+    fn with_content<T>(&self, f: impl FnOnce(&mut Content) -> T) -> io::Result<T> {
+        self.storage.call(|disk| self.content_mut(disk).map(f))
+    }
+
+    fn content_mut<'a>(&self, disk: &'a mut Disk) -> io::Result<&'a mut Content> {
+        disk.files.get_mut(self.file).ok_or_else(|| io::Error::other("no such file"))
+    }
+}
+
 impl Drop for SimulatedFile {
     fn drop(&mut self) {
         if let Some(open) = self.storage.disk.lock().open.get_mut(&self.file) {
@@ -266,76 +308,58 @@ impl Drop for SimulatedFile {
     }
 }
 
-impl SimulatedFile {
-    fn open(storage: &SimulatedStorage, disk: &mut Disk, file: usize) -> Arc<dyn StorageFile> {
-        *disk.open.entry(file).or_default() += 1;
-        Arc::new(SimulatedFile { storage: storage.clone(), file })
-    }
-
-    fn content<T>(&self, act: impl FnOnce(&mut Content) -> T) -> io::Result<T> {
-        self.storage.call(|disk| self.of(disk).map(act))
-    }
-
-    fn of<'a>(&self, disk: &'a mut Disk) -> io::Result<&'a mut Content> {
-        disk.files.get_mut(self.file).ok_or_else(|| io::Error::other("no such file"))
-    }
-}
-
 impl StorageFile for SimulatedFile {
     fn size(&self) -> io::Result<u64> {
-        self.content(|content| content.len() as u64)
+        self.with_content(|content| content.len() as u64)
     }
 
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
-        self.content(|content| content.read(buffer, position as usize))
+        self.with_content(|content| content.read(buffer, position as usize))
     }
 
     fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
         let mut disk = self.storage.disk.lock();
         let (start, end) = (position as usize, position as usize + bytes.len());
-        let growth = end.saturating_sub(self.of(&mut disk)?.len());
-        let written = disk.count().and_then(|()| disk.reserve(growth as u64));
-        let part = match written {
+        let growth = end.saturating_sub(self.content_mut(&mut disk)?.len());
+        let result = disk.count_call().and_then(|()| disk.reserve(growth as u64));
+        let part = match result {
             Ok(()) => bytes,
-            Err(error) if !disk.runs() => return Err(error),
+            Err(error) if !disk.is_running() => return Err(error),
             Err(_) => {
-                let some = disk.fault_rng.below(bytes.len() as u64 + 1) as usize;
-                let room = if growth > 0 { bytes.len() - growth.min(bytes.len()) } else { some };
-                bytes.get(..some.min(room)).unwrap_or_default()
+                // Write a random prefix, without growing the file.
+                let len = disk.fault_rng.usize(..=bytes.len()).min(bytes.len().saturating_sub(growth));
+                bytes.get(..len).unwrap_or_default()
             }
         };
-        self.of(&mut disk)?.write(part, start);
-        written
+        self.content_mut(&mut disk)?.write(part, start);
+        result
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.storage.call(|disk| {
-            let growth = len.saturating_sub(self.of(disk)?.len() as u64);
+            let growth = len.saturating_sub(self.content_mut(disk)?.len() as u64);
             disk.reserve(growth)?;
-            self.of(disk).map(|content| content.set_len(len as usize))
+            self.content_mut(disk).map(|content| content.set_len(len as usize))
         })
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut disk = self.storage.disk.lock();
-        let synced = disk.count_sync();
-        if synced.is_ok() {
-            self.of(&mut disk)?.sync();
-            if !disk.names.values().any(|named| *named == self.file) {
-                return Err(io::Error::other(
-                    "expected a file with a name, found one that was removed or replaced",
-                ));
+        let result = disk.count_sync();
+        if result.is_ok() {
+            self.content_mut(&mut disk)?.sync();
+            if !disk.names.values().any(|file| *file == self.file) {
+                return Err(io::Error::other("the file was removed or replaced"));
             }
-        } else if disk.runs() {
-            let mut fault_rng = disk.fault_rng;
-            self.of(&mut disk)?.fail_sync(&mut fault_rng);
-            disk.fault_rng = fault_rng;
+        } else if disk.is_running() {
+            let mut fault_rng = disk.fault_rng.fork();
+            self.content_mut(&mut disk)?.fail_sync(&mut fault_rng);
         }
-        synced
+        result
     }
 
-    /// So that zeros are written wherever a disk could tear them.
-    fn wants_zeros(&self) -> bool {
+    /// Enables zero-filling so that crash tests cover it.
+    fn needs_zero_fill(&self) -> bool {
         true
     }
 

@@ -1,0 +1,192 @@
+//! Identifiers for records, streams, producers and logs.
+
+use std::fmt;
+use std::str::FromStr;
+
+use uuid::Uuid;
+use uuid::fmt::{Hyphenated, Simple};
+
+/// The sequence number of a record across all streams of a log.
+///
+/// SeqIds start at 1, increase in commit order, and are never reused once acknowledged. Cursor updates,
+/// purges, deletions and reclaimed segments also consume SeqIds, so readers can observe gaps.
+///
+/// As a bound, 0 means "before the first record".
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct SeqId(pub u64);
+
+impl SeqId {
+    /// The largest SeqId: `i64::MAX`, which is representable in languages without unsigned integers.
+    pub const MAX: SeqId = SeqId(i64::MAX as u64);
+}
+
+/// The position of a record within its stream.
+///
+/// Log offsets start at 1, are consecutive in commit order, and are never reused once acknowledged.
+///
+/// As a bound, 0 means "before the first record".
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct LogOffset(pub u64);
+
+impl LogOffset {
+    /// The largest log offset: `i64::MAX - 1`, so that its successor also fits in an `i64`.
+    pub const MAX: LogOffset = LogOffset(i64::MAX as u64 - 1);
+
+    /// The largest value that a stream or log may skip ahead to: 2^62. Offsets are never reused, so the upper
+    /// half of the range is reserved for appends.
+    pub const MAX_START: LogOffset = LogOffset(1 << 62);
+}
+
+macro_rules! impl_sequence_number {
+    ($name:ident) => {
+        impl $name {
+            /// Returns the next value, saturating at `u64::MAX`.
+            #[must_use]
+            pub const fn next(self) -> Self {
+                Self(self.0.saturating_add(1))
+            }
+
+            /// Returns the previous value, saturating at 0.
+            #[must_use]
+            pub const fn previous(self) -> Self {
+                Self(self.0.saturating_sub(1))
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                self.0.fmt(f)
+            }
+        }
+    };
+}
+
+impl_sequence_number!(SeqId);
+impl_sequence_number!(LogOffset);
+
+/// The randomly generated ID of a log, displayed as 32 hexadecimal digits.
+///
+/// The ID is stored in each file header, so it survives copying the files but not recreating the log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct LogId(pub(crate) [u8; 16]);
+
+/// The 16-byte ID of a stream, displayed and parsed as a UUID.
+///
+/// # Examples
+///
+/// ```
+/// use stratalog::StreamId;
+/// let id: StreamId = "7f000001-0000-4000-8000-00000000002a".parse().unwrap();
+/// assert_eq!(id.to_string(), "7f000001-0000-4000-8000-00000000002a");
+/// assert_eq!(id, StreamId::from_u128(0x7f000001_0000_4000_8000_00000000002a));
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct StreamId(pub(crate) [u8; 16]);
+
+impl StreamId {
+    /// The ID stored in frames and control records that do not refer to a stream.
+    pub(crate) const NIL: StreamId = StreamId::from_u128(0);
+
+    /// The reserved stream whose cursors store stream names. Its ID is also the UUID namespace for names.
+    pub(crate) const NAMES: StreamId = StreamId::from_u128(0x6f1d_2c1b_8f0e_5c57_9a53_1e7a_7c0d_b1a6);
+
+    /// Derives a stream ID from a name. The result is the same in every log.
+    ///
+    /// A name that is a UUID is used as is. Any other name is hashed to a version 5 UUID (RFC 9562) in the
+    /// namespace `6f1d2c1b-8f0e-5c57-9a53-1e7a7c0db1a6`. Use [`Log::name_stream`](crate::Log::name_stream) to
+    /// store the name for reverse lookups.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use stratalog::StreamId;
+    /// assert_eq!(StreamId::named("debian").to_string(), "b7b02e18-91b9-5a1a-b756-3498f003aa7a");
+    /// ```
+    #[must_use]
+    pub fn named(name: &str) -> Self {
+        let namespace = Uuid::from_bytes(Self::NAMES.0);
+        name.parse().unwrap_or_else(|_| Self(Uuid::new_v5(&namespace, name.as_bytes()).into_bytes()))
+    }
+}
+
+/// The 16-byte ID of an idempotent producer, displayed and parsed as a UUID.
+///
+/// The application chooses the ID. See [`AppendOptions::producer`](crate::AppendOptions::producer).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct ProducerId(pub(crate) [u8; 16]);
+
+macro_rules! impl_uuid {
+    ($name:ident, $format:ident) => {
+        impl $name {
+            /// Creates an ID from its bytes, in display order.
+            #[must_use]
+            pub const fn from_bytes(bytes: [u8; 16]) -> Self {
+                Self(bytes)
+            }
+
+            /// Creates an ID from the big-endian representation of `value`.
+            #[must_use]
+            pub const fn from_u128(value: u128) -> Self {
+                Self(value.to_be_bytes())
+            }
+
+            /// Returns the bytes of the ID, in display order.
+            #[must_use]
+            pub const fn as_bytes(&self) -> &[u8; 16] {
+                &self.0
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                $format::from_uuid(Uuid::from_bytes(self.0)).fmt(f)
+            }
+        }
+
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{}({self})", stringify!($name))
+            }
+        }
+
+        impl FromStr for $name {
+            type Err = ParseIdError;
+
+            fn from_str(text: &str) -> Result<Self, Self::Err> {
+                parse_uuid(text).map(|uuid| Self(uuid.into_bytes()))
+            }
+        }
+    };
+}
+
+impl_uuid!(LogId, Simple);
+impl_uuid!(StreamId, Hyphenated);
+impl_uuid!(ProducerId, Hyphenated);
+
+/// The error returned when an ID is parsed from a string that is not a UUID.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid ID {input:?}: expected a UUID (32 hexadecimal digits, dashes optional)")]
+pub struct ParseIdError {
+    input: String,
+}
+
+fn parse_uuid(text: &str) -> Result<Uuid, ParseIdError> {
+    // Braced and URN forms are ordinary stream names. Parsing them would change the IDs of existing streams.
+    let uuid = Uuid::try_parse(text).ok().filter(|_| text.len() <= Hyphenated::LENGTH);
+    uuid.ok_or_else(|| ParseIdError { input: text.chars().take(64).collect() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn named_stream_ids_are_stable() {
+        let id = StreamId::named("debian");
+        assert_eq!(id.to_string(), "b7b02e18-91b9-5a1a-b756-3498f003aa7a");
+        assert_eq!(StreamId::named(&id.to_string()), id);
+        assert_eq!(StreamId::named("B7B02E1891B95A1AB7563498F003AA7A"), id);
+        assert_ne!(StreamId::named(&format!("{{{id}}}")), id);
+        assert_ne!(StreamId::named(&format!("urn:uuid:{id}")), id);
+    }
+}

@@ -1,0 +1,179 @@
+//! The index of an open segment, either loaded from its index file or built in memory.
+
+use std::collections::HashMap;
+
+use crate::error::Result;
+use crate::format::DATA_START;
+use crate::format::frame::{FrameHeader, Kind};
+use crate::format::index::{Index, IndexEntry, Run, search_entries};
+use crate::ids::StreamId;
+
+/// The minimum distance in bytes between entries of the sparse SeqId index.
+const INDEX_INTERVAL: u64 = 256;
+
+/// The index of an open segment.
+#[derive(Debug)]
+pub(crate) enum SegmentIndex {
+    /// Not loaded yet.
+    Unloaded,
+    /// Loaded from the index file and validated.
+    Stored(Index),
+    /// Built incrementally by scanning frames.
+    Built(MemoryIndex),
+}
+
+impl SegmentIndex {
+    /// Returns the first and last entries of the SeqId index.
+    pub(super) fn bounds(&self) -> Option<(IndexEntry, IndexEntry)> {
+        match self {
+            SegmentIndex::Unloaded => None,
+            SegmentIndex::Stored(index) => index.bounds(),
+            SegmentIndex::Built(index) => Some((*index.entries().first()?, *index.entries().last()?)),
+        }
+    }
+
+    /// Returns the last entry at or before SeqId `base + delta`, and its successor.
+    pub(super) fn entry_at(&self, delta: u64) -> Option<(IndexEntry, Option<IndexEntry>)> {
+        let delta = u32::try_from(delta).unwrap_or(u32::MAX);
+        match self {
+            SegmentIndex::Unloaded => None,
+            SegmentIndex::Stored(index) => index.entry_at(delta),
+            SegmentIndex::Built(index) => index.entry_at(delta),
+        }
+    }
+
+    /// Returns the length of the SeqId index and its entry `i`.
+    pub(super) fn entry(&self, i: usize) -> (usize, Option<IndexEntry>) {
+        match self {
+            SegmentIndex::Unloaded => (0, None),
+            SegmentIndex::Stored(index) => (index.entry_count(), index.entry(i)),
+            SegmentIndex::Built(index) => (index.entries().len(), index.entries().get(i).copied()),
+        }
+    }
+
+    /// Returns the number of batches of `stream` and the entry for batch `i`.
+    pub(super) fn stream_entry(&self, stream: &StreamId, i: usize) -> (usize, Option<IndexEntry>) {
+        match self {
+            SegmentIndex::Unloaded => (0, None),
+            SegmentIndex::Stored(index) => {
+                index.run(stream).map_or((0, None), |run| (run.len(), run.frame(i)))
+            }
+            SegmentIndex::Built(index) => {
+                index.run(stream).map_or((0, None), |(_, frames)| (frames.len(), frames.get(i).copied()))
+            }
+        }
+    }
+}
+
+/// One page of a stream's frame positions, in ascending order.
+pub(crate) type StreamFrames = std::collections::VecDeque<u64>;
+
+/// The index of a segment that has no index file yet.
+///
+/// Appends do not update it. Readers and maintenance extend it on demand, so each frame is indexed once.
+#[derive(Debug)]
+pub(crate) struct MemoryIndex {
+    base: u64,
+    /// The position of the next frame to index.
+    pub(crate) next_position: u64,
+    pub(crate) next_seq: u64,
+    /// Whether corrupt frames were skipped, in which case the index is incomplete.
+    pub(crate) corrupt: bool,
+    entries: Vec<IndexEntry>,
+    runs: HashMap<StreamId, Run>,
+}
+
+impl MemoryIndex {
+    pub(crate) fn new(base: u64) -> Self {
+        MemoryIndex {
+            base,
+            next_position: DATA_START,
+            next_seq: base,
+            corrupt: false,
+            entries: Vec::new(),
+            runs: HashMap::new(),
+        }
+    }
+
+    /// Indexes the frame at `position`. Frames must be added in order.
+    pub(crate) fn add(&mut self, position: u64, header: &FrameHeader) {
+        self.next_position = position + header.frame_bytes();
+        self.next_seq = header.next_seq();
+        if header.kind != Kind::Batch {
+            return;
+        }
+        if self.entries.last().is_none_or(|last| position >= last.position() + INDEX_INTERVAL) {
+            self.entries.push(IndexEntry::new(header.first_seq - self.base, position));
+        }
+        let first = header.first_log_offset;
+        let run = self.runs.entry(header.stream).or_insert_with(|| Run {
+            stream: header.stream,
+            first_log_offset: first,
+            frames: Vec::with_capacity(1),
+        });
+        run.frames.push(IndexEntry::new(first.saturating_sub(run.first_log_offset), position));
+    }
+
+    pub(crate) fn entry_at(&self, delta: u32) -> Option<(IndexEntry, Option<IndexEntry>)> {
+        search_entries(self.entries.len(), delta, |i| self.entries.get(i).copied())
+    }
+
+    /// Returns the first log offset and the frames of `stream` in this segment.
+    pub(crate) fn run(&self, stream: &StreamId) -> Option<(u64, &[IndexEntry])> {
+        self.runs.get(stream).map(|run| (run.first_log_offset, run.frames.as_slice()))
+    }
+
+    pub(crate) fn entries(&self) -> &[IndexEntry] {
+        &self.entries
+    }
+
+    pub(crate) fn sorted_runs(&self) -> Vec<Run> {
+        let mut runs: Vec<Run> = self.runs.values().cloned().collect();
+        runs.sort_unstable_by_key(|run| run.stream);
+        runs
+    }
+}
+
+/// Binary searches `0..len` for the first index at which `predicate` becomes true.
+///
+/// The predicate returns `None` for unreadable elements, which may end up on either side of the result.
+pub(crate) fn search_first(
+    len: usize,
+    mut predicate: impl FnMut(usize) -> Result<Option<bool>>,
+) -> Result<usize> {
+    let (mut low, mut high) = (0, len);
+    while low < high {
+        let middle = low.midpoint(high);
+        let mut next = middle;
+        let mut result = None;
+        while result.is_none() && next < high {
+            result = predicate(next)?;
+            next += 1;
+        }
+        match result {
+            Some(false) => low = next,
+            Some(true) | None => high = middle,
+        }
+    }
+    Ok(low)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn search_skips_unreadable_elements() {
+        // Covers every boundary and every set of unreadable elements, for up to 7 elements.
+        for len in 0..8usize {
+            for boundary in 0..=len {
+                for mask in 0..1u32 << len {
+                    let probe = |i: usize| (mask >> i & 1 == 0).then_some(i >= boundary);
+                    let index = search_first(len, |i| Ok(probe(i))).unwrap();
+                    assert!((0..index).all(|i| probe(i) != Some(true)), "{len} {boundary} {mask:b}");
+                    assert!((index..len).all(|i| probe(i) != Some(false)), "{len} {boundary} {mask:b}");
+                }
+            }
+        }
+    }
+}

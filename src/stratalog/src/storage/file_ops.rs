@@ -1,0 +1,98 @@
+//! Wrappers around storage operations that add the operation and file name to errors.
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+
+use super::{Access, Storage, StorageFile, read_full};
+use crate::error::{Error, Result};
+
+/// The buffer size of [`read_chunks`].
+const CHUNK_BYTES: u64 = 1 << 20;
+const PAGE_BYTES: usize = 4 << 10;
+
+/// Returns a function that adds context to an I/O error.
+fn error_context(
+    storage: &dyn Storage,
+    operation: &'static str,
+    name: &str,
+) -> impl FnOnce(io::Error) -> Error {
+    move |error| Error::io(operation, name, error).in_directory(|| storage.name())
+}
+
+/// Opens a file for reading.
+pub(crate) fn open(storage: &dyn Storage, name: &str) -> Result<Arc<dyn StorageFile>> {
+    storage.open(name, Access::Read).map_err(error_context(storage, "open", name))
+}
+
+/// Opens a file for reading, or returns `None` if it does not exist.
+pub(crate) fn find(storage: &dyn Storage, name: &str) -> Result<Option<Arc<dyn StorageFile>>> {
+    match storage.open(name, Access::Read) {
+        Ok(file) => Ok(Some(file)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error_context(storage, "open", name)(error)),
+    }
+}
+
+pub(crate) fn size(file: &dyn StorageFile, name: &str) -> Result<u64> {
+    file.size().map_err(|e| Error::io("stat", name, e))
+}
+
+/// Reads until `buffer` is full or the file ends, and returns the number of bytes read.
+pub(crate) fn read(file: &dyn StorageFile, name: &str, buffer: &mut [u8], position: u64) -> Result<usize> {
+    read_full(file, buffer, position).map_err(|e| Error::io("read", name, e))
+}
+
+/// Calls `visit` with each chunk of `start..end` and its position, stopping early at the end of the file.
+pub(crate) fn read_chunks(
+    file: &dyn StorageFile,
+    name: &str,
+    start: u64,
+    end: u64,
+    mut visit: impl FnMut(&[u8], u64) -> Result<()>,
+) -> Result<()> {
+    let len = CHUNK_BYTES.min(end.saturating_sub(start)) as usize;
+    let mut memory = vec![0; len + PAGE_BYTES];
+    // Give the buffer the same page alignment as the file range. A large `Vec` starts 16 bytes into a page,
+    // which makes the copy five times slower on some CPUs.
+    let padding = (memory.as_ptr().align_offset(PAGE_BYTES) + start as usize % PAGE_BYTES) % PAGE_BYTES;
+    let mut offset = start;
+    while offset < end {
+        let read_len = len.min((end - offset) as usize);
+        let Some(buffer) = memory.get_mut(padding..padding + read_len) else { break };
+        let n = read(file, name, buffer, offset)?;
+        if n == 0 {
+            break;
+        }
+        visit(buffer.get(..n).unwrap_or_default(), offset)?;
+        offset += n as u64;
+    }
+    Ok(())
+}
+
+/// Returns the checksum of `start..end`, stopping early at the end of the file.
+pub(crate) fn checksum(storage: &dyn Storage, name: &str, start: u64, end: u64) -> Result<u32> {
+    let mut checksum = crc32fast::Hasher::new();
+    read_chunks(open(storage, name)?.as_ref(), name, start, end, |bytes, _| {
+        checksum.update(bytes);
+        Ok(())
+    })?;
+    Ok(checksum.finalize())
+}
+
+pub(crate) fn rename(storage: &dyn Storage, from: &str, to: &str) -> Result<()> {
+    storage.rename(from, to).map_err(error_context(storage, "rename", from))
+}
+
+/// Removes a file if it exists.
+pub(crate) fn remove(storage: &dyn Storage, name: &str) -> Result<()> {
+    match storage.remove(name) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(error_context(storage, "remove", name)(error))
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn sync_directory(storage: &dyn Storage) -> Result<()> {
+    storage.sync_directory().map_err(|e| Error::io("sync directory", storage.name(), e))
+}
