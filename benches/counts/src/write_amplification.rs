@@ -222,8 +222,8 @@ impl StorageFile for CountingFile {
         self.inner.sync()
     }
 
-    fn wants_zeros(&self) -> bool {
-        self.inner.wants_zeros()
+    fn needs_zero_fill(&self) -> bool {
+        self.inner.needs_zero_fill()
     }
 
     fn map(&self, len: u64) -> io::Result<Option<Mapping>> {

@@ -95,7 +95,7 @@ pub use hub::{
     PullOptions, Start, SubscribeOptions, SubscriptionId, SubscriptionState, SubscriptionStatus,
     Subscriptions,
 };
-pub use ids::{LogId, LogOffset, ParseStreamIdError, ProducerId, SeqId, StreamId};
+pub use ids::{LogId, LogOffset, ParseIdError, ProducerId, SeqId, StreamId};
 pub use log::{
     AppendOptions, Appended, Backlog, CommitObserver, Cursor, Log, Observers, PendingAppend, PurgePoint,
     Reader, Record, RecordRef, SnapshotOptions, WithForks,

@@ -176,11 +176,11 @@ impl<H: Hooks + 'static> StorageFile for WrappedFile<H> {
     fn sync(&self) -> io::Result<()> {
         self.run("sync", || self.file.sync())
     }
-    fn write_out(&self, start: u64, end: u64) -> io::Result<()> {
-        self.run(&format!("write out {start}..{end}"), || self.file.write_out(start, end))
+    fn flush_range(&self, start: u64, end: u64) -> io::Result<()> {
+        self.run(&format!("write out {start}..{end}"), || self.file.flush_range(start, end))
     }
-    fn wants_zeros(&self) -> bool {
-        self.file.wants_zeros()
+    fn needs_zero_fill(&self) -> bool {
+        self.file.needs_zero_fill()
     }
     fn map(&self, len: u64) -> io::Result<Option<Mapping>> {
         self.run("map", || self.file.map(len))

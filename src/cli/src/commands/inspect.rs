@@ -69,7 +69,7 @@ fn print_item(item: &Inspected, records: bool, out: &mut Output) -> Result<(), C
                 out,
                 "segment{rewritten} of log {}: from SeqId {}, created when SeqId {} was durable, {}, salt \
                  {:08x}, {}",
-                hex(&info.log_id),
+                info.log_id,
                 info.first_seq_id,
                 info.durable_upto,
                 utc(info.unix_micros),
@@ -94,7 +94,7 @@ fn print_item(item: &Inspected, records: bool, out: &mut Output) -> Result<(), C
         Inspected::Index(info) => writeln!(
             out,
             "index of log {}: SeqIds {}..{}, frames up to {}, salt {:08x}, {} streams",
-            hex(&info.log_id),
+            info.log_id,
             info.first_seq_id,
             info.end_seq_id,
             info.data_end,
@@ -110,7 +110,7 @@ fn print_item(item: &Inspected, records: bool, out: &mut Output) -> Result<(), C
             "checkpoint {} of log {}: next SeqId {}, recovery starts in segment {} at {}, {}, {}, {} \
              streams, {} control records",
             info.generation,
-            hex(&info.log_id),
+            info.log_id,
             info.next_seq_id,
             info.scan_segment,
             info.scan_position,
@@ -187,7 +187,7 @@ fn print_frame(info: &FrameFacts, records: bool, out: &mut Output) -> Result<(),
 fn to_json(item: &Inspected, records: bool) -> Value {
     match item {
         Inspected::Segment(info) => json!({
-            "type": "segment", "log_id": hex(&info.log_id), "first_seq_id": info.first_seq_id.0,
+            "type": "segment", "log_id": info.log_id.to_string(), "first_seq_id": info.first_seq_id.0,
             "durable_upto": info.durable_upto.0, "unix_micros": info.unix_micros, "salt": info.salt,
             "rewritten": info.rewritten, "end_seq_id": info.end_seq_id.map(|end| end.0),
             "file_bytes": info.file_bytes,
@@ -200,7 +200,7 @@ fn to_json(item: &Inspected, records: bool) -> Value {
             "type": "unused", "position": position, "bytes": bytes, "written": written,
         }),
         Inspected::Index(info) => json!({
-            "type": "index", "log_id": hex(&info.log_id), "first_seq_id": info.first_seq_id.0,
+            "type": "index", "log_id": info.log_id.to_string(), "first_seq_id": info.first_seq_id.0,
             "end_seq_id": info.end_seq_id.0, "data_end": info.data_end, "salt": info.salt,
             "streams": info.streams,
         }),
@@ -209,7 +209,7 @@ fn to_json(item: &Inspected, records: bool) -> Value {
             "frames": frames,
         }),
         Inspected::Checkpoint(info) => json!({
-            "type": "checkpoint", "log_id": hex(&info.log_id), "generation": info.generation,
+            "type": "checkpoint", "log_id": info.log_id.to_string(), "generation": info.generation,
             "next_seq_id": info.next_seq_id.0, "scan_segment": info.scan_segment.0,
             "scan_position": info.scan_position, "unix_micros": info.unix_micros, "clean": info.clean,
             "streams": info.streams, "controls": info.controls,

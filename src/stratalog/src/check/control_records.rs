@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 
 use crate::StreamId;
 use crate::format::checkpoint::{Checkpoint, StreamState};
-use crate::format::control::{Control, Point, Produced};
+use crate::format::control::{Control, Point, ProducerEntry};
 use crate::log::metadata::control_state::ControlState;
 use crate::log::metadata::producers::Producers;
 use crate::log::recovery::checkpoint_control_state;
 
-type CursorKey = ([u8; 16], String);
+type CursorKey = (StreamId, String);
 
 #[derive(Debug, Default)]
 pub(super) struct ControlRecords {
@@ -77,7 +77,7 @@ impl ControlRecords {
         self.control_state.apply(control);
     }
 
-    pub(super) fn produced(&mut self, produced: Produced) {
+    pub(super) fn produced(&mut self, produced: ProducerEntry) {
         if produced.first_seq >= self.from {
             self.producers.set(produced);
         }
@@ -97,7 +97,7 @@ impl ControlRecords {
     }
 
     /// The control record `seq`, about `stream`, is lost.
-    pub(super) fn lose_about(&mut self, seq: u64, stream: &[u8; 16]) {
+    pub(super) fn lose_about(&mut self, seq: u64, stream: &StreamId) {
         if seq >= self.from {
             self.any_lost = true;
             let all = self.control_state.stream_cursors(stream).map(|(name, _)| (*stream, name.to_owned()));
@@ -120,15 +120,13 @@ impl ControlRecords {
             .purge_points()
             .find(|(stream, upto)| known.purge_point(stream).unwrap_or_default().seq < upto.seq);
         if let Some((stream, upto)) = purged {
-            let stream = StreamId::from_bytes(stream);
             return Some(format!("stream {stream} as purged up to SeqId {}", upto.seq));
         }
-        let is_known = |(stream, upto): &([u8; 16], Point)| {
+        let is_known = |(stream, upto): &(StreamId, Point)| {
             let purged = known.purge_point(stream).unwrap_or_default().log_offset;
             known.forks().fork_point(stream).map_or(0, |last| last.log_offset).max(purged) >= upto.log_offset
         };
         let (stream, upto) = self.said.forks().fork_points().find(|fork| !is_known(fork))?;
-        let stream = StreamId::from_bytes(stream);
         Some(format!("stream {stream} as a fork that has others' records up to SeqId {}", upto.seq))
     }
 
@@ -154,7 +152,7 @@ impl ControlRecords {
         &mut self,
         lost: bool,
         end: u64,
-        streams: &[([u8; 16], StreamState)],
+        streams: &[(StreamId, StreamState)],
     ) -> Vec<String> {
         let mut changes = Vec::new();
         for (first, end) in self.said.freed_ranges() {
@@ -190,7 +188,7 @@ impl ControlRecords {
             if to == at {
                 continue;
             }
-            let stream = StreamId::from_bytes(key.0);
+            let stream = key.0;
             let (name, from, seq) = (&key.1, at.seq, to.seq);
             changes.push(if to < at {
                 format!(
@@ -226,8 +224,8 @@ impl ControlRecords {
 mod tests {
     use super::*;
 
-    const STREAM: [u8; 16] = [1; 16];
-    const STREAMS: [([u8; 16], StreamState); 1] =
+    const STREAM: StreamId = StreamId([1; 16]);
+    const STREAMS: [(StreamId, StreamState); 1] =
         [(STREAM, StreamState { next_log_offset: 20, first_seq: 1, last_seq: 19 })];
 
     fn at(seq: u64) -> Point {

@@ -7,7 +7,7 @@ use crate::check::{Severity, scan};
 use crate::error::{Error, Result};
 use crate::segment::names;
 use crate::storage::atomic_file::temporary;
-use crate::storage::{Access, DirectoryEntry, Storage, StorageFile, StorageLock, named};
+use crate::storage::{Access, DirectoryEntry, Storage, StorageFile, StorageLock, file_ops};
 
 /// Runs the checks of [`verify`](super::verify) on an unfinished copy. Damaged indexes are removed, since they can be
 /// rebuilt from their segments.
@@ -25,7 +25,7 @@ pub(crate) fn verify_copy(storage: &dyn Storage) -> Result<()> {
         Some(damage) => {
             Err(Error::corrupt(damage.file, damage.position.unwrap_or(0), damage.expected, damage.found))
         }
-        None => bad_indexes.iter().try_for_each(|name| named::remove(storage, name)),
+        None => bad_indexes.iter().try_for_each(|name| file_ops::remove(storage, name)),
     }
 }
 

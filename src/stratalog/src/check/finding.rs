@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use crate::error::{Corruption, Error};
-use crate::format::Invalid;
+use crate::format::FormatError;
 use crate::ids::SeqId;
 
 /// How much a finding matters.
@@ -83,9 +83,9 @@ impl Finding {
         Finding::new(Severity::Note, file, expected, found)
     }
 
-    pub(super) fn invalid(severity: Severity, file: &str, position: u64, invalid: &Invalid) -> Self {
+    pub(super) fn invalid(severity: Severity, file: &str, position: u64, invalid: &FormatError) -> Self {
         Finding::new(severity, file, &invalid.expected, &invalid.found)
-            .at(position.saturating_add(invalid.at))
+            .at(position.saturating_add(invalid.offset))
     }
 
     /// An error of reading one file, as a finding about it.

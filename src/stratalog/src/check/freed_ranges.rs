@@ -11,9 +11,9 @@ use crate::format::frame::Kind;
 use crate::format::segment_header::SegmentHeader;
 use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::scan::gap_before;
-use crate::storage::{Storage, named};
+use crate::storage::{Storage, file_ops};
 
-use crate::segment::frame_cursor::FrameCursor;
+use crate::segment::scan::FrameCursor;
 
 /// `segments` are the files whose frames can be read, in the order of the bases in their headers.
 pub(super) fn find(
@@ -36,7 +36,7 @@ pub(super) fn find(
             || gap_before(storage, header.base).is_ok_and(|first| first == Some(due));
         due = header.base;
         // A file that is gone by now was freed, and the record of that stands in a later one.
-        let Some(file) = named::find(storage, name).ok().flatten() else { continue };
+        let Some(file) = file_ops::find(storage, name).ok().flatten() else { continue };
         let mut cursor = FrameCursor::new(file.as_ref(), name, header.salt)?;
         loop {
             let expected = cursor.position;
@@ -47,7 +47,7 @@ pub(super) fn find(
             due = head.next_seq();
             if head.kind == Kind::Control
                 && let Ok(frame) = cursor.frame()?
-                && frame.bad.is_empty()
+                && frame.corrupt_records.is_empty()
             {
                 let (_, body) = head.split(cursor.content(&frame)?);
                 let about = |control: &Control| {

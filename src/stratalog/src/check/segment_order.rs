@@ -11,8 +11,8 @@ use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::listing::{
     CompactedRanges, FreedContents, inspect_freed_segment, matches_checkpoint, not_freed_error,
 };
-use crate::segment::{LogFiles, lost_header, names, scan};
-use crate::storage::{Storage, StorageFile, named};
+use crate::segment::{LogFiles, header_recovery, names, scan};
+use crate::storage::{Storage, StorageFile, file_ops};
 
 use super::finding::{Finding, REPAIR_KEEPS_ALL, Severity};
 use super::freed_ranges;
@@ -104,7 +104,7 @@ impl SegmentOrder {
                 continue;
             }
             let name = names::segment(base);
-            match named::find(storage, &name) {
+            match file_ops::find(storage, &name) {
                 Ok(Some(file)) => {
                     let header = scan::read_header(file.as_ref(), &name);
                     let lost = wrong_base(file.as_ref(), &name, base, &header)?;
@@ -127,9 +127,10 @@ impl SegmentOrder {
         for segment in &mut read {
             let name = names::segment(segment.base);
             if let (Err(Error::Corrupt(_)), None) = (&segment.header, segment.lost)
-                && let Some(file) = named::find(storage, &name)?
+                && let Some(file) = file_ops::find(storage, &name)?
             {
-                let lost = lost_header::find(storage, file.as_ref(), &name, order.log_id, segment.base);
+                let lost =
+                    header_recovery::reconstruct(storage, file.as_ref(), &name, order.log_id, segment.base);
                 // What can't be read proves nothing.
                 segment.lost = if matches!(lost, Err(Error::Io { .. })) { None } else { lost? };
             }

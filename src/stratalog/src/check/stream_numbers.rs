@@ -11,6 +11,7 @@ use std::collections::{HashMap, HashSet};
 use crate::format::checkpoint::{StreamState, StreamTable};
 use crate::format::control::Point;
 use crate::format::frame::{FrameHeader, Kind};
+use crate::ids::StreamId;
 use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::rule;
 
@@ -23,7 +24,7 @@ pub(super) struct Lost {
 
 #[derive(Debug, Default)]
 pub(super) struct StreamNumbers {
-    streams: HashMap<[u8; 16], StreamState>,
+    streams: HashMap<StreamId, StreamState>,
     /// Without a header that says whose they were, ascending.
     lost: Vec<Lost>,
     /// Records of `lost` that no stream is known to miss.
@@ -32,9 +33,9 @@ pub(super) struct StreamNumbers {
     /// Of these SeqIds nothing is left because all of it was purged, ascending.
     freed: Vec<Lost>,
     /// No frame needs to have the numbers of a stream up to here.
-    before: HashMap<[u8; 16], u64>,
+    before: HashMap<StreamId, u64>,
     /// A lost control record may have said with which log_offset these begin.
-    unsure: HashSet<[u8; 16]>,
+    unsure: HashSet<StreamId>,
 }
 
 impl StreamNumbers {
@@ -79,7 +80,7 @@ impl StreamNumbers {
     }
 
     /// A control record about the stream is lost: it may have been a fork.
-    pub(super) fn lose_about(&mut self, stream: &[u8; 16]) {
+    pub(super) fn lose_about(&mut self, stream: &StreamId) {
         if !self.streams.contains_key(stream) {
             self.unsure.insert(*stream);
         }
@@ -96,7 +97,7 @@ impl StreamNumbers {
     }
 
     /// The newest log_offset of a stream in the frames so far.
-    pub(super) fn newest(&self, stream: &[u8; 16]) -> u64 {
+    pub(super) fn newest(&self, stream: &StreamId) -> u64 {
         self.streams.get(stream).map_or(0, |state| state.next_log_offset - 1)
     }
 
@@ -105,7 +106,7 @@ impl StreamNumbers {
     }
 
     /// The stream holds nothing up to here, and goes on after it.
-    pub(super) fn continue_at(&mut self, stream: &[u8; 16], upto: Point) {
+    pub(super) fn continue_at(&mut self, stream: &StreamId, upto: Point) {
         let known = self.streams.get(stream).copied();
         if upto.log_offset >= known.map_or(1, |state| state.next_log_offset) {
             let first_seq = known.map_or(upto.seq, |state| state.first_seq);
@@ -146,7 +147,7 @@ impl StreamNumbers {
     /// How a checkpoint taken at this point differs, in words: expected and found.
     pub(super) fn differs(&self, table: &StreamTable) -> Option<(String, String)> {
         let lossy = self.any_lost();
-        let unseen = |(stream, stored): &([u8; 16], StreamState)| {
+        let unseen = |(stream, stored): &(StreamId, StreamState)| {
             let is_freed = self.is_freed(stored.first_seq) && self.is_freed(stored.last_seq);
             !self.streams.contains_key(stream) && !is_freed
         };
@@ -154,9 +155,8 @@ impl StreamNumbers {
             return Some((format!("{} streams", self.streams.len()), table.len().to_string()));
         }
         self.streams.iter().find_map(|(stream, state)| {
-            let id = crate::StreamId::from_bytes(*stream);
             let Some(stored) = table.find(stream) else {
-                return Some((format!("stream {id}"), "no such stream".into()));
+                return Some((format!("stream {stream}"), "no such stream".into()));
             };
             // What is lost may have been records of each stream that has none after it.
             let agrees = if !lossy {
@@ -166,7 +166,7 @@ impl StreamNumbers {
             } else {
                 self.agree_at_end(*state, stored)
             };
-            (!agrees).then(|| (format!("stream {id} with {state:?}"), format!("{stored:?}")))
+            (!agrees).then(|| (format!("stream {stream} with {state:?}"), format!("{stored:?}")))
         })
     }
 
@@ -187,7 +187,7 @@ impl StreamNumbers {
     /// Where each stream stands after everything: sorted. `table` is what the newest checkpoint
     /// says, which knows all before SeqId `from`. And whether SeqIds from there on are lost of which
     /// it is unknown whether they were records of streams.
-    pub(super) fn finish(mut self, table: &StreamTable, from: u64) -> (Vec<([u8; 16], StreamState)>, bool) {
+    pub(super) fn finish(mut self, table: &StreamTable, from: u64) -> (Vec<(StreamId, StreamState)>, bool) {
         for (stream, stored) in table.iter() {
             let state = self.streams.entry(stream).or_insert(StreamState { next_log_offset: 1, ..stored });
             self.unexplained -=
@@ -247,19 +247,19 @@ mod tests {
         FrameHeader {
             kind: Kind::Batch,
             committed_when_written: false,
-            note: false,
+            has_producer: false,
             count,
             body_bytes: 0,
             first_seq,
             durable_upto: 0,
-            stream: [stream; 16],
+            stream: StreamId([stream; 16]),
             first_log_offset,
             unix_micros: 0,
         }
     }
 
-    fn next(all: &[([u8; 16], StreamState)], stream: u8) -> Option<u64> {
-        all.iter().find(|(id, _)| *id == [stream; 16]).map(|(_, state)| state.next_log_offset)
+    fn next(all: &[(StreamId, StreamState)], stream: u8) -> Option<u64> {
+        all.iter().find(|(id, _)| *id == StreamId([stream; 16])).map(|(_, state)| state.next_log_offset)
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use crate::format::control::{Control, Note, Point};
+use crate::format::control::{Control, Point, ProducerSequence};
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::{Cursor, PurgePoint};
 
@@ -82,15 +82,15 @@ pub struct NoteFacts {
 }
 
 impl NoteFacts {
-    pub(super) fn of(note: &Note) -> Self {
-        NoteFacts { producer: ProducerId::from_bytes(note.producer), sequence: note.sequence }
+    pub(super) fn of(note: &ProducerSequence) -> Self {
+        NoteFacts { producer: note.producer, sequence: note.sequence }
     }
 }
 
 impl ControlFacts {
     pub(super) fn of(control: &Control) -> Self {
-        let cursor = |stream: &[u8; 16], name: &str, to: &Point| Cursor {
-            stream: StreamId::from_bytes(*stream),
+        let cursor = |stream: &StreamId, name: &str, to: &Point| Cursor {
+            stream: *stream,
             name: name.to_owned(),
             seq_id: SeqId(to.seq),
             log_offset: LogOffset(to.log_offset),
@@ -98,32 +98,26 @@ impl ControlFacts {
         let point =
             |upto: &Point| PurgePoint { seq_id: SeqId(upto.seq), log_offset: LogOffset(upto.log_offset) };
         match control {
-            Control::Advance { stream, name, .. } if stream == StreamId::NAMES.as_bytes() => {
+            Control::Advance { stream, name, .. } if *stream == StreamId::NAMES => {
                 ControlFacts::Named { stream: StreamId::named(name), name: name.clone() }
             }
             Control::Advance { stream, name, to } => ControlFacts::Advanced(cursor(stream, name, to)),
             Control::Rollback { stream, name, to } => ControlFacts::RolledBack(cursor(stream, name, to)),
-            Control::Drop { stream, name } => {
-                ControlFacts::Dropped { stream: StreamId::from_bytes(*stream), name: name.clone() }
-            }
-            Control::Purge { stream, upto } => {
-                ControlFacts::Purged { stream: StreamId::from_bytes(*stream), upto: point(upto) }
-            }
-            Control::Delete { stream, upto } => {
-                ControlFacts::Deleted { stream: StreamId::from_bytes(*stream), upto: point(upto) }
-            }
+            Control::Drop { stream, name } => ControlFacts::Dropped { stream: *stream, name: name.clone() },
+            Control::Purge { stream, upto } => ControlFacts::Purged { stream: *stream, upto: point(upto) },
+            Control::Delete { stream, upto } => ControlFacts::Deleted { stream: *stream, upto: point(upto) },
             Control::Freed { first, end } => {
                 ControlFacts::Freed(SeqId(*first)..=SeqId(end.saturating_sub(1)))
             }
             Control::Fork(fork) => ControlFacts::Forked {
-                stream: StreamId::from_bytes(fork.stream),
-                source: StreamId::from_bytes(fork.source),
+                stream: fork.stream,
+                source: fork.source,
                 seq_id: SeqId(fork.upto.seq),
                 log_offset: LogOffset(fork.upto.log_offset),
             },
             Control::Produced(last) => ControlFacts::Produced {
-                note: NoteFacts::of(&last.note),
-                stream: StreamId::from_bytes(last.stream),
+                note: NoteFacts::of(&last.id),
+                stream: last.stream,
                 first_seq_id: SeqId(last.first_seq),
                 first_log_offset: LogOffset(last.first_log_offset),
                 records: last.count,

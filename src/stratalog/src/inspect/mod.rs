@@ -6,20 +6,20 @@ use bytes::Bytes;
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::Checkpoint;
-use crate::format::control::{Control, Note};
+use crate::format::control::{Control, ProducerSequence};
 use crate::format::frame::{self, Kind};
-use crate::format::index::{Index, Place};
+use crate::format::index::{Index, IndexEntry};
 use crate::format::segment_header::SegmentHeader;
 use crate::format::{
-    ALIGNMENT, CHECKPOINT_MAGIC, DATA_START, INDEX_MAGIC, Invalid, Mismatch, SEGMENT_HEADER_BYTES,
+    ALIGNMENT, CHECKPOINT_MAGIC, DATA_START, FormatError, INDEX_MAGIC, Mismatch, SEGMENT_HEADER_BYTES,
     SEGMENT_MAGIC,
 };
-use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::ids::{LogId, LogOffset, SeqId, StreamId};
 use crate::log::StreamStats;
 use crate::options::ReadMode;
-use crate::segment::frame_cursor::{CheckedFrame, FrameCursor, stored};
-use crate::segment::{lost_header, scan};
-use crate::storage::{Storage, StorageFile, named};
+use crate::segment::scan::{CheckedFrame, FrameCursor, raw_records};
+use crate::segment::{header_recovery, scan};
+use crate::storage::{Storage, StorageFile, file_ops};
 
 pub use control_facts::{ControlFacts, NoteFacts};
 
@@ -86,7 +86,7 @@ pub enum Inspected {
 #[non_exhaustive]
 pub struct SegmentFacts {
     /// The log it belongs to.
-    pub log_id: [u8; 16],
+    pub log_id: LogId,
     /// The SeqId of the first record that it may hold.
     pub first_seq_id: SeqId,
     /// Every SeqId up to here was durable before it got its name.
@@ -172,7 +172,7 @@ pub struct DamagedRecord {
 #[non_exhaustive]
 pub struct IndexFacts {
     /// The log it belongs to.
-    pub log_id: [u8; 16],
+    pub log_id: LogId,
     /// First SeqId of its segment.
     pub first_seq_id: SeqId,
     /// The SeqId after the last one.
@@ -190,7 +190,7 @@ pub struct IndexFacts {
 #[non_exhaustive]
 pub struct CheckpointFacts {
     /// The log it belongs to.
-    pub log_id: [u8; 16],
+    pub log_id: LogId,
     /// Counts checkpoints, from 1.
     pub generation: u64,
     /// The SeqId due next: everything before it was durable.
@@ -222,10 +222,10 @@ pub fn inspect(
     name: &str,
     visitor: &mut dyn FnMut(Inspected) -> Result<()>,
 ) -> Result<()> {
-    let file = named::open(storage, name)?;
+    let file = file_ops::open(storage, name)?;
     let file = file.as_ref();
     let mut magic = [0; 8];
-    named::read(file, name, &mut magic, 0)?;
+    file_ops::read(file, name, &mut magic, 0)?;
     let content = || scan::read_table(file, name, ReadMode::Positioned);
     let error = match magic {
         SEGMENT_MAGIC => match scan::read_header(file, name) {
@@ -252,7 +252,7 @@ fn segment(file: &dyn StorageFile, name: &str, header: &SegmentHeader, visitor: 
     let mut cursor = FrameCursor::new(file, name, header.salt)?;
     let size = cursor.scanner.size();
     visitor(Inspected::Segment(SegmentFacts {
-        log_id: header.log_id.0,
+        log_id: header.log_id,
         first_seq_id: SeqId(header.base),
         durable_upto: SeqId(header.durable_upto),
         unix_micros: header.created_micros,
@@ -264,7 +264,7 @@ fn segment(file: &dyn StorageFile, name: &str, header: &SegmentHeader, visitor: 
         file_bytes: size,
     }))?;
     // A compacted segment ends with its header once more.
-    let copy = lost_header::copy(file, name)?.map_or(0, |_| SEGMENT_HEADER_BYTES as u64);
+    let copy = header_recovery::read_footer(file, name)?.map_or(0, |_| SEGMENT_HEADER_BYTES as u64);
     let size = size - copy;
     let mut due = header.base;
     while cursor.position < size {
@@ -277,7 +277,7 @@ fn segment(file: &dyn StorageFile, name: &str, header: &SegmentHeader, visitor: 
             }
             Err(invalid) => {
                 let next_valid = cursor.scanner.next_head(position + ALIGNMENT, |_| true)?.map(|(at, _)| at);
-                let written = cursor.scanner.unfinished_bytes(position, due, header)?;
+                let written = cursor.scanner.torn_tail_bytes(position, due, header)?;
                 if next_valid.is_some() || written > 0 {
                     visitor(damage(position, invalid, next_valid))?;
                 }
@@ -291,8 +291,8 @@ fn segment(file: &dyn StorageFile, name: &str, header: &SegmentHeader, visitor: 
     Ok(())
 }
 
-fn damage(position: u64, invalid: Invalid, next_valid: Option<u64>) -> Inspected {
-    let Mismatch { at, expected, found } = invalid.mismatch();
+fn damage(position: u64, invalid: FormatError, next_valid: Option<u64>) -> Inspected {
+    let Mismatch { offset: at, expected, found } = invalid.mismatch();
     Inspected::Damage { position: position + at, expected, found, next_valid }
 }
 
@@ -301,21 +301,21 @@ fn frame_facts(cursor: &mut FrameCursor<'_>, frame: CheckedFrame) -> Result<Fram
     let content = cursor.content(&frame)?;
     let (table, _) = header.split(content);
     let record_bytes = frame::entries(table).take(header.count as usize).map(|entry| entry.len).collect();
-    let note = Note::of_frame(&header, content).filter(|_| !frame.is_note_bad());
+    let note = ProducerSequence::from_frame(&header, content).filter(|_| !frame.is_producer_corrupt());
     let note = note.map(|note| NoteFacts::of(&note));
     let mut controls = Vec::new();
     if header.kind == Kind::Control {
-        for (seq, (_, _, bytes)) in (header.first_seq..).zip(stored(&header, content)) {
+        for (seq, (_, _, bytes)) in (header.first_seq..).zip(raw_records(&header, content)) {
             if let Ok(control) = Control::decode_at(bytes, seq) {
                 controls.push((SeqId(seq), ControlFacts::of(&control)));
             }
         }
     }
-    cursor.pass(&frame);
+    cursor.advance_past(&frame);
     let position = frame.position;
-    let damaged = frame.bad.into_iter().map(|bad| {
-        let Mismatch { at, expected, found } = bad.invalid.mismatch();
-        DamagedRecord { number: bad.number, position: position + at, expected, found }
+    let damaged = frame.corrupt_records.into_iter().map(|bad| {
+        let Mismatch { offset: at, expected, found } = bad.error.mismatch();
+        DamagedRecord { number: bad.index, position: position + at, expected, found }
     });
     let (damaged, note_damage): (Vec<_>, Vec<_>) = damaged.partition(|bad| bad.number < header.count);
     Ok(FrameFacts {
@@ -326,7 +326,7 @@ fn frame_facts(cursor: &mut FrameCursor<'_>, frame: CheckedFrame) -> Result<Fram
             Kind::Witness => FrameKind::Witness,
             Kind::Control => FrameKind::Control,
         },
-        stream: StreamId::from_bytes(header.stream),
+        stream: header.stream,
         first_seq_id: SeqId(header.first_seq),
         first_log_offset: LogOffset(header.first_log_offset),
         durable_upto: SeqId(header.durable_upto),
@@ -342,7 +342,7 @@ fn frame_facts(cursor: &mut FrameCursor<'_>, frame: CheckedFrame) -> Result<Fram
 
 fn index(index: &Index, visitor: Visitor<'_>) -> Result<()> {
     visitor(Inspected::Index(IndexFacts {
-        log_id: index.identity.log_id.0,
+        log_id: index.identity.log_id,
         first_seq_id: SeqId(index.identity.base),
         end_seq_id: SeqId(index.identity.end),
         data_end: index.identity.data_end,
@@ -351,9 +351,9 @@ fn index(index: &Index, visitor: Visitor<'_>) -> Result<()> {
     }))?;
     for (stream, run) in index.runs() {
         visitor(Inspected::IndexStream {
-            stream: StreamId::from_bytes(stream),
+            stream,
             first_log_offset: LogOffset(run.first_log_offset),
-            frames: run.places(0).map(Place::position).collect(),
+            frames: run.entries(0).map(IndexEntry::position).collect(),
         })?;
     }
     Ok(())
@@ -362,7 +362,7 @@ fn index(index: &Index, visitor: Visitor<'_>) -> Result<()> {
 fn checkpoint(checkpoint: &Checkpoint, visitor: Visitor<'_>) -> Result<()> {
     let head = checkpoint.head;
     visitor(Inspected::Checkpoint(CheckpointFacts {
-        log_id: head.log_id.0,
+        log_id: head.log_id,
         generation: head.generation,
         next_seq_id: SeqId(head.next_seq),
         scan_segment: SeqId(head.scan_base),
@@ -391,9 +391,9 @@ fn checkpoint(checkpoint: &Checkpoint, visitor: Visitor<'_>) -> Result<()> {
 const HEAD: usize = 64;
 
 fn other(file: &dyn StorageFile, name: &str, visitor: Visitor<'_>) -> Result<()> {
-    let size = named::size(file, name)?;
+    let size = file_ops::size(file, name)?;
     let (mut head, mut written) = (Bytes::new(), 0);
-    named::read_through(file, name, 0, size.max(DATA_START), |bytes, at| {
+    file_ops::read_chunks(file, name, 0, size.max(DATA_START), |bytes, at| {
         if at == 0 {
             head = Bytes::copy_from_slice(bytes.get(..bytes.len().min(HEAD)).unwrap_or_default());
         }

@@ -201,7 +201,7 @@ impl LogInner {
     pub(crate) fn committed_stream(&self, stream: StreamId) -> Option<StreamState> {
         let own = |stream: StreamId| {
             let state = self.appender.lock();
-            state.sequencer.committed_stream(stream.as_bytes(), self.last_visible_seq())
+            state.sequencer.committed_stream(&stream, self.last_visible_seq())
         };
         let mut state = own(stream);
         if let Some((first, last)) = self.metadata.inherited(stream) {

@@ -404,7 +404,7 @@ impl Log {
     #[must_use]
     pub fn stream_names(&self) -> BTreeMap<StreamId, String> {
         let state = self.inner().metadata.read();
-        let names = state.stream_cursors(StreamId::NAMES.as_bytes());
+        let names = state.stream_cursors(&StreamId::NAMES);
         names.map(|(name, _)| (StreamId::named(name), name.to_owned())).collect()
     }
 
@@ -496,19 +496,15 @@ impl Log {
     #[must_use]
     pub fn stream_cursors(&self, stream: StreamId) -> Vec<Cursor> {
         let state = self.inner().metadata.read();
-        state
-            .stream_cursors(stream.as_bytes())
-            .map(|(name, point)| Cursor::from_point(stream, name, point))
-            .collect()
+        state.stream_cursors(&stream).map(|(name, point)| Cursor::from_point(stream, name, point)).collect()
     }
 
     /// Every cursor, by stream and name.
     #[must_use]
     pub fn cursors(&self) -> Vec<Cursor> {
         let state = self.inner().metadata.read();
-        let all = state.cursors().filter(|(stream, ..)| stream != StreamId::NAMES.as_bytes());
-        all.map(|(stream, name, point)| Cursor::from_point(StreamId::from_bytes(stream), name, point))
-            .collect()
+        let all = state.cursors().filter(|(stream, ..)| *stream != StreamId::NAMES);
+        all.map(|(stream, name, point)| Cursor::from_point(stream, name, point)).collect()
     }
 
     /// The cursors that [`Options::retention_past_cursors`] passed: their consumers lost records. Each is here until its
@@ -574,7 +570,7 @@ impl Log {
     /// How far a stream was purged; `None` if it never was.
     #[must_use]
     pub fn purge_point(&self, stream: StreamId) -> Option<PurgePoint> {
-        self.inner().metadata.read().purge_point(stream.as_bytes()).map(PurgePoint::from_point)
+        self.inner().metadata.read().purge_point(&stream).map(PurgePoint::from_point)
     }
 
     /// Rewrites segments without their dead records, and gives the space back: purged records, those of deleted
@@ -670,7 +666,7 @@ impl Log {
     /// Figures of one stream, from memory. In a log opened for reading only, as old as its newest checkpoint.
     pub(crate) fn cached_stream_stats(&self, stream: StreamId) -> Option<StreamStats> {
         let state = self.inner().committed_stream(stream)?;
-        (state.next_log_offset > 1).then(|| StreamStats::from_state(*stream.as_bytes(), state))
+        (state.next_log_offset > 1).then(|| StreamStats::from_state(stream, state))
     }
 
     /// The SeqId of a committed record; of the purge point, if it was purged. `None` if it is not committed.

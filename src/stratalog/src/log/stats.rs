@@ -15,7 +15,7 @@ use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Scan, ScanStart};
 use crate::segment::{Segment, names};
-use crate::storage::{Access, Storage, named};
+use crate::storage::{Access, Storage, file_ops};
 use crate::sync::atomic::Ordering;
 
 /// Figures of a log at one moment, all from memory. See [`Log::stats`].
@@ -298,14 +298,14 @@ fn segment_stats(log: &LogInner) -> Result<Vec<SegmentStats>> {
 }
 
 fn one_segment(log: &LogInner, segment: &Segment) -> Result<SegmentStats> {
-    let open = segment.look()?;
-    let file = named::open(log.storage(), segment.name())?;
-    let file_bytes = named::size(file.as_ref(), segment.name())?;
+    let open = segment.open_uncached()?;
+    let file = file_ops::open(log.storage(), segment.name())?;
+    let file_bytes = file_ops::size(file.as_ref(), segment.name())?;
     let used_bytes = open.end().map_or_else(|| open.data_end(), |end| Ok(end.position))?.min(file_bytes);
     let usage = open.usage(|stream| log.metadata.read().live_ranges(stream))?;
     let controls = log.metadata.read();
     let holder = usage.holder.map(|stream| SegmentPin {
-        stream: StreamId::from_bytes(stream),
+        stream,
         cursor: controls.slowest_cursor(&stream).map(|(name, _)| name.to_owned()),
     });
     Ok(SegmentStats {
@@ -338,9 +338,9 @@ pub struct StreamStats {
 }
 
 impl StreamStats {
-    pub(crate) fn from_state(id: [u8; 16], state: StreamState) -> StreamStats {
+    pub(crate) fn from_state(id: StreamId, state: StreamState) -> StreamStats {
         StreamStats {
-            stream: StreamId::from_bytes(id),
+            stream: id,
             last_log_offset: LogOffset(state.next_log_offset).previous(),
             first_seq_id: SeqId(state.first_seq),
             last_seq_id: SeqId(state.last_seq),
@@ -372,7 +372,7 @@ pub(crate) fn stream_stats(log: &Log, stream: StreamId) -> Result<Option<StreamS
         };
         inherit(&mut state, first, last);
     }
-    Ok(state.map(|state| StreamStats::from_state(*stream.as_bytes(), state)))
+    Ok(state.map(|state| StreamStats::from_state(stream, state)))
 }
 
 /// Implements [`Log::streams`].
@@ -385,7 +385,7 @@ pub(crate) fn all_stream_stats(log: &Log) -> Result<Vec<StreamStats>> {
     let mut newer = StreamStates::default();
     for record in log.reader(SeqId(next_seq)..)? {
         let record = record?;
-        let id = *record.stream.as_bytes();
+        let id = record.stream;
         let mut state = newer.get(&id).copied().or_else(|| table.find(&id));
         state = state.filter(|state| state.next_log_offset > 1);
         take(&mut state, record.log_offset, record.seq_id);
@@ -398,9 +398,8 @@ pub(crate) fn all_stream_stats(log: &Log) -> Result<Vec<StreamStats>> {
     }
     let forks: Vec<_> = metadata.read().forks().fork_points().collect();
     for (id, last) in forks {
-        let known = |id: &[u8; 16]| newer.get(id).copied().or_else(|| table.find(id));
-        let first =
-            metadata.inherited(StreamId::from_bytes(id)).and_then(|(first, _)| known(first.as_bytes()));
+        let known = |id: &StreamId| newer.get(id).copied().or_else(|| table.find(id));
+        let first = metadata.inherited(id).and_then(|(first, _)| known(&first));
         let mut state = known(&id);
         inherit(&mut state, first.map_or(last.seq, |known| known.first_seq), last);
         newer.extend(state.map(|state| (id, state)));
@@ -444,7 +443,7 @@ pub(crate) fn known_streams(log: &Log) -> Vec<StreamStats> {
     let forks: Vec<_> = inner.metadata.read().forks().fork_points().map(|(id, _)| id).collect();
     for id in forks {
         let held = all.binary_search_by_key(&id, |(id, _)| *id).ok().and_then(|k| all.get_mut(k));
-        if let Some(((_, held), state)) = held.zip(inner.committed_stream(StreamId::from_bytes(id))) {
+        if let Some(((_, held), state)) = held.zip(inner.committed_stream(id)) {
             *held = state;
         }
     }

@@ -139,11 +139,11 @@ fn a_power_cut_while_segments_are_freed_is_no_damage() {
         for n in 0..CUTS {
             let storage = SimulatedStorage::new(n);
             let acked = Acked::default();
-            storage.cut_at_call(calls * n / CUTS, Arc::clone(&acked));
+            storage.capture_at_call(calls * n / CUTS, Arc::clone(&acked));
             let log = options.open_storage(Arc::new(storage.clone())).unwrap();
             free(&log, &acked);
             drop(log);
-            let Some((cut, seen)) = storage.taken_cut() else { continue };
+            let Some((cut, seen)) = storage.take_capture() else { continue };
             let seen = if durability == Durability::Sync { seen } else { 0 };
             let survives = match n % 3 {
                 0 => Survives::Nothing,

@@ -61,9 +61,9 @@ fn what_a_power_cut_leaves_is_no_damage() {
         let mut storage = SimulatedStorage::new(seed);
         for session in 0..4 {
             let what = format!("seed {seed}, {durability:?}, session {session}");
-            storage.cut_at_call(20 + random.below(400), Arc::new(AtomicU64::new(0)));
+            storage.capture_at_call(20 + random.below(400), Arc::new(AtomicU64::new(0)));
             live(&storage, durability, &mut random);
-            let left = storage.taken_cut().map_or_else(|| storage.after_kill(), |(left, _)| left);
+            let left = storage.take_capture().map_or_else(|| storage.after_kill(), |(left, _)| left);
             storage = left.after_power_cut(random.survives(), seed << 8 | session);
             if storage.list().unwrap().iter().any(|entry| entry.name.ends_with(".segment")) {
                 let last = content_with_it(&storage, &what);
@@ -131,9 +131,9 @@ fn a_power_cut_in_a_repair_takes_back_nothing_that_was_good() {
             let cut = 1 + random.below(counting.calls());
             let what = format!("seed {seed}, cut at call {cut}");
             let running = storage.after_kill();
-            running.cut_at_call(cut, Arc::new(AtomicU64::new(0)));
+            running.capture_at_call(cut, Arc::new(AtomicU64::new(0)));
             check::repair(Arc::new(running.clone())).unwrap();
-            let Some((left, _)) = running.taken_cut() else { continue };
+            let Some((left, _)) = running.take_capture() else { continue };
             let left = left.after_power_cut(random.survives(), seed << 16 | cut);
             check::repair(Arc::new(left.clone())).unwrap_or_else(|error| panic!("{what}: {error}"));
             // And the power goes once more when the second one is done.

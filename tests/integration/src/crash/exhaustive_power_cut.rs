@@ -188,7 +188,7 @@ struct Run {
 fn run(program: &[Step], call: u64) -> Run {
     let mut storage = SimulatedStorage::new(7);
     let acknowledged = Arc::new(AtomicU64::new(0));
-    storage.cut_at_call(call, Arc::clone(&acknowledged));
+    storage.capture_at_call(call, Arc::clone(&acknowledged));
     let mut log = open(&storage).unwrap();
     let mut states = vec![State::default()];
     let mut calls_before = 0;
@@ -256,13 +256,13 @@ fn run(program: &[Step], call: u64) -> Run {
                 log = open(&storage).unwrap();
             }
             Step::Kill => {
-                if let Some(cut) = storage.taken_cut() {
+                if let Some(cut) = storage.take_capture() {
                     return Run { states, cut: Some(cut) };
                 }
                 calls_before += storage.calls();
                 // What the old handle does from now on is on a disk that nobody looks at.
                 storage = storage.after_kill();
-                storage.cut_at_call(call - calls_before, Arc::clone(&acknowledged));
+                storage.capture_at_call(call - calls_before, Arc::clone(&acknowledged));
                 log = open(&storage).unwrap();
             }
         }
@@ -272,7 +272,7 @@ fn run(program: &[Step], call: u64) -> Run {
     let first = storage.list().unwrap().into_iter().any(|entry| entry.name == FIRST_SEGMENT);
     assert!(!first, "nothing was freed, or it began at SeqId 1");
     log.close().unwrap();
-    Run { states, cut: storage.taken_cut() }
+    Run { states, cut: storage.take_capture() }
 }
 
 fn seq_of(state: &State, n: u64, offset: u64) -> SeqId {
@@ -405,7 +405,7 @@ fn cut_everywhere(program: &[Step]) -> (usize, u64, u64) {
         let mut seen = BTreeSet::new();
         let mut distinct = Vec::new();
         for set in sets {
-            let left = disk.after_power_cut_leaving(|k| set[k]);
+            let left = disk.after_power_cut_keeping(|k| set[k]);
             if !seen.insert(fingerprint(&left)) {
                 same += 1;
                 continue;
@@ -438,9 +438,9 @@ fn cut_recoveries(
     for call in (first..).step_by(step) {
         let (left, what) = &disks[call * 7 % disks.len()];
         let disk = left.after_kill();
-        disk.cut_at_call(call as u64, Arc::new(AtomicU64::new(0)));
+        disk.capture_at_call(call as u64, Arc::new(AtomicU64::new(0)));
         drop(open(&disk).unwrap());
-        let Some((cut, _)) = disk.taken_cut() else { break };
+        let Some((cut, _)) = disk.take_capture() else { break };
         let survives = [Survives::Nothing, Survives::Everything, Survives::Chance(128)][call % 3];
         let what = format!("{what}, recovery cut before call {call}, {survives:?}");
         let again = cut.after_power_cut(survives, call as u64);

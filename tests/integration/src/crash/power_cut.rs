@@ -128,8 +128,10 @@ fn round(seed: u64) {
         let what = format!("seed {seed}, {durability:?}, session {session}");
         // The cut may come while the last one is still being recovered from.
         let acknowledged = Arc::new(AtomicU64::new(known));
-        storage
-            .cut_at_call(1 + random.below(if session == 0 { 400 } else { 250 }), Arc::clone(&acknowledged));
+        storage.capture_at_call(
+            1 + random.below(if session == 0 { 400 } else { 250 }),
+            Arc::clone(&acknowledged),
+        );
         if session > 0 {
             let log = open(&storage, durability).unwrap_or_else(|error| panic!("{what}: {error}"));
             // What a recovered log shows is committed: the next cut must not take it back.
@@ -140,7 +142,7 @@ fn round(seed: u64) {
         }
         program(&storage, durability, seed ^ (session * 0x77), &acknowledged);
         let (left, at_cut) = storage
-            .taken_cut()
+            .take_capture()
             .unwrap_or_else(|| (storage.after_kill(), acknowledged.load(Ordering::SeqCst)));
         known = at_cut;
         // Sometimes the process dies first, is started again, and only then the power goes.

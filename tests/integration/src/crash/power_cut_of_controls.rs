@@ -278,8 +278,10 @@ fn round(seed: u64) {
     for session in 0..4 {
         let what = format!("seed {seed}, {durability:?}, session {session}");
         let acknowledged = Arc::new(AtomicU64::new(known));
-        storage
-            .cut_at_call(1 + random.below(if session == 0 { 500 } else { 300 }), Arc::clone(&acknowledged));
+        storage.capture_at_call(
+            1 + random.below(if session == 0 { 500 } else { 300 }),
+            Arc::clone(&acknowledged),
+        );
         let mut log = open(&storage, durability).unwrap_or_else(|error| panic!("{what}: {error}"));
         let at = check_log(&log, &models, known, &what);
         let model = models[at].clone();
@@ -298,7 +300,7 @@ fn round(seed: u64) {
         program.run(&mut log, &storage);
         models = std::mem::take(&mut program.models);
         drop(log);
-        let cut = storage.taken_cut();
+        let cut = storage.take_capture();
         let (left, at_cut) =
             cut.unwrap_or_else(|| (storage.after_kill(), acknowledged.load(Ordering::SeqCst)));
         known = at_cut;

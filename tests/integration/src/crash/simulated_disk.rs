@@ -39,9 +39,9 @@ fn each_name_length_and_sector_is_left_or_not_as_told() {
     storage.rename("a", "b").unwrap();
     // The name, the length, two sectors.
     assert_eq!(storage.unsynced(), 4);
-    assert_eq!(content(&storage.after_power_cut_leaving(|_| false), "a"), Some(Vec::new()));
-    assert_eq!(content(&storage.after_power_cut_leaving(|_| true), "b"), Some(vec![7; 1024]));
-    let torn = content(&storage.after_power_cut_leaving(|k| k == 1 || k == 3), "a").unwrap();
+    assert_eq!(content(&storage.after_power_cut_keeping(|_| false), "a"), Some(Vec::new()));
+    assert_eq!(content(&storage.after_power_cut_keeping(|_| true), "b"), Some(vec![7; 1024]));
+    let torn = content(&storage.after_power_cut_keeping(|k| k == 1 || k == 3), "a").unwrap();
     assert!(torn[..SECTOR] == [0; SECTOR] && torn[SECTOR..] == [7; SECTOR]);
 }
 

@@ -7,7 +7,7 @@ use crate::log::recovery::apply::{self, rewrite_unsynced};
 use crate::log::recovery::scan::UnsyncedFrame;
 use crate::segment::names;
 use crate::segment::scan::Scanner;
-use crate::storage::named;
+use crate::storage::file_ops;
 
 use super::Repair;
 
@@ -19,9 +19,9 @@ impl Repair<'_> {
         for stray in &misplaced {
             let target = stray.belongs.map(names::segment);
             match target {
-                Some(target) if named::find(storage, &target)?.is_none() => {
+                Some(target) if file_ops::find(storage, &target)?.is_none() => {
                     if self.act(&stray.name, format!("gets its name back: {target}")) {
-                        named::rename(storage, &stray.name, &target)?;
+                        file_ops::rename(storage, &stray.name, &target)?;
                     }
                 }
                 Some(target) if misplaced.iter().any(|other| other.name == target) => {
@@ -32,7 +32,7 @@ impl Repair<'_> {
                 _ => {
                     let kept = self.kept_name(&stray.name, stray.base, "misplaced")?;
                     if self.act(&stray.name, format!("moved to {kept}: it does not belong here")) {
-                        named::rename(storage, &stray.name, &kept)?;
+                        file_ops::rename(storage, &stray.name, &kept)?;
                     }
                     self.report.copied_aside.push(kept);
                 }
@@ -40,7 +40,7 @@ impl Repair<'_> {
         }
         let moved = !misplaced.is_empty();
         if moved && !self.dry {
-            named::sync_directory(storage)?;
+            file_ops::sync_directory(storage)?;
         }
         Ok(moved)
     }
@@ -93,7 +93,7 @@ impl Repair<'_> {
         let name = names::segment(first.base);
         let header = self.header(first.first_seq, last.next_seq, false);
         let storage = self.disk();
-        let file = named::open(storage, &name)?;
+        let file = file_ops::open(storage, &name)?;
         let mut scanner = Scanner::new(file.as_ref(), &name, old.salt)?;
         rewrite_unsynced(storage, &mut scanner, &name, run, &header).map(drop)
     }

@@ -31,17 +31,17 @@ use crate::check::finding::{Finding, Severity};
 use crate::check::scan::{ScanResult, SegmentState, directory, scan};
 use crate::error::{Error, Result};
 use crate::format::DATA_START;
-use crate::format::checkpoint::{self, CheckpointHead};
+use crate::format::checkpoint::{self, CheckpointHeader};
 use crate::format::origin::OriginFile;
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::SeqId;
 use crate::log::files::segment_writer::SegmentWriter;
 use crate::log::snapshot::assign_log_id;
 use crate::options::ReadMode;
-use crate::segment::frame_cursor::FrameCursor;
+use crate::segment::scan::FrameCursor;
 use crate::segment::{LogContext, Segment, names};
-use crate::storage::atomic_file::{self, copy_aside};
-use crate::storage::{Storage, named};
+use crate::storage::atomic_file::{self, back_up_range};
+use crate::storage::{Storage, file_ops};
 use rewrite::keep_good;
 
 /// What a repair found and did, or would do.
@@ -163,7 +163,7 @@ impl<'a> Repair<'a> {
             assign_log_id(self.disk(), Some(OriginFile::default()))?;
         }
         if !self.dry {
-            named::sync_directory(self.disk())?;
+            file_ops::sync_directory(self.disk())?;
         }
         Ok(self.dry)
     }
@@ -203,7 +203,7 @@ impl<'a> Repair<'a> {
 
     /// The name under which a whole file is kept that stands in the place of segment `base`.
     fn kept_name(&self, name: &str, base: u64, why: &str) -> Result<String> {
-        Ok(names::kept(base, why, named::checksum(self.disk(), name, 0, u64::MAX)?))
+        Ok(names::backup(base, why, file_ops::checksum(self.disk(), name, 0, u64::MAX)?))
     }
 
     fn copy_originals(&mut self) -> Result<()> {
@@ -214,14 +214,14 @@ impl<'a> Repair<'a> {
 
     pub(super) fn copy_original(&mut self, base: u64) -> Result<()> {
         let name = names::segment(base);
-        let size = named::size(named::open(self.disk(), &name)?.as_ref(), &name)?;
+        let size = file_ops::size(file_ops::open(self.disk(), &name)?.as_ref(), &name)?;
         if size == 0 {
             return Ok(());
         }
         let kept = self.kept_name(&name, base, "damaged")?;
         self.report.copied_aside.push(kept.clone());
-        if self.act(&name, format!("copied to {kept}")) && named::find(self.disk(), &kept)?.is_none() {
-            copy_aside(self.disk(), &name, 0, size, &kept)?;
+        if self.act(&name, format!("copied to {kept}")) && file_ops::find(self.disk(), &kept)?.is_none() {
+            back_up_range(self.disk(), &name, 0, size, &kept)?;
         }
         Ok(())
     }
@@ -234,7 +234,7 @@ impl<'a> Repair<'a> {
         if there || !self.act(&name, "made, empty: the log goes on here") {
             return Ok(());
         }
-        named::remove(self.disk(), &names::index(end))?;
+        file_ops::remove(self.disk(), &names::index(end))?;
         SegmentWriter::create(self.disk(), &self.header(end, end, false), 0)?.finish()?;
         self.report.last_seq_id = SeqId(end - 1);
         Ok(())
@@ -252,7 +252,7 @@ impl<'a> Repair<'a> {
         let (streams, lost) = self.found.stream_states();
         let changes = self.found.controls.finish(lost, end, &streams);
         let controls = self.found.controls.encode();
-        let head = CheckpointHead {
+        let head = CheckpointHeader {
             log_id: self.found.order.log_id,
             generation,
             next_seq: end,
@@ -269,13 +269,13 @@ impl<'a> Repair<'a> {
                 continue;
             }
             let bytes = checkpoint::encode(
-                &CheckpointHead { generation, ..head },
+                &CheckpointHeader { generation, ..head },
                 &bases,
                 streams.iter().copied(),
                 &controls,
             );
             atomic_file::write(self.disk(), name, &bytes)?;
-            named::sync_directory(self.disk())?;
+            file_ops::sync_directory(self.disk())?;
         }
         Ok(())
     }
@@ -308,7 +308,7 @@ impl<'a> Repair<'a> {
             return SegmentWriter::create(self.disk(), &header, 0)?.close(self.found.end.last_micros);
         };
         header.compacted = old.compacted;
-        let file = named::open(self.disk(), name)?;
+        let file = file_ops::open(self.disk(), name)?;
         let mut cursor = FrameCursor::new(file.as_ref(), name, old.salt)?;
         let mut writer = SegmentWriter::create(self.disk(), &header, cursor.scanner.size())?;
         let time = keep_good(&mut cursor, state, &mut writer)?;
@@ -316,7 +316,7 @@ impl<'a> Repair<'a> {
     }
 
     fn make_index(&self, base: u64, end: u64) -> Result<()> {
-        named::remove(self.disk(), &names::index(base))?;
+        file_ops::remove(self.disk(), &names::index(base))?;
         let log_id = Some(self.found.order.log_id);
         let context = LogContext::new(Arc::clone(self.storage), log_id, ReadMode::Positioned);
         Segment::sealed(&context, base, end).store_index()
@@ -326,7 +326,7 @@ impl<'a> Repair<'a> {
     fn drop_checkpoints(&mut self, rewritten: bool) -> Result<()> {
         for name in std::mem::take(&mut self.found.bad_checkpoints) {
             if !rewritten && self.act(&name, "removed: it is of no use") {
-                named::remove(self.disk(), &name)?;
+                file_ops::remove(self.disk(), &name)?;
             }
         }
         Ok(())

@@ -4,7 +4,7 @@ use crate::check::scan::SegmentState;
 use crate::error::Result;
 use crate::format::frame::Kind;
 use crate::log::files::segment_writer::SegmentWriter;
-use crate::segment::frame_cursor::FrameCursor;
+use crate::segment::scan::FrameCursor;
 
 /// Writes into `writer` whatever is good of a segment. Returns the time of the last frame. A batch is whole or
 /// absent after a crash. Damage is no crash, and costs no record but those that it hit.
@@ -33,11 +33,11 @@ pub(super) fn keep_good(
             writer.copy_records(
                 &frame.header,
                 cursor.content(&frame)?,
-                |number| !frame.is_bad(number),
+                |number| !frame.is_record_corrupt(number),
                 true,
             )?;
         }
         (due, time) = (next, frame.header.unix_micros.max(time));
-        cursor.pass(&frame);
+        cursor.advance_past(&frame);
     }
 }

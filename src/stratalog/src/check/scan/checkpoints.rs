@@ -1,17 +1,16 @@
 //! Checks of checkpoints: each says how far the log had come at one place in it.
 
-use crate::StreamId;
 use crate::check::finding::{Finding, REPAIR_KEEPS_ALL, Severity};
 use crate::check::segment_order::SegmentOrder;
 use crate::error::Result;
 use crate::format::HeaderError;
-use crate::format::checkpoint::{Checkpoint, CheckpointHead};
+use crate::format::checkpoint::{Checkpoint, CheckpointHeader};
 use crate::log::recovery::checkpoint_control_state;
 use crate::log::recovery::listing::ListedFile;
 use crate::options::ReadMode;
 use crate::segment::names::{CHECKPOINTS, Name};
 use crate::segment::scan::read_table;
-use crate::storage::{Storage, named};
+use crate::storage::{Storage, file_ops};
 
 use super::LogScan;
 use super::result::{ReadCheckpoint, ScanResult, SegmentState};
@@ -20,7 +19,7 @@ use super::result::{ReadCheckpoint, ScanResult, SegmentState};
 pub(super) fn read(storage: &dyn Storage, files: &[ListedFile], found: &mut ScanResult) -> Result<()> {
     for file in files.iter().filter(|file| file.kind == Name::Checkpoint && file.is_file) {
         let name = &file.name;
-        let opened = named::find(storage, name);
+        let opened = file_ops::find(storage, name);
         let bytes = match opened.and_then(|file| {
             file.map(|file| read_table(file.as_ref(), name, ReadMode::Positioned)).transpose()
         }) {
@@ -56,9 +55,8 @@ fn purge_beyond_cursor(read: &ReadCheckpoint) -> Option<Finding> {
     let control_state = checkpoint_control_state(&read.checkpoint);
     control_state.purge_points().find_map(|(stream, purged)| {
         let (name, at) = control_state.slowest_cursor(&stream).filter(|(_, at)| at.seq < purged.seq)?;
-        let id = StreamId::from_bytes(stream);
         let expected =
-            format!("stream {id} purged up to SeqId {} at most, where cursor {name:?} stands", at.seq);
+            format!("stream {stream} purged up to SeqId {} at most, where cursor {name:?} stands", at.seq);
         let finding = Finding::note(&read.name, expected, purged.seq.to_string());
         Some(finding.remedy("retention dropped records that this consumer had not applied"))
     })
@@ -91,7 +89,7 @@ impl LogScan<'_> {
     }
 
     /// Compares checkpoints that were taken `here`, where `due` is due, with what was read up to it.
-    pub(super) fn compare_checkpoints(&mut self, due: u64, here: impl Fn(&CheckpointHead) -> bool) {
+    pub(super) fn compare_checkpoints(&mut self, due: u64, here: impl Fn(&CheckpointHeader) -> bool) {
         let mut wrong = Vec::new();
         let (numbers, controls) = (&self.found.numbers, &self.found.controls);
         let at_place = |read: &&mut ReadCheckpoint| !read.passed && here(&read.checkpoint.head);

@@ -3,16 +3,17 @@
 use crate::check::finding::{Finding, Progress, REPAIR_KEEPS_ALL, Severity};
 use crate::check::segment_order::{Content, Slot};
 use crate::error::Result;
-use crate::format::checkpoint::CheckpointHead;
-use crate::format::control::{Control, Point, Produced};
+use crate::format::checkpoint::CheckpointHeader;
+use crate::format::control::{Control, Point, ProducerEntry};
 use crate::format::frame::Kind;
 use crate::format::segment_header::SegmentHeader;
-use crate::format::{DATA_START, Invalid, MAX_SEGMENT_SEQS, SEGMENT_HEADER_BYTES};
+use crate::format::{DATA_START, FormatError, MAX_SEGMENT_SEQS, SEGMENT_HEADER_BYTES};
+use crate::ids::StreamId;
 use crate::log::recovery::rule::{self, Decision, FrameProbe, ScanMode, ScanPoint};
 use crate::log::recovery::scan::{LaterSegment, Truncation, declared_gap, look_ahead, out_of_order};
-use crate::segment::frame_cursor::{CheckedFrame, FrameCursor, stored};
-use crate::segment::{MemoryIndex, lost_header, names};
-use crate::storage::{StorageFile, named};
+use crate::segment::scan::{CheckedFrame, FrameCursor, raw_records};
+use crate::segment::{MemoryIndex, header_recovery, names};
+use crate::storage::{StorageFile, file_ops};
 
 use super::LogScan;
 use super::indexes::ExpectedIndex;
@@ -34,7 +35,7 @@ const SECTOR: u64 = 512;
 
 /// Whether the place of a checkpoint may be in this segment. Both checkpoints lie after a compacted one: one that
 /// names it was replaced by now, and meant a place in an earlier file.
-fn may_begin_in(head: &CheckpointHead, header: &SegmentHeader) -> bool {
+fn may_begin_in(head: &CheckpointHeader, header: &SegmentHeader) -> bool {
     head.scan_base == header.base && !header.compacted
 }
 
@@ -59,7 +60,7 @@ struct Current<'a> {
 
 impl Current<'_> {
     /// The frame that is due, or why it is not there.
-    fn frame(&mut self) -> Result<Result<CheckedFrame, Invalid>> {
+    fn frame(&mut self) -> Result<Result<CheckedFrame, FormatError>> {
         let frame = self.cursor.frame()?;
         Ok(frame.and_then(|frame| {
             let (first, next) = (frame.header.first_seq, frame.header.next_seq());
@@ -103,7 +104,7 @@ impl Current<'_> {
         let position = self.cursor.position;
         self.cursor = FrameCursor::new(self.file, self.name, self.header.salt)?;
         self.cursor.position = position;
-        Ok(self.frame()?.is_ok_and(|frame| frame.bad.is_empty()))
+        Ok(self.frame()?.is_ok_and(|frame| frame.corrupt_records.is_empty()))
     }
 }
 
@@ -135,7 +136,7 @@ impl LogScan<'_> {
         };
         self.found.report.segments += 1;
         self.unused_bytes(file, name)?;
-        if header.compacted && lost_header::copy(file, name)? != Some(header) {
+        if header.compacted && header_recovery::read_footer(file, name)? != Some(header) {
             let finding = Finding::note(name, "the header once more, at the end of the file", "other bytes");
             self.found
                 .add(finding.remedy("nothing need be done: it would serve if the first one were damaged"));
@@ -145,7 +146,7 @@ impl LogScan<'_> {
         let (position, end) = (current.cursor.position, current.due);
         let size = current.cursor.scanner.size();
         // A segment ends where the next one begins, and a witness may stand between the two places.
-        let here = |head: &CheckpointHead| {
+        let here = |head: &CheckpointHeader| {
             may_begin_in(head, &header) && head.scan_position >= position && head.next_seq == end
         };
         self.compare_checkpoints(end, here);
@@ -162,7 +163,7 @@ impl LogScan<'_> {
             self.found.add(if current.damaged { finding } else { finding.remedy(REPAIR_KEEPS_ALL) });
             current.damaged = true;
         }
-        named::read_through(file, name, position, size, |_, _| Ok(()))?;
+        file_ops::read_chunks(file, name, position, size, |_, _| Ok(()))?;
         self.note_gaps(&current);
         if let Some(index) = current.index {
             let (data_end, damaged) = (current.data_end, current.damaged);
@@ -177,7 +178,7 @@ impl LogScan<'_> {
     /// What stands between header and first frame means nothing; it should be zeros all the same.
     fn unused_bytes(&mut self, file: &dyn StorageFile, name: &str) -> Result<()> {
         let mut stray = None;
-        named::read_through(file, name, SEGMENT_HEADER_BYTES as u64, DATA_START, |bytes, from| {
+        file_ops::read_chunks(file, name, SEGMENT_HEADER_BYTES as u64, DATA_START, |bytes, from| {
             stray = stray.or(bytes.iter().position(|byte| *byte != 0).map(|k| from + k as u64));
             Ok(())
         })?;
@@ -198,16 +199,16 @@ impl LogScan<'_> {
             }
             self.report_progress(current);
             let (damaged, invalid) = match current.frame()? {
-                Ok(frame) if frame.bad.is_empty() => {
+                Ok(frame) if frame.corrupt_records.is_empty() => {
                     self.take(current, &frame)?;
                     continue;
                 }
                 // No crash leaves this, so nothing need say that it was durable.
-                Ok(frame) if frame.is_whole() => {
+                Ok(frame) if frame.checksums_ok() => {
                     self.damaged_records(current, &frame)?;
                     continue;
                 }
-                Ok(frame) => (Some(frame), Invalid::new(0, "a frame", "damaged records")),
+                Ok(frame) => (Some(frame), FormatError::new(0, "a frame", "damaged records")),
                 Err(invalid) => (None, invalid),
             };
             if let Some(next) = current.next_base
@@ -252,7 +253,7 @@ impl LogScan<'_> {
             return Ok(decision);
         }
         let later = later.iter().filter_map(|slot| match &slot.content {
-            Content::Segment(_) => match named::find(self.storage, &slot.name) {
+            Content::Segment(_) => match file_ops::find(self.storage, &slot.name) {
                 Ok(file) => file.map(|file| Ok(LaterSegment::File(slot.name.clone(), file))),
                 Err(error) => Some(Err(error)),
             },
@@ -300,14 +301,14 @@ impl LogScan<'_> {
                 current.gaps.push((lost_from, header.first_seq));
             }
         }
-        let bad = frame.bad.iter().filter(|bad| bad.number < header.count).count() as u64;
+        let bad = frame.corrupt_records.iter().filter(|bad| bad.index < header.count).count() as u64;
         let good = u64::from(header.count) - bad;
         match header.kind {
             Kind::Batch => {
                 if !self.number(current, frame) {
                     self.leave_out(current, frame);
-                } else if header.note && !frame.is_note_bad() {
-                    let produced = Produced::of_frame(header, current.cursor.content(frame)?);
+                } else if header.has_producer && !frame.is_producer_corrupt() {
+                    let produced = ProducerEntry::from_frame(header, current.cursor.content(frame)?);
                     produced.into_iter().for_each(|produced| self.found.controls.produced(produced));
                 }
                 self.found.report.records += good;
@@ -323,7 +324,7 @@ impl LogScan<'_> {
         if let Some(index) = &mut current.index {
             index.add(frame.position, header);
         }
-        current.cursor.pass(frame);
+        current.cursor.advance_past(frame);
         if header.next_seq() > current.due {
             current.data_end = current.cursor.position;
         }
@@ -335,7 +336,7 @@ impl LogScan<'_> {
         let header = &frame.header;
         let content = current.cursor.content(frame)?;
         let (mut contradicts, mut after_gap) = (false, false);
-        for (number, (_, _, bytes)) in (0..).zip(stored(header, content)) {
+        for (number, (_, _, bytes)) in (0..).zip(raw_records(header, content)) {
             let seq = header.first_seq + u64::from(number);
             let control = Control::decode_at(bytes, seq);
             after_gap |= declared_gap(header, control.as_ref().ok()).is_some();
@@ -347,14 +348,14 @@ impl LogScan<'_> {
                 self.found.numbers.continue_at(&fork.stream, upto);
             }
             match control {
-                Ok(control) if !frame.is_bad(number) && self.contradicts(&control) => {
+                Ok(control) if !frame.is_record_corrupt(number) && self.contradicts(&control) => {
                     let expected = "a control record about what stands before it";
                     let finding = Finding::damage(current.name, expected, format!("{control:?}"));
                     self.found.add(finding.at(frame.position).hits(seq, seq + 1));
                     self.lose_about(seq, &header.stream);
                     contradicts = true;
                 }
-                Ok(control) if !frame.is_bad(number) => self.found.controls.take(seq, &control),
+                Ok(control) if !frame.is_record_corrupt(number) => self.found.controls.take(seq, &control),
                 _ => self.lose_about(seq, &header.stream),
             }
         }
@@ -364,7 +365,7 @@ impl LogScan<'_> {
         Ok(())
     }
 
-    fn lose_about(&mut self, seq: u64, stream: &[u8; 16]) {
+    fn lose_about(&mut self, seq: u64, stream: &StreamId) {
         self.found.controls.lose_about(seq, stream);
         self.found.numbers.lose_about(stream);
     }
@@ -375,17 +376,17 @@ impl LogScan<'_> {
         let table = self.found.newest().map(|newest| &newest.streams);
         let upto = self.found.newest().map_or(1, |newest| newest.head.next_seq);
         let unknown = numbers.any_lost() || numbers.any_freed_after(upto);
-        let stream = control.counted_in();
+        let stream = control.source_stream();
         let stored = table.and_then(|table| table.find(&stream));
         let stored = stored.map_or(0, |state| state.next_log_offset - 1);
         let newest = numbers.newest(&stream).max(stored);
-        self.found.controls.contradicts(control) || (!unknown && control.check_known(newest).is_err())
+        self.found.controls.contradicts(control) || (!unknown && control.check_max_offset(newest).is_err())
     }
 
     /// Counts the records of the frame in their stream; false if it is none of the stream's next.
     fn number(&mut self, current: &Current<'_>, frame: &CheckedFrame) -> bool {
         let (name, header, position) = (current.name, &frame.header, frame.position);
-        let stream = crate::StreamId::from_bytes(header.stream);
+        let stream = header.stream;
         let first = header.first_log_offset;
         match self.found.numbers.take(header) {
             Ok(false) => {}
@@ -416,14 +417,14 @@ impl LogScan<'_> {
 
     /// The frame stands, some of its records don't.
     fn damaged_records(&mut self, current: &mut Current<'_>, frame: &CheckedFrame) -> Result<()> {
-        for run in frame.bad.chunk_by(|a, b| a.number + 1 == b.number) {
+        for run in frame.corrupt_records.chunk_by(|a, b| a.index + 1 == b.index) {
             let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
             // The note after the records has no SeqId.
             let count = frame.header.count;
             let seq = |number: u32| frame.header.first_seq + u64::from(number.min(count));
-            let finding = Finding::invalid(Severity::Damage, current.name, frame.position, &first.invalid);
-            let finding = finding.hits(seq(first.number), seq(last.number.saturating_add(1)));
-            self.found.add(if first.number < count { finding } else { finding.remedy(NOTE_LOST) });
+            let finding = Finding::invalid(Severity::Damage, current.name, frame.position, &first.error);
+            let finding = finding.hits(seq(first.index), seq(last.index.saturating_add(1)));
+            self.found.add(if first.index < count { finding } else { finding.remedy(NOTE_LOST) });
         }
         current.damaged = true;
         // It is damage because some of it was durable, and a frame is so as a whole.
@@ -432,15 +433,15 @@ impl LogScan<'_> {
     }
 
     /// Goes on at the next good frame; false if the segment has none.
-    fn resume(&mut self, current: &mut Current<'_>, invalid: &Invalid) -> Result<bool> {
+    fn resume(&mut self, current: &mut Current<'_>, invalid: &FormatError) -> Result<bool> {
         let (position, due) = (current.cursor.position, current.due);
-        let written = current.cursor.scanner.unfinished_bytes(position, due, &current.header)?;
+        let written = current.cursor.scanner.torn_tail_bytes(position, due, &current.header)?;
         if written == 0 && current.next_base.is_some() {
             // Cut short: what is missing is found where the next segment begins.
             return Ok(false);
         }
         current.damaged = true;
-        if let Ok(claim) = current.cursor.scanner.claim_at(position)? {
+        if let Ok(claim) = current.cursor.scanner.peek_header(position)? {
             self.found.numbers.claim(claim);
         }
         let bound = current.next_base.unwrap_or(current.header.base.saturating_add(MAX_SEGMENT_SEQS));

@@ -11,8 +11,8 @@ use crate::format::segment_header::SegmentHeader;
 use crate::ids::LogId;
 use crate::options::ReadMode;
 use crate::segment::scan::read_table;
-use crate::segment::{MemoryIndex, lost_header, names};
-use crate::storage::{Storage, named};
+use crate::segment::{MemoryIndex, header_recovery, names};
+use crate::storage::{Storage, file_ops};
 
 const REMADE: &str = "it is made from the segment when it is needed; a repair writes it again";
 
@@ -28,13 +28,15 @@ pub(super) struct ExpectedIndex {
 }
 
 fn read(storage: &dyn Storage, name: &str) -> Result<Option<Bytes>> {
-    let file = named::find(storage, name)?;
+    let file = file_ops::find(storage, name)?;
     file.map(|file| read_table(file.as_ref(), name, ReadMode::Positioned)).transpose()
 }
 
 /// Where the segment `base` ended, as its index says, for want of anything better.
 pub(super) fn known_end(storage: &dyn Storage, log_id: LogId, base: u64) -> Option<u64> {
-    lost_header::identity(storage, log_id, base).map(|identity| identity.end).filter(|end| *end >= base)
+    header_recovery::index_identity(storage, log_id, base)
+        .map(|identity| identity.end)
+        .filter(|end| *end >= base)
 }
 
 /// Checks the index of segment `base`.
@@ -72,7 +74,7 @@ pub(super) fn check(
         let finding = Finding::note(&name, "the index of the segment as it is", found);
         return Ok(Some(finding.remedy("it is not used; nothing need be done")));
     }
-    let encoded = index::encode(&identity, expected.index.places(), &expected.index.sorted_runs());
+    let encoded = index::encode(&identity, expected.index.entries(), &expected.index.sorted_runs());
     let differs = encoded.iter().zip(&bytes).position(|(a, b)| a != b);
     Ok(differs.map(|at| {
         Finding::damage(&name, "the places of the segment's frames", "other places")

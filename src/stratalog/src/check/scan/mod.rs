@@ -28,7 +28,7 @@ use crate::log::recovery::listing::{self, ListedFile};
 use crate::log::snapshot::read_origin;
 use crate::segment::names::{self, Name};
 use crate::segment::scan::read_header;
-use crate::storage::{Storage, StorageFile, named};
+use crate::storage::{Storage, StorageFile, file_ops};
 use frames::SegmentEnd;
 use indexes::ExpectedIndex;
 use result::ReadCheckpoint;
@@ -63,7 +63,7 @@ pub(super) fn directory(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
     let files = listing::list_files(storage)?;
     if files
         .iter()
-        .all(|file| matches!(file.kind, Name::Foreign | Name::Temporary | Name::Aside | Name::Origin))
+        .all(|file| matches!(file.kind, Name::Foreign | Name::Temporary | Name::Quarantined | Name::Origin))
     {
         let found = files.first().map_or_else(|| "nothing".to_owned(), |file| format!("{:?}", file.name));
         return Err(Error::NotALog { directory: storage.name(), found });
@@ -97,7 +97,7 @@ impl<'a> LogScan<'a> {
             if !file.is_file || matches!(file.kind, Name::Foreign | Name::Reserve) {
                 return true;
             }
-            let opened = named::find(storage, &file.name);
+            let opened = file_ops::find(storage, &file.name);
             let gone = matches!(opened, Ok(None)) && !matches!(file.kind, Name::Segment(_));
             let size = opened.ok().flatten().and_then(|opened| opened.size().ok());
             sizes.insert(file.name.clone(), size.unwrap_or(0));
@@ -172,7 +172,7 @@ impl<'a> LogScan<'a> {
         let (mut due, mut next, mut changes) = (1, 0, 0);
         while let Some(slot) = slots.get(next) {
             // Held from here on: its bytes can be read though its name goes.
-            let file = named::find(self.storage, &slot.name);
+            let file = file_ops::find(self.storage, &slot.name);
             // One before it may have gone while the names were listed.
             let skipped = slot.base > freed.freed_range_at(due).map_or(due, |(_, end)| end);
             let changed = skipped || changed_since(slot, &file)?;
@@ -196,7 +196,7 @@ impl<'a> LogScan<'a> {
             }
             let later = slots.get(next..).unwrap_or_default();
             due = self.over_freed(freed, due);
-            if slot.base > due && patient && named::find(self.storage, &names::segment(due))?.is_some() {
+            if slot.base > due && patient && file_ops::find(self.storage, &names::segment(due))?.is_some() {
                 return Ok(false);
             }
             while due < slot.base {

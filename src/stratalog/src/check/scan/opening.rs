@@ -10,7 +10,7 @@ use crate::log::recovery::rule::ScanMode;
 use crate::options::ReadMode;
 use crate::segment::LogFiles;
 use crate::segment::scan::read_table;
-use crate::storage::named;
+use crate::storage::file_ops;
 
 use super::LogScan;
 use super::result::ReadCheckpoint;
@@ -42,7 +42,7 @@ impl LogScan<'_> {
         let learned = recover_state(files, &mut listing, Some(&read.checkpoint), ScanMode::Follow);
         let error = learned.err().filter(Error::is_corruption)?;
         // A writer may have replaced it.
-        let file = named::open(self.storage, &read.name).ok()?;
+        let file = file_ops::open(self.storage, &read.name).ok()?;
         let bytes = read_table(file.as_ref(), &read.name, ReadMode::Positioned).ok()?;
         let same = |now: &Checkpoint| now.head.generation == read.checkpoint.head.generation;
         Checkpoint::decode(&bytes).ok().filter(same).map(|_| error)

@@ -5,7 +5,7 @@ use crate::error::{Error, Result};
 use crate::log::recovery::listing::{ListedFile, not_a_file};
 use crate::log::snapshot::read_origin;
 use crate::segment::names::Name;
-use crate::storage::named;
+use crate::storage::file_ops;
 
 use super::{LogScan, indexes};
 
@@ -65,8 +65,8 @@ impl LogScan<'_> {
     /// Reads a file whose content means nothing here: it should still be readable.
     fn read(&mut self, file: &ListedFile, bytes: u64) {
         let read = || -> Result<()> {
-            let Some(opened) = named::find(self.storage, &file.name)? else { return Ok(()) };
-            named::read_through(opened.as_ref(), &file.name, 0, bytes, |_, _| Ok(()))
+            let Some(opened) = file_ops::find(self.storage, &file.name)? else { return Ok(()) };
+            file_ops::read_chunks(opened.as_ref(), &file.name, 0, bytes, |_, _| Ok(()))
         };
         if let Err(error) = read() {
             self.found.refuse(Finding::error(Severity::Damage, &file.name, &error), error);
@@ -82,7 +82,7 @@ fn note_on(file: &ListedFile, bytes: u64) -> Option<Finding> {
             let found = "one that was never finished".to_owned();
             ("whole files", found, "opening the log for writing removes it")
         }
-        Name::Aside => {
+        Name::Quarantined => {
             let found = format!("{bytes} bytes that a recovery or a repair kept");
             ("files in use", found, "remove it once it is not needed")
         }

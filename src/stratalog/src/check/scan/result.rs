@@ -7,6 +7,7 @@ use crate::check::stream_numbers::StreamNumbers;
 use crate::error::Error;
 use crate::format::checkpoint::{Checkpoint, StreamState, StreamTable};
 use crate::format::segment_header::SegmentHeader;
+use crate::ids::StreamId;
 use crate::log::recovery::scan::LogEnd;
 
 /// A segment as it should be after a repair.
@@ -73,7 +74,7 @@ impl ScanResult {
 
     /// Where each stream stands after everything; and whether SeqIds are lost that may have been control
     /// records.
-    pub(crate) fn stream_states(&mut self) -> (Vec<([u8; 16], StreamState)>, bool) {
+    pub(crate) fn stream_states(&mut self) -> (Vec<(StreamId, StreamState)>, bool) {
         let mut numbers = std::mem::take(&mut self.numbers);
         let Some(newest) = self.newest_good() else {
             self.newest().into_iter().for_each(|wrong| numbers.know_freed(&wrong.streams));

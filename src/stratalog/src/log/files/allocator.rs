@@ -21,7 +21,7 @@ use crate::options::Options;
 use crate::segment::Segment;
 use crate::segment::names::{self, SPARE};
 use crate::storage::atomic_file::AtomicFile;
-use crate::storage::{Access, Storage, StorageFile, named, read_full};
+use crate::storage::{Access, Storage, StorageFile, file_ops, read_full};
 use crate::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use crate::sync::{OrderedMutex, OrderedMutexGuard};
 
@@ -109,7 +109,7 @@ impl SegmentAllocator {
     pub(crate) fn remove_recycled(&self, storage: &dyn Storage) -> Result<()> {
         let mut slot = self.spare.lock();
         if slot.as_ref().is_some_and(|spare| spare.recycled) {
-            named::remove(storage, SPARE)?;
+            file_ops::remove(storage, SPARE)?;
             *slot = None;
         }
         Ok(())
@@ -350,7 +350,7 @@ impl RecycledFiles {
             return Ok(false);
         }
         // A reader that has the segment may read on; any other use of its file is found by the storage.
-        if Arc::get_mut(segment).is_none_or(|segment| !segment.let_go_if_full(wanted)) {
+        if Arc::get_mut(segment).is_none_or(|segment| !segment.prepare_for_recycling(wanted)) {
             return Ok(false);
         }
         let (name, kept_as) = (segment.name(), names::free(segment.base()));

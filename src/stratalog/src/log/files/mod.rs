@@ -37,7 +37,7 @@ impl SegmentList {
     /// begin after SeqIds that are not passed over yet.
     pub(crate) fn end_seq(&self) -> u64 {
         let list = self.list.read();
-        let mut ends = list.iter().rev().map(|segment| (segment.base(), segment.shown_end_seq()));
+        let mut ends = list.iter().rev().map(|segment| (segment.base(), segment.visible_end_seq()));
         ends.find(|(base, end)| end > base).map_or(0, |(_, end)| end)
     }
 

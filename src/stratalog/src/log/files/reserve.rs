@@ -18,7 +18,7 @@ use crate::format::MIN_SEGMENT_BYTES;
 use crate::log::files::allocator;
 use crate::segment::Segment;
 use crate::segment::names::RESERVE;
-use crate::storage::{self, Access, Space, Storage, named};
+use crate::storage::{self, Access, Space, Storage, file_ops};
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, Ordering};
 
@@ -181,8 +181,8 @@ impl SpaceReserve {
             }
             // A small log never needs more than its own size.
             let size = |segment: &Arc<Segment>| {
-                let file = named::open(self.storage.as_ref(), segment.name());
-                file.and_then(|file| named::size(file.as_ref(), segment.name())).unwrap_or(0)
+                let file = file_ops::open(self.storage.as_ref(), segment.name());
+                file.and_then(|file| file_ops::size(file.as_ref(), segment.name())).unwrap_or(0)
             };
             [capacity].into_iter().chain(segments.iter().map(size)).try_fold(left, u64::checked_sub).is_some()
         };

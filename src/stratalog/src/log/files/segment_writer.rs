@@ -6,10 +6,10 @@ use crate::error::Result;
 use crate::format::DATA_START;
 use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
 use crate::format::segment_header::SegmentHeader;
-use crate::segment::frame_cursor::stored;
 use crate::segment::names;
+use crate::segment::scan::raw_records;
 use crate::storage::atomic_file::{AtomicFile, PausedFile};
-use crate::storage::{Storage, StorageFile, named};
+use crate::storage::{Storage, StorageFile, file_ops};
 
 /// Bytes handed to the file at once.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -98,11 +98,11 @@ impl<'a> SegmentWriter<'a> {
         wanted: impl Fn(u32) -> bool,
         lost: bool,
     ) -> Result<()> {
-        if (0..header.count + u32::from(header.note)).all(&wanted) {
+        if (0..header.count + u32::from(header.has_producer)).all(&wanted) {
             return self.copy_frame(header, content);
         }
         let all: Vec<(u32, RecordEntry, &[u8])> = (0..)
-            .zip(stored(header, content))
+            .zip(raw_records(header, content))
             .map(|(number, (_, entry, bytes))| (number, entry, bytes))
             .collect();
         let (records, note) = all.split_at((header.count as usize).min(all.len()));
@@ -123,7 +123,7 @@ impl<'a> SegmentWriter<'a> {
             // Control records have no log_offset.
             let before = if header.kind == Kind::Batch { u64::from(*first) } else { 0 };
             let part = FrameHeader {
-                note: note.is_some(),
+                has_producer: note.is_some(),
                 count: run.len() as u32,
                 body_bytes: body.len() as u32,
                 first_seq,
@@ -178,7 +178,7 @@ impl<'a> SegmentWriter<'a> {
         let storage = self.storage;
         let (file, end) = self.sync()?;
         let file = file.commit_synced()?;
-        named::sync_directory(storage)?;
+        file_ops::sync_directory(storage)?;
         Ok((file, end))
     }
 

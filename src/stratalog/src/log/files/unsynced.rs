@@ -133,7 +133,7 @@ impl UnsyncedFiles {
             }
             if few == 0 {
                 // An append may wait for room, and there may be enough by now.
-                one_at_a_time.give_way();
+                one_at_a_time.bump();
             }
         }
     }
@@ -181,7 +181,7 @@ impl UnsyncedFile {
     fn sync(&mut self) -> io::Result<()> {
         let end = self.segment.end().map_or(0, |end| end.position);
         while self.synced + SYNC_CHUNK_BYTES < end {
-            self.file.write_out(self.synced, self.synced + SYNC_CHUNK_BYTES)?;
+            self.file.flush_range(self.synced, self.synced + SYNC_CHUNK_BYTES)?;
             self.synced += SYNC_CHUNK_BYTES;
         }
         self.file.sync()?;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::error::{Error, Result};
-use crate::format::checkpoint::{self, Checkpoint, CheckpointHead, StreamTable};
+use crate::format::checkpoint::{self, Checkpoint, CheckpointHeader, StreamTable};
 use crate::log::deferred::{self, DeferMutexGuard};
 use crate::log::inner::LogInner;
 use crate::log::lock_order;
@@ -18,7 +18,7 @@ use crate::log::write::group_commit::{Caller, WriteGuard};
 use crate::options::ReadMode;
 use crate::segment::names;
 use crate::segment::scan::read_table;
-use crate::storage::{Storage, atomic_file, named};
+use crate::storage::{Storage, atomic_file, file_ops};
 use crate::sync::OrderedMutex;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -70,10 +70,10 @@ pub(crate) fn load(
 pub(crate) fn durable_after(storage: &dyn Storage, mode: ReadMode, known: u64) -> Result<Option<u64>> {
     let mut durable = None;
     for name in names::CHECKPOINTS {
-        let Some(file) = named::find(storage, name)? else { continue };
-        let mut header = [0; checkpoint::HEADER];
-        named::read(file.as_ref(), name, &mut header, 0)?;
-        if checkpoint::named_next_seq(&header).saturating_sub(1) <= known {
+        let Some(file) = file_ops::find(storage, name)? else { continue };
+        let mut header = [0; checkpoint::HEADER_BYTES];
+        file_ops::read(file.as_ref(), name, &mut header, 0)?;
+        if checkpoint::unchecked_next_seq(&header).saturating_sub(1) <= known {
             continue;
         }
         // One that is damaged, or of a newer version, says nothing here.
@@ -85,7 +85,7 @@ pub(crate) fn durable_after(storage: &dyn Storage, mode: ReadMode, known: u64) -
 
 /// A whole file, mapped where that is possible and wanted.
 pub(crate) fn read_file(storage: &dyn Storage, mode: ReadMode, name: &str) -> Result<Bytes> {
-    read_table(named::open(storage, name)?.as_ref(), name, mode)
+    read_table(file_ops::open(storage, name)?.as_ref(), name, mode)
 }
 
 /// Writes checkpoints, one at a time.
@@ -105,7 +105,7 @@ pub(crate) struct CheckpointFiles {
 
 /// What a checkpoint is about, taken under the lock of the write state.
 struct PendingCheckpoint {
-    head: CheckpointHead,
+    head: CheckpointHeader,
     rollbacks: u64,
     changed: Arc<StreamStates>,
     table: StreamTable,
@@ -205,7 +205,7 @@ impl Checkpointer {
         log.reserve.set_checkpoint_bytes(bytes.len() as u64);
         log.reserve.with_fallback(|| atomic_file::write(log.storage(), name, &bytes))?;
         // The next sync of the directory would succeed and prove nothing, for a new segment too.
-        named::sync_directory(log.storage()).map_err(|e| log.appender.poison(log, e))?;
+        file_ops::sync_directory(log.storage()).map_err(|e| log.appender.poison(log, e))?;
         files.generation = head.generation;
         files.scan_bases[slot] = head.scan_base;
         let written = read_file(log.storage(), log.context.read_mode, name)?;
@@ -234,8 +234,8 @@ fn take(log: &LogInner, clean: bool) -> Result<Option<PendingCheckpoint>> {
     let Some((changed, table)) = state.sequencer.streams.freeze() else { return Ok(None) };
     let spot = state.target.position.map(|spot| (spot.base, spot.position));
     let (scan_base, scan_position) = spot.unwrap_or_else(|| log.segments.end());
-    let head = CheckpointHead {
-        log_id: log.context.own_log_id(),
+    let head = CheckpointHeader {
+        log_id: log.context.writer_log_id(),
         generation: 0,
         next_seq: state.sequencer.next_seq,
         scan_base,

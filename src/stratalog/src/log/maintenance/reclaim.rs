@@ -186,7 +186,7 @@ mod tests {
         let state = log.inner();
         let first = (state.segments()[0].base(), state.segments()[0].end_seq());
         let upto = crate::format::control::Point { seq: 9, log_offset: 9 };
-        state.appender.commit_control(state, Control::Purge { stream: *stream.as_bytes(), upto }).unwrap();
+        state.appender.commit_control(state, Control::Purge { stream, upto }).unwrap();
         (0..2).for_each(|_| assert!(log.checkpoint().is_ok()));
         let freed = Control::Freed { first: first.0, end: first.1 };
         state.appender.commit_control(state, freed).unwrap();

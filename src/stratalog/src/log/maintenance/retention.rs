@@ -210,7 +210,7 @@ pub(crate) struct ExpiredRecords {
     /// Everything before this SeqId, up to the places below.
     before: u64,
     /// Each stream up to here, once there is time and no cursor before it.
-    places: HashMap<[u8; 16], Point>,
+    places: HashMap<StreamId, Point>,
     log_size: LogSize,
 }
 
@@ -249,8 +249,8 @@ impl RetentionRound<'_> {
     }
 
     /// The stream goes up to a place.
-    pub(crate) fn add(&mut self, stream: [u8; 16], upto: Point) {
-        if self.only.is_none_or(|only| *only.as_bytes() == stream) {
+    pub(crate) fn add(&mut self, stream: StreamId, upto: Point) {
+        if self.only.is_none_or(|only| only == stream) {
             let place = self.beyond.places.entry(stream).or_default();
             *place = (*place).max(upto);
         }
@@ -274,7 +274,7 @@ impl RetentionRound<'_> {
     /// Everything in a segment before SeqId `end` goes.
     fn find_in(&mut self, segment: &Segment, end: u64) -> Result<()> {
         let end = end.min(segment.end_seq());
-        let found = segment.look().and_then(|open| {
+        let found = segment.open_uncached().and_then(|open| {
             open.last_before(end, |stream, place| {
                 self.add(stream, place);
                 let forks = self.log.metadata.read().forks().descendants(&stream);
@@ -289,17 +289,15 @@ impl RetentionRound<'_> {
     /// Purges what was found, the oldest first. False if anything is left that could be purged.
     pub(crate) fn purge(&mut self) -> Result<bool> {
         let metadata = &self.log.metadata;
-        self.beyond.places.retain(|stream, upto| {
-            upto.log_offset > metadata.purge_point(StreamId::from_bytes(*stream)).log_offset
-        });
-        let may_go = |stream: &[u8; 16]| {
+        self.beyond.places.retain(|stream, upto| upto.log_offset > metadata.purge_point(*stream).log_offset);
+        let may_go = |stream: &StreamId| {
             let control_state = metadata.read();
             let least = control_state.slowest_cursor(stream).map(|(_, least)| least);
             self.past_cursors
                 || least.is_none_or(|least| least > control_state.purge_point(stream).unwrap_or_default())
         };
         let places = self.beyond.places.iter().filter(|(stream, _)| may_go(stream));
-        let mut places: Vec<([u8; 16], Point)> = places.map(|(stream, upto)| (*stream, *upto)).collect();
+        let mut places: Vec<(StreamId, Point)> = places.map(|(stream, upto)| (*stream, *upto)).collect();
         places.sort_unstable_by_key(|(stream, upto)| (upto.seq, *stream));
         for (k, together) in places.chunks(PURGES_PER_COMMIT).enumerate() {
             if k > 0 && (self.should_yield)() {
@@ -309,7 +307,7 @@ impl RetentionRound<'_> {
             let mut dropped = self.dropped;
             let mut controls = Vec::with_capacity(together.len());
             for (stream, upto) in together {
-                controls.extend(self.one(StreamId::from_bytes(*stream), *upto, &mut dropped)?);
+                controls.extend(self.one(*stream, *upto, &mut dropped)?);
             }
             self.log.appender.commit_controls(self.log, &controls, false)?;
             self.dropped = dropped;
@@ -320,11 +318,11 @@ impl RetentionRound<'_> {
 
     fn one(&self, stream: StreamId, upto: Point, dropped: &mut PurgeCounts) -> Result<Option<Control>> {
         let metadata = &self.log.metadata;
-        let least = metadata.read().slowest_cursor(stream.as_bytes()).map(|(_, at)| at);
+        let least = metadata.read().slowest_cursor(&stream).map(|(_, at)| at);
         let passed = least.filter(|least| least.seq < upto.seq);
         let control = match passed {
             Some(least) if !self.past_cursors => purge_record(self.log, stream, least)?,
-            _ => Some(Control::Purge { stream: *stream.as_bytes(), upto }),
+            _ => Some(Control::Purge { stream, upto }),
         };
         let before = metadata.purge_point(stream).log_offset;
         let end = control.as_ref().map_or(before, |control| control.point().log_offset);
@@ -359,14 +357,14 @@ impl RetentionRound<'_> {
 
     /// Brings `sizes` up to date. Returns `false` if the round ended first, which leaves the sizes too low.
     fn count(&self, sizes: &mut StreamSizes) -> Result<bool> {
-        let first_live = |stream: &[u8; 16]| self.log.metadata.read().live_ranges(stream).first_live(1);
+        let first_live = |stream: &StreamId| self.log.metadata.read().live_ranges(stream).first_live(1);
         let segments = self.log.segments();
         let mut whole = true;
         for segment in segments.iter() {
             if segment.is_empty() || sizes.has_counted(segment) {
                 continue;
             }
-            let counted = segment.look().and_then(|open| sizes.count(&open, first_live));
+            let counted = segment.open_uncached().and_then(|open| sizes.count(&open, first_live));
             skip_unreadable(self.log, segment, counted.map(Some))?;
             if (self.should_yield)() {
                 whole = false;
@@ -400,7 +398,7 @@ impl RetentionRound<'_> {
         else {
             return Ok(0);
         };
-        let bytes = segment.look().and_then(|open| open.batch_tail_bytes(seq, log_offset));
+        let bytes = segment.open_uncached().and_then(|open| open.batch_tail_bytes(seq, log_offset));
         Ok(skip_unreadable(self.log, segment, bytes.map(Some))?.unwrap_or(0))
     }
 }
@@ -411,7 +409,7 @@ pub(crate) struct LogSize {
     /// Cached sizes of segments, keyed by the SeqId after the segment's last one.
     segments: BTreeMap<u64, SegmentSize>,
     /// The SeqId up to which each stream was purged when the cache was last validated.
-    purged: HashMap<[u8; 16], u64, foldhash::fast::RandomState>,
+    purged: HashMap<StreamId, u64, foldhash::fast::RandomState>,
     /// A scan that ran out of time and resumes in the next round.
     scan: Option<Scan>,
     /// Records before this SeqId exceed the limit.
@@ -446,7 +444,7 @@ impl LogSize {
         &mut self,
         log: &LogInner,
         limit: u64,
-        expired: &HashMap<[u8; 16], Point>,
+        expired: &HashMap<StreamId, Point>,
         should_yield: &dyn Fn() -> bool,
     ) -> Result<bool> {
         let committed = log.watermarks.committed();
@@ -455,8 +453,8 @@ impl LogSize {
             self.invalidate(log, expired);
             Scan { committed, base: u64::MAX, live_bytes: 0 }
         });
-        let wanted = |stream: &[u8; 16]| {
-            let expired = |stream: &[u8; 16]| expired.get(stream).copied().unwrap_or_default();
+        let wanted = |stream: &StreamId| {
+            let expired = |stream: &StreamId| expired.get(stream).copied().unwrap_or_default();
             log.metadata.read().live_ranges_after(stream, expired)
         };
         for segment in log.segments().iter().rev() {
@@ -473,7 +471,7 @@ impl LogSize {
                 continue;
             }
 
-            let found = segment.look().and_then(|open| Ok(Some((open.live_batches(wanted)?, open))));
+            let found = segment.open_uncached().and_then(|open| Ok(Some((open.live_batches(wanted)?, open))));
             // After a compaction, the file may also hold batches that have already been counted.
             if log.is_replaced(segment)? {
                 continue;
@@ -487,7 +485,7 @@ impl LogSize {
                 scan.live_bytes += batch.bytes;
                 if scan.live_bytes > limit
                     && !is_newest
-                    && let Some(last) = open.end_of_batch(&batch.stream, batch.place)?
+                    && let Some(last) = open.end_of_batch(&batch.stream, batch.entry)?
                 {
                     self.cutoff = self.cutoff.max(last.seq + 1);
                     return Ok(scan.committed == committed);
@@ -502,7 +500,7 @@ impl LogSize {
     }
 
     /// Evicts the segments that were freed, or in which records were purged or expired, since the last call.
-    fn invalidate(&mut self, log: &LogInner, expired: &HashMap<[u8; 16], Point>) {
+    fn invalidate(&mut self, log: &LogInner, expired: &HashMap<StreamId, Point>) {
         let state = log.metadata.read();
         self.segments.retain(|_, size| !state.is_freed(size.base));
         for (stream, point) in
@@ -533,7 +531,7 @@ pub(crate) struct StreamSizes {
     /// Only a chunk that consists of a single batch can exceed this size.
     max_chunk_bytes: u64,
     /// The chunks of each stream, oldest first.
-    streams: HashMap<[u8; 16], VecDeque<Chunk>, foldhash::fast::RandomState>,
+    streams: HashMap<StreamId, VecDeque<Chunk>, foldhash::fast::RandomState>,
     /// Every batch before this SeqId has been counted.
     next_seq: u64,
 }
@@ -562,7 +560,7 @@ impl StreamSizes {
     pub(crate) fn count(
         &mut self,
         segment: &OpenSegment,
-        first_live: impl Fn(&[u8; 16]) -> u64,
+        first_live: impl Fn(&StreamId) -> u64,
     ) -> Result<()> {
         let next_seq = segment.end_seq();
         let sizes = segment.batch_sizes()?;
@@ -597,7 +595,7 @@ impl StreamSizes {
     }
 
     /// Drops the chunks that end before each stream's `first_live` log offset.
-    pub(crate) fn prune(&mut self, first_live: impl Fn(&[u8; 16]) -> u64) {
+    pub(crate) fn prune(&mut self, first_live: impl Fn(&StreamId) -> u64) {
         self.streams.retain(|stream, chunks| {
             let first_live = first_live(stream);
             chunks.drain(..chunks.partition_point(|chunk| chunk.last.log_offset < first_live));
@@ -606,7 +604,7 @@ impl StreamSizes {
     }
 
     /// Returns the streams whose own batches may exceed `limit` bytes.
-    pub(crate) fn larger_than(&self, limit: u64) -> impl Iterator<Item = [u8; 16]> + '_ {
+    pub(crate) fn larger_than(&self, limit: u64) -> impl Iterator<Item = StreamId> + '_ {
         self.streams
             .iter()
             .filter(move |(_, chunks)| chunks.iter().map(|chunk| chunk.bytes).sum::<u64>() > limit)
@@ -707,9 +705,9 @@ mod tests {
         }
     }
 
-    const SOURCE: [u8; 16] = [1; 16];
+    const SOURCE: StreamId = StreamId([1; 16]);
 
-    const FORK: [u8; 16] = [2; 16];
+    const FORK: StreamId = StreamId([2; 16]);
 
     fn at(log_offset: u64) -> Point {
         Point { seq: log_offset * 2, log_offset }

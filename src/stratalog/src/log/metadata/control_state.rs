@@ -11,13 +11,14 @@
 use std::collections::{BTreeMap, HashMap};
 
 use crate::format::control::{Control, Fork, Point};
-use crate::segment::{Inherited, Wanted};
+use crate::ids::StreamId;
+use crate::segment::{InheritedRange, LiveRanges};
 
 #[derive(Debug, Default)]
 pub(crate) struct ControlState {
-    cursors: BTreeMap<[u8; 16], BTreeMap<String, Point>>,
+    cursors: BTreeMap<StreamId, BTreeMap<String, Point>>,
     cursor_count: usize,
-    purged: HashMap<[u8; 16], Point>,
+    purged: HashMap<StreamId, Point>,
     /// First SeqId and the one after the last; neither touch nor overlap.
     freed: BTreeMap<u64, u64>,
     forks: Forks,
@@ -58,7 +59,7 @@ impl ControlState {
         }
     }
 
-    fn purge(&mut self, stream: &[u8; 16], upto: Point) {
+    fn purge(&mut self, stream: &StreamId, upto: Point) {
         let held = self.purged.entry(*stream).or_default();
         *held = (*held).max(upto);
         self.forks.purge(stream, *held);
@@ -89,7 +90,7 @@ impl ControlState {
     }
 
     /// Sets every cursor and purge point of a stream no further than `most` says, and forgets forks that begin later.
-    pub(crate) fn clamp_points(&mut self, most: impl Fn(&[u8; 16], Point) -> Point) {
+    pub(crate) fn clamp_points(&mut self, most: impl Fn(&StreamId, Point) -> Point) {
         self.forks.clamp_points(&most);
         self.purged.iter_mut().for_each(|(stream, point)| *point = most(stream, *point));
         for (stream, cursors) in &mut self.cursors {
@@ -97,16 +98,16 @@ impl ControlState {
         }
     }
 
-    pub(crate) fn cursor(&self, stream: &[u8; 16], name: &str) -> Option<Point> {
+    pub(crate) fn cursor(&self, stream: &StreamId, name: &str) -> Option<Point> {
         self.cursors.get(stream)?.get(name).copied()
     }
 
-    pub(crate) fn stream_cursors(&self, stream: &[u8; 16]) -> impl Iterator<Item = (&str, Point)> {
+    pub(crate) fn stream_cursors(&self, stream: &StreamId) -> impl Iterator<Item = (&str, Point)> {
         self.cursors.get(stream).into_iter().flatten().map(|(name, point)| (name.as_str(), *point))
     }
 
     /// Every cursor, by stream and name.
-    pub(crate) fn cursors(&self) -> impl Iterator<Item = ([u8; 16], &str, Point)> {
+    pub(crate) fn cursors(&self) -> impl Iterator<Item = (StreamId, &str, Point)> {
         self.cursors.iter().flat_map(|(stream, cursors)| {
             cursors.iter().map(|(name, point)| (*stream, name.as_str(), *point))
         })
@@ -117,39 +118,43 @@ impl ControlState {
     }
 
     /// The cursor that stands furthest back.
-    pub(crate) fn slowest_cursor(&self, stream: &[u8; 16]) -> Option<(&str, Point)> {
+    pub(crate) fn slowest_cursor(&self, stream: &StreamId) -> Option<(&str, Point)> {
         self.stream_cursors(stream).min_by_key(|(_, point)| *point)
     }
 
     /// Everything of the stream up to here is purged.
-    pub(crate) fn purge_point(&self, stream: &[u8; 16]) -> Option<Point> {
+    pub(crate) fn purge_point(&self, stream: &StreamId) -> Option<Point> {
         self.purged.get(stream).copied()
     }
 
-    pub(crate) fn purge_points(&self) -> impl Iterator<Item = ([u8; 16], Point)> {
+    pub(crate) fn purge_points(&self) -> impl Iterator<Item = (StreamId, Point)> {
         self.purged.iter().map(|(stream, upto)| (*stream, *upto))
     }
 
     /// Whether the stream has a cursor, or was ever purged or forked.
-    pub(crate) fn contains_stream(&self, stream: &[u8; 16]) -> bool {
+    pub(crate) fn contains_stream(&self, stream: &StreamId) -> bool {
         self.cursors.contains_key(stream)
             || self.purged.contains_key(stream)
             || !self.forks.parts(stream).is_empty()
     }
 
     /// What is still wanted of the records in a stream's frames.
-    pub(crate) fn live_ranges(&self, stream: &[u8; 16]) -> Wanted {
+    pub(crate) fn live_ranges(&self, stream: &StreamId) -> LiveRanges {
         self.live_ranges_after(stream, |_| Point::default())
     }
 
     /// The same, once each stream is purged up to a place.
-    pub(crate) fn live_ranges_after(&self, stream: &[u8; 16], upto: impl Fn(&[u8; 16]) -> Point) -> Wanted {
-        let purged = |stream: &[u8; 16]| self.purge_point(stream).unwrap_or_default().max(upto(stream));
-        Wanted { purged: purged(stream), forks: self.forks.inherited(stream, purged) }
+    pub(crate) fn live_ranges_after(
+        &self,
+        stream: &StreamId,
+        upto: impl Fn(&StreamId) -> Point,
+    ) -> LiveRanges {
+        let purged = |stream: &StreamId| self.purge_point(stream).unwrap_or_default().max(upto(stream));
+        LiveRanges { purged: purged(stream), forks: self.forks.inherited(stream, purged) }
     }
 
     /// The same, of every stream that is purged: of all others everything is.
-    pub(crate) fn all_live_ranges(&self) -> impl Iterator<Item = ([u8; 16], Wanted)> {
+    pub(crate) fn all_live_ranges(&self) -> impl Iterator<Item = (StreamId, LiveRanges)> {
         self.purged.keys().map(|stream| (*stream, self.live_ranges(stream)))
     }
 
@@ -157,9 +162,9 @@ impl ControlState {
     /// followed by its forks in ID order.
     pub(crate) fn streams_containing(
         &self,
-        stream: &[u8; 16],
+        stream: &StreamId,
         log_offset: u64,
-    ) -> impl DoubleEndedIterator<Item = [u8; 16]> {
+    ) -> impl DoubleEndedIterator<Item = StreamId> {
         let mut forks = self.forks.descendants(stream);
         forks.retain(|(_, last)| log_offset <= last.log_offset);
         forks.sort_unstable();
@@ -173,12 +178,12 @@ impl ControlState {
     }
 
     /// Where a stream's record with a log_offset stands, or is going to.
-    pub(crate) fn part(&self, stream: &[u8; 16], log_offset: u64) -> StreamPart {
+    pub(crate) fn part(&self, stream: &StreamId, log_offset: u64) -> StreamPart {
         self.forks.part(stream, |last| last.log_offset < log_offset)
     }
 
     /// Where a stream's first record from a SeqId on stands, or is going to.
-    pub(crate) fn part_by_seq(&self, stream: &[u8; 16], seq: u64) -> StreamPart {
+    pub(crate) fn part_by_seq(&self, stream: &StreamId, seq: u64) -> StreamPart {
         self.forks.part(stream, |last| last.seq < seq)
     }
 
@@ -246,14 +251,14 @@ impl ControlState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StreamPart {
     /// Of this stream.
-    pub(crate) stream: [u8; 16],
+    pub(crate) stream: StreamId,
     /// The last record of the run.
     pub(crate) upto: Point,
 }
 
 impl StreamPart {
     /// What a stream has in frames of its own: everything after its other parts.
-    pub(crate) fn own(stream: [u8; 16]) -> StreamPart {
+    pub(crate) fn own(stream: StreamId) -> StreamPart {
         StreamPart { stream, upto: Point::MAX }
     }
 }
@@ -261,29 +266,29 @@ impl StreamPart {
 #[derive(Debug, Default)]
 pub(crate) struct Forks {
     /// What each fork has in frames of others, oldest first, never none.
-    parts: HashMap<[u8; 16], Vec<StreamPart>>,
+    parts: HashMap<StreamId, Vec<StreamPart>>,
     /// The forks that have records in the frames of a stream.
-    descendants: HashMap<[u8; 16], Vec<[u8; 16]>>,
+    descendants: HashMap<StreamId, Vec<StreamId>>,
 }
 
 impl Forks {
     /// The parts of a stream in frames of others.
-    pub(crate) fn parts(&self, stream: &[u8; 16]) -> &[StreamPart] {
+    pub(crate) fn parts(&self, stream: &StreamId) -> &[StreamPart] {
         self.parts.get(stream).map_or(&[], Vec::as_slice)
     }
 
     /// The last record that a stream has in frames of others.
-    pub(crate) fn fork_point(&self, stream: &[u8; 16]) -> Option<Point> {
+    pub(crate) fn fork_point(&self, stream: &StreamId) -> Option<Point> {
         self.parts(stream).last().map(|part| part.upto)
     }
 
     /// The same, of every fork.
-    pub(crate) fn fork_points(&self) -> impl Iterator<Item = ([u8; 16], Point)> {
+    pub(crate) fn fork_points(&self) -> impl Iterator<Item = (StreamId, Point)> {
         self.parts.iter().filter_map(|(stream, parts)| Some((*stream, parts.last()?.upto)))
     }
 
     /// The part in which the first record stands that is not before a place. `is_before` says so of a last record.
-    pub(crate) fn part(&self, stream: &[u8; 16], is_before: impl Fn(Point) -> bool) -> StreamPart {
+    pub(crate) fn part(&self, stream: &StreamId, is_before: impl Fn(Point) -> bool) -> StreamPart {
         let found = self.parts(stream).iter().find(|part| !is_before(part.upto)).copied();
         found.unwrap_or_else(|| StreamPart::own(*stream))
     }
@@ -299,12 +304,12 @@ impl Forks {
     }
 
     /// The stream is purged up to there.
-    pub(crate) fn purge(&mut self, stream: &[u8; 16], upto: Point) {
+    pub(crate) fn purge(&mut self, stream: &StreamId, upto: Point) {
         self.retain_parts(stream, |part| part.upto.log_offset > upto.log_offset);
     }
 
     /// Forgets the parts of a stream that are not to be kept.
-    fn retain_parts(&mut self, stream: &[u8; 16], is_kept: impl Fn(&StreamPart) -> bool) {
+    fn retain_parts(&mut self, stream: &StreamId, is_kept: impl Fn(&StreamPart) -> bool) {
         let Some(parts) = self.parts.get_mut(stream) else { return };
         for gone in parts.extract_if(.., |part| !is_kept(part)) {
             if let Some(heirs) = self.descendants.get_mut(&gone.stream) {
@@ -320,22 +325,26 @@ impl Forks {
     }
 
     /// Forgets what no stream can have: `most` says how far each one came.
-    pub(crate) fn clamp_points(&mut self, most: impl Fn(&[u8; 16], Point) -> Point) {
-        let forks: Vec<[u8; 16]> = self.parts.keys().copied().collect();
+    pub(crate) fn clamp_points(&mut self, most: impl Fn(&StreamId, Point) -> Point) {
+        let forks: Vec<StreamId> = self.parts.keys().copied().collect();
         for fork in forks {
             self.retain_parts(&fork, |part| most(&fork, part.upto).log_offset == part.upto.log_offset);
         }
     }
 
     /// The forks that have records in the frames of a stream, and the last one that each has there.
-    pub(crate) fn descendants(&self, stream: &[u8; 16]) -> Vec<([u8; 16], Point)> {
+    pub(crate) fn descendants(&self, stream: &StreamId) -> Vec<(StreamId, Point)> {
         let last = |fork| self.parts(fork).iter().find(|part| part.stream == *stream).map(|part| part.upto);
         let heirs = self.descendants.get(stream).into_iter().flatten();
         heirs.filter_map(|fork| Some((*fork, last(fork)?))).collect()
     }
 
     /// What forks have in the frames of a stream. `purged` says how far each of them is purged.
-    pub(crate) fn inherited(&self, stream: &[u8; 16], purged: impl Fn(&[u8; 16]) -> Point) -> Vec<Inherited> {
+    pub(crate) fn inherited(
+        &self,
+        stream: &StreamId,
+        purged: impl Fn(&StreamId) -> Point,
+    ) -> Vec<InheritedRange> {
         let heirs = self.descendants.get(stream).into_iter().flatten();
         let inherited = heirs.filter_map(|fork| {
             let parts = self.parts(fork);
@@ -343,9 +352,9 @@ impl Forks {
             let before = k.checked_sub(1).and_then(|k| parts.get(k)).map_or(0, |part| part.upto.log_offset);
             let first = before.max(purged(fork).log_offset) + 1;
             let last = parts.get(k)?.upto.log_offset;
-            (first <= last).then_some(Inherited { fork: *fork, first, last })
+            (first <= last).then_some(InheritedRange { fork: *fork, first, last })
         });
-        Inherited::in_order(inherited.collect())
+        InheritedRange::normalize(inherited.collect())
     }
 
     /// All of it, as the control records that make it, sorted by stream.
@@ -364,7 +373,7 @@ impl Forks {
 mod tests {
     use super::*;
 
-    const STREAM: [u8; 16] = [1; 16];
+    const STREAM: StreamId = StreamId([1; 16]);
 
     fn at(seq: u64) -> Point {
         Point { seq, log_offset: seq }

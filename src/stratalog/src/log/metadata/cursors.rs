@@ -85,9 +85,9 @@ pub(crate) fn rollback_cursor(log: &Log, stream: StreamId, name: &str, seq_id: S
     metadata.check_not_purged(stream, seq_id)?;
     if seq_id.0 < known.seq {
         let to = Point { seq: seq_id.0, log_offset: log_offset_at(inner, stream, seq_id)? };
-        let rollback = Control::Rollback { stream: *stream.as_bytes(), name: name.to_owned(), to };
+        let rollback = Control::Rollback { stream, name: name.to_owned(), to };
         inner.appender.commit_control(inner, rollback)?;
-        inner.appender.lock().sequencer.streams.mark_dirty(stream.as_bytes());
+        inner.appender.lock().sequencer.streams.mark_dirty(&stream);
     }
     let cursor = log.cursor(stream, name).ok_or_else(no_cursor);
     drop(excluded);
@@ -102,9 +102,9 @@ pub(crate) fn drop_cursor(log: &Log, stream: StreamId, name: &str) -> Result<boo
     let excluded = inner.metadata.lock_cursors_exclusive();
     let known = inner.metadata.cursor(stream, name).is_some();
     if known {
-        let drop = Control::Drop { stream: *stream.as_bytes(), name: name.to_owned() };
+        let drop = Control::Drop { stream, name: name.to_owned() };
         inner.appender.commit_control(inner, drop)?;
-        inner.appender.lock().sequencer.streams.mark_dirty(stream.as_bytes());
+        inner.appender.lock().sequencer.streams.mark_dirty(&stream);
     }
     drop(excluded);
     reclaim::reclaim_control_segments(inner);
@@ -159,7 +159,7 @@ pub(crate) fn check_cursor_count(metadata: &Metadata) -> Result<()> {
 
 fn write_advance(log: &Arc<LogInner>, stream: StreamId, name: &str, seq_id: SeqId) -> Result<()> {
     let to = Point { seq: seq_id.0, log_offset: log_offset_at(log, stream, seq_id)? };
-    let advance = Control::Advance { stream: *stream.as_bytes(), name: name.to_owned(), to };
+    let advance = Control::Advance { stream, name: name.to_owned(), to };
     log.appender.commit_control(log, advance).map(drop)
 }
 
@@ -261,11 +261,11 @@ fn unapplied(log: &Log, name: &str) -> Vec<StreamId> {
     let mut unapplied = inner.metadata.backlog_index();
     let grown = inner.appender.lock().sequencer.streams.take_dirty().unwrap_or_default();
     for streams in unapplied.values_mut() {
-        streams.extend(grown.iter().copied().map(StreamId::from_bytes));
+        streams.extend(grown.iter().copied());
     }
     if !unapplied.contains_key(name) {
         let all = inner.appender.lock().sequencer.streams.all();
-        let all = all.into_iter().map(|(stream, _)| StreamId::from_bytes(stream));
+        let all = all.into_iter().map(|(stream, _)| stream);
         if unapplied.len() >= MAX_INDEXED_CURSOR_NAMES {
             return all.collect();
         }

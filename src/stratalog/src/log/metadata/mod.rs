@@ -109,7 +109,7 @@ impl Metadata {
 
     /// How far a stream is purged.
     pub(crate) fn purge_point(&self, stream: StreamId) -> Point {
-        self.control.read().purge_point(stream.as_bytes()).unwrap_or_default()
+        self.control.read().purge_point(&stream).unwrap_or_default()
     }
 
     /// Refuses a place in a stream before its purge point.
@@ -122,27 +122,27 @@ impl Metadata {
     /// The error of what begins before the place up to which a stream is purged.
     #[cold]
     pub(crate) fn purged_error(&self, stream: StreamId, upto: Point) -> Error {
-        let least = self.control.read().slowest_cursor(stream.as_bytes()).map(|(_, at)| at);
+        let least = self.control.read().slowest_cursor(&stream).map(|(_, at)| at);
         let past_cursor = least.is_some_and(|least| least.seq < upto.seq);
         let (seq_id, log_offset) = (SeqId(upto.seq), LogOffset(upto.log_offset));
         Error::Purged { stream, seq_id, log_offset, past_cursor }
     }
 
     pub(crate) fn cursor(&self, stream: StreamId, name: &str) -> Option<Point> {
-        self.control.read().cursor(stream.as_bytes(), name)
+        self.control.read().cursor(&stream, name)
     }
 
     /// Up to here a consumer needs nothing any more.
     pub(crate) fn consumed_point(&self, stream: StreamId, name: &str) -> Point {
         let state = self.control.read();
-        let purged = state.purge_point(stream.as_bytes()).unwrap_or_default();
-        state.cursor(stream.as_bytes(), name).unwrap_or_default().max(purged)
+        let purged = state.purge_point(&stream).unwrap_or_default();
+        state.cursor(&stream, name).unwrap_or_default().max(purged)
     }
 
     /// A stream as of the last checkpoint, and the SeqId after that checkpoint.
     pub(crate) fn hint(&self, stream: StreamId) -> (Option<StreamState>, u64) {
         let hints = self.hints.read();
-        (hints.table.find(stream.as_bytes()), hints.next_seq)
+        (hints.table.find(&stream), hints.next_seq)
     }
 
     /// All streams as of the last checkpoint, and the SeqId after that checkpoint.
@@ -152,26 +152,26 @@ impl Metadata {
     }
 
     /// A SeqId before which the stream has nothing in its own frames.
-    pub(crate) fn first_seq_hint(&self, stream: &[u8; 16]) -> u64 {
-        let (known, next_seq) = self.hint(StreamId::from_bytes(*stream));
+    pub(crate) fn first_seq_hint(&self, stream: &StreamId) -> u64 {
+        let (known, next_seq) = self.hint(*stream);
         known.map_or(next_seq, |state| state.first_seq)
     }
 
     /// What a stream has in frames of others: the first of those, and the last record.
     pub(crate) fn inherited(&self, stream: StreamId) -> Option<(StreamId, Point)> {
         let control = self.control.read();
-        let parts = control.forks().parts(stream.as_bytes());
-        Some((StreamId::from_bytes(parts.first()?.stream), parts.last()?.upto))
+        let parts = control.forks().parts(&stream);
+        Some((parts.first()?.stream, parts.last()?.upto))
     }
 
     /// In whose frames a stream's records from a log_offset on begin.
     pub(crate) fn part(&self, stream: StreamId, log_offset: u64) -> StreamPart {
-        self.control.read().part(stream.as_bytes(), log_offset)
+        self.control.read().part(&stream, log_offset)
     }
 
     /// As [`part`](Self::part), from a SeqId on.
     pub(crate) fn part_by_seq(&self, stream: StreamId, seq: u64) -> StreamPart {
-        self.control.read().part_by_seq(stream.as_bytes(), seq)
+        self.control.read().part_by_seq(&stream, seq)
     }
 
     pub(crate) fn set_hints(&self, table: StreamTable, next_seq: u64) {
@@ -195,7 +195,7 @@ pub(crate) fn name_stream(log: &Log, name: &str) -> Result<StreamId> {
         return Ok(stream);
     }
     check_cursor_count(metadata)?;
-    let (stream_of_names, to) = (*StreamId::NAMES.as_bytes(), Point::default());
+    let (stream_of_names, to) = (StreamId::NAMES, Point::default());
     metadata.write().apply(&Control::Advance { stream: stream_of_names, name: name.to_owned(), to });
     inner.checkpoint_trigger.request();
     inner.maintenance.notify();

@@ -13,13 +13,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::error::{Error, Resource, Result};
-use crate::format::control::{Control, Note, PRODUCED_BYTES, Produced};
-use crate::format::producer_table::ProducerTable;
+use crate::format::checkpoint::ProducerTable;
+use crate::format::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry, ProducerSequence};
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::write::Appended;
 
 /// The last batch of each producer that changed; `None` if its only one was taken back.
-pub(crate) type LastBatches = HashMap<[u8; 16], Option<Produced>, foldhash::fast::RandomState>;
+pub(crate) type LastBatches = HashMap<ProducerId, Option<ProducerEntry>, foldhash::fast::RandomState>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Producers {
@@ -39,26 +39,29 @@ impl Producers {
         self.count as u64
     }
 
-    pub(crate) fn last_batch(&self, producer: &[u8; 16]) -> Option<Produced> {
+    pub(crate) fn last_batch(&self, producer: &ProducerId) -> Option<ProducerEntry> {
         let changed = self.live.get(producer).or_else(|| self.frozen.as_ref()?.get(producer));
         changed.copied().unwrap_or_else(|| self.table.find(producer))
     }
 
     /// What the batch `note` got, if it is in the log already; `None` if it is a new one.
-    pub(crate) fn find_duplicate(&self, note: Note, stream: StreamId) -> Result<Option<Appended>> {
+    pub(crate) fn find_duplicate(
+        &self,
+        note: ProducerSequence,
+        stream: StreamId,
+    ) -> Result<Option<Appended>> {
         let Some(last) = self.last_batch(&note.producer) else { return Ok(None) };
-        let producer = ProducerId::from_bytes(note.producer);
-        if note.sequence > last.note.sequence {
+        let producer = note.producer;
+        if note.sequence > last.id.sequence {
             return Ok(None);
         }
-        if note.sequence < last.note.sequence {
-            return Err(Error::StaleSequence { producer, last: last.note.sequence, found: note.sequence });
+        if note.sequence < last.id.sequence {
+            return Err(Error::StaleSequence { producer, last: last.id.sequence, found: note.sequence });
         }
-        if last.stream != *stream.as_bytes() {
+        if last.stream != stream {
             return Err(Error::Invalid(format!(
                 "producer {producer} appended its batch {} to stream {}, a retry must go there: found {stream}",
-                note.sequence,
-                StreamId::from_bytes(last.stream)
+                note.sequence, last.stream
             )));
         }
         Ok(Some(Appended {
@@ -69,24 +72,28 @@ impl Producers {
     }
 
     /// Refuses the batch `note` unless the producer's newest one has the sequence number `expected`.
-    pub(crate) fn check_last_sequence(&self, note: Option<Note>, expected: Option<u64>) -> Result<()> {
+    pub(crate) fn check_last_sequence(
+        &self,
+        note: Option<ProducerSequence>,
+        expected: Option<u64>,
+    ) -> Result<()> {
         let Some(note) = note else {
             return Err(Error::Invalid(
                 "last_sequence needs a producer: name one with AppendOptions::producer".into(),
             ));
         };
-        let last = self.last_batch(&note.producer).map(|last| last.note.sequence);
+        let last = self.last_batch(&note.producer).map(|last| last.id.sequence);
         match last == expected {
             true => Ok(()),
             false => {
-                let producer = ProducerId::from_bytes(note.producer);
+                let producer = note.producer;
                 Err(Error::SequenceGap { producer, expected, last })
             }
         }
     }
 
     /// Refuses a new producer where `limit` of them are known.
-    pub(crate) fn check_capacity(&self, note: Note, limit: u64) -> Result<()> {
+    pub(crate) fn check_capacity(&self, note: ProducerSequence, limit: u64) -> Result<()> {
         if self.count() < limit || self.last_batch(&note.producer).is_some() {
             return Ok(());
         }
@@ -94,15 +101,15 @@ impl Producers {
     }
 
     /// A producer appended. Returns what its last batch was before.
-    pub(crate) fn set(&mut self, produced: Produced) -> Option<Produced> {
-        let before = self.last_batch(&produced.note.producer);
+    pub(crate) fn set(&mut self, produced: ProducerEntry) -> Option<ProducerEntry> {
+        let before = self.last_batch(&produced.id.producer);
         self.count += usize::from(before.is_none());
-        self.live.insert(produced.note.producer, Some(produced));
+        self.live.insert(produced.id.producer, Some(produced));
         before
     }
 
     /// Takes back what was not committed.
-    pub(crate) fn restore(&mut self, producer: [u8; 16], before: Option<Produced>) {
+    pub(crate) fn restore(&mut self, producer: ProducerId, before: Option<ProducerEntry>) {
         self.count -= usize::from(before.is_none());
         self.live.insert(producer, before);
     }
@@ -164,9 +171,9 @@ impl FrozenProducers {
 fn encode(changed: &LastBatches, table: &ProducerTable, out: &mut Vec<u8>) {
     let mut changed: Vec<_> = changed.iter().collect();
     changed.sort_unstable_by_key(|(producer, _)| *producer);
-    out.reserve((table.len() + changed.len()) * PRODUCED_BYTES);
+    out.reserve((table.len() + changed.len()) * PRODUCER_ENTRY_BYTES);
     let mut changed = changed.into_iter().peekable();
-    let write = |last: &Option<Produced>, out: &mut Vec<u8>| {
+    let write = |last: &Option<ProducerEntry>, out: &mut Vec<u8>| {
         last.iter().for_each(|last| Control::Produced(*last).encode_into(out));
     };
     for (producer, known) in table.sorted() {
@@ -186,9 +193,9 @@ fn encode(changed: &LastBatches, table: &ProducerTable, out: &mut Vec<u8>) {
 mod tests {
     use super::*;
 
-    fn produced(producer: u8, first_seq: u64) -> Produced {
-        let note = Note { producer: [producer; 16], sequence: first_seq };
-        Produced { note, stream: [9; 16], first_seq, first_log_offset: 1, count: 1 }
+    fn produced(producer: u8, first_seq: u64) -> ProducerEntry {
+        let note = ProducerSequence { producer: ProducerId([producer; 16]), sequence: first_seq };
+        ProducerEntry { id: note, stream: StreamId([9; 16]), first_seq, first_log_offset: 1, count: 1 }
     }
 
     fn table(producers: &Producers) -> ProducerTable {
@@ -210,19 +217,20 @@ mod tests {
         producers.set(produced(1, 12));
         producers.set(produced(6, 13));
         let last = |producers: &Producers| {
-            [1, 2, 3, 4, 5, 6].map(|n| producers.last_batch(&[n; 16]).map_or(0, |last| last.first_seq))
+            [1, 2, 3, 4, 5, 6]
+                .map(|n| producers.last_batch(&ProducerId([n; 16])).map_or(0, |last| last.first_seq))
         };
         assert_eq!((last(&producers), producers.count()), ([12, 0, 10, 11, 5, 13], 5));
         // What is taken back while a checkpoint is written, as if it had never been.
-        producers.restore([6; 16], None);
-        producers.restore([4; 16], None);
+        producers.restore(ProducerId([6; 16]), None);
+        producers.restore(ProducerId([4; 16]), None);
         assert_eq!((last(&producers), producers.count()), ([12, 0, 10, 0, 5, 0], 3));
         producers.thaw();
         assert_eq!((last(&producers), producers.count()), ([12, 0, 10, 0, 5, 0], 3));
         assert_eq!(last(&Producers::new(table(&producers))), last(&producers));
         let mut written = Vec::new();
         frozen.encode_into(&mut written);
-        assert_eq!(written.len(), 4 * PRODUCED_BYTES);
+        assert_eq!(written.len(), 4 * PRODUCER_ENTRY_BYTES);
 
         producers.forget(5, table(&producers).filtered(|last| last.first_seq > 5));
         assert_eq!((last(&producers), producers.count()), ([12, 0, 10, 0, 0, 0], 2));

@@ -38,8 +38,7 @@ pub(crate) fn purge(log: &Log, stream: StreamId, upto: SeqId) -> Result<PurgePoi
         return Err(Error::NotCommitted { seq_id: upto, committed: log.committed() });
     }
     let excluded = inner.metadata.lock_purges();
-    let least =
-        inner.metadata.read().slowest_cursor(stream.as_bytes()).map(|(name, at)| (name.to_owned(), at));
+    let least = inner.metadata.read().slowest_cursor(&stream).map(|(name, at)| (name.to_owned(), at));
     if let Some((cursor, at)) = least.filter(|(_, at)| at.seq < upto.0) {
         return Err(Error::BlockedByCursor { stream, cursor, current: SeqId(at.seq), requested: upto });
     }
@@ -57,7 +56,7 @@ pub(crate) fn purge_consumed(log: &Log, stream: StreamId) -> Result<Option<Purge
     let inner = log.inner();
     inner.appender.check_running()?;
     let excluded = inner.metadata.lock_purges();
-    let least = inner.metadata.read().slowest_cursor(stream.as_bytes()).map(|(_, at)| at);
+    let least = inner.metadata.read().slowest_cursor(&stream).map(|(_, at)| at);
     let Some(least) = least else { return Ok(None) };
     write_purge(inner, stream, least)?;
     drop(excluded);
@@ -71,10 +70,10 @@ pub(crate) fn delete_stream(log: &Log, stream: StreamId) -> Result<()> {
     inner.appender.check_running()?;
     let excluded = (inner.metadata.lock_cursors_exclusive(), inner.metadata.lock_purges());
     let empty = last_assigned_offset(inner, stream) <= inner.metadata.purge_point(stream).log_offset;
-    let no_cursor = inner.metadata.read().slowest_cursor(stream.as_bytes()).is_none();
+    let no_cursor = inner.metadata.read().slowest_cursor(&stream).is_none();
     if !(empty && no_cursor) {
         // How far it reaches is known once it has its place in the log.
-        let delete = Control::Delete { stream: *stream.as_bytes(), upto: Point::default() };
+        let delete = Control::Delete { stream, upto: Point::default() };
         inner.appender.commit_control(inner, delete)?;
     }
     drop(excluded);
@@ -100,7 +99,7 @@ pub(crate) fn purge_record(log: &LogInner, stream: StreamId, upto: Point) -> Res
     }
     // The last record that goes, not a place after it: a cursor that stands there has lost nothing.
     let upto = Point { seq: seq_of(log, stream, upto)?, ..upto };
-    Ok(Some(Control::Purge { stream: *stream.as_bytes(), upto }))
+    Ok(Some(Control::Purge { stream, upto }))
 }
 
 /// The SeqId of the record at a point, found from there backwards; the point's own if that record can't be

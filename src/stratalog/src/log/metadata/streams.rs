@@ -12,9 +12,10 @@ use std::sync::Arc;
 
 use crate::format::checkpoint::{StreamState, StreamTable};
 use crate::format::control::Point;
+use crate::ids::StreamId;
 
 /// Looked up twice for every append; the hash is seeded, as the names of streams may come from an attacker.
-pub(crate) type StreamStates = HashMap<[u8; 16], StreamState, foldhash::fast::RandomState>;
+pub(crate) type StreamStates = HashMap<StreamId, StreamState, foldhash::fast::RandomState>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Streams {
@@ -22,7 +23,7 @@ pub(crate) struct Streams {
     frozen: Option<Arc<StreamStates>>,
     table: StreamTable,
     /// Those that may have more after their cursors than when it was asked last. Nothing is noted until then.
-    dirty: Option<HashSet<[u8; 16], foldhash::fast::RandomState>>,
+    dirty: Option<HashSet<StreamId, foldhash::fast::RandomState>>,
 }
 
 impl Streams {
@@ -30,7 +31,7 @@ impl Streams {
         Streams { table, ..Streams::default() }
     }
 
-    pub(crate) fn find(&self, stream: &[u8; 16]) -> Option<StreamState> {
+    pub(crate) fn find(&self, stream: &StreamId) -> Option<StreamState> {
         self.live
             .get(stream)
             .or_else(|| self.frozen.as_ref()?.get(stream))
@@ -39,12 +40,12 @@ impl Streams {
     }
 
     /// The log_offset due in a stream.
-    pub(crate) fn next_log_offset(&self, stream: &[u8; 16]) -> u64 {
+    pub(crate) fn next_log_offset(&self, stream: &StreamId) -> u64 {
         self.find(stream).map_or(1, |state| state.next_log_offset)
     }
 
     /// `count` records of a stream got the numbers from `first_seq` and `first_log_offset` on.
-    pub(crate) fn advance(&mut self, stream: &[u8; 16], first_log_offset: u64, first_seq: u64, count: u64) {
+    pub(crate) fn advance(&mut self, stream: &StreamId, first_log_offset: u64, first_seq: u64, count: u64) {
         let before = self.find(stream);
         self.advance_from(before, stream, first_log_offset, first_seq, count);
     }
@@ -53,7 +54,7 @@ impl Streams {
     pub(crate) fn advance_from(
         &mut self,
         before: Option<StreamState>,
-        stream: &[u8; 16],
+        stream: &StreamId,
         first_log_offset: u64,
         first_seq: u64,
         count: u64,
@@ -71,29 +72,29 @@ impl Streams {
     }
 
     /// Notes that a stream may have more after one of its cursors than before.
-    pub(crate) fn mark_dirty(&mut self, stream: &[u8; 16]) {
+    pub(crate) fn mark_dirty(&mut self, stream: &StreamId) {
         if let Some(grown) = &mut self.dirty {
             grown.insert(*stream);
         }
     }
 
     /// The streams noted since the last call, and notes them from now on. `None` at the first call.
-    pub(crate) fn take_dirty(&mut self) -> Option<HashSet<[u8; 16], foldhash::fast::RandomState>> {
+    pub(crate) fn take_dirty(&mut self) -> Option<HashSet<StreamId, foldhash::fast::RandomState>> {
         self.dirty.replace(HashSet::default())
     }
 
     /// The stream holds nothing, and goes on at `next_log_offset`: as if the one before that had been given to
     /// SeqId `seq`, and all were purged.
-    pub(crate) fn continue_at(&mut self, stream: &[u8; 16], next_log_offset: u64, seq: u64) {
+    pub(crate) fn continue_at(&mut self, stream: &StreamId, next_log_offset: u64, seq: u64) {
         let known = self.find(stream).filter(|state| state.next_log_offset > 1);
         let first_seq = known.map_or(seq, |state| state.first_seq);
         self.live.insert(*stream, StreamState { next_log_offset, first_seq, last_seq: seq });
     }
 
     /// Takes back an advance that was not committed: the stream is as it was before.
-    pub(crate) fn restore(&mut self, stream: &[u8; 16], before: Option<StreamState>) {
+    pub(crate) fn restore(&mut self, stream: &StreamId, before: Option<StreamState>) {
         // A stream that had nothing is kept as such: what was frozen may know the advance.
-        self.live.insert(*stream, before.unwrap_or(StreamState::NOTHING));
+        self.live.insert(*stream, before.unwrap_or(StreamState::EMPTY));
     }
 
     /// Sets the changes so far apart, for a checkpoint. `None` while one is being written.
@@ -126,7 +127,7 @@ impl Streams {
     }
 
     /// Every stream, sorted.
-    pub(crate) fn all(&self) -> Vec<([u8; 16], StreamState)> {
+    pub(crate) fn all(&self) -> Vec<(StreamId, StreamState)> {
         let mut newest = self.frozen.as_deref().cloned().unwrap_or_default();
         newest.extend(self.live.iter());
         merge(&newest, &self.table)
@@ -134,7 +135,7 @@ impl Streams {
 }
 
 /// A table with newer states laid over it; streams that never got a record are left out.
-pub(crate) fn merge(newer: &StreamStates, table: &StreamTable) -> Vec<([u8; 16], StreamState)> {
+pub(crate) fn merge(newer: &StreamStates, table: &StreamTable) -> Vec<(StreamId, StreamState)> {
     let mut merged: Vec<_> = newer.iter().map(|(stream, state)| (*stream, *state)).collect();
     merged.extend(table.iter().filter(|(stream, _)| !newer.contains_key(stream)));
     merged.retain(|(_, state)| state.next_log_offset > 1);
@@ -158,16 +159,16 @@ mod tests {
     #[test]
     fn what_is_taken_back_is_given_out_again() {
         let mut streams = Streams::default();
-        streams.advance(&[1; 16], 1, 10, 2);
-        let before = streams.find(&[1; 16]);
-        streams.advance(&[1; 16], 3, 12, 5);
-        streams.advance(&[2; 16], 1, 17, 5);
+        streams.advance(&StreamId([1; 16]), 1, 10, 2);
+        let before = streams.find(&StreamId([1; 16]));
+        streams.advance(&StreamId([1; 16]), 3, 12, 5);
+        streams.advance(&StreamId([2; 16]), 1, 17, 5);
         let _frozen = streams.freeze();
-        streams.restore(&[2; 16], None);
-        streams.restore(&[1; 16], before);
+        streams.restore(&StreamId([2; 16]), None);
+        streams.restore(&StreamId([1; 16]), before);
         for _ in 0..2 {
-            assert_eq!(streams.find(&[1; 16]), before);
-            assert_eq!(streams.next_log_offset(&[2; 16]), 1);
+            assert_eq!(streams.find(&StreamId([1; 16])), before);
+            assert_eq!(streams.next_log_offset(&StreamId([2; 16])), 1);
             assert_eq!(streams.all().len(), 1);
             streams.thaw();
         }
@@ -176,11 +177,14 @@ mod tests {
     #[test]
     fn a_stream_is_found_in_every_layer() {
         let mut streams = Streams::default();
-        streams.advance(&[1; 16], 1, 1, 2);
+        streams.advance(&StreamId([1; 16]), 1, 1, 2);
         assert!(streams.freeze().is_some());
         assert!(streams.freeze().is_none());
-        streams.advance(&[2; 16], 1, 3, 1);
-        assert_eq!((streams.next_log_offset(&[1; 16]), streams.next_log_offset(&[2; 16])), (3, 2));
+        streams.advance(&StreamId([2; 16]), 1, 3, 1);
+        assert_eq!(
+            (streams.next_log_offset(&StreamId([1; 16])), streams.next_log_offset(&StreamId([2; 16]))),
+            (3, 2)
+        );
         assert_eq!(streams.all().len(), 2);
     }
 }

@@ -32,7 +32,7 @@ use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Replay, Scan, ScanStart};
 use crate::segment::scan::read_header;
 use crate::segment::{FileEnd, Segment, names};
-use crate::storage::named;
+use crate::storage::file_ops;
 
 /// How often a writer may overtake one look: each time it has written two checkpoints meanwhile.
 pub(crate) const MAX_REFRESH_ATTEMPTS: u32 = 10;
@@ -192,7 +192,7 @@ impl Follower<'_> {
         let segments = self.log.segments();
         let Some(held) = segments.iter().find(|held| held.base() == place.base) else { return Ok(None) };
         let name = names::segment(place.base);
-        let file = named::open(self.log.storage(), &name)?;
+        let file = file_ops::open(self.log.storage(), &name)?;
         let header = read_header(file.as_ref(), &name)?;
         Ok(held.salt().is_some_and(|held| held != header.salt).then_some(header))
     }

@@ -15,7 +15,7 @@ use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Log;
 use crate::log::inner::LogInner;
 use crate::log::recovery::rule::ScanMode;
-use crate::segment::{Frame, OpenSegment, Segment, View, first_late};
+use crate::segment::{Frame, OpenSegment, Segment, View, search_first};
 
 /// One committed record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl<'a> RecordRef<'a> {
         let header = &frame.header;
         RecordRef {
             seq_id: SeqId(header.first_seq + k as u64),
-            stream: StreamId::from_bytes(header.stream),
+            stream: header.stream,
             log_offset: LogOffset(header.first_log_offset + k as u64),
             unix_micros: header.unix_micros,
             payload,
@@ -121,7 +121,7 @@ pub(crate) fn read_record(log: &LogInner, seq_id: SeqId) -> Result<Option<Record
         let purged = seq_id.0 > 0 && seq_id.0 < first;
         return if purged { Err(Error::Gone { first: seq_id, next: SeqId(first) }) } else { Ok(None) };
     };
-    if !segment.shows(seq_id.0) {
+    if !segment.has_records_from(seq_id.0) {
         let next = segments.get(k).map(|next| SeqId(next.base()));
         return next.map_or(Ok(None), |next| Err(Error::Gone { first: seq_id, next }));
     }
@@ -136,10 +136,10 @@ pub(crate) fn read_record(log: &LogInner, seq_id: SeqId) -> Result<Option<Record
         Err(error) if error.is_not_found() && log.is_replaced(segment)? => return read_record(log, seq_id),
         open => open?,
     };
-    let mut view = View::scattered();
-    let frame = open.frame_of(&mut view, seq_id.0)?;
+    let mut view = View::random_access();
+    let frame = open.find_frame(&mut view, seq_id.0)?;
     let header = &frame.header;
-    let stream = StreamId::from_bytes(header.stream);
+    let stream = header.stream;
     if header.kind != Kind::Batch {
         return Ok(None);
     }
@@ -157,7 +157,7 @@ pub(crate) fn read_record(log: &LogInner, seq_id: SeqId) -> Result<Option<Record
         stream,
         log_offset: LogOffset(header.first_log_offset + k),
         unix_micros: header.unix_micros,
-        payload: view.into_part(&frame, start, len),
+        payload: view.into_slice(&frame, start, len),
     }))
 }
 
@@ -241,9 +241,9 @@ fn search_in<T>(
         Ok(time.map(|first| first >= unix_micros))
     };
     // The last one that begins before may hold it too.
-    let first = first_late(segments.len(), begins_late)?.saturating_sub(1);
+    let first = search_first(segments.len(), begins_late)?.saturating_sub(1);
     for segment in segments.iter().skip(first).take_while(|segment| segment.base() <= last_seq) {
-        let found = skip_unreadable(log, segment, segment.look().and_then(|open| find(&open)))?;
+        let found = skip_unreadable(log, segment, segment.open_uncached().and_then(|open| find(&open)))?;
         if found.is_some() {
             return Ok(found);
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::error::{Error, Result};
 use crate::format::control::Point;
 use crate::format::frame::{Kind, RecordEntry, padded};
-use crate::format::{DATA_START, Invalid};
+use crate::format::{DATA_START, FormatError};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::inner::LogInner;
 use crate::log::metadata::control_state::StreamPart;
@@ -366,7 +366,7 @@ impl Reader {
             let damage = open.load_frame(view, place, &mut current.frame)?;
             let header = &current.frame.header;
             if damage.is_err() || header.first_seq > due {
-                if damage.is_err() || !open.is_left_out(due, &current.frame) {
+                if damage.is_err() || !open.is_compacted_gap(due, &current.frame) {
                     return self.pass_damage(due, place, damage.err());
                 }
                 self.next_seq = header.first_seq.min(open.end_seq());
@@ -391,10 +391,10 @@ impl Reader {
         let Some(SegmentPosition { open: Some(open), view, position, .. }) = &mut self.at else {
             return Ok(());
         };
-        match open.frame_from(view, due) {
+        match open.seek_frame(view, due) {
             Ok(frame) => *position = Some(frame.position),
             Err(error) => {
-                let later = open.frame_after_damage(view, DATA_START, due + 1)?;
+                let later = open.next_valid_frame(view, DATA_START, due + 1)?;
                 self.next_seq = later.as_ref().map_or(open.end_seq(), |frame| frame.header.first_seq);
                 *position = Some(later.map_or(DATA_START, |frame| frame.position));
                 return Err(error);
@@ -406,20 +406,20 @@ impl Reader {
     /// At `place` is not the frame of SeqId `due`. After damage the next good one may be: then no record
     /// was hit.
     #[cold]
-    fn pass_damage(&mut self, due: u64, place: u64, damage: Option<Invalid>) -> Result<bool> {
+    fn pass_damage(&mut self, due: u64, place: u64, damage: Option<FormatError>) -> Result<bool> {
         let Some(SegmentPosition { open: Some(open), view, position, current, .. }) = &mut self.at else {
             return Ok(false);
         };
         let later = match &damage {
             None => Some(current.frame),
-            Some(_) => open.frame_after_damage(view, place + 8, due)?,
+            Some(_) => open.next_valid_frame(view, place + 8, due)?,
         };
         // Never beyond this segment, whatever a frame claims.
         let end = open.end_seq();
         self.next_seq = later.as_ref().map_or(end, |frame| frame.header.first_seq.clamp(due, end));
         self.finished = self.next_seq >= self.end_seq;
         *position = Some(later.as_ref().map_or(place, |frame| frame.position));
-        Err(open.missing(due, place, damage, later.as_ref()))
+        Err(open.missing_seq_error(due, place, damage, later.as_ref()))
     }
 
     #[inline(always)]
@@ -464,7 +464,7 @@ impl Reader {
             at.frames.pop_front();
             at.after = position;
             for ahead in (unfetched..FRAMES_AHEAD).filter_map(|k| at.frames.get(k)) {
-                at.view.fetch(*ahead, at.current.frame.header.frame_bytes());
+                at.view.prefetch_frame(*ahead, at.current.frame.header.frame_bytes());
             }
             if let Err(invalid) = loaded {
                 self.damage.get_or_insert_with(|| invalid.in_file(at.segment.name(), position));
@@ -472,7 +472,7 @@ impl Reader {
             }
             let header = &at.current.frame.header;
             if !header.is_batch_of(&part.stream) {
-                self.damage.get_or_insert_with(|| open.wrong_index(position, &part.stream));
+                self.damage.get_or_insert_with(|| open.index_mismatch_error(position, &part.stream));
                 continue;
             }
             let first = header.first_log_offset;
@@ -509,7 +509,7 @@ impl Reader {
             *thinned = open.header.rewritten;
             at.begun = true;
             // One of another stream is read as a record of this one.
-            at.current.frame.header.stream = *id.as_bytes();
+            at.current.frame.header.stream = *id;
             self.begin_frame();
             return Ok(true);
         }
@@ -559,7 +559,7 @@ impl Reader {
             Scope::Log => self.next_seq.max(at.segment.base()),
             Scope::Stream { .. } => at.segment.base(),
         };
-        if !at.segment.shows(first) {
+        if !at.segment.has_records_from(first) {
             return Ok(true);
         }
         let open = at.open.take().map_or_else(|| at.segment.open(), Ok);
@@ -642,7 +642,7 @@ impl Reader {
     pub(crate) fn view(&self) -> View {
         match self.scope {
             Scope::Log => View::sequential(),
-            Scope::Stream { .. } => View::scattered(),
+            Scope::Stream { .. } => View::random_access(),
         }
     }
 
@@ -655,7 +655,7 @@ impl Reader {
             // A SeqId before the first segment was purged; reading begins with what is there.
             let Some(mut segment) = self.segments.get(k.saturating_sub(1)) else { return Ok(None) };
             if k > 0
-                && !segment.shows(next_seq)
+                && !segment.has_records_from(next_seq)
                 && let Some(next) = self.segments.get(k)
             {
                 // What lay in between was freed.
@@ -663,15 +663,15 @@ impl Reader {
             }
             let mut at = SegmentPosition::begin(Arc::clone(segment), self.view());
             if next_seq > segment.base() {
-                if !segment.shows(next_seq) && matches!(self.scope, Scope::Log) {
+                if !segment.has_records_from(next_seq) && matches!(self.scope, Scope::Log) {
                     return Ok(None);
                 }
                 at.position = None;
                 if let Scope::Stream { in_order: false, .. } = self.scope
-                    && segment.shows(next_seq)
+                    && segment.has_records_from(next_seq)
                     && let Ok(open) = segment.open()
                 {
-                    if let Ok(frame) = open.frame_from(&mut at.view, next_seq) {
+                    if let Ok(frame) = open.seek_frame(&mut at.view, next_seq) {
                         at.after = frame.position - 1;
                     }
                     at.open = Some(open);
@@ -726,7 +726,7 @@ impl Reader {
     /// A stream that had nothing may have records from before by now: it was forked to. They come first.
     fn look_for_fork(&mut self) {
         let Scope::Stream { id, part, next_log_offset, in_order, .. } = &mut self.scope else { return };
-        if part.stream != *id.as_bytes() {
+        if part.stream != *id {
             return;
         }
         let metadata = &self.log.metadata;
@@ -734,7 +734,7 @@ impl Reader {
             true => metadata.part(*id, *next_log_offset),
             false => metadata.part_by_seq(*id, self.next_seq),
         };
-        if part.stream != *id.as_bytes() {
+        if part.stream != *id {
             let first_seq = metadata.first_seq_hint(&part.stream);
             self.next_seq = if *in_order { first_seq } else { self.next_seq.max(first_seq) };
             self.at = None;
@@ -776,7 +776,7 @@ impl Reader {
         let header = &at.current.frame.header;
         let upto = match self.purged.last.filter(|(last, _)| *last == header.stream) {
             Some((_, upto)) => upto,
-            None => self.log.metadata.purge_point(StreamId::from_bytes(header.stream)),
+            None => self.log.metadata.purge_point(header.stream),
         };
         self.purged.last = Some((header.stream, upto));
         if upto.seq >= header.first_seq {
@@ -891,7 +891,7 @@ fn bounds<T>(range: &impl RangeBounds<T>, number: impl Fn(&T) -> u64) -> (u64, u
 pub(crate) struct PurgeCache {
     any: bool,
     /// The stream of the last frame, and up to where it was purged.
-    last: Option<([u8; 16], Point)>,
+    last: Option<(StreamId, Point)>,
 }
 
 /// A frame, and how far it was read.
@@ -974,7 +974,7 @@ impl CurrentFrame {
     #[inline]
     fn taken<'v>(&self, view: &'v View) -> RecordRef<'v> {
         let (start, len) = self.taken;
-        RecordRef::new(view, &self.frame, self.next.saturating_sub(1), view.part(&self.frame, start, len))
+        RecordRef::new(view, &self.frame, self.next.saturating_sub(1), view.slice(&self.frame, start, len))
     }
 }
 
@@ -1025,8 +1025,8 @@ impl WithForks {
         while self.pending.is_empty() {
             let Some(record) = read(&mut self.reader)? else { return Ok(None) };
             let state = self.reader.log.metadata.read();
-            let streams = state.streams_containing(record.stream.as_bytes(), record.log_offset.0);
-            let copy = |stream| Record { stream: StreamId::from_bytes(stream), ..record.clone() };
+            let streams = state.streams_containing(&record.stream, record.log_offset.0);
+            let copy = |stream| Record { stream, ..record.clone() };
             self.pending.extend(streams.rev().map(copy));
         }
         Ok(self.pending.pop())
@@ -1050,7 +1050,7 @@ mod tests {
     use crate::log::files::segment_writer::SegmentWriter;
     use crate::options::ReadMode;
     use crate::segment::scan::Scanner;
-    use crate::storage::{MemoryStorage, named};
+    use crate::storage::{MemoryStorage, file_ops};
     use crate::{Batch, Options};
 
     const STREAM: StreamId = StreamId::from_u128(1);
@@ -1061,10 +1061,10 @@ mod tests {
 
     /// Gives the segment another file with the same frames, each of them further back.
     fn replace_file(log: &Log, segment: &Segment) {
-        let old = segment.look().unwrap();
+        let old = segment.open_uncached().unwrap();
         let header = crate::format::segment_header::SegmentHeader { salt: old.salt() ^ 1, ..old.header };
         let storage = log.inner().storage();
-        let file = named::open(storage, old.name()).unwrap();
+        let file = file_ops::open(storage, old.name()).unwrap();
         let mut scanner = Scanner::new(file.as_ref(), old.name(), old.salt()).unwrap();
         let mut writer = SegmentWriter::create(storage, &header, 0).unwrap();
         for _ in 0..3 {
@@ -1077,7 +1077,7 @@ mod tests {
             position += frame.frame_bytes();
         }
         writer.finish().unwrap();
-        segment.let_go();
+        segment.evict();
     }
 
     #[test]

@@ -28,8 +28,8 @@ use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::scan::{Replay, ScanStart, ScannedSegment, Truncation, UnsyncedFrame};
 use crate::segment::scan::Scanner;
 use crate::segment::{FileEnd, LogContext, Segment, names};
-use crate::storage::atomic_file::copy_aside;
-use crate::storage::{Access, Storage, StorageFile, named};
+use crate::storage::atomic_file::back_up_range;
+use crate::storage::{Access, Storage, StorageFile, file_ops};
 
 /// What opening the log found and did.
 #[derive(Debug, Clone, Default)]
@@ -84,7 +84,7 @@ pub(crate) fn apply(
     if !clean && !listing.is_new() {
         // An earlier recovery may have been killed after it gave a file its name and before it made that
         // durable. What the file says is durable holds only from here on.
-        named::sync_directory(storage)?;
+        file_ops::sync_directory(storage)?;
     }
     if !clean && reserve.is_low() {
         // These files hold nothing of value, and the copies below may need their space.
@@ -132,13 +132,13 @@ pub(crate) fn apply(
 /// The name under which bytes `start..end` of segment `base` are kept. If other bytes have it, which an earlier segment
 /// with the same name left, a checksum is added: a recovery that is run again finds the same name.
 pub(crate) fn quarantine_name(storage: &dyn Storage, base: u64, start: u64, end: u64) -> Result<String> {
-    let name = names::aside(base, start);
-    if named::find(storage, &name)?.is_none() {
+    let name = names::quarantine(base, start);
+    if file_ops::find(storage, &name)?.is_none() {
         return Ok(name);
     }
-    let checksum = named::checksum(storage, &names::segment(base), start, end)?;
-    let same = named::checksum(storage, &name, 0, u64::MAX)? == checksum;
-    Ok(if same { name } else { names::kept(base, &start.to_string(), checksum) })
+    let checksum = file_ops::checksum(storage, &names::segment(base), start, end)?;
+    let same = file_ops::checksum(storage, &name, 0, u64::MAX)? == checksum;
+    Ok(if same { name } else { names::backup(base, &start.to_string(), checksum) })
 }
 
 /// As [`aside_name`], of a torn tail.
@@ -150,7 +150,7 @@ pub(crate) fn torn_tail_name(storage: &dyn Storage, torn: &Truncation) -> Result
 pub(crate) fn quarantine_torn_tail(storage: &dyn Storage, torn: &Truncation) -> Result<String> {
     let copied_to = torn_tail_name(storage, torn)?;
     let end = torn.position + torn.bytes;
-    copy_aside(storage, &names::segment(torn.base), torn.position, end, &copied_to)?;
+    back_up_range(storage, &names::segment(torn.base), torn.position, end, &copied_to)?;
     Ok(copied_to)
 }
 
@@ -163,7 +163,7 @@ fn rewrite(context: &LogContext, reserve: &SpaceReserve, replay: &mut Replay) ->
         let Some(old) = replay.segments.iter().find(|scanned| scanned.base == first.base) else { continue };
         let name = names::segment(old.base);
         let header = SegmentHeader {
-            log_id: context.own_log_id(),
+            log_id: context.writer_log_id(),
             base: first.first_seq,
             // True once the file has its name, which it gets only after it was synced.
             durable_upto: last.next_seq - 1,
@@ -174,7 +174,7 @@ fn rewrite(context: &LogContext, reserve: &SpaceReserve, replay: &mut Replay) ->
             recycled: false,
             end: 0,
         };
-        let file = named::open(storage, &name)?;
+        let file = file_ops::open(storage, &name)?;
         let mut scanner = Scanner::new(file.as_ref(), &name, old.salt)?;
         let (_, end_position) =
             reserve.with_fallback(|| rewrite_unsynced(storage, &mut scanner, &name, run, &header))?;
@@ -199,7 +199,7 @@ pub(crate) fn truncate_tail(
     let Some(torn) = torn else {
         // It may have been cut before, and not durably so.
         let Some(name) = last.map(names::segment) else { return Ok(()) };
-        return named::open(storage, &name)?.sync().map_err(|e| Error::io("sync", &name, e));
+        return file_ops::open(storage, &name)?.sync().map_err(|e| Error::io("sync", &name, e));
     };
     let name = names::segment(torn.base);
     match storage.open(&name, Access::Write) {
@@ -208,7 +208,7 @@ pub(crate) fn truncate_tail(
             cut.map_err(|e| Error::io("truncate", &name, e))
         }
         // Another directory has the file too, as after a copy by hard links. This one gets its own.
-        Err(_) => copy_aside(storage, &name, 0, torn.position, &name),
+        Err(_) => back_up_range(storage, &name, 0, torn.position, &name),
     }
 }
 
@@ -249,9 +249,9 @@ fn whole_frames_end(scanned: &ScannedSegment, file: &dyn StorageFile, name: &str
 /// still after the end.
 fn quarantine(storage: &dyn Storage, unreachable: &[u64]) -> Result<()> {
     for base in unreachable.iter().rev() {
-        named::rename(storage, &names::segment(*base), &quarantine_name(storage, *base, 0, u64::MAX)?)?;
+        file_ops::rename(storage, &names::segment(*base), &quarantine_name(storage, *base, 0, u64::MAX)?)?;
     }
-    if unreachable.is_empty() { Ok(()) } else { named::sync_directory(storage) }
+    if unreachable.is_empty() { Ok(()) } else { file_ops::sync_directory(storage) }
 }
 
 /// Removes what is of no use any more. A failure leaves it for the next open.

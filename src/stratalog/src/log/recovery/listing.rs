@@ -28,9 +28,9 @@ use crate::log::metadata::control_state::ControlState;
 use crate::segment::names::{self, Name};
 use crate::segment::scan::{Scanner, read_header};
 use crate::segment::{LogContext, LogFiles, Segment};
-use crate::storage::atomic_file::TEMPORARY;
-use crate::storage::lock_file::{self, Origin};
-use crate::storage::{DirectoryEntry, Storage, named};
+use crate::storage::atomic_file::TEMP_SUFFIX;
+use crate::storage::lock_file::{self, Creator};
+use crate::storage::{DirectoryEntry, Storage, file_ops};
 
 /// A log's first segment is small, or as large as its first batch needs.
 const MAX_FIRST_SEGMENT_BYTES: u64 = 2 * MAX_BODY_BYTES as u64;
@@ -94,7 +94,7 @@ pub(crate) fn list_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
 pub(crate) fn is_incomplete_snapshot<'a>(names: impl Iterator<Item = &'a str>) -> bool {
     let (mut begun, mut whole) = (false, false);
     for name in names {
-        begun |= name.strip_suffix(TEMPORARY) == Some(names::ORIGIN);
+        begun |= name.strip_suffix(TEMP_SUFFIX) == Some(names::ORIGIN);
         whole |= name == names::ORIGIN;
     }
     begun && !whole
@@ -107,10 +107,10 @@ fn check_new(storage: &dyn Storage, files: &[ListedFile]) -> Result<()> {
     for file in files {
         let ours = match file.kind {
             Name::Lock if file.is_file => {
-                match lock_file::origin_in(storage).map_err(|e| Error::io("read", &file.name, e))? {
-                    Origin::Log => return Ok(()),
-                    Origin::Unclear => true,
-                    Origin::Foreign => false,
+                match lock_file::read_creator(storage).map_err(|e| Error::io("read", &file.name, e))? {
+                    Creator::Log => return Ok(()),
+                    Creator::Unknown => true,
+                    Creator::Foreign => false,
                 }
             }
             Name::Spare if file.is_file && is_a_spare(storage)? => return Ok(()),
@@ -132,18 +132,18 @@ fn check_new(storage: &dyn Storage, files: &[ListedFile]) -> Result<()> {
 /// Nothing of worth is in it.
 fn is_a_spare(storage: &dyn Storage) -> Result<bool> {
     // Its writer may have made a segment of it since it was listed.
-    let Some(file) = named::find(storage, names::SPARE)? else { return Ok(true) };
-    let size = named::size(file.as_ref(), names::SPARE)?;
+    let Some(file) = file_ops::find(storage, names::SPARE)? else { return Ok(true) };
+    let size = file_ops::size(file.as_ref(), names::SPARE)?;
     if !(MIN_SEGMENT_BYTES..=MAX_FIRST_SEGMENT_BYTES).contains(&size) {
         return Ok(false);
     }
     let mut magic = [0; SEGMENT_MAGIC.len()];
-    named::read(file.as_ref(), names::SPARE, &mut magic, 0)?;
+    file_ops::read(file.as_ref(), names::SPARE, &mut magic, 0)?;
     if magic == SEGMENT_MAGIC {
         return Ok(true);
     }
     let mut zeros = magic.iter().zip(SEGMENT_MAGIC).all(|(found, ours)| *found == ours || *found == 0);
-    named::read_through(file.as_ref(), names::SPARE, magic.len() as u64, size, |bytes, _| {
+    file_ops::read_chunks(file.as_ref(), names::SPARE, magic.len() as u64, size, |bytes, _| {
         zeros &= bytes.iter().all(|byte| *byte == 0);
         Ok(())
     })?;
@@ -171,7 +171,7 @@ impl DirectoryListing {
                 Name::Temporary => listing.temporary.push(name),
                 Name::Spare => listing.spare = true,
                 Name::Free => listing.recycled.push(name),
-                Name::Aside => listing.quarantined.push(name),
+                Name::Quarantined => listing.quarantined.push(name),
                 Name::Origin => listing.origin = true,
                 Name::Foreign => listing.foreign.push(name),
                 Name::Lock | Name::Reserve => {}
@@ -275,7 +275,7 @@ pub(crate) enum FreedContents {
     /// Nothing that any stream still has.
     Purged,
     /// A record that a stream still has: it was not freed.
-    Live { stream: [u8; 16], seq: u64, position: u64 },
+    Live { stream: StreamId, seq: u64, position: u64 },
     /// It is not the segment that its name says, or not all of it can be read.
     Unknown,
 }
@@ -287,7 +287,7 @@ pub(crate) fn inspect_freed_segment(
     state: &ControlState,
 ) -> Result<FreedContents> {
     let name = names::segment(base);
-    let Some(file) = named::find(files.storage, &name)? else { return Ok(FreedContents::Purged) };
+    let Some(file) = file_ops::find(files.storage, &name)? else { return Ok(FreedContents::Purged) };
     let header = match read_header(file.as_ref(), &name) {
         Ok(header) if (header.log_id, header.base) == (files.log_id(header.log_id), base) => header,
         Ok(_) | Err(Error::Corrupt(_)) => return Ok(FreedContents::Unknown),
@@ -303,7 +303,7 @@ pub(crate) fn inspect_freed_segment(
         whole &= at == position && (head.first_seq == due || header.rewritten);
         let (stream, seq) = (head.stream, head.next_seq() - 1);
         if head.kind == Kind::Batch
-            && state.live_ranges(&stream).any(head.first_log_offset, Point::last_of(&head))
+            && state.live_ranges(&stream).overlaps(head.first_log_offset, Point::end_of(&head))
         {
             return Ok(FreedContents::Live { stream, seq, position: at });
         }
@@ -311,13 +311,13 @@ pub(crate) fn inspect_freed_segment(
     }
     // A compacted one may go on with what the next segments hold.
     let goes_on = header.compacted && scanner.head_at(position)?.is_ok_and(|head| head.first_seq >= end);
-    let cut = due < end && !goes_on && scanner.unfinished_bytes(position, due, &header)? > 0;
+    let cut = due < end && !goes_on && scanner.torn_tail_bytes(position, due, &header)? > 0;
     Ok(if whole && !cut { FreedContents::Purged } else { FreedContents::Unknown })
 }
 
 /// The error of a live segment that is said to be freed.
-pub(crate) fn not_freed_error(base: u64, stream: [u8; 16], seq: u64, position: u64) -> Error {
-    let (seq, stream) = (SeqId(seq), StreamId::from_bytes(stream));
+pub(crate) fn not_freed_error(base: u64, stream: StreamId, seq: u64, position: u64) -> Error {
+    let seq = SeqId(seq);
     let expected = "a segment of which all is purged, because the log says that it was freed".to_owned();
     let found = format!(
         "SeqId {seq} of stream {stream}, which is not purged; restore the checkpoints from a copy, or run a repair, \
@@ -336,7 +336,7 @@ impl CompactedRanges {
         let mut found = CompactedRanges::default();
         for base in bases {
             let name = names::segment(*base);
-            let Some(file) = named::find(files.storage, &name)? else { continue };
+            let Some(file) = file_ops::find(files.storage, &name)? else { continue };
             match read_header(file.as_ref(), &name) {
                 Ok(header) if (header.log_id, header.base) == (files.log_id(header.log_id), *base) => {
                     found.add(&header);

@@ -14,6 +14,8 @@ pub(crate) mod scan;
 use std::path::Path;
 use std::sync::Arc;
 
+use byteorder::{ByteOrder, LittleEndian};
+
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{Checkpoint, StreamTable};
 use crate::ids::{LogId, SeqId};
@@ -46,7 +48,7 @@ use crate::log::{Log, lock_order, snapshot};
 use crate::options::Options;
 use crate::segment::scan::read_header;
 use crate::segment::{LogContext, LogFiles, Segment, names};
-use crate::storage::{Access, DiskStorage, Storage, named};
+use crate::storage::{Access, DiskStorage, Storage, file_ops};
 use crate::sync::{Mutex, OrderedMutex};
 
 /// Everything known of a log before a frame after the checkpoint is read.
@@ -71,7 +73,7 @@ fn discover(options: &Options, storage: Arc<dyn Storage>, mode: OpenMode) -> Res
         (Some(newest), _) => Some(newest.head.log_id),
         (None, Some(base)) => {
             let name = names::segment(*base);
-            Some(read_header(named::open(storage.as_ref(), &name)?.as_ref(), &name)?.log_id)
+            Some(read_header(file_ops::open(storage.as_ref(), &name)?.as_ref(), &name)?.log_id)
         }
         (None, None) => match mode {
             OpenMode::Write => Some(random_log_id(storage.as_ref())),
@@ -111,9 +113,7 @@ fn discover(options: &Options, storage: Arc<dyn Storage>, mode: OpenMode) -> Res
 
 pub(crate) fn random_log_id(storage: &dyn Storage) -> LogId {
     let mut id = [0; 16];
-    let (head, rest) = id.split_at_mut(8);
-    head.copy_from_slice(&storage.random().to_le_bytes());
-    rest.copy_from_slice(&storage.random().to_le_bytes());
+    LittleEndian::write_u64_into(&[storage.random(), storage.random()], &mut id);
     LogId(id)
 }
 

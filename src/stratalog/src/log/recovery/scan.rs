@@ -8,17 +8,16 @@ use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::Checkpoint;
-use crate::format::control::{Control, Produced};
+use crate::format::control::{Control, ProducerEntry};
 use crate::format::frame::{FrameHeader, Kind};
 use crate::format::segment_header::SegmentHeader;
-use crate::format::{ALIGNMENT, DATA_START, FRAME_HEADER_BYTES, Invalid, Mismatch};
+use crate::format::{ALIGNMENT, DATA_START, FRAME_HEADER_BYTES, FormatError, Mismatch};
 use crate::log::metadata::producers::LastBatches;
 use crate::log::metadata::streams::Streams;
 use crate::log::recovery::rule::{self, Decision, FrameProbe, Lookahead, ScanMode, ScanPoint, Witness};
-use crate::segment::frame_cursor::stored;
-use crate::segment::scan::{Scanner, read_header};
+use crate::segment::scan::{Scanner, raw_records, read_header};
 use crate::segment::{FileEnd, LogContext, LogFiles, check_identity, names};
-use crate::storage::{Storage, StorageFile, named};
+use crate::storage::{Storage, StorageFile, file_ops};
 
 /// Where a scan begins.
 #[derive(Debug, Clone, Copy)]
@@ -47,7 +46,7 @@ impl ScanStart {
             next_seq: head.next_seq,
             last_micros: head.last_micros,
             durable: checkpoint.durable(),
-            clean: head.ends_the_scan(),
+            clean: head.ends_scan(),
         }
     }
 }
@@ -146,7 +145,7 @@ impl<'a> Scan<'a> {
                 }
                 self.replay.end.next_seq = base;
             }
-            let file = named::open(self.files.storage, &name)?;
+            let file = file_ops::open(self.files.storage, &name)?;
             // A segment's header is durable before the file gets its name, beside a writer too.
             let header = read_header(file.as_ref(), &name)?;
             check_identity(&header, self.files.log_id(header.log_id), base, &name)?;
@@ -223,7 +222,7 @@ impl<'a> Scan<'a> {
 
     /// Takes the frames of one segment. Returns why the frame due next is not there, or `None` if the next
     /// segment takes over.
-    fn frames(&mut self, current: &mut CurrentSegment<'_>) -> Result<Option<Invalid>> {
+    fn frames(&mut self, current: &mut CurrentSegment<'_>) -> Result<Option<FormatError>> {
         loop {
             let due = self.replay.end.next_seq;
             if rule::segment_end(due, current.next_base).is_some() {
@@ -273,7 +272,7 @@ impl<'a> Scan<'a> {
         let content = current.scanner.frame_content(current.position, header)?;
         let (name, position) = (current.name, current.position);
         let mut after_gap = false;
-        for (seq, (at, _, bytes)) in (header.first_seq..).zip(stored(header, content)) {
+        for (seq, (at, _, bytes)) in (header.first_seq..).zip(raw_records(header, content)) {
             let wrong = |invalid| wrong_control(name, position + at, invalid);
             let control = Control::decode_at(bytes, seq).map_err(wrong)?;
             after_gap |= declared_gap(header, Some(&control)).is_some();
@@ -287,8 +286,8 @@ impl<'a> Scan<'a> {
                 }
                 // Where records were cut out, nobody knows how many a stream had.
                 if self.lost.is_empty() {
-                    let known = streams.next_log_offset(&control.counted_in()) - 1;
-                    control.check_known(known).map_err(wrong)?;
+                    let known = streams.next_log_offset(&control.source_stream()) - 1;
+                    control.check_max_offset(known).map_err(wrong)?;
                 }
             }
             self.replay.controls.push((seq, control));
@@ -299,10 +298,10 @@ impl<'a> Scan<'a> {
     fn take(&mut self, current: &mut CurrentSegment<'_>, header: &FrameHeader) -> Result<()> {
         let count = u64::from(header.count);
         self.replay.records += count;
-        if header.note {
+        if header.has_producer {
             let content = current.scanner.frame_content(current.position, header)?;
-            let last = Produced::of_frame(header, content);
-            self.replay.last_batches.extend(last.map(|last| (last.note.producer, Some(last))));
+            let last = ProducerEntry::from_frame(header, content);
+            self.replay.last_batches.extend(last.map(|last| (last.id.producer, Some(last))));
         }
         let Some(streams) = self.streams.as_deref_mut() else {
             return Ok(());
@@ -314,7 +313,7 @@ impl<'a> Scan<'a> {
         let missing = rule::may_be_missing(due, found, header.first_seq);
         let lost_at = self.lost.first().map(|lost| lost.start).filter(|_| missing);
         if found != due && lost_at.is_none() {
-            let stream = crate::StreamId::from_bytes(header.stream);
+            let stream = header.stream;
             let (due, found) = (crate::LogOffset(due), crate::LogOffset(found));
             return Err(Error::stream_offset(current.name, current.position, stream, due, found));
         }
@@ -330,7 +329,7 @@ impl<'a> Scan<'a> {
         &mut self,
         file: &dyn StorageFile,
         current: &mut CurrentSegment<'_>,
-        missing: &Invalid,
+        missing: &FormatError,
     ) -> Result<()> {
         let begun = self.mode != ScanMode::Poll || begun(current, self.replay.end.next_seq)?;
         let place = self.place(current, if begun { FrameProbe::Partial } else { FrameProbe::Empty });
@@ -338,7 +337,7 @@ impl<'a> Scan<'a> {
         if decision == Decision::LookAhead {
             let later = self.segments.iter().skip(current.index + 1).map(|base| {
                 let name = names::segment(*base);
-                named::open(self.files.storage, &name).map(|file| LaterSegment::File(name, file))
+                file_ops::open(self.files.storage, &name).map(|file| LaterSegment::File(name, file))
             });
             let beyond = look_ahead(
                 &mut current.scanner,
@@ -383,7 +382,8 @@ fn begun(current: &mut CurrentSegment<'_>, due: u64) -> Result<bool> {
     if head.iter().all(|byte| *byte == 0) {
         return Ok(false);
     }
-    Ok(!current.header.recycled || current.scanner.begun_bytes(current.position, due, &current.header)? > 0)
+    Ok(!current.header.recycled
+        || current.scanner.partial_frame_bytes(current.position, due, &current.header)? > 0)
 }
 
 /// A segment after the one at hand.
@@ -404,7 +404,7 @@ pub(crate) fn look_ahead(
     let witnesses = |frame: &FrameHeader| frame.durable_upto >= due;
     let mut witness =
         scanner.next_frame(position + ALIGNMENT, witnesses)?.map(|(position, _)| Witness::Frame { position });
-    let written = if witness.is_none() { scanner.unfinished_bytes(position, due, header)? } else { 0 };
+    let written = if witness.is_none() { scanner.torn_tail_bytes(position, due, header)? } else { 0 };
     for segment in later {
         if witness.is_some() {
             break;
@@ -427,23 +427,23 @@ pub(crate) fn look_ahead(
 }
 
 /// A valid frame that is not the one due.
-pub(crate) fn out_of_order(due: u64, first_seq: u64) -> Invalid {
-    Invalid::new(16, format!("a frame of SeqId {due}"), format!("a frame of SeqId {first_seq}"))
+pub(crate) fn out_of_order(due: u64, first_seq: u64) -> FormatError {
+    FormatError::new(16, format!("a frame of SeqId {due}"), format!("a frame of SeqId {first_seq}"))
 }
 
-fn corrupt(current: &CurrentSegment<'_>, due: u64, missing: &Invalid, witness: &Witness) -> Error {
+fn corrupt(current: &CurrentSegment<'_>, due: u64, missing: &FormatError, witness: &Witness) -> Error {
     let expected = &missing.expected;
     Error::corrupt(
         current.name,
-        current.position.saturating_add(missing.at),
+        current.position.saturating_add(missing.offset),
         format!("{expected} of the frame of SeqId {due}, which was durable as {witness} says"),
         missing.found.clone(),
     )
 }
 
 /// Whole, and of no sense: no crash leaves that.
-fn wrong_control(name: &str, position: u64, invalid: Invalid) -> Error {
-    let Mismatch { at, expected, found } = invalid.mismatch();
+fn wrong_control(name: &str, position: u64, invalid: FormatError) -> Error {
+    let Mismatch { offset: at, expected, found } = invalid.mismatch();
     Error::corrupt(name, position + at, expected, format!("{found}; run a repair to go on without it"))
 }
 
@@ -541,7 +541,7 @@ impl LogEnd {
 /// segment is missing between the one before and this one.
 pub(crate) fn gap_before(storage: &dyn Storage, base: u64) -> Result<Option<u64>> {
     let name = names::segment(base);
-    let Some(file) = named::find(storage, &name)? else { return Ok(None) };
+    let Some(file) = file_ops::find(storage, &name)? else { return Ok(None) };
     let salt = match read_header(file.as_ref(), &name) {
         Ok(header) if header.base == base => header.salt,
         // Whatever is wrong with it is said when it is read itself.
@@ -549,7 +549,7 @@ pub(crate) fn gap_before(storage: &dyn Storage, base: u64) -> Result<Option<u64>
         Err(error) => return Err(error),
     };
     let mut head = [0; FRAME_HEADER_BYTES];
-    named::read(file.as_ref(), &name, &mut head, DATA_START)?;
+    file_ops::read(file.as_ref(), &name, &mut head, DATA_START)?;
     if !FrameHeader::peek(&head, u64::MAX).is_ok_and(|head| head.kind == Kind::Control) {
         return Ok(None);
     }

@@ -10,7 +10,7 @@ use std::io::ErrorKind;
 use std::sync::{Arc, OnceLock};
 
 use crate::error::{Error, Result};
-use crate::format::checkpoint::{self, Checkpoint, CheckpointHead};
+use crate::format::checkpoint::{self, Checkpoint, CheckpointHeader};
 use crate::format::control::Point;
 use crate::format::origin::OriginFile;
 use crate::format::{DATA_START, SEGMENT_HEADER_BYTES};
@@ -25,7 +25,7 @@ use crate::log::snapshot::{self, SnapshotReport, target};
 use crate::segment::scan::read_header;
 use crate::segment::{LogFiles, names};
 use crate::storage::atomic_file::{self, AtomicFile};
-use crate::storage::{Storage, StorageFile, named};
+use crate::storage::{Storage, StorageFile, file_ops};
 
 /// How often a log may change under a look at it.
 const MAX_ATTEMPTS: u32 = 10;
@@ -107,13 +107,15 @@ impl<'a> SnapshotBuilder<'a> {
             // The log may have an index of a later state of the last one.
             let is_cut = self.cut.is_some_and(|base| name == names::index(base));
             if is_cut || self.transfer.take(&name, true)? == TransferOutcome::Gone {
-                named::remove(target, &name).map_err(failed)?;
+                file_ops::remove(target, &name).map_err(failed)?;
             }
         }
         for name in files {
-            match named::find(self.transfer.source, name)? {
-                Some(file) => self.transfer.copy(file.as_ref(), name, named::size(file.as_ref(), name)?)?,
-                None => named::remove(target, name).map_err(failed)?,
+            match file_ops::find(self.transfer.source, name)? {
+                Some(file) => {
+                    self.transfer.copy(file.as_ref(), name, file_ops::size(file.as_ref(), name)?)?
+                }
+                None => file_ops::remove(target, name).map_err(failed)?,
             }
         }
         self.checkpoints(&mut state).map_err(failed)?;
@@ -122,7 +124,7 @@ impl<'a> SnapshotBuilder<'a> {
         let bytes = target::size(target).map_err(failed)?;
         let origin = OriginFile {
             source: self.log_id.unwrap_or_default(),
-            own: LogId::default(),
+            copy_id: LogId::default(),
             last_seq: next_seq - 1,
             unix_micros: self.transfer.source.unix_micros(),
         };
@@ -168,7 +170,7 @@ impl<'a> SnapshotBuilder<'a> {
         let (place, committed) = (log.segments.end(), log.last_visible_seq());
         // The file of an empty one may have been replaced by the next that was begun there.
         let last = log.segments().last().filter(|last| last.base() == place.0 && !last.is_empty()).cloned();
-        let salt = last.and_then(|last| last.look().ok()).map(|open| open.salt());
+        let salt = last.and_then(|last| last.open_uncached().ok()).map(|open| open.salt());
         if self.log.follower.is_none() {
             self.log.appender.check_running()?;
             self.log.sync_all()?;
@@ -196,7 +198,7 @@ impl<'a> SnapshotBuilder<'a> {
         // Otherwise a power cut could remove records from the source that the copy has, and their SeqIds be reused.
         for segment in scanned.iter().filter(|segment| segment.base >= end.place.0) {
             let name = names::segment(segment.base);
-            match named::open(self.transfer.source, &name)?.sync() {
+            match file_ops::open(self.transfer.source, &name)?.sync() {
                 // Read-only media have nothing to sync, and report EROFS or EINVAL.
                 Err(e) if matches!(e.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput) => {}
                 synced => synced.map_err(|e| Error::io("sync", &name, e))?,
@@ -229,7 +231,7 @@ impl<'a> SnapshotBuilder<'a> {
                 TransferOutcome::Gone => false,
                 TransferOutcome::Held => true,
                 TransferOutcome::New if is_new => {
-                    let file = named::open(self.transfer.target, &name)?;
+                    let file = file_ops::open(self.transfer.target, &name)?;
                     !read_header(file.as_ref(), &name)?.rewritten
                 }
                 TransferOutcome::New => false,
@@ -242,7 +244,7 @@ impl<'a> SnapshotBuilder<'a> {
     fn take_last(&mut self, end: &SnapshotEnd) -> Result<bool> {
         let (base, position) = end.place;
         let name = names::segment(base);
-        let Some(file) = named::find(self.transfer.source, &name)? else {
+        let Some(file) = file_ops::find(self.transfer.source, &name)? else {
             // The caller retries, in case the segment was only freed concurrently.
             return Err(Error::corrupt(name, 0, "the last segment of the log", "no such file"));
         };
@@ -256,7 +258,7 @@ impl<'a> SnapshotBuilder<'a> {
         self.segments.insert(base);
         // A file that ends with its last frame is never written to again: the next frame begins another one.
         self.cut = None;
-        if named::size(file.as_ref(), &name)? == position {
+        if file_ops::size(file.as_ref(), &name)? == position {
             return Ok(self.transfer.take(&name, end.is_durable)? != TransferOutcome::Gone);
         }
         self.transfer.copy_start(file.as_ref(), &name, position)?;
@@ -286,7 +288,7 @@ impl<'a> SnapshotBuilder<'a> {
         let (next_seq, last_micros) = state.learned.next_seq_and_time();
         let (scan_base, scan_position) = state.learned.end().unwrap_or((1, DATA_START));
         let known = self.log.context.known_log_id();
-        let head = CheckpointHead {
+        let head = CheckpointHeader {
             log_id: known.unwrap_or_else(|| random_log_id(target)),
             generation: 0,
             next_seq,
@@ -297,7 +299,7 @@ impl<'a> SnapshotBuilder<'a> {
         };
         let controls = controls(&mut state.learned, next_seq - 1);
         for generation in [1, 2] {
-            let head = CheckpointHead { generation, ..head };
+            let head = CheckpointHeader { generation, ..head };
             let streams = state.learned.streams.all().into_iter();
             let bytes = checkpoint::encode(&head, &state.segments, streams, &controls);
             let name = names::CHECKPOINTS.get((generation % 2) as usize).copied().unwrap_or_default();
@@ -390,15 +392,15 @@ struct Identity {
 impl Identity {
     fn of(file: &dyn StorageFile, name: &str) -> Result<Self> {
         let mut head = [0; SEGMENT_HEADER_BYTES];
-        named::read(file, name, &mut head, 0)?;
-        Ok(Identity { head, size: named::size(file, name)? })
+        file_ops::read(file, name, &mut head, 0)?;
+        Ok(Identity { head, size: file_ops::size(file, name)? })
     }
 }
 
 impl Transfer<'_> {
     /// Takes a segment or an index that is never written to again. It may be `shared` if it is durable.
     pub(crate) fn take(&mut self, name: &str, shared: bool) -> Result<TransferOutcome> {
-        let Some(file) = named::find(self.source, name)? else { return Ok(TransferOutcome::Gone) };
+        let Some(file) = file_ops::find(self.source, name)? else { return Ok(TransferOutcome::Gone) };
         let identity = Identity::of(file.as_ref(), name)?;
         if find(self.target, name, &identity)?.is_some() {
             return Ok(TransferOutcome::Held);
@@ -441,7 +443,7 @@ impl Transfer<'_> {
         copy.set_len(len).map_err(failed)?;
         for start in (0..len).step_by(piece as usize) {
             let end = len.min(start + piece);
-            named::read_through(file, name, start, end, |bytes, at| {
+            file_ops::read_chunks(file, name, start, end, |bytes, at| {
                 copy.write_at(bytes, at).map_err(failed)
             })?;
             if end < len {
@@ -465,6 +467,6 @@ pub(crate) fn with_target_path(target: &dyn Storage, error: Error) -> Error {
 
 /// The file of that name, if it is this one.
 fn find(storage: &dyn Storage, name: &str, identity: &Identity) -> Result<Option<Arc<dyn StorageFile>>> {
-    let Some(file) = named::find(storage, name)? else { return Ok(None) };
+    let Some(file) = file_ops::find(storage, name)? else { return Ok(None) };
     Ok((Identity::of(file.as_ref(), name)? == *identity).then_some(file))
 }

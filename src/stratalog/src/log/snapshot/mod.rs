@@ -1,4 +1,4 @@
-//! Copies of a log that open as logs of their own: snapshots, and what is restored from them.
+//! Copies of a log that open as logs of their copy_id: snapshots, and what is restored from them.
 //!
 //! Crash order: `ORIGIN.tmp` says that the directory is no log yet, durably so; segments and checkpoints, each synced;
 //! their names; `ORIGIN.tmp` becomes `ORIGIN`, and the copy is whole; it gets its name. Cut off anywhere: what had the
@@ -19,7 +19,7 @@ use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::random_log_id;
 use crate::segment::names::{self, Name, ORIGIN};
 use crate::storage::atomic_file::{self, temporary};
-use crate::storage::{Access, Storage, named, read_full};
+use crate::storage::{Access, Storage, file_ops, read_full};
 
 /// Options of [`Log::snapshot_with`](crate::Log::snapshot_with).
 #[derive(Debug, Clone, Default)]
@@ -102,11 +102,11 @@ impl SnapshotOrigin {
 impl OriginFile {
     /// The id of the copy. Until it is opened for writing it is nothing but a part of the original.
     pub(crate) fn log_id(&self) -> Option<LogId> {
-        [self.own, self.source].into_iter().find(|id| *id != LogId::default())
+        [self.copy_id, self.source].into_iter().find(|id| *id != LogId::default())
     }
 
     pub(crate) fn is_written_to(&self) -> bool {
-        self.own != LogId::default()
+        self.copy_id != LogId::default()
     }
 }
 
@@ -115,7 +115,7 @@ impl OriginFile {
 /// # Errors
 /// Corruption, a newer version, and the I/O error reported by the operating system.
 pub(crate) fn read_origin(storage: &dyn Storage) -> Result<Option<OriginFile>> {
-    let Some(file) = named::find(storage, ORIGIN)? else { return Ok(None) };
+    let Some(file) = file_ops::find(storage, ORIGIN)? else { return Ok(None) };
     let mut bytes = [0; ORIGIN_BYTES + 1];
     let len = read_full(file.as_ref(), &mut bytes, 0).map_err(|e| Error::io("read", ORIGIN, e))?;
     OriginFile::decode(bytes.get(..len).unwrap_or_default()).map(Some).map_err(|e| e.in_file(ORIGIN))
@@ -136,9 +136,9 @@ pub(crate) fn load_origin(storage: &dyn Storage, listing: &DirectoryListing) -> 
 pub(crate) fn assign_log_id(storage: &dyn Storage, found: Option<OriginFile>) -> Result<Option<OriginFile>> {
     match found {
         Some(origin) if !origin.is_written_to() => {
-            let owned = OriginFile { own: random_log_id(storage), ..origin };
+            let owned = OriginFile { copy_id: random_log_id(storage), ..origin };
             atomic_file::write(storage, ORIGIN, &owned.encode())?;
-            named::sync_directory(storage)?;
+            file_ops::sync_directory(storage)?;
             Ok(Some(owned))
         }
         known => Ok(known),
@@ -148,26 +148,26 @@ pub(crate) fn assign_log_id(storage: &dyn Storage, found: Option<OriginFile>) ->
 /// From here on the storage holds an unfinished copy, durably so, whatever is in it.
 pub(crate) fn mark_incomplete(storage: &dyn Storage) -> Result<()> {
     let unfinished = temporary(ORIGIN);
-    let whole = named::find(storage, ORIGIN)?.is_some();
-    if whole || named::find(storage, &unfinished)?.is_none() {
+    let whole = file_ops::find(storage, ORIGIN)?.is_some();
+    if whole || file_ops::find(storage, &unfinished)?.is_none() {
         let created = storage.create(&unfinished, ORIGIN_BYTES as u64);
         created.map_err(|e| Error::io("create", &unfinished, e))?;
-        named::sync_directory(storage)?;
+        file_ops::sync_directory(storage)?;
     }
     if whole {
-        named::remove(storage, ORIGIN)?;
-        named::sync_directory(storage)?;
+        file_ops::remove(storage, ORIGIN)?;
+        file_ops::sync_directory(storage)?;
     }
     Ok(())
 }
 
 /// The copy is whole: everything else in it is durable, but for the names.
 pub(crate) fn mark_complete(storage: &dyn Storage, origin: &OriginFile) -> Result<()> {
-    named::sync_directory(storage)?;
+    file_ops::sync_directory(storage)?;
     let unfinished = temporary(ORIGIN);
     let file = storage.open(&unfinished, Access::Write).map_err(|e| Error::io("open", &unfinished, e))?;
     file.write_at(&origin.encode(), 0).map_err(|e| Error::io("write", &unfinished, e))?;
     file.sync().map_err(|e| Error::io("sync", &unfinished, e))?;
-    named::rename(storage, &unfinished, ORIGIN)?;
-    named::sync_directory(storage)
+    file_ops::rename(storage, &unfinished, ORIGIN)?;
+    file_ops::sync_directory(storage)
 }

@@ -11,7 +11,7 @@ use crate::log::snapshot::{self, SnapshotOptions};
 use crate::segment::names::{self, Name};
 use crate::storage::atomic_file::temporary;
 use crate::storage::{
-    DirectoryEntry, DirectoryPlace, DiskStorage, LockedDirectory, Permissions, Storage, named,
+    DirectoryEntry, DirectoryPath, DiskStorage, LockedDirectory, Permissions, Storage, file_ops,
 };
 
 /// What the name of a copy ends with until it is whole.
@@ -25,7 +25,7 @@ const SNAPSHOT: &str = "no such directory, an empty one, or a snapshot of this l
 
 /// Where a copy is made.
 pub(crate) struct Target {
-    place: DirectoryPlace,
+    place: DirectoryPath,
     filled: LockedDirectory,
     naming: Naming,
     files: Vec<String>,
@@ -38,9 +38,9 @@ enum Naming {
     /// It has it: an empty directory is filled. It may be the root of a volume, which nothing can replace.
     Has,
     /// Nothing has the name.
-    New(DirectoryPlace),
+    New(DirectoryPath),
     /// In exchange for the snapshot that has it.
-    Exchanged(DirectoryPlace, LockedDirectory),
+    Exchanged(DirectoryPath, LockedDirectory),
 }
 
 /// What a directory holds.
@@ -60,10 +60,10 @@ impl Target {
         path: &Path,
         options: &SnapshotOptions,
     ) -> Result<Target> {
-        let place = DirectoryPlace::of(path)?;
+        let place = DirectoryPath::resolve(path)?;
         check_name(log, &place)?;
         let files = options.files.clone();
-        let existing = match place.existing() {
+        let existing = match place.lock() {
             Err(locked @ Error::Locked { .. }) => {
                 // A log is refused for what it is, and not because somebody is at work in it.
                 has_snapshot(&DiskStorage::existing(&place.path())?, log, last_seq, options)?;
@@ -88,7 +88,8 @@ impl Target {
         let permissions = match (existing_permissions, source.os_directory()) {
             (Some(existing), _) => existing,
             (None, Some(directory)) => {
-                let found = Permissions::of(directory).map_err(|e| Error::io("stat", source.name(), e))?;
+                let found =
+                    Permissions::from_file(directory).map_err(|e| Error::io("stat", source.name(), e))?;
                 // The source may be a write-protected backup, or the world-writable root of a volume.
                 found.with_mode((found.mode | PRIVATE) & 0o2775)
             }
@@ -114,9 +115,9 @@ impl Target {
             // The oldest segment comes first and determines the owner.
             listed.sort_unstable();
             for name in listed {
-                let file = named::find(storage, &name)?;
+                let file = file_ops::find(storage, &name)?;
                 let Some(file) = file.as_ref().and_then(|file| file.os_file()) else { continue };
-                let found = Permissions::of(file).map_err(|e| Error::io("stat", &name, e))?;
+                let found = Permissions::from_file(file).map_err(|e| Error::io("stat", &name, e))?;
                 common.get_or_insert(found).mode &= found.mode;
             }
         }
@@ -156,9 +157,9 @@ impl Target {
         }
         match self.naming {
             Naming::Has => Ok(()),
-            Naming::New(beside) => self.place.take(&beside, false),
+            Naming::New(beside) => self.place.rename_from(&beside, false),
             Naming::Exchanged(beside, previous) => {
-                self.place.take(&beside, true)?;
+                self.place.rename_from(&beside, true)?;
                 // The old snapshot may be write-protected.
                 let _ = previous.set_permissions(self.permissions.with_mode(PRIVATE));
                 // A failure leaves it to the next snapshot, which begins with its files.
@@ -170,7 +171,7 @@ impl Target {
 }
 
 /// Refuses a snapshot that cannot be exchanged atomically. Updating it in place would leave no backup after a crash.
-fn check_replaceable(place: &DirectoryPlace, previous: &LockedDirectory) -> Result<()> {
+fn check_replaceable(place: &DirectoryPath, previous: &LockedDirectory) -> Result<()> {
     let obstacle = if previous.is_mount_point()? {
         "that is a mount point"
     } else if place.has_read_only_parent() {
@@ -183,7 +184,7 @@ fn check_replaceable(place: &DirectoryPlace, previous: &LockedDirectory) -> Resu
 }
 
 /// Refuses a directory that the log would take for a file of its own.
-fn check_name(log: &Log, place: &DirectoryPlace) -> Result<()> {
+fn check_name(log: &Log, place: &DirectoryPath) -> Result<()> {
     let path = place.path();
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let own = Path::new(&log.inner().storage().name()).canonicalize();
@@ -216,9 +217,9 @@ fn has_snapshot(storage: &DiskStorage, log: &Log, last_seq: u64, options: &Snaps
 }
 
 /// The directory in which a copy is made that has another one's name, or none, until it is whole.
-fn make_beside(place: &DirectoryPlace, files: &[String]) -> Result<(DirectoryPlace, LockedDirectory)> {
-    let beside = place.beside(PARTIAL);
-    let made = beside.make()?;
+fn make_beside(place: &DirectoryPath, files: &[String]) -> Result<(DirectoryPath, LockedDirectory)> {
+    let beside = place.with_suffix(PARTIAL);
+    let made = beside.create_and_lock()?;
     match content(&made.storage, files)? {
         // It was replaced, and the call was cut off before it was removed.
         Content::Copy(copy) if !copy.is_written_to() => {}
@@ -308,7 +309,7 @@ pub(crate) fn remove_unlisted(storage: &dyn Storage, segments: &[u64]) -> Result
             _ => name == temporary(names::ORIGIN),
         };
         if !is_part {
-            named::remove(storage, &name)?;
+            file_ops::remove(storage, &name)?;
         }
     }
     Ok(())
@@ -317,7 +318,7 @@ pub(crate) fn remove_unlisted(storage: &dyn Storage, segments: &[u64]) -> Result
 /// Returns the total size of the files in bytes.
 pub(crate) fn size(storage: &dyn Storage) -> Result<u64> {
     let files = list(storage)?.into_iter().filter(|entry| entry.is_file);
-    files.map(|entry| named::size(named::open(storage, &entry.name)?.as_ref(), &entry.name)).sum()
+    files.map(|entry| file_ops::size(file_ops::open(storage, &entry.name)?.as_ref(), &entry.name)).sum()
 }
 
 /// Removes a copy: from the first moment on it is an unfinished one. What came to it since stays.
@@ -326,10 +327,10 @@ pub(crate) fn remove_all(storage: &dyn Storage, files: &[String]) -> Result<()> 
     let last = temporary(names::ORIGIN);
     for DirectoryEntry { name, .. } in list(storage)? {
         if name != last && is_ours(&name, files) {
-            named::remove(storage, &name)?;
+            file_ops::remove(storage, &name)?;
         }
     }
     // Files that survived a power cut without the marker would be mistaken for a log.
-    named::sync_directory(storage)?;
-    named::remove(storage, &last)
+    file_ops::sync_directory(storage)?;
+    file_ops::remove(storage, &last)
 }

@@ -26,12 +26,12 @@ pub(crate) fn fork(log: &Log, source: StreamId, target: StreamId, from: LogOffse
     let exists = |known: bool| if known { Err(Error::StreamExists { stream: target }) } else { Ok(()) };
     let state = metadata.read();
     let is_reserved = source == target || [source, target].contains(&StreamId::NAMES);
-    exists(is_reserved || state.contains_stream(target.as_bytes()))?;
+    exists(is_reserved || state.contains_stream(&target))?;
     drop(state);
     let after = fork_start(log, source, from)?;
     let controls = fork_records(log, source, target, after)?;
     let last = commit_fork(inner, source, target, controls)?;
-    inner.appender.lock().sequencer.streams.mark_dirty(target.as_bytes());
+    inner.appender.lock().sequencer.streams.mark_dirty(&target);
     Ok(last)
 }
 
@@ -54,21 +54,21 @@ fn fork_records(log: &Log, source: StreamId, target: StreamId, after: Point) -> 
     let metadata = &log.inner().metadata;
     check_cursor_count(metadata)?;
     let state = metadata.read();
-    let count = state.stream_cursors(source.as_bytes()).count();
+    let count = state.stream_cursors(&source).count();
     if count > MAX_CURSORS_PER_FRAME {
         let (size, limit) = (count as u64, MAX_CURSORS_PER_FRAME as u64);
         return Err(Error::Limit { resource: Resource::StreamCursors, size, limit });
     }
-    let parts = state.forks().parts(source.as_bytes());
+    let parts = state.forks().parts(&source);
     if parts.len() >= MAX_PARTS {
         let (size, limit) = (parts.len() as u64 + 1, MAX_PARTS as u64);
         return Err(Error::Limit { resource: Resource::ForkDepth, size, limit });
     }
-    let stream = *target.as_bytes();
+    let stream = target;
     let parts = parts.iter().map(|part| Fork { stream, source: part.stream, upto: part.upto });
-    let purged = state.purge_point(source.as_bytes()).unwrap_or_default();
+    let purged = state.purge_point(&source).unwrap_or_default();
     let purge = (after.log_offset > 0).then_some(Control::Purge { stream, upto: after });
-    let cursors = state.stream_cursors(source.as_bytes()).map(|(name, at)| {
+    let cursors = state.stream_cursors(&source).map(|(name, at)| {
         // One that retention passed still says so: its consumer lost records.
         let to = if at < purged { at } else { at.max(after) };
         Control::Advance { stream, name: name.to_owned(), to }

@@ -37,7 +37,7 @@ pub(crate) fn continue_stream_at(log: &Log, stream: StreamId, next: LogOffset) -
     let metadata = &log.inner().metadata;
     let _excluded = (metadata.lock_cursors_shared(), metadata.lock_purges());
     skip(log, |state| {
-        let due = state.sequencer.streams.next_log_offset(stream.as_bytes());
+        let due = state.sequencer.streams.next_log_offset(&stream);
         check_jump("log_offset", due, next.0)?;
         let purged = metadata.purge_point(stream).log_offset;
         if next.0 > due && purged + 1 < due {
@@ -47,7 +47,7 @@ pub(crate) fn continue_stream_at(log: &Log, stream: StreamId, next: LogOffset) -
                 purged + 1
             )));
         }
-        let cursors = metadata.read().stream_cursors(stream.as_bytes()).count();
+        let cursors = metadata.read().stream_cursors(&stream).count();
         if cursors > MAX_CURSORS_PER_FRAME {
             let (size, limit) = (cursors as u64, MAX_CURSORS_PER_FRAME as u64);
             return Err(Error::Limit { resource: Resource::StreamCursors, size, limit });
@@ -112,11 +112,10 @@ fn gap_records(log: &LogInner, state: &WriteGuard<'_>, gap: &Gap) -> Vec<Control
     let mut controls = vec![Control::Freed { first: state.sequencer.next_seq, end: gap.end }];
     if let Some((stream, next)) = gap.stream_start {
         let to = Point { seq: gap.end - 1, log_offset: next - 1 };
-        let id = *stream.as_bytes();
         let metadata = log.metadata.read();
-        let cursors = metadata.stream_cursors(&id);
-        controls.extend(cursors.map(|(name, _)| Control::Advance { stream: id, name: name.to_owned(), to }));
-        controls.push(Control::Purge { stream: id, upto: to });
+        let cursors = metadata.stream_cursors(&stream);
+        controls.extend(cursors.map(|(name, _)| Control::Advance { stream, name: name.to_owned(), to }));
+        controls.push(Control::Purge { stream, upto: to });
     }
     controls
 }
@@ -126,7 +125,7 @@ fn prepare_gap(log: &LogInner) -> Result<()> {
     if is_last_segment_empty(&log.segments()) {
         // Without a segment before it that holds something, the one after it is not reached. This record is
         // true, and changes nothing.
-        let none = Control::Drop { stream: [0; 16], name: "none".to_owned() };
+        let none = Control::Drop { stream: StreamId::NIL, name: "none".to_owned() };
         log.appender.commit_control(log, none)?;
     }
     // Freed SeqIds are in a checkpoint, or a checkpoint is missing.

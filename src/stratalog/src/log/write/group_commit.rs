@@ -129,7 +129,7 @@ pub(crate) struct Appender {
 
 impl Appender {
     pub(crate) fn new(state: WriteState) -> Self {
-        let owner = state.directory_lock.as_ref().map(|_| ForkGuard::here());
+        let owner = state.directory_lock.as_ref().map(|_| ForkGuard::new());
         let state = OrderedMutex::new(lock_order::WRITE_STATE, state);
         Appender { owner, state, group_finished: Condvar::new(), work_available: Condvar::new() }
     }
@@ -142,7 +142,7 @@ impl Appender {
     /// will ever release: so this comes before any lock is taken.
     pub(crate) fn check_process(&self) -> Result<()> {
         match self.owner {
-            Some(owner) if !owner.is_here() => Err(Error::Forked { opened_by: owner.pid() }),
+            Some(owner) if !owner.is_same_process() => Err(Error::Forked { opened_by: owner.pid() }),
             _ => Ok(()),
         }
     }
@@ -169,12 +169,12 @@ impl Appender {
 
     /// What a stream has, with the batches whose commit is under way.
     pub(crate) fn stream(&self, stream: StreamId) -> Option<StreamState> {
-        self.lock().sequencer.streams.find(stream.as_bytes())
+        self.lock().sequencer.streams.find(&stream)
     }
 
     /// The sequence number of the newest batch of a producer, with those whose commit is under way.
     pub(crate) fn last_sequence(&self, producer: ProducerId) -> Option<u64> {
-        self.lock().sequencer.producers.last_batch(producer.as_bytes()).map(|last| last.note.sequence)
+        self.lock().sequencer.producers.last_batch(&producer).map(|last| last.id.sequence)
     }
 
     /// Gives the threads of the previous group time to stage their next batches, so that they share one sync.
@@ -543,7 +543,7 @@ impl Drop for PanicGuard<'_> {
 
 /// Runs the committer thread, which commits delegated groups and writes a witness when the log is idle.
 pub(crate) fn run_committer(log: &LogInner) {
-    crate::storage::end_waits_on_time();
+    crate::storage::minimize_timer_slack();
     let appender = &log.appender;
     let mut state = appender.lock();
     loop {

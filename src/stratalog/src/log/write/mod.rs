@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use crate::error::{Error, Result};
-use crate::format::control::Note;
+use crate::format::control::ProducerSequence;
 use crate::ids::{LogOffset, ProducerId, SeqId};
 use crate::log::inner::LogInner;
 use crate::log::write::completion::Ticket;
@@ -40,7 +40,7 @@ use crate::log::write::group_commit::Caller;
 pub struct AppendOptions {
     pub(crate) first_seq_id: Option<SeqId>,
     pub(crate) first_log_offset: Option<LogOffset>,
-    pub(crate) producer: Option<Note>,
+    pub(crate) producer: Option<ProducerSequence>,
     pub(crate) last_sequence: Option<Option<u64>>,
     pub(crate) fail_if_full: bool,
 }
@@ -85,7 +85,7 @@ impl AppendOptions {
     /// makes room.
     #[must_use]
     pub fn producer(mut self, producer: ProducerId, sequence: u64) -> Self {
-        self.producer = Some(Note { producer: *producer.as_bytes(), sequence });
+        self.producer = Some(ProducerSequence { producer: producer, sequence });
         self
     }
 

@@ -10,10 +10,10 @@ use std::time::Duration;
 use crate::batch::Batch;
 use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::StreamState;
-use crate::format::control::{Control, Fork, NOTE_BYTES, Point, Produced};
+use crate::format::control::{Control, Fork, PRODUCER_SEQUENCE_BYTES, Point, ProducerEntry};
 use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
 use crate::format::{DATA_START, MIN_SEGMENT_BYTES, RECORD_ENTRY_BYTES};
-use crate::ids::{LogOffset, SeqId, StreamId};
+use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::files::allocator::{self, CapacityPlan};
 use crate::log::inner::LogInner;
 use crate::log::metadata::producers::Producers;
@@ -119,26 +119,26 @@ impl WriteState {
         random: impl FnOnce() -> u32,
     ) -> Result<(Appended, Ticket)> {
         let count = batch.len() as u64;
-        let before = self.sequencer.streams.find(stream.as_bytes());
+        let before = self.sequencer.streams.find(&stream);
         let mut header = self.sequencer.batch_header(stream, batch, before, stamp)?;
         if options.producer.is_some() {
-            header.note = true;
-            header.body_bytes += NOTE_BYTES as u32;
+            header.has_producer = true;
+            header.body_bytes += PRODUCER_SEQUENCE_BYTES as u32;
         }
         let FrameHeader { first_seq, first_log_offset, .. } = header;
         let seed = self.reserve_frame(header.frame_bytes(), random);
         let note = options.producer.map(|note| note.encode());
-        let entry = note.map(|note| RecordEntry::of(&note));
+        let entry = note.map(|note| RecordEntry::new(&note));
         header.encode_into(batch.table().iter().copied().chain(entry), seed, &mut self.group.bytes);
         self.group.bytes.extend_from_slice(batch.body());
         self.group.bytes.extend_from_slice(note.as_ref().map_or(&[], |note| note.as_slice()));
 
         let producer = options.producer.map(|note| {
-            let (stream, count) = (*stream.as_bytes(), header.count);
-            let produced = Produced { note, stream, first_seq, first_log_offset, count };
+            let count = header.count;
+            let produced = ProducerEntry { id: note, stream, first_seq, first_log_offset, count };
             (note.producer, self.sequencer.producers.set(produced))
         });
-        let change = UndoEntry { first_seq, stream: *stream.as_bytes(), before, producer };
+        let change = UndoEntry { first_seq, stream, before, producer };
         self.sequencer.uncommitted.push_back(change);
         self.group.records += count;
         self.advance(before, stream, &header);
@@ -149,7 +149,7 @@ impl WriteState {
     pub(crate) fn advance(&mut self, before: Option<StreamState>, stream: StreamId, header: &FrameHeader) {
         let FrameHeader { first_seq, first_log_offset, count, .. } = *header;
         let count = u64::from(count);
-        self.sequencer.streams.advance_from(before, stream.as_bytes(), first_log_offset, first_seq, count);
+        self.sequencer.streams.advance_from(before, &stream, first_log_offset, first_seq, count);
         self.sequencer.next_seq += count;
     }
 
@@ -173,7 +173,7 @@ impl WriteState {
     /// Puts control records into the group as one frame. There are SeqIds left for them.
     pub(crate) fn stage_controls(
         &mut self,
-        stream: [u8; 16],
+        stream: StreamId,
         controls: impl IntoIterator<Item = Control>,
         stamp: FrameStamp,
         random: impl FnOnce() -> u32,
@@ -187,7 +187,7 @@ impl WriteState {
         let header = FrameHeader {
             kind: Kind::Control,
             committed_when_written: stamp.committed_when_written,
-            note: false,
+            has_producer: false,
             count: batch.len() as u32,
             body_bytes: batch.body().len() as u32,
             first_seq,
@@ -324,7 +324,7 @@ impl WriteState {
             self.sequencer.producers.check_last_sequence(options.producer, expected)?;
         }
         if let Some(expected) = options.first_log_offset {
-            let next = LogOffset(self.sequencer.streams.next_log_offset(stream.as_bytes()));
+            let next = LogOffset(self.sequencer.streams.next_log_offset(&stream));
             if next != expected {
                 return Err(Error::Conflict { stream, expected, next });
             }
@@ -347,7 +347,7 @@ impl WriteState {
             return None;
         }
         self.target.active.as_ref().filter(|active| active.position == spot.position)?;
-        let before = self.sequencer.streams.find(stream.as_bytes());
+        let before = self.sequencer.streams.find(&stream);
         let header = match self.sequencer.batch_header(stream, batch, before, stamp) {
             Ok(header) => header,
             Err(error) => return Some(Err(error)),
@@ -383,16 +383,16 @@ impl WriteState {
         stamp: FrameStamp,
         random: impl FnOnce() -> u32,
     ) -> Result<Option<(LogOffset, Ticket)>> {
-        let (id, before) = (*target.as_bytes(), self.sequencer.streams.find(target.as_bytes()));
+        let before = self.sequencer.streams.find(&target);
         if before.is_some_and(|state| state.next_log_offset > 1) {
             return Err(Error::StreamExists { stream: target });
         }
         let parts = controls.iter().take_while(|control| matches!(control, Control::Fork(_)));
         let (count, last) = (parts.clone().count(), parts.last().map_or(0, |last| last.point().log_offset));
-        let own = self.sequencer.streams.find(source.as_bytes()).unwrap_or(StreamState::NOTHING);
+        let own = self.sequencer.streams.find(&source).unwrap_or(StreamState::EMPTY);
         let upto = Point { seq: own.last_seq, log_offset: own.next_log_offset - 1 };
         if upto.log_offset > last {
-            controls.insert(count, Control::Fork(Fork { stream: id, source: *source.as_bytes(), upto }));
+            controls.insert(count, Control::Fork(Fork { stream: target, source, upto }));
         }
         if controls.is_empty() {
             return Ok(None);
@@ -400,14 +400,19 @@ impl WriteState {
         self.sequencer.check_overflow(controls.len() as u64, 1)?;
         let first_seq = self.sequencer.next_seq;
         if upto.log_offset > 0 {
-            self.sequencer.uncommitted.push_back(UndoEntry { first_seq, stream: id, before, producer: None });
+            self.sequencer.uncommitted.push_back(UndoEntry {
+                first_seq,
+                stream: target,
+                before,
+                producer: None,
+            });
         }
         for (seq, control) in (first_seq..).zip(&controls) {
             if let Control::Fork(part) = control {
-                self.sequencer.streams.continue_at(&id, part.upto.log_offset + 1, seq);
+                self.sequencer.streams.continue_at(&target, part.upto.log_offset + 1, seq);
             }
         }
-        let ticket = self.stage_controls(id, controls, stamp, random);
+        let ticket = self.stage_controls(target, controls, stamp, random);
         Ok(Some((LogOffset(upto.log_offset), ticket)))
     }
 
@@ -426,7 +431,7 @@ impl WriteState {
         }
         self.sequencer.next_seq = gap.end;
         self.target.position = None;
-        let stream = gap.stream_start.map_or([0; 16], |(stream, _)| *stream.as_bytes());
+        let stream = gap.stream_start.map_or(StreamId::NIL, |(stream, _)| stream);
         let ticket = self.stage_controls(stream, controls, stamp, random);
         if let Some(roll) = self.group.rolls.last_mut() {
             roll.previous_end = first;
@@ -465,7 +470,8 @@ pub(crate) enum Admission {
 
 /// The bytes that a batch takes in the queue.
 pub(crate) fn queued_bytes(batch: &Batch, options: &AppendOptions) -> u64 {
-    (batch.frame_bytes() + options.producer.map_or(0, |_| RECORD_ENTRY_BYTES + NOTE_BYTES)) as u64
+    (batch.frame_bytes() + options.producer.map_or(0, |_| RECORD_ENTRY_BYTES + PRODUCER_SEQUENCE_BYTES))
+        as u64
 }
 
 pub(crate) fn check_limits(batch: &Batch, options: &Options) -> Result<()> {
@@ -560,9 +566,9 @@ pub(crate) struct Sequencer {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UndoEntry {
     pub(crate) first_seq: u64,
-    pub(crate) stream: [u8; 16],
+    pub(crate) stream: StreamId,
     pub(crate) before: Option<StreamState>,
-    pub(crate) producer: Option<([u8; 16], Option<Produced>)>,
+    pub(crate) producer: Option<(ProducerId, Option<ProducerEntry>)>,
 }
 
 /// What a frame says besides its records.
@@ -597,12 +603,12 @@ impl Sequencer {
         Ok(FrameHeader {
             kind: Kind::Batch,
             committed_when_written: stamp.committed_when_written,
-            note: false,
+            has_producer: false,
             count: batch.len() as u32,
             body_bytes: batch.body().len() as u32,
             first_seq: self.next_seq,
             durable_upto: stamp.durable_upto.min(self.next_seq - 1),
-            stream: *stream.as_bytes(),
+            stream,
             first_log_offset,
             unix_micros: self.next_timestamp(stamp.now_micros),
         })
@@ -624,12 +630,12 @@ impl Sequencer {
     /// All up to SeqId `committed` is. Adds the streams that got records by that.
     pub(crate) fn commit(&mut self, committed: u64, streams: &mut Vec<StreamId>) {
         while let Some(change) = self.uncommitted.pop_front_if(|change| change.first_seq <= committed) {
-            streams.push(StreamId::from_bytes(change.stream));
+            streams.push(change.stream);
         }
     }
 
     /// A stream with what is committed, where all up to SeqId `committed` is.
-    pub(crate) fn committed_stream(&self, stream: &[u8; 16], committed: u64) -> Option<StreamState> {
+    pub(crate) fn committed_stream(&self, stream: &StreamId, committed: u64) -> Option<StreamState> {
         let newest = self.streams.find(stream).filter(|state| state.last_seq >= committed);
         let mut later = self.uncommitted.iter().filter(|change| change.first_seq > committed);
         match newest.and_then(|_| later.find(|change| change.stream == *stream)) {
@@ -639,13 +645,13 @@ impl Sequencer {
     }
 
     /// As [`committed_stream`](Self::committed_stream), for every stream, sorted.
-    pub(crate) fn committed_streams(&self, committed: u64) -> Vec<([u8; 16], StreamState)> {
+    pub(crate) fn committed_streams(&self, committed: u64) -> Vec<(StreamId, StreamState)> {
         let mut all = self.streams.all();
         // The first change of a stream comes last, and says what it had before all of them.
         for change in self.uncommitted.iter().rev().take_while(|change| change.first_seq > committed) {
             let held = all.binary_search_by_key(&change.stream, |(stream, _)| *stream);
             if let Some((_, state)) = held.ok().and_then(|k| all.get_mut(k)) {
-                *state = change.before.unwrap_or(StreamState::NOTHING);
+                *state = change.before.unwrap_or(StreamState::EMPTY);
             }
         }
         all.retain(|(_, state)| state.next_log_offset > 1);
@@ -669,7 +675,7 @@ impl Sequencer {
 #[allow(clippy::expect_used)]
 mod tests {
     use super::*;
-    use crate::format::checkpoint::{self, CheckpointHead};
+    use crate::format::checkpoint::{self, CheckpointHeader};
     use crate::format::segment_header::SegmentHeader;
     use crate::ids::LogId;
     use crate::log::Log;
@@ -703,7 +709,7 @@ mod tests {
         let mut segment = header.encode().to_vec();
         segment.resize(DATA_START as usize, 0);
         write(&names::segment(next_seq), &segment);
-        let head = CheckpointHead {
+        let head = CheckpointHeader {
             log_id: LOG_ID,
             generation: 1,
             next_seq,
@@ -713,7 +719,7 @@ mod tests {
             clean: true,
         };
         let known = StreamState { next_log_offset, first_seq: next_seq - 1, last_seq: next_seq - 1 };
-        let streams = [(*STREAM.as_bytes(), known)].into_iter().filter(|_| next_log_offset > 1);
+        let streams = [(STREAM, known)].into_iter().filter(|_| next_log_offset > 1);
         write(names::CHECKPOINTS[1], &checkpoint::encode(&head, &[next_seq], streams, &[]));
         storage
     }

@@ -188,7 +188,7 @@ impl GroupWriter<'_> {
         let spare = log.context.with_descriptor(take).map_err(harmless)?;
         let file = spare.file;
         let header = SegmentHeader {
-            log_id: log.context.own_log_id(),
+            log_id: log.context.writer_log_id(),
             base: roll.base,
             durable_upto: log.watermarks.durable(),
             created_micros: roll.unix_micros,
@@ -209,7 +209,7 @@ impl GroupWriter<'_> {
         storage.sync_directory().map_err(|e| fatal("sync directory", &storage.name(), e))?;
         log.counters.record_syncs(2);
 
-        let begun = Segment::begun(&log.context, roll.base);
+        let begun = Segment::open_active(&log.context, roll.base);
         let (segment, open) = begun.map_err(|error| harmless(error).poison_if_gap(Some(roll)))?;
         let segment = Arc::new(segment);
         if !log.syncs_each_group() {
@@ -326,7 +326,7 @@ impl ZeroFiller {
 
     /// For a new file of `capacity` bytes that are synced group by group.
     pub(crate) fn new(file: &dyn StorageFile, capacity: u64) -> ZeroFiller {
-        if file.wants_zeros() { ZeroFiller { written: 0, capacity } } else { ZeroFiller::DISABLED }
+        if file.needs_zero_fill() { ZeroFiller { written: 0, capacity } } else { ZeroFiller::DISABLED }
     }
 
     /// Writes the zeros that a group of `len` bytes brings, which ends at `end`. After a failure there are no more: the

@@ -615,7 +615,7 @@ mod tests {
         let last = gone.last().unwrap();
         let upto = Point { seq: last.seq_id.0, log_offset: last.log_offset.0 };
         let controls = [
-            Control::Purge { stream: *KEPT.as_bytes(), upto },
+            Control::Purge { stream: KEPT, upto },
             Control::Freed { first: first.base(), end: first.end_seq() },
         ];
         controls

@@ -11,13 +11,13 @@ use crate::format::DATA_START;
 use crate::format::control::Point;
 use crate::format::frame::{FrameHeader, Kind};
 use crate::format::segment_header::SegmentHeader;
+use crate::ids::StreamId;
 use crate::log::files::segment_writer::{PausedWriter, SegmentWriter};
 use crate::log::recovery::scan::out_of_order;
-use crate::segment::frame_cursor::FrameCursor;
-use crate::segment::scan::read_header;
-use crate::segment::{LogFiles, Wanted, check_identity, names};
+use crate::segment::scan::{FrameCursor, read_header};
+use crate::segment::{LiveRanges, LogFiles, check_identity, names};
 use crate::storage::atomic_file::AtomicFile;
-use crate::storage::{Storage, named};
+use crate::storage::{Storage, file_ops};
 
 /// Read at once, where nobody paces it. What was written is synced after it, so that no append waits for much.
 const CHUNK_BYTES: u64 = 4 << 20;
@@ -29,7 +29,7 @@ pub(crate) enum RecordFilter {
     All,
     /// What is wanted of purged streams, and all of the others. Checkpoints know the control records, and the producers
     /// of batches that go.
-    Live(HashMap<[u8; 16], Wanted>),
+    Live(HashMap<StreamId, LiveRanges>),
 }
 
 impl RecordFilter {
@@ -38,7 +38,7 @@ impl RecordFilter {
         match self {
             RecordFilter::All => true,
             RecordFilter::Live(wanted) => wanted.get(&header.stream).is_none_or(|wanted| {
-                wanted.has(Point { seq: header.first_seq + k, log_offset: header.first_log_offset + k })
+                wanted.contains(Point { seq: header.first_seq + k, log_offset: header.first_log_offset + k })
             }),
         }
     }
@@ -109,7 +109,7 @@ impl CopyJob {
             return Err(Error::Internal("a compaction of no segment"));
         };
         let name = names::segment(first.base);
-        let old = read_header(named::open(files.storage, &name)?.as_ref(), &name)?;
+        let old = read_header(file_ops::open(files.storage, &name)?.as_ref(), &name)?;
         let header = SegmentHeader {
             durable_upto: last.end - 1,
             salt: files.storage.random() as u32,
@@ -166,7 +166,7 @@ impl SourceReader<'_, '_> {
     fn go_on(self, place: Option<CopyPosition>, most: u64, read: &mut u64) -> Result<Option<CopyPosition>> {
         let SourceReader { files, source, kept, writer, time } = self;
         let name = names::segment(source.base);
-        let file = named::open(files.storage, &name)?;
+        let file = file_ops::open(files.storage, &name)?;
         let header = read_header(file.as_ref(), &name)?;
         check_identity(&header, files.log_id(header.log_id), source.base, &name)?;
         *time = (*time).max(header.created_micros);
@@ -184,8 +184,8 @@ impl SourceReader<'_, '_> {
             }
             let frame = cursor.frame()?.map_err(|invalid| invalid.in_file(&name, position))?;
             let FrameHeader { first_seq, unix_micros, .. } = frame.header;
-            if let Some(bad) = frame.bad.into_iter().next() {
-                return Err(bad.invalid.in_file(&name, position));
+            if let Some(bad) = frame.corrupt_records.into_iter().next() {
+                return Err(bad.error.in_file(&name, position));
             }
             if header.compacted && first_seq >= source.end {
                 // It goes on with what the next segment holds.
@@ -269,7 +269,7 @@ mod tests {
         STREAMS.into_iter().map(read).collect()
     }
 
-    fn wanted(log: &Log) -> HashMap<[u8; 16], Wanted> {
+    fn wanted(log: &Log) -> HashMap<StreamId, LiveRanges> {
         log.inner().metadata.read().all_live_ranges().collect()
     }
 

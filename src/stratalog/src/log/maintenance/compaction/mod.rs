@@ -22,6 +22,7 @@ use std::sync::{Arc, OnceLock};
 
 use crate::error::{Error, Result};
 use crate::format::control::Control;
+use crate::ids::StreamId;
 use crate::log::deferred::{self, DeferMutexGuard};
 use crate::log::inner::LogInner;
 use crate::log::maintenance::compaction::background::{BackgroundState, Schedule};
@@ -31,9 +32,9 @@ use crate::log::recovery::listing;
 use crate::log::{Log, lock_order};
 use crate::options::CompactOptions;
 use crate::segment::names::{self, Name};
-use crate::segment::{Segment, Wanted};
+use crate::segment::{LiveRanges, Segment};
 use crate::storage::atomic_file::AtomicFile;
-use crate::storage::{Storage, named};
+use crate::storage::{Storage, file_ops};
 use crate::sync::OrderedMutex;
 use crate::sync::thread::ThreadId;
 
@@ -148,7 +149,7 @@ struct Compaction<'a> {
 }
 
 /// What there is of purged streams.
-type LiveRangesByStream = HashMap<[u8; 16], Wanted>;
+type LiveRangesByStream = HashMap<StreamId, LiveRanges>;
 
 /// What is to be rewritten, and what of it stays.
 pub(crate) struct CompactionPlan {
@@ -382,7 +383,7 @@ impl Compaction<'_> {
     }
 
     fn file_bytes(&self, segment: &Segment) -> Result<u64> {
-        named::size(named::open(self.log.storage(), segment.name())?.as_ref(), segment.name())
+        file_ops::size(file_ops::open(self.log.storage(), segment.name())?.as_ref(), segment.name())
     }
 
     /// Gives the new file its name, durably, and puts it on the list.
@@ -405,7 +406,7 @@ impl Compaction<'_> {
         }
         file.commit_synced()?;
         // The next sync of the directory would succeed and prove nothing.
-        named::sync_directory(self.log.storage()).map_err(|e| self.log.appender.poison(self.log, e))?;
+        file_ops::sync_directory(self.log.storage()).map_err(|e| self.log.appender.poison(self.log, e))?;
         self.log.segments.replace_merged(segments, joined);
         segments.iter().for_each(|segment| segment.set_replaced());
         Ok(true)
@@ -422,8 +423,8 @@ impl Compaction<'_> {
     /// Removes the files of segments that are in a compacted one, oldest first. The index goes before its segment.
     fn remove_merged(&self, unremoved: &mut Vec<u64>) -> Result<()> {
         while let Some(base) = unremoved.first().copied() {
-            named::remove(self.log.storage(), &names::index(base))?;
-            named::remove(self.log.storage(), &names::segment(base))?;
+            file_ops::remove(self.log.storage(), &names::index(base))?;
+            file_ops::remove(self.log.storage(), &names::segment(base))?;
             unremoved.remove(0);
         }
         Ok(())
@@ -470,8 +471,8 @@ fn total_file_bytes(log: &LogInner) -> Result<u64> {
         .filter(|file| !matches!(file.kind, Name::Foreign | Name::Reserve) && file.is_file)
     {
         // Names come and go meanwhile.
-        if let Some(opened) = named::find(log.storage(), &file.name)? {
-            bytes += named::size(opened.as_ref(), &file.name)?;
+        if let Some(opened) = file_ops::find(log.storage(), &file.name)? {
+            bytes += file_ops::size(opened.as_ref(), &file.name)?;
         }
     }
     Ok(bytes)
@@ -479,12 +480,12 @@ fn total_file_bytes(log: &LogInner) -> Result<u64> {
 
 /// The files that keep what was cut out or replaced, as far as they are not removed.
 fn quarantined_files(log: &LogInner, remove: bool) -> Result<Vec<String>> {
-    let files = listing::list_files(log.storage())?.into_iter().filter(|file| file.kind == Name::Aside);
+    let files = listing::list_files(log.storage())?.into_iter().filter(|file| file.kind == Name::Quarantined);
     let names: Vec<String> = files.map(|file| file.name).collect();
     if !remove {
         return Ok(names);
     }
-    names.iter().try_for_each(|name| named::remove(log.storage(), name))?;
+    names.iter().try_for_each(|name| file_ops::remove(log.storage(), name))?;
     Ok(Vec::new())
 }
 

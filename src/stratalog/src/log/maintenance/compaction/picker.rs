@@ -11,11 +11,12 @@ use std::ops::Range;
 use crate::error::Result;
 use crate::format::frame::Kind;
 use crate::format::{DATA_START, MAX_SEGMENT_SEQS};
+use crate::ids::StreamId;
 use crate::log::maintenance::compaction::copy::SegmentRange;
 use crate::options::CompactOptions;
 use crate::segment::scan::Scanner;
-use crate::segment::{Segment, Wanted};
-use crate::storage::{Storage, named};
+use crate::segment::{LiveRanges, Segment};
+use crate::storage::{Storage, file_ops};
 
 /// So many bytes are cheap to copy: such a segment is joined with a neighbour that is rewritten.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
@@ -39,7 +40,7 @@ pub(crate) struct Candidate {
     pub(crate) live_bytes: u64,
     dead_bytes: u64,
     /// Of the live ones, those that the next purges of their streams free.
-    passing_bytes: u64,
+    draining_bytes: u64,
     /// After the last frame. Of no use, once nothing is appended any more.
     unused_bytes: u64,
 }
@@ -48,12 +49,12 @@ impl Candidate {
     pub(crate) fn analyze(
         storage: &dyn Storage,
         segment: &Segment,
-        wanted: &HashMap<[u8; 16], Wanted>,
+        wanted: &HashMap<StreamId, LiveRanges>,
     ) -> Result<Candidate> {
-        let open = segment.look()?;
+        let open = segment.open_uncached()?;
         let usage = open.usage(|stream| wanted.get(stream).cloned().unwrap_or_default())?;
         let live_bytes = usage.live_bytes.saturating_sub(usage.control_bytes);
-        let file = named::open(storage, segment.name())?;
+        let file = file_ops::open(storage, segment.name())?;
         let remains = if open.header.compacted {
             // It may go on with what was purged in the next ones since.
             open.header.end != segment.end_seq()
@@ -66,9 +67,9 @@ impl Candidate {
             range: SegmentRange { base: segment.base(), end: segment.end_seq() },
             has_purged: usage.any_dead || remains,
             live_bytes,
-            passing_bytes: usage.passing_bytes,
+            draining_bytes: usage.draining_bytes,
             dead_bytes: used_bytes.saturating_sub(DATA_START + live_bytes),
-            unused_bytes: named::size(file.as_ref(), segment.name())?.saturating_sub(used_bytes),
+            unused_bytes: file_ops::size(file.as_ref(), segment.name())?.saturating_sub(used_bytes),
         })
     }
 
@@ -86,7 +87,7 @@ impl Candidate {
 
     /// Purges pass through the segment: most of what is left in it goes next.
     pub(crate) fn is_draining(&self) -> bool {
-        self.passing_bytes > self.live_bytes / 2
+        self.draining_bytes > self.live_bytes / 2
     }
 
     /// Bytes that a rewrite gives back.
