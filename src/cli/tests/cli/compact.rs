@@ -46,7 +46,7 @@ fn cat(dir: &str, collection: u32) -> Vec<u8> {
 fn compaction_erases_deleted_collections() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    run_with(&format!("ingest --dir {dir} --batch 50"), &documents(0..100, 30, 0)).success();
+    run_with(&format!("ingest --dir {dir} --batch 500"), &documents(0..100, 30, 0)).success();
     let expected = cat(&dir, 7);
     let log = stratalog::Log::open(&dir).unwrap();
     for collection in (0..100).filter(|collection| ![7, 8].contains(collection)) {

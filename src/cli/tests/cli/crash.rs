@@ -64,7 +64,7 @@ fn killed_ingest_keeps_acked_records_and_resumes_without_duplicates() {
 #[test]
 fn follower_survives_writer_crashes() {
     let tmp = TestDir::new();
-    let input = tmp.file("input", &sample());
+    let input = tmp.file("input", &bulk_records(1000));
     let dir = tmp.arg("log");
     run_with(&format!("ingest --dir {dir}"), &numbered(0..10)).success();
     let mut tail = stratalog();
@@ -75,8 +75,10 @@ fn follower_survives_writer_crashes() {
     // Wait before appending more, or the follower would start at a later record.
     eventually("the follower prints the existing records", || line_count(&follower_output()) == 10);
     for round in 0..5 {
-        let mut ingest = start(&format!("ingest {input} --dir {dir} --batch 7"));
-        std::thread::sleep(Duration::from_millis(60 + 10 * round));
+        let _ = std::fs::remove_file(tmp.path("acks"));
+        let mut ingest = start(&format!("ingest {input} --dir {dir} --batch 7 --acks {}", tmp.arg("acks")));
+        eventually("an acknowledgement", || acknowledged(&tmp) > 0);
+        std::thread::sleep(Duration::from_millis(2 * round));
         let _ = ingest.kill();
         ingest.wait().unwrap();
         run(&format!("ingest {input} --dir {dir} --resume")).success();
@@ -131,7 +133,8 @@ fn interrupted_first_ingest_can_be_resumed() {
     for signal_name in ["KILL", "INT", "TERM"].into_iter().cycle().take(6) {
         let tmp = TestDir::new();
         let dir = tmp.arg("log");
-        let mut ingest = start(&format!("ingest {SAMPLE} --dir {dir}"));
+        let input = tmp.file("input", &bulk_records(1000));
+        let mut ingest = start(&format!("ingest {input} --dir {dir}"));
         std::thread::sleep(Duration::from_micros(fastrand::u64(..60_000)));
         signal(&ingest, signal_name);
         ingest.wait().unwrap();
@@ -139,7 +142,7 @@ fn interrupted_first_ingest_can_be_resumed() {
         if file_count > 0 {
             assert_every_command_runs(&dir);
         }
-        run(&format!("ingest {SAMPLE} --dir {dir} --resume")).success();
+        run(&format!("ingest {input} --dir {dir} --resume")).success();
         assert_eq!(log_ids(&dir).len(), 1000);
     }
 }

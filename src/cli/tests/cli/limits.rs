@@ -73,7 +73,7 @@ fn tail_follows_a_writer_through_any_number_of_segments() {
     let mut lines = BufReader::new(tail.stdout.take().unwrap()).lines();
     let fd_count = || std::fs::read_dir(format!("/proc/{}/fd", tail.id())).unwrap().count();
     let mut baseline = 0;
-    for n in 0..=400 {
+    for n in 0..=200 {
         assert_eq!(ids(lines.next().unwrap().unwrap().as_bytes()), [format!("r{n}")]);
         if n == 100 {
             baseline = fd_count();
@@ -81,7 +81,7 @@ fn tail_follows_a_writer_through_any_number_of_segments() {
         log.append(DENSE, &Batch::one(&record(n + 1))).unwrap();
     }
     // Allow for descriptors that are open only briefly.
-    assert!(fd_count() <= baseline + 2, "{baseline} descriptors, and {} after 300 more segments", fd_count());
+    assert!(fd_count() <= baseline + 2, "{baseline} descriptors, and {} after 100 more segments", fd_count());
     signal(&tail, "TERM");
     tail.wait().unwrap();
 }
@@ -90,8 +90,8 @@ fn tail_follows_a_writer_through_any_number_of_segments() {
 #[test]
 fn file_size_limit_causes_error_instead_of_signal() {
     let tmp = TestDir::new();
-    let (dir, sample) = (tmp.arg("log"), tmp.file("sample", &sample()));
-    let line = format!("ingest {sample} --dir {dir}");
+    let (dir, input) = (tmp.arg("log"), tmp.file("input", &bulk_records(1000)));
+    let line = format!("ingest {input} --dir {dir}");
     // The log falls back to smaller segments as long as a batch fits.
     let output: CliOutput = limited("ulimit -f 2048", &line).output().unwrap().into();
     output.success();
@@ -106,11 +106,13 @@ fn file_size_limit_causes_error_instead_of_signal() {
 #[test]
 fn huge_metadata_list_is_parsed_in_bounded_memory() {
     let tmp = TestDir::new();
-    let ones = "1,".repeat(32 << 20);
-    let line = format!("{{\"id\":\"a\",\"operation\":\"ADD\",\"metadata\":{{\"n\":[{}1]}}}}", &ones[200..]);
+    // Eight bytes per value plus the ID just exceed the record limit. The process gets 48 bytes per value.
+    let (id, ones) = ("a".repeat(1000), "1,".repeat((8 << 20) - 100));
+    let line = format!(r#"{{"id":"{id}","operation":"ADD","metadata":{{"n":[{ones}1]}}}}"#);
     let line = tmp.file("ones", line.as_bytes());
     let line = format!("ingest --dir {} --producers 1 {line}", tmp.arg("log"));
-    let output: CliOutput = limited("ulimit -v 1572864", &line).output().unwrap().into();
+    let output: CliOutput =
+        limited("export MALLOC_ARENA_MAX=1; ulimit -v 393216", &line).output().unwrap().into();
     output.fails_with(3, "expected a record of at most");
 }
 

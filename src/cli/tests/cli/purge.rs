@@ -2,11 +2,12 @@
 
 use crate::support::*;
 
-/// Ingests the sample into "x" and then "y", filling several segments each.
-fn two_samples(tmp: &TestDir) -> String {
+/// Ingests 1,000 records into "x" and then "y", filling several segments each.
+fn multi_segment_log(tmp: &TestDir) -> String {
     let dir = tmp.arg("log");
+    let input = tmp.file("input", &bulk_records(1000));
     for collection in ["x", "y"] {
-        run(&format!("ingest {SAMPLE} --dir {dir} --collection {collection}")).success();
+        run(&format!("ingest {input} --dir {dir} --collection {collection}")).success();
     }
     dir
 }
@@ -102,7 +103,7 @@ fn invalid_arguments_change_nothing() {
 #[test]
 fn purge_is_blocked_by_slowest_cursor() {
     let tmp = TestDir::new();
-    let dir = two_samples(&tmp);
+    let dir = multi_segment_log(&tmp);
     run(&format!("cursors --dir {dir} --collection x --advance far --to 900")).success();
     run(&format!("cursors --dir {dir} --collection x --advance near --to 500")).success();
     let stderr = run(&format!("purge --dir {dir} --collection x --to 501")).failure(1);
@@ -127,7 +128,7 @@ fn purge_is_blocked_by_slowest_cursor() {
 #[test]
 fn purge_reports_reclaimed_space() {
     let tmp = TestDir::new();
-    let dir = two_samples(&tmp);
+    let dir = multi_segment_log(&tmp);
     let disk_usage = || -> u64 {
         let entries = std::fs::read_dir(tmp.path("log")).unwrap().map(Result::unwrap);
         let is_data_file = |name: &str| name.ends_with(".segment") || name.ends_with(".index");
@@ -154,7 +155,7 @@ fn purge_reports_reclaimed_space() {
 #[test]
 fn stat_reports_live_dead_and_pinned_bytes() {
     let tmp = TestDir::new();
-    let dir = two_samples(&tmp);
+    let dir = multi_segment_log(&tmp);
     let stat = || run(&format!("stat --dir {dir} --json")).json();
     let before = stat();
     assert_eq!((&before["dead_bytes"], &before["cursors"]), (&0.into(), &0.into()));
@@ -238,7 +239,7 @@ fn missing_collection_is_reported() {
 #[test]
 fn delete_removes_records_and_cursors_but_keeps_numbering() {
     let tmp = TestDir::new();
-    let dir = two_samples(&tmp);
+    let dir = multi_segment_log(&tmp);
     run(&format!("cursors --dir {dir} --collection x --advance c --to 10")).success();
     let before = files(&tmp.path("log"));
     let dry_run = run(&format!("delete --dir {dir} --collection x")).text();
@@ -272,7 +273,7 @@ fn ingest_subscribe_purge_cycle_can_repeat() {
     let tmp = TestDir::new();
     let (dir, out) = (tmp.arg("log"), tmp.arg("out"));
     // The input is large enough that segments are freed during the ingest.
-    let input = tmp.file("input", &sample().repeat(7));
+    let input = tmp.file("input", &bulk_records(7000));
     for round in 1..=2 {
         run(&format!("ingest {input} --dir {dir} --collection debian")).success();
         run(&format!("subscribe --dir {dir} --collection debian --cursor index --output {out}")).success();

@@ -64,7 +64,7 @@ fn tail_follows_a_live_ingest() {
 fn closed_pipe_is_not_an_error() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    run(&format!("ingest {SAMPLE} --dir {dir}")).success();
+    run_with(&format!("ingest --dir {dir}"), &bulk_records(1000)).success();
     for command in ["cat", "cat --raw", "tail -n 1000", "tail -f -n 1000"] {
         let mut child = start(&format!("{command} --dir {dir}"));
         let mut stdout = BufReader::new(child.stdout.take().unwrap());

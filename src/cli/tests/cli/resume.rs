@@ -18,7 +18,7 @@ fn state_file_follows_renamed_directory() {
     let mut ingest = start(&format!("ingest - --dir {dir} --batch 1"));
     let mut stdin = ingest.stdin.take().unwrap();
     stdin.write_all(&numbered(0..5)).unwrap();
-    eventually("it has begun", || tmp.path("the ingest starts").exists());
+    eventually("the ingest starts", || tmp.path("log/ingest.resume").exists());
     eventually("all records are visible", || ids(&run(&format!("cat {dir}")).stdout).len() == 5);
     std::fs::rename(tmp.path("log"), tmp.path("moved")).unwrap();
     run_with(&format!("ingest --dir {dir}"), &numbered(0..3)).success();
@@ -142,7 +142,7 @@ fn signal_commits_lines_read_from_pipe() {
 fn file_ingest_resumes_after_signal() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    let file = tmp.file("input", &sample());
+    let file = tmp.file("input", &bulk_records(1000));
     let command = format!("ingest {file} --dir {dir} --batch 1");
     let mut ingest = start(&command);
     eventually("some records are committed", || {
@@ -154,7 +154,7 @@ fn file_ingest_resumes_after_signal() {
     if ingest.wait().unwrap().code() == Some(130) {
         run(&command).failure(2);
     }
-    run(&format!("{command} --resume")).success();
+    run(&format!("ingest {file} --dir {dir} --resume")).success();
     assert_eq!(log_ids(&dir).len(), 1000);
 }
 
@@ -205,17 +205,17 @@ fn with_full_state(tmp: &TestDir, complete: bool) -> String {
     let path = tmp.path("log/ingest.resume");
     let mut state: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
     let template = state["runs"][0].clone();
-    let large_run = |n: usize| {
+    let new_run = |n: usize| {
         let mut run = template.clone();
         run["producer"] = format!("00000000-0000-0000-0000-{n:012}").into();
-        run["inputs"][0]["name"] = format!("{n}{}", "x".repeat(1 << 19)).into();
+        run["inputs"][0]["name"] = format!("input-{n}").into();
         run["complete"] = complete.into();
         run
     };
-    state["runs"] = (0..31).map(large_run).collect();
-    let padding = MAX_STATE_BYTES - state.to_string().len();
-    state["runs"][0]["inputs"][0]["name"] = "x".repeat((1 << 19) + 1 + padding).into();
+    state["runs"] = (0..31).map(new_run).collect();
+    // Pad the oldest run's input name to fill the file.
     let text = state.to_string();
+    let text = text.replace("input-0", &format!("input-0{}", "x".repeat(MAX_STATE_BYTES - text.len())));
     assert_eq!(text.len(), MAX_STATE_BYTES);
     std::fs::write(path, text).unwrap();
     dir
@@ -231,6 +231,8 @@ fn full_state_file_evicts_oldest_completed_runs() {
         run(&format!("ingest --dir {dir} {file} --resume")).success();
     }
     assert_eq!(log_ids(&dir), numbered_ids(0..4));
+    let state = std::fs::read_to_string(tmp.path("log/ingest.resume")).unwrap();
+    assert_eq!((state.contains("input-0"), state.matches("input-").count()), (false, 30));
 }
 
 #[test]

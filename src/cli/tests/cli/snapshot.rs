@@ -234,16 +234,16 @@ fn killed_snapshot_and_restore_are_atomic() {
     let (dir, destinations) = (tempfile::tempdir().unwrap(), destinations());
     let source = dir.path().join("log");
     let log = Options::new().segment_bytes(64 << 10).open(&source).unwrap();
-    let append =
-        |n: u64| log.append(StreamId::from_u128(1), &Batch::one(&n.to_le_bytes().repeat(250))).unwrap();
-    for n in 0..1_000 {
-        append(n);
+    let batch = |n: u64| Batch::one(&n.to_le_bytes().repeat(250));
+    let submit = |n| log.submit(StreamId::from_u128(1), &batch(n)).unwrap();
+    for pending in (0..1_000).map(submit).collect::<Vec<_>>() {
+        pending.wait().unwrap();
     }
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for n in 0_u64.. {
-                let seq_id = append(n).first_seq_id;
+                let seq_id = submit(n).wait().unwrap().first_seq_id;
                 if n.is_multiple_of(100) {
                     log.purge(StreamId::from_u128(1), SeqId(seq_id.0 - 900)).unwrap();
                 }

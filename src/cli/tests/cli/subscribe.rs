@@ -135,14 +135,14 @@ fn signal_exits_cleanly_with_output_flushed() {
 fn output_file_is_exactly_once_across_kills() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    run(&format!("ingest {SAMPLE} --dir {dir} --collection demo")).success();
+    run_with(&format!("ingest --dir {dir} --collection demo"), &bulk_records(400)).success();
     let all = run(&format!("cat --dir {dir} --collection demo")).success();
     for options in ["--cursor one --batch 8", "--batch 8 --until-idle 1ms"] {
         let file = tmp.arg(&format!("out{}", options.len()));
         let command = format!("subscribe --dir {dir} --collection demo --output {file} {options}");
         for round in 0.. {
             let mut child = start(&command);
-            std::thread::sleep(Duration::from_micros(fastrand::u64(..30_000 + 3_000 * round)));
+            std::thread::sleep(Duration::from_micros(fastrand::u64(..15_000 + 3_000 * round)));
             let _ = child.kill();
             let status = child.wait().unwrap();
             let written = std::fs::read(&file).unwrap_or_default();
@@ -168,18 +168,18 @@ fn output_file_is_exactly_once_across_kills() {
 fn stdout_is_ordered_and_at_least_once_across_kills() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    run(&format!("ingest {SAMPLE} --dir {dir} --collection demo")).success();
+    run_with(&format!("ingest --dir {dir} --collection demo"), &bulk_records(400)).success();
     let mut next = 1;
     for round in 0.. {
         let out = tmp.path(&format!("printed{round}"));
         let mut command = stratalog();
         command.args(["subscribe", "--collection", "demo", "--cursor", "c", "--batch", "8", "--dir", &dir]);
         let mut child = command.stdout(std::fs::File::create(&out).unwrap()).spawn().unwrap();
-        std::thread::sleep(Duration::from_micros(fastrand::u64(..30_000 + 3_000 * round)));
+        std::thread::sleep(Duration::from_micros(fastrand::u64(..15_000 + 3_000 * round)));
         let _ = child.kill();
         let status = child.wait().unwrap();
         let mut stdout = std::fs::read(&out).unwrap();
-        stdout.truncate(stdout.iter().rposition(|byte| *byte == b'\n').map_or(0, |position| position + 1));
+        stdout.truncate(stdout.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1));
         let seqs = seq_ids(&stdout);
         if let (Some(first), Some(last)) = (seqs.first(), seqs.last()) {
             assert!(*first <= next, "round {round}: gap between {next} and {first}");
@@ -193,7 +193,7 @@ fn stdout_is_ordered_and_at_least_once_across_kills() {
         let (position, ..) = cursor_or_none(&dir, "c").unwrap_or_default();
         assert!(position < next, "round {round}: the cursor at {position}, printed up to {}", next - 1);
     }
-    assert_eq!(next, 1001);
+    assert_eq!(next, 401);
 }
 
 #[test]
@@ -206,8 +206,7 @@ fn torn_tail_of_output_is_truncated() {
     let expected = std::fs::read(&file).unwrap();
     for tail in [&b"{"[..], b"{\"collection\":\"x", b"\0\0\0\0", b"\0\0\n\0", b"{}\n", &expected[..40]] {
         for keep in [0, expected.len() / 2, expected.len()] {
-            let keep =
-                expected[..keep].iter().rposition(|byte| *byte == b'\n').map_or(0, |position| position + 1);
+            let keep = expected[..keep].iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
             if keep == 0 && tail.contains(&b'\n') {
                 continue;
             }

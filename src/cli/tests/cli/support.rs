@@ -132,6 +132,13 @@ pub(crate) fn sample() -> Vec<u8> {
     text
 }
 
+/// Returns records that take about as much log space as the sample's, but are much faster to parse.
+pub(crate) fn bulk_records(count: u32) -> Vec<u8> {
+    let document = "x".repeat(2_000);
+    let record = |n| format!("{{\"id\":\"r{n}\",\"operation\":\"ADD\",\"document\":\"{document}\"}}\n");
+    (0..count).map(record).collect::<String>().into_bytes()
+}
+
 /// Returns one small record for each number in `range`.
 pub(crate) fn numbered(range: std::ops::Range<u32>) -> Vec<u8> {
     range.flat_map(|n| line(n, None).into_bytes()).collect()
