@@ -135,7 +135,7 @@ impl CliError {
 
 impl From<Error> for CliError {
     fn from(error: Error) -> Self {
-        let failed = |exit| CliError::new(exit, error.to_string());
+        let with_exit = |exit| CliError::new(exit, error.to_string());
         match &error {
             Error::Locked { directory, pid } => {
                 let holder = match *pid {
@@ -148,13 +148,10 @@ impl From<Error> for CliError {
                 CliError::new(Exit::Locked, format!("{directory} is open for writing in {holder}"))
                     .help("stop that process, or use a read-only command (cat, tail, stat)")
             }
-            Error::NotALog { directory, found } => CliError::new(
-                Exit::NotALog,
-                format!(
-                    "{directory} is not a log: expected an empty directory or files of a log, found {found}"
-                ),
-            )
-            .help("nothing was changed; choose a different directory"),
+            Error::NotALog { directory, found } => {
+                CliError::new(Exit::NotALog, format!("{directory} is not a log: found {found}"))
+                    .help("nothing was changed; choose a different directory")
+            }
             Error::InvalidDestination { directory, expected, found } => {
                 CliError::new(Exit::Usage, format!("{directory}: expected {expected}, found {found}"))
                     .help("nothing was changed; choose a different directory, or move this one")
@@ -164,18 +161,18 @@ impl From<Error> for CliError {
                 format!("{file}: expected format version {supported} or lower, found format version {found}"),
             )
             .help("nothing was changed; upgrade stratalog"),
-            Error::Corrupt(_) => failed(Exit::Corrupt).suggest("verify", "lists all corruption"),
+            Error::Corrupt(_) => with_exit(Exit::Corrupt).suggest("verify", "lists all corruption"),
             Error::Poisoned(cause) => CliError::failed(format!(
                 "the log no longer accepts appends after an earlier failure: {cause}"
             ))
             .help("fix the cause first")
             .suggest("recover", "then recovers the log"),
             Error::Io { operation, file, source } => {
-                let failed = CliError::from_os(format!("{operation} {file}: {source}"), source);
-                failed.map_failure(|failure| failure.needs_directory = Path::new(file).is_relative())
+                let error = CliError::from_os(format!("failed to {operation} {file}: {source}"), source);
+                error.map_failure(|failure| failure.needs_directory = Path::new(file).is_relative())
             }
             Error::Limit { resource, .. } if *resource != stratalog::Resource::Producers => {
-                failed(Exit::BadInput)
+                with_exit(Exit::BadInput)
             }
             Error::CursorDirection { .. } => {
                 let flags = [("advance_cursor", "--advance"), ("rollback_cursor", "--rollback")];
@@ -188,21 +185,21 @@ impl From<Error> for CliError {
             | Error::NotCommitted { .. }
             | Error::ReadOnly
             | Error::SubscriptionConflict { .. } => {
-                failed(Exit::Usage).suggest("stat", "shows the state of the log")
+                with_exit(Exit::Usage).suggest("stat", "shows the state of the log")
             }
             Error::Limit { .. } => {
-                failed(Exit::Failed).help("remove unused producers with Log::forget_producers")
+                with_exit(Exit::Failed).help("remove unused producers with Log::forget_producers")
             }
-            Error::BlockedByCursor { .. } => failed(Exit::Failed)
+            Error::BlockedByCursor { .. } => with_exit(Exit::Failed)
                 .help("nothing was purged")
                 .suggest("cursors", "lists every cursor and its lag"),
             Error::CursorNotFound { .. } => {
-                failed(Exit::Failed).suggest("cursors", "lists the cursors of the log")
+                with_exit(Exit::Failed).suggest("cursors", "lists the cursors of the log")
             }
             Error::Purged { seq_id, .. } => {
-                failed(Exit::Failed).help(format!("start at SeqId {} or later", seq_id.next()))
+                with_exit(Exit::Failed).help(format!("start at SeqId {} or later", seq_id.next()))
             }
-            _ => failed(Exit::Failed),
+            _ => with_exit(Exit::Failed),
         }
     }
 }

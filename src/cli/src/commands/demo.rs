@@ -363,9 +363,8 @@ fn ensure(condition: bool, message: String) -> Result<(), CliError> {
 }
 
 fn temporary_directory() -> Result<PathBuf, CliError> {
-    let dir = std::env::temp_dir().join(format!("stratalog-demo-{:016x}", fastrand::u64(..)));
-    fs::create_dir(&dir).map_err(CliError::io("create directory", &dir))?;
-    Ok(dir)
+    let dir = tempfile::TempDir::with_prefix("stratalog-demo-");
+    Ok(dir.map_err(CliError::io("create a directory in", &std::env::temp_dir()))?.keep())
 }
 
 /// Creates `dir` if necessary and checks that it is empty, so that the demo cannot touch existing data.

@@ -194,7 +194,8 @@ fn to_json(item: &Inspected, records: bool) -> Value {
         }),
         Inspected::Frame(info) => frame_to_json(info, records),
         Inspected::Damage { position, expected, found, next_valid } => json!({
-            "type": "corruption", "position": position, "expected": expected, "found": found, "next_valid": next_valid,
+            "type": "corruption", "position": position, "expected": expected, "found": found,
+            "next_valid": next_valid,
         }),
         Inspected::Unused { position, bytes, written } => json!({
             "type": "unused", "position": position, "bytes": bytes, "written": written,

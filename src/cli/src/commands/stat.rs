@@ -152,7 +152,7 @@ impl Serialize for Report<'_> {
                 "age_seconds": self.age_seconds(checkpoint),
             })
         });
-        let aside =
+        let quarantined =
             directory.quarantined.iter().map(|file| json!({ "file": file.name, "bytes": file.bytes }));
         let mut object = json!({
             "committed": directory.watermarks.committed.0, "durable": directory.watermarks.durable.0,
@@ -171,7 +171,7 @@ impl Serialize for Report<'_> {
             "bytes_since_checkpoint": directory.bytes_since_checkpoint,
             "spare_bytes": self.spare_bytes(), "reserve_bytes": self.reserve_bytes(),
             "index_files": directory.indexes.len(), "index_bytes": self.index_bytes(),
-            "quarantined": aside.collect::<Vec<_>>(), "other_files": directory.foreign,
+            "quarantined": quarantined.collect::<Vec<_>>(), "other_files": directory.foreign,
             "copy_of": self.log.origin().map(|origin| {
                 json!({ "log": origin.log_id.to_string(), "seq_id": origin.seq_id.0 })
             }),
@@ -271,8 +271,9 @@ impl fmt::Display for Report<'_> {
         row("indexes", format!("{}, {}", directory.indexes.len(), bytes(self.index_bytes())))?;
         row("spare", if self.spare_bytes() > 0 { bytes(self.spare_bytes()) } else { "none".into() })?;
         row("reserve", if self.reserve_bytes() > 0 { bytes(self.reserve_bytes()) } else { "none".into() })?;
-        let aside = directory.quarantined.iter().map(|file| format!("{} ({})", file.name, bytes(file.bytes)));
-        row("quarantined", list(&aside.collect::<Vec<_>>()))?;
+        let quarantined =
+            directory.quarantined.iter().map(|file| format!("{} ({})", file.name, bytes(file.bytes)));
+        row("quarantined", list(&quarantined.collect::<Vec<_>>()))?;
         if !directory.foreign.is_empty() {
             row("other files", directory.foreign.join(", "))?;
         }
@@ -331,7 +332,7 @@ impl Segment<'_> {
     /// Describes the collection and cursor that retain the segment.
     fn pinned_by(&self) -> String {
         let Some(holder) = &self.stats.pinned_by else {
-            return "nothing; a purge can free it once a newer segment exists".to_owned();
+            return "nothing".to_owned();
         };
         let others = match self.stats.live_streams.saturating_sub(1) {
             0 => String::new(),

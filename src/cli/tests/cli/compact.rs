@@ -46,9 +46,9 @@ fn cat(dir: &str, collection: u32) -> Vec<u8> {
 fn compaction_erases_deleted_collections() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
-    run_with(&format!("ingest --dir {dir} --batch 500"), &documents(0..100, 30, 0)).success();
+    run_with(&format!("ingest --dir {dir} --durability buffered"), &documents(0..100, 30, 0)).success();
     let expected = cat(&dir, 7);
-    let log = stratalog::Log::open(&dir).unwrap();
+    let log = stratalog::Options::new().durability(stratalog::Durability::Buffered).open(&dir).unwrap();
     for collection in (0..100).filter(|collection| ![7, 8].contains(collection)) {
         log.delete_stream(stratalog::StreamId::named(&format!("c{collection}"))).unwrap();
     }
@@ -134,7 +134,11 @@ fn killed_background_compaction_loses_no_records() {
     let rounds = env_or("ROUNDS", 2);
     let tmp = TestDir::new();
     let (template, dir) = (tmp.arg("whole"), tmp.arg("log"));
-    run_with(&format!("ingest --dir {template} --batch 500"), &documents(0..2, 7_000, 0)).success();
+    run_with(
+        &format!("ingest --dir {template} --batch 500 --durability buffered"),
+        &documents(0..2, 7_000, 0),
+    )
+    .success();
     run(&format!("delete --dir {template} --collection c1 --yes")).success();
     let (expected, mut killed) = (cat(&template, 0), 0);
     for round in 0..rounds {

@@ -221,7 +221,8 @@ fn write_failure_stops_later_batches_and_can_be_resumed() {
         let output: CliOutput = Command::new("bash").arg("-c").arg(script).output().unwrap().into();
         let stderr = output.failure(1);
         assert!(
-            stderr.contains(&format!("input:91 to 93: create {dir}/")) && stderr.contains("--resume"),
+            stderr.contains(&format!("input:91 to 93: failed to create {dir}/"))
+                && stderr.contains("--resume"),
             "{stderr}"
         );
         assert_eq!(log_ids(&dir), numbered_ids(0..90));
