@@ -142,9 +142,7 @@ mod tests {
     use super::*;
 
     fn marker(thread: u32, event: &str) -> String {
-        format!(
-            "{thread} statx(AT_FDCWD, \"{MARKER_PREFIX}/{event}\", AT_STATX_SYNC_AS_STAT, STATX_ALL, 0x7ff) = -1 ENOENT\n"
-        )
+        format!("{thread} statx(AT_FDCWD, \"{MARKER_PREFIX}/{event}\", 0, STATX_ALL, 0x7ff) = -1 ENOENT\n")
     }
 
     fn count_appends(lines: &[&str]) -> (usize, usize) {

@@ -120,7 +120,7 @@ mod tests {
         for rule in RULES {
             for prefix in rule.workloads {
                 let mut workloads =
-                    workload::total().filter(|workload| workload.name.starts_with(prefix)).peekable();
+                    workload::all().filter(|workload| workload.name.starts_with(prefix)).peekable();
                 assert!(workloads.peek().is_some(), "{}: no workload starts with {prefix}", rule.description);
                 for workload in workloads {
                     let counted = workload.metrics.iter().any(|(metric, ..)| *metric == rule.metric);

@@ -10,6 +10,7 @@ use tempfile::TempDir;
 
 use crate::engine::{Config, Engine, EngineInfo};
 use crate::measurement::{Measurement, TimedLoop};
+use crate::workload::BATCH_RECORDS;
 use crate::{CrashFn, Dataset, Sample, Workload};
 
 /// Engines may adapt to the size of recent syncs, so the warm-up avoids needlessly large batches.
@@ -138,7 +139,7 @@ impl Runner<'_> {
             sampling_interval: 1,
             ..timed_loop
         };
-        let warm_up_batch = batch.max(self.records_in(WARM_UP_BATCH_BYTES as u64));
+        let warm_up_batch = batch.min(BATCH_RECORDS).max(self.records_in(WARM_UP_BATCH_BYTES as u64));
         // Each loop checks its limit only after appending.
         let overshoot = warm_up_batch + producers * batch * timed_loop.sampling_interval;
         let capacity_bytes =

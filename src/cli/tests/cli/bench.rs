@@ -164,11 +164,11 @@ fn rejects_invalid_arguments() {
     let tmp = TestDir::new();
     let dir = create_bench_dir(&tmp);
     for (flags, expected) in [
-        ("--seconds 0", "from 1 to 3,600"),
-        ("--seconds 4000", "from 1 to 3,600"),
-        ("--record-bytes 0", "from 1 to 262,144"),
-        ("--record-bytes 300000", "from 1 to 262,144"),
-        ("--producers 1", "from 2 to 256"),
+        ("--seconds 0", "between 1 and 3600"),
+        ("--seconds 4000", "between 1 and 3600"),
+        ("--record-bytes 0", "between 1 and 262144"),
+        ("--record-bytes 300000", "between 1 and 262144"),
+        ("--producers 1", "between 2 and 256"),
         ("--producers 4,,16", "--producers"),
         ("--producers many", "--producers"),
     ] {
