@@ -98,15 +98,6 @@ pub use hub::{
 pub use ids::{LogId, LogOffset, ParseIdError, ProducerId, SeqId, StreamId};
 pub use log::{
     AppendOptions, Appended, Backlog, CommitObserver, Cursor, Log, Observers, PendingAppend, PurgePoint,
-    Reader, Record, RecordRef, SnapshotOptions, WithForks,
+    Reader, Record, RecordRef, SnapshotOptions, WithForks, stats,
 };
 pub use options::{CompactOptions, Durability, Maintenance, Options, ReadMode, Retention};
-
-/// Statistics about a log, and the reports of recovery, compaction and snapshots.
-pub mod stats {
-    pub use crate::log::{
-        CheckpointStats, CommitStats, CompactReport, CompactionStats, DirectoryStats, FileStats, LogStats,
-        OverrunCursor, RecoveryReport, RetentionStats, SegmentPin, SegmentStats, SnapshotOrigin,
-        SnapshotReport, StreamStats, TornTail, Watermarks,
-    };
-}

@@ -62,7 +62,7 @@ pub(crate) fn check_log(directory: &Path, expected: &Expected) -> Result<Report>
     match workload::options(1 << 20).open(directory) {
         Ok(log) => {
             let recovery = log.recovery();
-            (report.torn_tail, report.rewritten) = (recovery.torn.is_some(), recovery.rewritten_records);
+            (report.torn_tail, report.rewritten) = (recovery.torn_tail.is_some(), recovery.rewritten_records);
             compare(&log, expected, &mut report);
             let last = append(&log, expected, &mut report);
             if let Err(error) = log.close() {

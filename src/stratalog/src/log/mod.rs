@@ -24,7 +24,7 @@ pub(crate) mod observers;
 mod read;
 pub(crate) mod recovery;
 pub(crate) mod snapshot;
-mod stats;
+pub mod stats;
 mod write;
 
 use std::collections::BTreeMap;
@@ -33,6 +33,8 @@ use std::ops::RangeBounds;
 use std::sync::{Arc, Weak};
 
 use crate::batch::Batch;
+#[cfg(doc)]
+use crate::error::Error;
 use crate::error::Result;
 use crate::ids::{LogId, LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::inner::{LogInner, LogOwner};
@@ -42,18 +44,15 @@ use crate::log::recovery::rule::ScanMode;
 use crate::log::write::{fork, gap};
 use crate::options::{CompactOptions, Options, Retention};
 
-pub use maintenance::compaction::{CompactReport, CompactionStats};
-pub use maintenance::retention::{OverrunCursor, RetentionStats};
 pub use metadata::cursors::{Backlog, Cursor};
 pub use metadata::purge::PurgePoint;
 pub use observers::{CommitObserver, Observers};
 pub use read::reader::{Reader, WithForks};
 pub use read::{Record, RecordRef};
-pub use recovery::apply::{RecoveryReport, TornTail};
-pub use snapshot::{SnapshotOptions, SnapshotOrigin, SnapshotReport};
-pub use stats::{
-    CheckpointStats, CommitStats, DirectoryStats, FileStats, LogStats, SegmentPin, SegmentStats, StreamStats,
-    Watermarks,
+pub use snapshot::SnapshotOptions;
+pub(crate) use stats::{
+    CompactReport, DirectoryStats, LogStats, OverrunCursor, RecoveryReport, SnapshotOrigin, SnapshotReport,
+    StreamStats,
 };
 pub use write::{AppendOptions, Appended, PendingAppend};
 

@@ -78,7 +78,7 @@ impl AtomicWatermarks {
 
 /// Readers at the tail.
 #[derive(Debug, Default)]
-pub(crate) struct TailNotifier {
+struct TailNotifier {
     waiting: AtomicUsize,
     lock: Mutex<()>,
     moved: Condvar,
@@ -86,7 +86,7 @@ pub(crate) struct TailNotifier {
 
 impl TailNotifier {
     /// Called after the change that waiters look for.
-    pub(crate) fn notify(&self) {
+    fn notify(&self) {
         // Pairs with the fence in `wait`: either this load sees the waiter, or the waiter's look
         // at the condition sees the change.
         fence(Ordering::SeqCst);
@@ -97,7 +97,7 @@ impl TailNotifier {
     }
 
     /// Blocks until `done` or the time is over.
-    pub(crate) fn wait(&self, timeout: Option<Duration>, done: impl Fn() -> bool) {
+    fn wait(&self, timeout: Option<Duration>, done: impl Fn() -> bool) {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut guard = self.lock.lock();
         self.waiting.fetch_add(1, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Statistics about a log, its files and its streams.
+//! Statistics about a log, and the reports of recovery, compaction and snapshots.
 
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{Checkpoint, StreamState};
@@ -7,8 +7,6 @@ use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Log;
 use crate::log::inner::LogInner;
 use crate::log::maintenance::checkpoint;
-use crate::log::maintenance::compaction::CompactionStats;
-use crate::log::maintenance::retention::RetentionStats;
 use crate::log::metadata::cursors;
 use crate::log::metadata::streams::{self, StreamStates, inherit};
 use crate::log::recovery::listing::DirectoryListing;
@@ -17,6 +15,11 @@ use crate::log::recovery::scan::{Scan, ScanStart};
 use crate::segment::{Segment, names};
 use crate::storage::{Access, Storage, file_ops};
 use crate::sync::atomic::Ordering;
+
+pub use crate::log::maintenance::compaction::{CompactReport, CompactionStats};
+pub use crate::log::maintenance::retention::{OverrunCursor, RetentionStats};
+pub use crate::log::recovery::apply::{RecoveryReport, TornTail};
+pub use crate::log::snapshot::{SnapshotOrigin, SnapshotReport};
 
 /// Figures of a log at one moment, all from memory. See [`Log::stats`].
 #[derive(Debug, Clone)]
@@ -378,7 +381,7 @@ pub(crate) fn stream_stats(log: &Log, stream: StreamId) -> Result<Option<StreamS
 /// Implements [`Log::streams`].
 pub(crate) fn all_stream_stats(log: &Log) -> Result<Vec<StreamStats>> {
     if !log.is_read_only() {
-        return Ok(known_streams(log));
+        return Ok(all_cached_stream_stats(log));
     }
     let metadata = &log.inner().metadata;
     let (table, next_seq) = metadata.hints();
@@ -436,8 +439,8 @@ pub(crate) fn committed_offset_at(log: &Log, stream: StreamId, seq_id: SeqId) ->
     }
 }
 
-/// Implements [`Log::known_streams`].
-pub(crate) fn known_streams(log: &Log) -> Vec<StreamStats> {
+/// Implements [`Log::all_cached_stream_stats`].
+pub(crate) fn all_cached_stream_stats(log: &Log) -> Vec<StreamStats> {
     let inner = log.inner();
     let mut all = inner.appender.lock().sequencer.committed_streams(inner.last_visible_seq());
     let forks: Vec<_> = inner.metadata.read().forks().fork_points().map(|(id, _)| id).collect();

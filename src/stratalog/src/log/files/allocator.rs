@@ -213,7 +213,7 @@ fn reopen_spare(storage: &dyn Storage, options: &Options) -> Option<SpareFile> {
 
 /// A spare that is no larger than the newest segments together: it is cut, or `None` where not enough is left for a
 /// first segment. So short sessions leave no room for what never comes.
-pub(crate) fn shrink_spare(
+fn shrink_spare(
     storage: &dyn Storage,
     spare: SpareFile,
     segments: &[Arc<Segment>],

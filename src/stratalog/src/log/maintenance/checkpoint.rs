@@ -84,7 +84,7 @@ pub(crate) fn durable_after(storage: &dyn Storage, mode: ReadMode, known: u64) -
 }
 
 /// A whole file, mapped where that is possible and wanted.
-pub(crate) fn read_file(storage: &dyn Storage, mode: ReadMode, name: &str) -> Result<Bytes> {
+fn read_file(storage: &dyn Storage, mode: ReadMode, name: &str) -> Result<Bytes> {
     read_table(file_ops::open(storage, name)?.as_ref(), name, mode)
 }
 

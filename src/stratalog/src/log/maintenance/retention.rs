@@ -206,7 +206,7 @@ pub(crate) fn apply_retention(log: &Log, retention: &Retention, stream: Option<S
 
 /// What is to go.
 #[derive(Debug, Default)]
-pub(crate) struct ExpiredRecords {
+struct ExpiredRecords {
     /// Everything before this SeqId, up to the places below.
     before: u64,
     /// Each stream up to here, once there is time and no cursor before it.
@@ -216,28 +216,28 @@ pub(crate) struct ExpiredRecords {
 
 /// What became of records.
 #[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct PurgeCounts {
-    pub(crate) records: u64,
+struct PurgeCounts {
+    records: u64,
     /// Of them, those that a cursor had not passed.
-    pub(crate) unapplied: u64,
+    unapplied: u64,
 }
 
 /// One look for what is to go.
-pub(crate) struct RetentionRound<'a> {
-    pub(crate) log: &'a LogInner,
+struct RetentionRound<'a> {
+    log: &'a LogInner,
     /// Whatever cursors say. Otherwise no purge passes one.
-    pub(crate) past_cursors: bool,
+    past_cursors: bool,
     /// No other stream.
-    pub(crate) only: Option<StreamId>,
-    pub(crate) beyond: &'a mut ExpiredRecords,
+    only: Option<StreamId>,
+    beyond: &'a mut ExpiredRecords,
     /// Then the rest is left to the next look.
-    pub(crate) should_yield: &'a dyn Fn() -> bool,
-    pub(crate) dropped: PurgeCounts,
+    should_yield: &'a dyn Fn() -> bool,
+    dropped: PurgeCounts,
 }
 
 impl RetentionRound<'_> {
     /// Marks everything but the newest `limit` live bytes for purging. Returns `false` if another round is needed.
-    pub(crate) fn find_bytes(&mut self, limit: u64) -> Result<bool> {
+    fn find_bytes(&mut self, limit: u64) -> Result<bool> {
         let ExpiredRecords { places, log_size, .. } = &mut *self.beyond;
         let is_current = log_size.update(self.log, limit, places, self.should_yield)?;
         let cutoff = log_size.cutoff();
@@ -249,7 +249,7 @@ impl RetentionRound<'_> {
     }
 
     /// The stream goes up to a place.
-    pub(crate) fn add(&mut self, stream: StreamId, upto: Point) {
+    fn add(&mut self, stream: StreamId, upto: Point) {
         if self.only.is_none_or(|only| only == stream) {
             let place = self.beyond.places.entry(stream).or_default();
             *place = (*place).max(upto);
@@ -257,7 +257,7 @@ impl RetentionRound<'_> {
     }
 
     /// Everything before SeqId `end` goes. False if a segment is left.
-    pub(crate) fn find_before(&mut self, end: u64) -> Result<bool> {
+    fn find_before(&mut self, end: u64) -> Result<bool> {
         let segments = self.log.segments();
         for segment in segments.iter().take_while(|segment| segment.base() < end) {
             if self.looked_at(segment) {
@@ -287,7 +287,7 @@ impl RetentionRound<'_> {
     }
 
     /// Purges what was found, the oldest first. False if anything is left that could be purged.
-    pub(crate) fn purge(&mut self) -> Result<bool> {
+    fn purge(&mut self) -> Result<bool> {
         let metadata = &self.log.metadata;
         self.beyond.places.retain(|stream, upto| upto.log_offset > metadata.purge_point(*stream).log_offset);
         let may_go = |stream: &StreamId| {
@@ -334,7 +334,7 @@ impl RetentionRound<'_> {
 
     /// Purges what a retention does not keep. Without `live`, only what is too old. False if something is left to be
     /// done.
-    pub(crate) fn apply(&mut self, retention: &Retention, live: Option<&mut StreamSizes>) -> Result<bool> {
+    fn apply(&mut self, retention: &Retention, live: Option<&mut StreamSizes>) -> Result<bool> {
         let mut whole = true;
         if let Some(age) = retention.max_age {
             let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
@@ -405,7 +405,7 @@ impl RetentionRound<'_> {
 
 /// Finds the SeqId at which the newest records that fit into the limit begin.
 #[derive(Debug, Default)]
-pub(crate) struct LogSize {
+struct LogSize {
     /// Cached sizes of segments, keyed by the SeqId after the segment's last one.
     segments: BTreeMap<u64, SegmentSize>,
     /// The SeqId up to which each stream was purged when the cache was last validated.
@@ -432,7 +432,7 @@ struct Scan {
 }
 
 impl LogSize {
-    pub(crate) fn cutoff(&self) -> u64 {
+    fn cutoff(&self) -> u64 {
         self.cutoff
     }
 
@@ -440,7 +440,7 @@ impl LogSize {
     ///
     /// Records up to a stream's `expired` point are waiting to be purged and do not count. Returns `false` if the
     /// cutoff is not up to date yet and another call is needed.
-    pub(crate) fn update(
+    fn update(
         &mut self,
         log: &LogInner,
         limit: u64,
@@ -527,7 +527,7 @@ impl LogSize {
 
 /// The sizes of the batches appended to each stream.
 #[derive(Debug)]
-pub(crate) struct StreamSizes {
+struct StreamSizes {
     /// Only a chunk that consists of a single batch can exceed this size.
     max_chunk_bytes: u64,
     /// The chunks of each stream, oldest first.
@@ -545,23 +545,19 @@ struct Chunk {
 }
 
 impl StreamSizes {
-    pub(crate) fn new(policies: &[Retention]) -> Self {
+    fn new(policies: &[Retention]) -> Self {
         let limit = policies.iter().filter_map(|policy| policy.max_stream_bytes).min().unwrap_or(u64::MAX);
         StreamSizes { max_chunk_bytes: limit / CHUNKS_PER_LIMIT, streams: HashMap::default(), next_seq: 0 }
     }
 
-    pub(crate) fn has_counted(&self, segment: &Segment) -> bool {
+    fn has_counted(&self, segment: &Segment) -> bool {
         segment.end_seq() <= self.next_seq
     }
 
     /// Counts the batches of `segment` that have not been counted yet. Segments must be passed in order.
     ///
     /// `first_live` returns the first log offset in a stream's frames that any stream can still read.
-    pub(crate) fn count(
-        &mut self,
-        segment: &OpenSegment,
-        first_live: impl Fn(&StreamId) -> u64,
-    ) -> Result<()> {
+    fn count(&mut self, segment: &OpenSegment, first_live: impl Fn(&StreamId) -> u64) -> Result<()> {
         let next_seq = segment.end_seq();
         let sizes = segment.batch_sizes()?;
         for run in &sizes.runs {
@@ -595,7 +591,7 @@ impl StreamSizes {
     }
 
     /// Drops the chunks that end before each stream's `first_live` log offset.
-    pub(crate) fn prune(&mut self, first_live: impl Fn(&StreamId) -> u64) {
+    fn prune(&mut self, first_live: impl Fn(&StreamId) -> u64) {
         self.streams.retain(|stream, chunks| {
             let first_live = first_live(stream);
             chunks.drain(..chunks.partition_point(|chunk| chunk.last.log_offset < first_live));
@@ -604,7 +600,7 @@ impl StreamSizes {
     }
 
     /// Returns the streams whose own batches may exceed `limit` bytes.
-    pub(crate) fn larger_than(&self, limit: u64) -> impl Iterator<Item = StreamId> + '_ {
+    fn larger_than(&self, limit: u64) -> impl Iterator<Item = StreamId> + '_ {
         self.streams
             .iter()
             .filter(move |(_, chunks)| chunks.iter().map(|chunk| chunk.bytes).sum::<u64>() > limit)
@@ -615,7 +611,7 @@ impl StreamSizes {
     ///
     /// The stream consists of `parts` and is already purged up to log offset `purged`. For a partly purged batch,
     /// `tail_bytes` receives its last SeqId and returns the size of the records that remain.
-    pub(crate) fn cutoff(
+    fn cutoff(
         &self,
         parts: &[StreamPart],
         purged: u64,

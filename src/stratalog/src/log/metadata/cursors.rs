@@ -12,7 +12,7 @@ use crate::log::maintenance::reclaim;
 use crate::log::metadata::Metadata;
 use crate::log::metadata::purge::last_assigned_offset;
 use crate::log::read::reader::Reader;
-use crate::log::stats::known_streams;
+use crate::log::stats::all_cached_stream_stats;
 
 /// The most cursors in a log: all of them are in memory.
 const MAX_CURSORS: usize = 4 << 20;
@@ -255,7 +255,7 @@ fn read_backlog(log: &Log, stream: StreamId, name: &str, at_least: u64) -> Resul
 /// Every stream with a record after the cursor `name`, and maybe others, sorted.
 fn unapplied(log: &Log, name: &str) -> Vec<StreamId> {
     if log.is_read_only() {
-        return known_streams(log).into_iter().map(|known| known.stream).collect();
+        return all_cached_stream_stats(log).into_iter().map(|known| known.stream).collect();
     }
     let inner = log.inner();
     let mut unapplied = inner.metadata.backlog_index();

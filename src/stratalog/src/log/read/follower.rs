@@ -11,7 +11,7 @@
 //! | `Freed` | the place's segment is gone, or was compacted, and later ones are there | `Leaping`; without a newer checkpoint `Beginning` |
 //! | `Leaping` | the newest checkpoint lies after all that was reached, or the log was closed before the place | scan from the checkpoint: `Shown` |
 //! | `Beginning` | no checkpoint, and the first segment is there | scan from SeqId 1: `Shown` |
-//! | `Overtaken` | a file went away while this looked at it | look again, at most [`LOOKS`] times |
+//! | `Overtaken` | a file went away while this looked at it | look again, at most [`MAX_REFRESH_ATTEMPTS`] times |
 //!
 //! *Closed before the place* happens after a failed write: frames were seen that the writer took back, and
 //! then it closed the log before them.
@@ -261,13 +261,13 @@ impl Follower<'_> {
     }
 
     /// Applies the control records that are visible now.
-    pub(crate) fn learn(&self, replay: &Replay, end_seq: u64) {
+    fn learn(&self, replay: &Replay, end_seq: u64) {
         let visible = replay.controls.partition_point(|(seq, _)| *seq < end_seq);
         self.log.metadata.apply(replay.controls.get(..visible).unwrap_or_default());
     }
 
     /// Extends the list of segments to what is visible now.
-    pub(crate) fn show(&self, ends: &[VisibleEnd]) {
+    fn show(&self, ends: &[VisibleEnd]) {
         let mut list: Vec<Arc<Segment>> = self.log.segments().to_vec();
         for end in ends {
             // One whose file was never looked at gives way too: it is opened by its name, as this one will be.
@@ -307,14 +307,14 @@ fn ended(seen: Result<CompletedScan>, listing: &DirectoryListing) -> State {
 }
 
 /// How far a scanned segment is visible.
-pub(crate) struct VisibleEnd {
-    pub(crate) base: u64,
-    pub(crate) end_seq: u64,
-    pub(crate) end: FileEnd,
+struct VisibleEnd {
+    base: u64,
+    end_seq: u64,
+    end: FileEnd,
 }
 
 /// The scanned segments up to what is visible.
-pub(crate) fn visible_ends(replay: &Replay, visible: u64) -> Vec<VisibleEnd> {
+fn visible_ends(replay: &Replay, visible: u64) -> Vec<VisibleEnd> {
     let hidden = replay.end.unsynced.iter().find(|frame| frame.next_seq - 1 > visible);
     let mut ends = Vec::new();
     for scanned in &replay.segments {

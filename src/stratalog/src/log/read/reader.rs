@@ -77,7 +77,7 @@ enum Scope {
 
 impl Scope {
     /// How many of the frame's records come before the one that is wanted next.
-    pub(crate) fn skipped(&self, frame: &Frame, next_seq: u64) -> u64 {
+    fn skipped(&self, frame: &Frame, next_seq: u64) -> u64 {
         let by_seq = next_seq.saturating_sub(frame.header.first_seq);
         match self {
             Scope::Log => by_seq,
@@ -340,7 +340,7 @@ impl Reader {
 
     /// The next frame of the segment at hand; false if it has none.
     #[inline]
-    pub(crate) fn search(&mut self) -> Result<bool> {
+    fn search(&mut self) -> Result<bool> {
         match &self.scope {
             Scope::Log => self.next_log_frame(),
             Scope::Stream { .. } => self.next_stream_frame(),
@@ -518,7 +518,7 @@ impl Reader {
     /// A segment that was empty may have been replaced by one of the same base, after a failed
     /// write or by a recovery: what is read next stands in that one. Or it became a part of the one before it,
     /// together with later ones. True if it was replaced.
-    pub(crate) fn rejoin(&mut self) -> bool {
+    fn rejoin(&mut self) -> bool {
         let Some(at) = &self.at else { return false };
         let base = at.segment.base();
         let k = self.segments.partition_point(|segment| segment.base() < base);
@@ -536,7 +536,7 @@ impl Reader {
 
     /// Whether the reader stands in the last segment there is. It then lets go of all the others: a reader
     /// may wait there for long, and what is freed meanwhile goes once no reader has it.
-    pub(crate) fn stands_in_last_of(&mut self, newest: &[Arc<Segment>]) -> bool {
+    fn stands_in_last_of(&mut self, newest: &[Arc<Segment>]) -> bool {
         let Some(at) = &self.at else { return false };
         let last = newest.last().is_some_and(|last| Arc::ptr_eq(last, &at.segment));
         if last && self.segments.len() > 1 {
@@ -546,14 +546,14 @@ impl Reader {
     }
 
     /// Whether a segment comes after the one the reader stands in.
-    pub(crate) fn has_successor(&self) -> bool {
+    fn has_successor(&self) -> bool {
         let base = self.at.as_ref().map_or(0, |at| at.segment.base());
         self.segments.last().is_some_and(|last| last.base() > base)
     }
 
     /// Opens the segment's file. If it is not what its name says, the reader passes it at
     /// once, as any other damage. False if its place has to be looked up again.
-    pub(crate) fn check_file(&mut self) -> Result<bool> {
+    fn check_file(&mut self) -> Result<bool> {
         let Some(at) = self.at.as_mut().filter(|at| !at.lost) else { return Ok(true) };
         let first = match self.scope {
             Scope::Log => self.next_seq.max(at.segment.base()),
@@ -599,7 +599,7 @@ impl Reader {
 
     /// A stream that ends before the log_offset that it had reached at the last checkpoint: its
     /// last frames are damaged, or cut out. `visible` was committed before the search for them.
-    pub(crate) fn missing_end(&mut self, visible: u64) -> Option<Error> {
+    fn missing_end(&mut self, visible: u64) -> Option<Error> {
         let Scope::Stream { id, next_log_offset, end_log_offset, in_order, .. } = &mut self.scope else {
             return None;
         };
@@ -639,7 +639,7 @@ impl Reader {
         })
     }
 
-    pub(crate) fn view(&self) -> View {
+    fn view(&self) -> View {
         match self.scope {
             Scope::Log => View::sequential(),
             Scope::Stream { .. } => View::random_access(),
@@ -647,7 +647,7 @@ impl Reader {
     }
 
     /// The number of the segment the reader stands in, which is looked up if it stands nowhere.
-    pub(crate) fn place(&mut self) -> Result<Option<usize>> {
+    fn place(&mut self) -> Result<Option<usize>> {
         if self.at.is_none() {
             self.segments = self.log.segments();
             let next_seq = self.next_seq;
@@ -684,19 +684,19 @@ impl Reader {
     }
 
     /// Begins after what was purged. If something before was `asked` for, that is said first.
-    pub(crate) fn after_purge(mut self, asked: bool) -> Self {
+    fn after_purge(mut self, asked: bool) -> Self {
         self.first_error = self.step_over().filter(|_| asked);
         self
     }
 
     /// Nothing was purged since the last look.
     #[inline]
-    pub(crate) fn is_undisturbed(&self) -> bool {
+    fn is_undisturbed(&self) -> bool {
         self.log.metadata.purge_epoch() == self.purges && self.first_error.is_none()
     }
 
     /// The stream was purged up to the reader's place or beyond: it goes on after that.
-    pub(crate) fn check_purges(&mut self) -> Result<()> {
+    fn check_purges(&mut self) -> Result<()> {
         match self.first_error.take() {
             Some(error) => Err(error),
             None if self.finished || self.is_undisturbed() => Ok(()),
@@ -705,7 +705,7 @@ impl Reader {
     }
 
     /// Moves past what was purged; the error if that passed over anything that was wanted.
-    pub(crate) fn pass_purged(&mut self) -> Option<Error> {
+    fn pass_purged(&mut self) -> Option<Error> {
         let read = match &self.scope {
             Scope::Log => false,
             Scope::Stream { next_log_offset, end_log_offset, .. } => {
@@ -767,7 +767,7 @@ impl Reader {
     /// Whether the whole-log reader passes over all of the frame it has come to, because its stream was
     /// purged; it begins after the purged part of one that was purged in part.
     #[inline]
-    pub(crate) fn hides_frame(&mut self) -> bool {
+    fn hides_frame(&mut self) -> bool {
         self.purged.any && self.is_hidden()
     }
 
@@ -792,7 +792,7 @@ impl Reader {
 
     /// Takes the next record of the frame at hand, if there is one and it is good.
     #[inline]
-    pub(crate) fn take_good(&mut self) -> bool {
+    fn take_good(&mut self) -> bool {
         let Some(SegmentPosition { view, current, .. }) = &mut self.at else { return false };
         if !current.take_good(view) {
             return false;
@@ -816,7 +816,7 @@ impl Reader {
 
     /// Takes the next record of the frame at hand; false if none of it is wanted any more.
     #[inline]
-    pub(crate) fn next_of_frame(&mut self) -> Result<bool> {
+    fn next_of_frame(&mut self) -> Result<bool> {
         if self.take_good() { Ok(true) } else { self.end_or_damage() }
     }
 
@@ -888,7 +888,7 @@ fn bounds<T>(range: &impl RangeBounds<T>, number: impl Fn(&T) -> u64) -> (u64, u
 
 /// What a whole-log reader knows of the purges up to its last look at their number.
 #[derive(Debug, Default)]
-pub(crate) struct PurgeCache {
+struct PurgeCache {
     any: bool,
     /// The stream of the last frame, and up to where it was purged.
     last: Option<(StreamId, Point)>,

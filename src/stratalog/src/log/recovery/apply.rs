@@ -141,7 +141,7 @@ pub(crate) fn quarantine_name(storage: &dyn Storage, base: u64, start: u64, end:
     Ok(if same { name } else { names::backup(base, &start.to_string(), checksum) })
 }
 
-/// As [`aside_name`], of a torn tail.
+/// As [`quarantine_name`], of a torn tail.
 pub(crate) fn torn_tail_name(storage: &dyn Storage, torn: &Truncation) -> Result<String> {
     quarantine_name(storage, torn.base, torn.position, torn.position + torn.bytes)
 }

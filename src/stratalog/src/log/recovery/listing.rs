@@ -157,7 +157,7 @@ pub(crate) fn not_a_file(name: &str) -> Error {
 
 impl DirectoryListing {
     /// # Errors
-    /// As [`files`], and corruption if something that is not a file has the name of one.
+    /// As [`list_files`], and corruption if something that is not a file has the name of one.
     pub(crate) fn read(storage: &dyn Storage) -> Result<DirectoryListing> {
         let mut listing = DirectoryListing::default();
         for ListedFile { name, kind, is_file } in list_files(storage)? {

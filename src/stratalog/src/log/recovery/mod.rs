@@ -328,7 +328,7 @@ fn replay_from(
 }
 
 /// What a checkpoint says.
-pub(crate) fn checkpoint_state(checkpoint: Option<&Checkpoint>) -> (StreamTable, ControlState, Producers) {
+fn checkpoint_state(checkpoint: Option<&Checkpoint>) -> (StreamTable, ControlState, Producers) {
     let Some(checkpoint) = checkpoint else { return Default::default() };
     let producers = Producers::new(checkpoint.producers.clone());
     (checkpoint.streams.clone(), checkpoint_control_state(checkpoint), producers)
@@ -342,7 +342,7 @@ pub(crate) fn checkpoint_control_state(checkpoint: &Checkpoint) -> ControlState 
 }
 
 /// Every segment that should be there is, and no other, once it is known which ones were freed.
-pub(crate) fn check_segments(
+fn check_segments(
     files: LogFiles<'_>,
     listing: &mut DirectoryListing,
     checkpoint: Option<&Checkpoint>,

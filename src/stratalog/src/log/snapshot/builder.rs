@@ -362,17 +362,17 @@ fn controls(learned: &mut RecoveredState, last_seq: u64) -> Vec<u8> {
 }
 
 /// The storages between which files go.
-pub(crate) struct Transfer<'a> {
-    pub(crate) source: &'a dyn Storage,
-    pub(crate) target: &'a dyn Storage,
+struct Transfer<'a> {
+    source: &'a dyn Storage,
+    target: &'a dyn Storage,
     /// A snapshot that was taken before, beside the target.
-    pub(crate) previous: Option<&'a dyn Storage>,
-    pub(crate) written_bytes: u64,
+    previous: Option<&'a dyn Storage>,
+    written_bytes: u64,
 }
 
 /// What became of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TransferOutcome {
+enum TransferOutcome {
     /// There is none of that name any more.
     Gone,
     /// The copy had it.
@@ -399,7 +399,7 @@ impl Identity {
 
 impl Transfer<'_> {
     /// Takes a segment or an index that is never written to again. It may be `shared` if it is durable.
-    pub(crate) fn take(&mut self, name: &str, shared: bool) -> Result<TransferOutcome> {
+    fn take(&mut self, name: &str, shared: bool) -> Result<TransferOutcome> {
         let Some(file) = file_ops::find(self.source, name)? else { return Ok(TransferOutcome::Gone) };
         let identity = Identity::of(file.as_ref(), name)?;
         if find(self.target, name, &identity)?.is_some() {
@@ -423,7 +423,7 @@ impl Transfer<'_> {
     }
 
     /// Takes the first `len` bytes of a segment, of which the rest may still be written to.
-    pub(crate) fn copy_start(&mut self, file: &dyn StorageFile, name: &str, len: u64) -> Result<()> {
+    fn copy_start(&mut self, file: &dyn StorageFile, name: &str, len: u64) -> Result<()> {
         let identity = Identity { size: len, ..Identity::of(file, name)? };
         match find(self.target, name, &identity)? {
             Some(_) => Ok(()),
@@ -432,7 +432,7 @@ impl Transfer<'_> {
     }
 
     /// Writes the first `len` bytes of a file to the one of that name.
-    pub(crate) fn copy(&mut self, file: &dyn StorageFile, name: &str, len: u64) -> Result<()> {
+    fn copy(&mut self, file: &dyn StorageFile, name: &str, len: u64) -> Result<()> {
         self.copy_in_pieces(file, name, len, CHUNK_BYTES)
     }
 
@@ -456,7 +456,7 @@ impl Transfer<'_> {
 }
 
 /// An error of a file in the copy names its directory: without one, a file is the log's.
-pub(crate) fn with_target_path(target: &dyn Storage, error: Error) -> Error {
+fn with_target_path(target: &dyn Storage, error: Error) -> Error {
     match error {
         Error::Io { operation, file, source } if !file.starts_with(&target.name()) => {
             Error::Io { operation, file: format!("{}/{file}", target.name()), source }

@@ -121,7 +121,7 @@ pub(crate) fn read_origin(storage: &dyn Storage) -> Result<Option<OriginFile>> {
     OriginFile::decode(bytes.get(..len).unwrap_or_default()).map(Some).map_err(|e| e.in_file(ORIGIN))
 }
 
-/// As [`read`], for an open. Where the file is damaged, nothing is known, and least of all an id.
+/// As [`read_origin`], for an open. Where the file is damaged, nothing is known, and least of all an id.
 pub(crate) fn load_origin(storage: &dyn Storage, listing: &DirectoryListing) -> Result<Option<OriginFile>> {
     match listing.origin {
         false => Ok(None),

@@ -171,7 +171,7 @@ impl WriteState {
     }
 
     /// Puts control records into the group as one frame. There are SeqIds left for them.
-    pub(crate) fn stage_controls(
+    fn stage_controls(
         &mut self,
         stream: StreamId,
         controls: impl IntoIterator<Item = Control>,
@@ -225,7 +225,7 @@ impl WriteState {
     }
 
     /// As [`stage_barrier`](Self::stage_barrier), of `seq` only: whatever becomes of what was staged after it.
-    pub(crate) fn stage_retry(&mut self, seq: SeqId) -> Ticket {
+    fn stage_retry(&mut self, seq: SeqId) -> Ticket {
         self.ticket(seq.0)
     }
 
@@ -591,7 +591,7 @@ impl FrameStamp {
 
 impl Sequencer {
     /// The header of a batch that is given the next numbers.
-    pub(crate) fn batch_header(
+    fn batch_header(
         &mut self,
         stream: StreamId,
         batch: &Batch,
@@ -615,14 +615,14 @@ impl Sequencer {
     }
 
     /// Whether there are so many numbers left.
-    pub(crate) fn check_overflow(&self, count: u64, first_log_offset: u64) -> Result<()> {
+    fn check_overflow(&self, count: u64, first_log_offset: u64) -> Result<()> {
         let last = self.next_seq.checked_add(count - 1).filter(|last| *last <= SeqId::MAX.0);
         let next_offset = first_log_offset.checked_add(count).filter(|next| *next <= SeqId::MAX.0);
         if last.is_none() || next_offset.is_none() { Err(Error::Exhausted) } else { Ok(()) }
     }
 
     /// The clock may step back, timestamps do not.
-    pub(crate) fn next_timestamp(&mut self, now_micros: i64) -> i64 {
+    fn next_timestamp(&mut self, now_micros: i64) -> i64 {
         self.last_micros = self.last_micros.max(now_micros);
         self.last_micros
     }

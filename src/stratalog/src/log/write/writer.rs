@@ -249,13 +249,13 @@ pub(crate) struct WriteFailure {
 
 impl WriteFailure {
     /// A rule of this log was broken: it stops before anything is shown.
-    pub(crate) fn internal(what: &'static str) -> Self {
+    fn internal(what: &'static str) -> Self {
         WriteFailure { error: Error::Internal(what), poison: true }
     }
 
     /// It came once the segment of this roll may have had its name. After SeqIds that were passed over, none of
     /// those may be given out then: what gets them would be taken for freed.
-    pub(crate) fn poison_if_gap(mut self, roll: Option<&SegmentRoll>) -> Self {
+    fn poison_if_gap(mut self, roll: Option<&SegmentRoll>) -> Self {
         self.poison |= roll.is_some_and(|roll| roll.previous_end < roll.base);
         self
     }
@@ -263,7 +263,7 @@ impl WriteFailure {
 
 impl ActiveSegment {
     /// Writes what a sync follows at once, and zeros after it where they are due.
-    pub(crate) fn write_before_sync(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn write_before_sync(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_at(bytes, self.position)?;
         self.zero_filler.write(self.file.as_ref(), bytes.len(), self.position + bytes.len() as u64);
         Ok(())
@@ -271,7 +271,7 @@ impl ActiveSegment {
 
     /// Writes a part of `whole` bytes where no sync is waited for, the way that is cheaper for those. A few bytes in a page
     /// that was just written cost less by a call, too: a store would make the system look after that page once more.
-    pub(crate) fn write_buffered(&self, bytes: &[u8], position: u64, whole: usize) -> io::Result<()> {
+    fn write_buffered(&self, bytes: &[u8], position: u64, whole: usize) -> io::Result<()> {
         if whole <= MAX_MAPPED_WRITE_BYTES {
             self.file.store_at(bytes, position)
         } else {
@@ -283,7 +283,7 @@ impl ActiveSegment {
     /// begins, this one ends. What it left is cut off, durably so. Where no sync is waited for, a follower would take a
     /// whole frame for a committed one; and once the segment is freed, they would pass for records that were never
     /// purged.
-    pub(crate) fn roll_back_write(&self, log: &LogInner, e: io::Error) -> WriteFailure {
+    fn roll_back_write(&self, log: &LogInner, e: io::Error) -> WriteFailure {
         let mut cut = self.file.set_len(self.position);
         if log.syncs_each_group() {
             cut = cut.and_then(|()| self.file.sync());
@@ -322,7 +322,7 @@ pub(crate) struct ZeroFiller {
 
 impl ZeroFiller {
     /// For a file that gains nothing by zeros.
-    pub(crate) const DISABLED: ZeroFiller = ZeroFiller { written: u64::MAX, capacity: 0 };
+    const DISABLED: ZeroFiller = ZeroFiller { written: u64::MAX, capacity: 0 };
 
     /// For a new file of `capacity` bytes that are synced group by group.
     pub(crate) fn new(file: &dyn StorageFile, capacity: u64) -> ZeroFiller {

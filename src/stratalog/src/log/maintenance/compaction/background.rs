@@ -47,7 +47,7 @@ const PAUSE_FACTOR: u32 = 32;
 const IDLE_PAUSE_FACTOR: u32 = 1;
 
 /// On a busy machine a turn is long because it waits, and not because others wait for it.
-pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(500);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// From the open to the first round, and between two: most short sessions have none.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -361,7 +361,7 @@ impl Schedule {
     }
 
     /// Whether a round is due; it is no more then.
-    pub(crate) fn take_request(&self) -> bool {
+    fn take_request(&self) -> bool {
         self.requested.swap(false, Ordering::Relaxed)
     }
 
@@ -371,19 +371,19 @@ impl Schedule {
     }
 
     /// Whether a thread has to be started now; it counts as running then.
-    pub(crate) fn try_start(&self, log: &LogInner) -> bool {
+    fn try_start(&self, log: &LogInner) -> bool {
         let begins = self.thread_start_in(log) == Some(Duration::ZERO);
         self.running.fetch_or(begins, Ordering::SeqCst);
         begins
     }
 
     /// The thread that takes turns ends.
-    pub(crate) fn mark_stopped(&self) {
+    fn mark_stopped(&self) {
         self.running.store(false, Ordering::SeqCst);
     }
 
     /// How long until the next turn; `None` if there is nothing to do.
-    pub(crate) fn next_step_in(&self, log: &LogInner) -> Option<Duration> {
+    fn next_step_in(&self, log: &LogInner) -> Option<Duration> {
         log.options.compaction?;
         let state = self.state.lock();
         let is_due = state.unfinished || self.requested.load(Ordering::Relaxed);
@@ -391,7 +391,7 @@ impl Schedule {
     }
 
     /// A turn is over that left something to be done, or not.
-    pub(crate) fn record_step(&self, begun: Instant, outcome: &Result<bool>, committed: u64) {
+    fn record_step(&self, begun: Instant, outcome: &Result<bool>, committed: u64) {
         let mut state = self.state.lock();
         let is_alone = std::mem::replace(&mut state.committed, committed) == committed;
         let pause = begun.elapsed() * if is_alone { IDLE_PAUSE_FACTOR } else { PAUSE_FACTOR };
@@ -409,12 +409,12 @@ impl Schedule {
         state.next = now.checked_add(pause).unwrap_or(now);
     }
 
-    pub(crate) fn update_stats(&self, add: impl FnOnce(&mut CompactionStats)) {
+    fn update_stats(&self, add: impl FnOnce(&mut CompactionStats)) {
         add(&mut self.state.lock().stats);
     }
 
     /// All is done but for damaged segments.
-    pub(crate) fn set_corruption(&self, damage: Option<&Error>) {
+    fn set_corruption(&self, damage: Option<&Error>) {
         self.state.lock().error = damage.cloned();
     }
 

@@ -152,7 +152,7 @@ struct Compaction<'a> {
 type LiveRangesByStream = HashMap<StreamId, LiveRanges>;
 
 /// What is to be rewritten, and what of it stays.
-pub(crate) struct CompactionPlan {
+struct CompactionPlan {
     groups: Vec<Vec<Candidate>>,
     filter: RecordFilter,
 }
@@ -160,7 +160,7 @@ pub(crate) struct CompactionPlan {
 impl Compaction<'_> {
     /// Chooses what has a dead share of at least so much, the last segment included, and sees to it that it may be
     /// rewritten.
-    pub(crate) fn plan(
+    fn plan(
         &self,
         work: &mut CompactorState,
         options: &CompactOptions,
@@ -192,7 +192,7 @@ impl Compaction<'_> {
 
     /// Rewrites what was chosen. Commits nothing: it may take long, and what is called after a commit would wait.
     /// False if segments changed since, so that it has to be chosen again.
-    pub(crate) fn rewrite_all(
+    fn rewrite_all(
         &self,
         work: &mut CompactorState,
         chosen: &CompactionPlan,
@@ -255,7 +255,7 @@ impl Compaction<'_> {
 
     /// Joins the newest small segments, if there are enough of them. Everything in them is kept. Where sessions
     /// were killed before their first checkpoint, `may_checkpoint` lets it write those that are needed.
-    pub(crate) fn merge_small_segments(&self, work: &mut CompactorState, may_checkpoint: bool) -> Result<()> {
+    fn merge_small_segments(&self, work: &mut CompactorState, may_checkpoint: bool) -> Result<()> {
         if work.background.is_copying() {
             // Of what is being copied nothing changes. The next sealed segment asks again.
             return Ok(());
@@ -327,7 +327,7 @@ impl Compaction<'_> {
     }
 
     /// Returns how many segments went.
-    pub(crate) fn free_dead_segments(&self) -> Result<u64> {
+    fn free_dead_segments(&self) -> Result<u64> {
         let before = self.log.segments();
         self.log.reclaimer.free_dead_segments(self.log)?;
         Ok(before.iter().filter(|segment| segment.is_freed()).count() as u64)
@@ -509,7 +509,7 @@ pub struct CompactReport {
     pub quarantined: Vec<String>,
 }
 
-/// What the log compacted by itself since it was opened. See [`Options::compact_in_background`].
+/// What the log compacted by itself since it was opened. See [`Options::compact_in_background`](crate::Options::compact_in_background).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct CompactionStats {
