@@ -33,7 +33,7 @@ impl RequestId {
         }
     }
 
-    /// Adds the ID to a request's metadata, along with the instances that may have executed an earlier attempt.
+    /// Adds the ID to a request's metadata, with the instances that may have executed an earlier attempt.
     pub fn insert_into(self, metadata: &mut MetadataMap, recipients: Option<&str>) {
         let id = format!("{:x}", self.0);
         for (key, value) in [(REQUEST_ID_HEADER, Some(id.as_str())), (RECIPIENTS_HEADER, recipients)] {

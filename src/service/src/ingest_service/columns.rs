@@ -15,7 +15,7 @@ pub(super) fn to_batch(columns: &Columns) -> Result<Batch, Status> {
     let count = columns.ids.len();
     let (numbers, rest) = columns.embeddings.as_chunks::<4>();
     if !rest.is_empty() || numbers.len().checked_rem(count).unwrap_or(numbers.len()) != 0 {
-        let expected = format!("{count} float32 rows of equal length");
+        let expected = format!("{count} rows of float32 with equal lengths");
         return Err(invalid_column(
             "embeddings",
             &expected,

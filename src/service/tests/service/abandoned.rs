@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use stratalog::ingest::{self, IngestOptions, Producer as _, SubmitOptions};
 use stratalog::storage::MemoryStorage;

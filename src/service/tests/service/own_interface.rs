@@ -160,10 +160,7 @@ fn records_in_columns_are_those_records() {
         for (wrong, said) in [
             (Columns { embeddings: vec![0; 12].into(), ..columns.clone() }, "embeddings: expected 2 rows"),
             (Columns { embeddings: vec![0; 7].into(), ..columns.clone() }, "embeddings: expected 2 rows"),
-            (
-                Columns { uris: vec![text(None)], ..columns.clone() },
-                "uris: expected none, or one for each of 2",
-            ),
+            (Columns { uris: vec![text(None)], ..columns.clone() }, "uris: expected 0 or 2 entries"),
             (Columns { operation: 9, ..columns.clone() }, "operation: expected 0 to 4, found 9"),
             (Columns { ids: vec![], ..columns }, "expected"),
         ] {

@@ -66,7 +66,7 @@ fn a_log_is_served_backed_up_and_moved_without_access_to_the_parent() {
         Log::open_read_only(sandbox.path("log")).unwrap().snapshot(sandbox.path("local")).unwrap();
         assert_eq!(count_records(&sandbox.path("local")), 1_000);
 
-        let moved = sandbox.command("move --from log --to moved").output().unwrap();
+        let moved = sandbox.command("migrate --from log --to moved").output().unwrap();
         assert!(moved.status.success(), "{moved:?}");
         assert_eq!(count_records(&sandbox.path("moved")), 1_000);
     }
