@@ -1,8 +1,7 @@
-//! The format does not change unnoticed: a log written by version 1 reads as it was written, and
-//! the same operations make the same bytes today.
+//! Format compatibility: stored logs must stay readable, and the same operations must write the same bytes.
 //!
-//! If a test here fails, logs on people's disks are concerned: what is needed is a new version
-//! with golden files of its own beside these, and code that still reads these.
+//! A failure here affects existing logs. Do not regenerate the golden files: add a new format version with
+//! its own files, and keep reading the old ones.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,10 +22,10 @@ const A: StreamId = StreamId::from_u128(0xa1);
 const B: StreamId = StreamId::from_u128(0xb2);
 const C: StreamId = StreamId::from_u128(0xc3);
 
-/// What stands in the golden log: stream, log_offset, time and payload by SeqId.
-fn expected() -> Vec<Record> {
+/// Returns the records written to the golden log.
+fn expected_records() -> Vec<Record> {
     let mut operation = Vec::new();
-    every_field().encode_into(&mut operation).unwrap();
+    full_record().encode_into(&mut operation).unwrap();
     // SeqIds 9, 10, 12, 14 and 15 are control records.
     let records: [(u64, StreamId, u64, i64, &[u8]); 10] = [
         (1, A, 1, 0, b"first"),
@@ -47,76 +46,76 @@ fn expected() -> Vec<Record> {
 }
 
 #[test]
-fn a_log_of_version_1_reads_as_it_was_written() {
+fn v1_log_is_readable() {
     let storage = in_memory(&golden("closed"));
     let read_only = options().open_storage_read_only(Arc::new(storage.clone())).unwrap();
-    assert_eq!(all(&read_only), unpurged());
-    assert_known(&read_only);
+    assert_eq!(read_all(&read_only), unpurged());
+    assert_metadata(&read_only);
     assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean());
     let log = open(&storage);
     assert!(log.recovery().clean);
-    assert_eq!(all(&log), unpurged());
-    assert_known(&log);
+    assert_eq!(read_all(&log), unpurged());
+    assert_metadata(&log);
     // A retry of the producer's batch writes nothing.
-    let again = log.append_with(B, &Batch::one(b"of a producer"), &by_producer()).unwrap();
-    assert_eq!((again.first_seq_id, again.first_log_offset), (SeqId(11), LogOffset(4)));
+    let retry = log.append_with(B, &Batch::one(b"of a producer"), &producer_options()).unwrap();
+    assert_eq!((retry.first_seq_id, retry.first_log_offset), (SeqId(11), LogOffset(4)));
     assert_eq!(log.committed(), SeqId(15));
     let operation = log.record_at(B, LogOffset(1)).unwrap().unwrap();
-    assert_eq!(RecordView::decode(operation.payload).unwrap().to_record(), every_field());
+    assert_eq!(RecordView::decode(operation.payload).unwrap().to_record(), full_record());
 }
 
-/// The first builds of version 1 knew no control records: what they wrote reads as it was written.
+/// The first builds of version 1 had no control records.
 #[test]
-fn a_log_from_before_there_were_control_records_still_opens() {
+fn v1_log_without_control_records_is_readable() {
     for (name, records) in [("closed", 8), ("crashed", 6)] {
         let storage = in_memory(&read(&PathBuf::from("../data/golden/v1-first").join(name)));
         assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean());
         let log = open(&storage);
-        assert_eq!(all(&log), expected()[..records], "{name}");
+        assert_eq!(read_all(&log), expected_records()[..records], "{name}");
         assert!(log.cursors().is_empty() && log.purge_point(A).is_none());
         log.advance_cursor(A, "reader", SeqId(2)).unwrap();
         log.purge_consumed(A).unwrap();
         log.close().unwrap();
-        assert_eq!(all(&open(&storage)), expected()[2..records], "{name}");
+        assert_eq!(read_all(&open(&storage)), expected_records()[2..records], "{name}");
         assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean());
     }
 }
 
-/// Version 2 is that of compacted segments alone.
+/// Only compacted segments use version 2.
 #[test]
-fn a_compacted_log_reads_as_it_was_written() {
+fn compacted_log_matches_golden_files() {
     let files = read(Path::new(COMPACTED));
     let segment = &files["00000000000000000001.segment"];
     assert_eq!((segment[8], segment[60]), (2, 5), "version and flags");
     let storage = in_memory(&files);
     assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean());
     let log = open(&storage);
-    assert_eq!(all(&log), expected_of_compacted());
+    assert_eq!(read_all(&log), compacted_records());
     assert_eq!(log.purge_point(B).unwrap().seq_id, SeqId(6));
-    // Checkpoints hold more than this, and are written as version 1 is.
-    let today = compacted_today();
-    assert_eq!(today.keys().collect::<Vec<_>>(), files.keys().collect::<Vec<_>>());
-    for (name, bytes) in today.iter().filter(|(name, _)| !name.starts_with("checkpoint")) {
+    // Checkpoints still use version 1, which the other tests cover.
+    let actual = write_compacted_log();
+    assert_eq!(actual.keys().collect::<Vec<_>>(), files.keys().collect::<Vec<_>>());
+    for (name, bytes) in actual.iter().filter(|(name, _)| !name.starts_with("checkpoint")) {
         assert!(*bytes == files[name], "{name}");
     }
 }
 
 const COMPACTED: &str = "../data/golden/v2/compacted";
 
-/// Sessions of the golden log of version 1, of which stream B goes.
-fn expected_of_compacted() -> Vec<Record> {
-    let mut records = expected()[..8].to_vec();
+/// Returns the records of the compacted log: the first eight golden records, without stream B.
+fn compacted_records() -> Vec<Record> {
+    let mut records = expected_records()[..8].to_vec();
     records.retain(|record| record.stream != B);
-    // Its sessions are others, and so are the times.
+    // The timestamps differ because the log is written in different sessions.
     records.iter_mut().zip([0, 0, 3, 6, 6]).for_each(|(record, time)| record.unix_micros = time);
     records
 }
 
-fn compacted_today() -> Files {
+fn write_compacted_log() -> Files {
     let storage = MemoryStorage::new();
-    let due = expected();
-    for session in [&due[..3], &due[3..6], &due[6..8]] {
-        let log = by_caller(&storage);
+    let golden_records = expected_records();
+    for session in [&golden_records[..3], &golden_records[3..6], &golden_records[6..8]] {
+        let log = open_without_threads(&storage);
         for records in session.chunk_by(|a, b| a.stream == b.stream) {
             let mut batch = Batch::new();
             records.iter().for_each(|record| batch.push(&record.payload));
@@ -124,62 +123,62 @@ fn compacted_today() -> Files {
         }
         log.close().unwrap();
     }
-    let log = by_caller(&storage);
+    let log = open_without_threads(&storage);
     log.delete_stream(B).unwrap();
     assert_eq!(log.compact(&CompactOptions::new()).unwrap().merged, 2);
     log.close().unwrap();
     files(&storage)
 }
 
-/// Without threads all repeats, checkpoints and indexes included.
-fn by_caller(storage: &MemoryStorage) -> Log {
+/// Opens the log without background threads, which makes checkpoints and indexes deterministic.
+fn open_without_threads(storage: &MemoryStorage) -> Log {
     options().maintenance(Maintenance::Caller).open_storage(Arc::new(storage.clone())).unwrap()
 }
 
-/// What is left once stream A is purged up to SeqId 2.
+/// Returns the records that remain after stream A is purged up to SeqId 2.
 fn unpurged() -> Vec<Record> {
-    expected()[2..].to_vec()
+    expected_records()[2..].to_vec()
 }
 
-fn by_producer() -> AppendOptions {
+fn producer_options() -> AppendOptions {
     AppendOptions::new().producer(ProducerId::from_u128(0xd4), 7)
 }
 
-/// Cursors and purges of the golden log.
-fn assert_known(log: &Log) {
-    let at =
+/// Asserts that `log` has the golden log's cursors and purge points.
+fn assert_metadata(log: &Log) {
+    let cursor =
         |stream, name, seq_id, log_offset| Cursor::new(stream, name, SeqId(seq_id), LogOffset(log_offset));
-    assert_eq!(log.cursors(), [at(A, "índex", 8, 3), at(C, "reader", 7, 1)]);
+    assert_eq!(log.cursors(), [cursor(A, "índex", 8, 3), cursor(C, "reader", 7, 1)]);
     assert_eq!(log.purge_point(A).unwrap().seq_id, SeqId(2));
     assert_eq!(log.purge_point(B), None);
 }
 
 #[test]
-fn a_log_of_version_1_that_crashed_is_recovered() {
+fn crashed_v1_log_is_recovered() {
     let storage = in_memory(&golden("crashed"));
     let log = open(&storage);
     assert!(!log.recovery().clean);
     assert_eq!(log.recovery().rewritten_records, 2);
-    assert_eq!(all(&log), expected()[..6]);
+    assert_eq!(read_all(&log), expected_records()[..6]);
 }
 
 #[test]
-fn the_same_operations_make_the_same_bytes() {
-    let (crashed, closed) = written_today();
-    for (name, today) in [("crashed", crashed), ("closed", closed)] {
+fn written_bytes_match_golden_files() {
+    let (crashed, closed) = write_golden_log();
+    for (name, actual) in [("crashed", crashed), ("closed", closed)] {
         let golden = golden(name);
-        assert_eq!(today.keys().collect::<Vec<_>>(), golden.keys().collect::<Vec<_>>());
-        for (file, bytes) in today {
-            let differs = bytes.iter().zip(&golden[&file]).position(|(a, b)| a != b);
-            assert_eq!(differs, None, "{name}/{file}");
+        assert_eq!(actual.keys().collect::<Vec<_>>(), golden.keys().collect::<Vec<_>>());
+        for (file, bytes) in actual {
+            let first_difference = bytes.iter().zip(&golden[&file]).position(|(a, b)| a != b);
+            assert_eq!(first_difference, None, "{name}/{file}");
             assert_eq!(bytes.len(), golden[&file].len(), "{name}/{file}");
         }
     }
 }
 
-/// The dump in `docs/format.md` is that of a golden file, byte for byte and all of it.
+/// The hex dump in the format documentation must cover every nonzero byte of the golden segment.
 #[test]
-fn the_worked_example_in_the_documentation_is_true() {
+fn documented_segment_matches_golden_file() {
     let text = fs::read_to_string("../../docs/format.md").unwrap();
     let (_, example) = text.split_once("## Worked example").unwrap();
     let name = example.split('`').find(|word| word.ends_with(".segment")).unwrap();
@@ -190,23 +189,22 @@ fn the_worked_example_in_the_documentation_is_true() {
         let (position, rest) = line.trim_start().split_once("  ").unwrap();
         let position: usize = position.parse().unwrap();
         let hex = rest.trim_start().split("  ").next().unwrap();
-        let shown: Vec<u8> = hex.split(' ').map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
-        assert!(bytes[next..position].iter().all(|byte| *byte == 0), "left out before {line:?}");
-        assert_eq!(bytes[position..position + shown.len()], shown, "{line:?}");
-        next = position + shown.len();
+        let documented: Vec<u8> = hex.split(' ').map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
+        assert!(bytes[next..position].iter().read_all(|byte| *byte == 0), "bytes omitted before {line:?}");
+        assert_eq!(bytes[position..position + documented.len()], documented, "{line:?}");
+        next = position + documented.len();
     }
     assert_eq!(next, bytes.len());
 }
 
-/// So is the payload of SeqId 3, and the limits of such payloads are the documented ones.
 #[test]
-fn the_operation_record_in_the_documentation_is_true() {
+fn documented_operation_record_matches_encoding() {
     let text = fs::read_to_string("../../docs/format.md").unwrap();
     let (_, example) = text.split_once("The payload of SeqId 3").unwrap();
     let dump = example.split("```").nth(1).unwrap().trim_start_matches("text");
-    let shown: String = dump.split_whitespace().collect();
-    let payload = &expected()[2].payload;
-    assert_eq!(shown, payload.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
+    let documented: String = dump.split_whitespace().collect();
+    let payload = &expected_records()[2].payload;
+    assert_eq!(documented, payload.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
     for (name, value) in [
         ("RECORD_VERSION", usize::from(ingest::RECORD_VERSION)),
         ("MAX_ID_BYTES", ingest::MAX_ID_BYTES),
@@ -218,13 +216,15 @@ fn the_operation_record_in_the_documentation_is_true() {
     }
 }
 
-/// For a new version only: `cargo test --test house golden_format -- --ignored`.
+/// Run this only when adding a format version.
 #[test]
-#[ignore = "writes the golden files again"]
-fn write_the_golden_files() {
-    let (crashed, closed) = written_today();
+#[ignore = "overwrites the golden files"]
+fn regenerate_golden_files() {
+    let (crashed, closed) = write_golden_log();
     let directories = [(directory("crashed"), crashed), (directory("closed"), closed)];
-    for (directory, files) in directories.into_iter().chain([(PathBuf::from(COMPACTED), compacted_today())]) {
+    for (directory, files) in
+        directories.into_iter().chain([(PathBuf::from(COMPACTED), write_compacted_log())])
+    {
         fs::create_dir_all(&directory).unwrap();
         for (file, bytes) in files {
             fs::write(directory.join(file), bytes).unwrap();
@@ -232,22 +232,22 @@ fn write_the_golden_files() {
     }
 }
 
-/// The files of the log as a crash left them, and as they were after recovery, more and a close.
-/// Storage in memory counts its clock and its random numbers from the start, so all repeats.
-fn written_today() -> (Files, Files) {
+/// Writes the golden log, and returns its files after a crash and after the final close. The output is
+/// deterministic because `MemoryStorage` simulates the clock and the random numbers.
+fn write_golden_log() -> (Files, Files) {
     let storage = MemoryStorage::new();
     let log = open(&storage);
-    let due = expected();
+    let golden_records = expected_records();
     let append = |log: &Log, range: std::ops::Range<usize>| {
         let mut batch = Batch::new();
-        due[range.clone()].iter().for_each(|record| batch.push(&record.payload));
-        log.append(due[range.start].stream, &batch).unwrap();
+        golden_records[range.clone()].iter().for_each(|record| batch.push(&record.payload));
+        log.append(golden_records[range.start].stream, &batch).unwrap();
     };
     for range in [0..2, 2..3, 3..4, 4..6] {
         append(&log, range);
     }
     let crashed = storage.copy().unwrap();
-    let left = files(&crashed);
+    let crashed_files = files(&crashed);
 
     let log = open(&crashed);
     assert_eq!(log.recovery().rewritten_records, 2);
@@ -258,18 +258,18 @@ fn written_today() -> (Files, Files) {
     let log = open(&crashed);
     log.advance_cursor(A, "índex", SeqId(8)).unwrap();
     log.advance_cursor(C, "reader", SeqId(7)).unwrap();
-    log.append_with(B, &Batch::one(b"of a producer"), &by_producer()).unwrap();
+    log.append_with(B, &Batch::one(b"of a producer"), &producer_options()).unwrap();
     log.purge(A, SeqId(2)).unwrap();
     append(&log, 9..10);
-    // A cursor that is gone again leaves its control record.
+    // A dropped cursor leaves its control records behind.
     log.advance_cursor(C, "none", SeqId(0)).unwrap();
     log.drop_cursor(C, "none").unwrap();
     log.close().unwrap();
-    (left, files(&crashed))
+    (crashed_files, files(&crashed))
 }
 
 fn options() -> Options {
-    // No witness by the clock of the machine: only closing leaves one.
+    // Disable idle syncs, so that only closing the log writes a witness frame.
     Options::new().segment_bytes(64 << 10).idle_sync_delay(Duration::from_secs(3600))
 }
 
@@ -277,12 +277,11 @@ fn open(storage: &MemoryStorage) -> Log {
     options().open_storage(Arc::new(storage.clone())).unwrap()
 }
 
-fn all(log: &Log) -> Vec<Record> {
+fn read_all(log: &Log) -> Vec<Record> {
     log.reader(..).unwrap().map(|record| record.unwrap()).collect()
 }
 
-/// All files but the spare, which is zeros and may or may not be there yet; segments without the zeros at their
-/// ends, which are preallocated.
+/// Returns all files, omitting the spare (which may not exist yet) and preallocated zeros in segments.
 fn files(storage: &MemoryStorage) -> Files {
     let mut files = Files::new();
     for entry in storage.list().unwrap().into_iter().filter(|entry| !entry.name.starts_with("spare")) {
@@ -321,8 +320,8 @@ fn read(directory: &Path) -> Files {
         .collect()
 }
 
-/// A record that has every field, and every type of value.
-fn every_field() -> OperationRecord {
+/// Returns a record that uses every field and value type.
+fn full_record() -> OperationRecord {
     let sparse = SparseVector::new(vec![0, 7, u32::MAX], vec![0.5, -0.0, 2.0]).unwrap();
     let tokens = vec!["a".to_owned(), "ß".to_owned()];
     let with_tokens = SparseVector::with_tokens(vec![3, 9], vec![1.0, 2.0], tokens).unwrap();

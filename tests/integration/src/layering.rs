@@ -1,16 +1,16 @@
-//! A file names only what stands below it, and the disk is reached in one place only.
+//! Architecture rules: modules depend only on lower layers, and only `storage` accesses the disk.
 //!
-//! Read are the source files themselves, without comments, texts and tests.
+//! The tests scan the library's source files, ignoring comments, string literals and unit tests.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What each module may name. `fuzzing` is there for the fuzz targets only.
+/// The modules that each module may depend on.
 ///
-/// `batch` and `options` stand above `format`: a batch is in the form in which frames store it
-/// before the log sees it, and the limits of some options are the format's own.
-const MAY_NAME: [(&str, &[&str]); 15] = [
+/// `batch` and `options` depend on `format` because a batch is built in its on-disk layout, and the format
+/// limits some options.
+const LAYERS: &[(&str, &[&str])] = &[
     ("error", &["ids"]),
     ("ids", &[]),
     ("sync", &[]),
@@ -22,25 +22,23 @@ const MAY_NAME: [(&str, &[&str]); 15] = [
     ("log", &["segment", "format", "storage", "batch", "options", "sync", "error", "ids"]),
     ("hub", &["log", "batch", "options", "sync", "error", "ids"]),
     ("ingest", &["hub", "log", "storage", "batch", "options", "sync", "error", "ids"]),
-    ("inspect", &["log", "segment", "format", "storage", "options", "error", "ids"]),
-    ("check", &["inspect", "log", "segment", "format", "storage", "batch", "options", "error", "ids"]),
+    ("check", &["log", "segment", "format", "storage", "batch", "options", "error", "ids"]),
     ("snapshot", &["check", "log", "storage", "error"]),
     ("fuzzing", &["format"]),
 ];
 
 #[test]
-fn a_file_names_only_what_stands_below_it() {
+fn modules_depend_only_on_lower_layers() {
     let exports = exports();
     for source in sources() {
         let Some(module) = source.module() else { continue };
-        let allowed = MAY_NAME.iter().find(|(name, _)| *name == module).map(|(_, below)| *below);
-        let allowed =
-            allowed.unwrap_or_else(|| panic!("{}: give {module} its place in MAY_NAME", source.name));
-        for named in source.named_modules() {
-            let named = exports.get(&named).unwrap_or(&named);
+        let allowed = LAYERS.iter().find(|(name, _)| *name == module).map(|(_, dependencies)| *dependencies);
+        let allowed = allowed.unwrap_or_else(|| panic!("{}: add {module} to LAYERS", source.name));
+        for imported in source.imports() {
+            let imported = exports.get(&imported).unwrap_or(&imported);
             assert!(
-                *named == module || allowed.contains(&named.as_str()),
-                "{} names `{named}`, which does not stand below `{module}`",
+                *imported == module || allowed.contains(&imported.as_str()),
+                "{} uses `{imported}`, which is not a layer below `{module}`",
                 source.name
             );
         }
@@ -48,131 +46,133 @@ fn a_file_names_only_what_stands_below_it() {
 }
 
 #[test]
-fn the_order_of_layers_has_no_circle() {
-    for (module, below) in MAY_NAME {
-        for named in below {
-            let back = MAY_NAME.iter().find(|(name, _)| name == named).unwrap().1;
-            assert!(!back.contains(&module), "{module} and {named} may name each other");
+fn layers_have_no_mutual_dependencies() {
+    for &(module, dependencies) in LAYERS {
+        for imported in dependencies {
+            let reverse = LAYERS.iter().find(|(name, _)| name == imported).unwrap().1;
+            assert!(!reverse.contains(&module), "{module} and {imported} may depend on each other");
         }
     }
 }
 
 #[test]
-fn only_the_storage_reaches_the_disk_and_the_clock() {
+fn only_storage_accesses_disk_and_clock() {
     let words = ["std::fs", "std::os::unix::fs", "memmap2", "rustix", "SystemTime", "RandomState"];
     for source in sources().iter().filter(|source| source.module().is_some_and(|module| module != "storage"))
     {
-        source.assert_without(&words, "goes through `storage`");
+        source.assert_absent(&words, "must go through `storage`");
     }
 }
 
 #[test]
-fn what_a_scheduler_takes_over_comes_through_one_seam() {
+fn concurrency_primitives_come_from_sync() {
     let words = ["parking_lot", "use std::thread", "use std::sync::atomic", "std::thread::sleep"];
     let scheduled = ["segment", "log", "hub"];
     let scheduled = |source: &Source| source.module().is_some_and(|m| scheduled.contains(&m.as_str()));
     for source in sources().iter().filter(|s| scheduled(s) || s.name == "storage/memory.rs") {
-        source.assert_without(&words, "comes from `sync`");
+        source.assert_absent(&words, "must come from `sync`");
         let clocks = ["std::time::Instant", "std::time::{Duration, Instant}"];
-        source.assert_without(&clocks, "comes from `sync`");
+        source.assert_absent(&clocks, "must come from `sync`");
     }
 }
 
 #[test]
-fn only_the_storage_is_unsafe() {
+fn only_storage_uses_unsafe() {
     for source in sources().iter().filter(|source| source.module().as_deref() != Some("storage")) {
-        source.assert_without(&["unsafe", "unsafe_code"], "belongs to `storage`");
+        source.assert_absent(&["unsafe", "unsafe_code"], "is only allowed in `storage`");
     }
 }
 
 #[test]
-fn product_code_does_not_panic_on_purpose() {
+fn product_code_has_no_explicit_panics() {
     for source in sources() {
         let words = [".unwrap()", ".expect(", "panic!", "todo!", "unimplemented!", "unreachable!"];
-        source.assert_without(&words, "is for tests");
+        source.assert_absent(&words, "is only allowed in tests");
     }
 }
 
 #[test]
-fn the_format_knows_no_file_lock_thread_or_clock() {
+fn format_has_no_io_or_concurrency() {
     let words =
         ["std::io", "std::time", "std::sync", "std::thread", "parking_lot", "Mutex", "RwLock", "Instant"];
     for source in sources().iter().filter(|source| source.module().as_deref() == Some("format")) {
-        source.assert_without(&words, "has no place in `format`");
+        source.assert_absent(&words, "is not allowed in `format`");
     }
 }
 
 struct Source {
-    /// Path below `src`.
+    /// The path relative to `src`.
     name: String,
-    /// Without comments, texts and tests.
+    /// The contents without comments, string literals and unit tests.
     code: String,
 }
 
 impl Source {
-    /// The top-level module; `None` for the command and for `lib.rs`, which names everything.
+    /// Returns the top-level module, or `None` for `lib.rs`, which may depend on everything.
     fn module(&self) -> Option<String> {
         let first = self.name.split('/').next()?.trim_end_matches(".rs");
-        (first != "bin" && first != "lib").then(|| first.to_owned())
+        (first != "lib").then(|| first.to_owned())
     }
 
-    /// What stands after every `crate::`, and after a `super::` that leads to the same place.
-    fn named_modules(&self) -> Vec<String> {
-        let deep = self.name.split('/').count() - usize::from(self.name.ends_with("/mod.rs"));
-        let roots = ["crate::".to_owned(), "super::".repeat(deep)];
-        let mut named = Vec::new();
+    /// Returns the names imported from the crate root, through `crate::` or a chain of `super::`.
+    fn imports(&self) -> Vec<String> {
+        let depth = self.name.split('/').count() - usize::from(self.name.ends_with("/mod.rs"));
+        let roots = ["crate::".to_owned(), "super::".repeat(depth)];
+        let mut imported = Vec::new();
         for root in &roots {
-            for (at, _) in self.code.match_indices(root.as_str()) {
-                if word_ends_before(&self.code, at) {
-                    named.extend(names(&self.code[at + root.len()..]));
+            for (index, _) in self.code.match_indices(root.as_str()) {
+                if is_word_start(&self.code, index) {
+                    imported.extend(first_segments(&self.code[index + root.len()..]));
                 }
             }
         }
-        named
+        imported
     }
 
-    fn assert_without(&self, words: &[&str], why: &str) {
+    fn assert_absent(&self, words: &[&str], reason: &str) {
         for word in words {
-            for (at, _) in self.code.match_indices(word) {
-                let whole = !word.starts_with(char::is_alphabetic) || word_ends_before(&self.code, at);
-                let whole = whole
-                    && !self.code[at + word.len()..].starts_with(|c: char| c.is_alphanumeric() || c == '_');
-                let line = self.code[..at].matches('\n').count() + 1;
-                assert!(!whole, "{} line {line}: `{word}` {why}", self.name);
+            for (index, _) in self.code.match_indices(word) {
+                let is_whole_word =
+                    !word.starts_with(char::is_alphabetic) || is_word_start(&self.code, index);
+                let is_whole_word = is_whole_word
+                    && !self.code[index + word.len()..]
+                        .starts_with(|c: char| c.is_alphanumeric() || c == '_');
+                let line = self.code[..index].matches('\n').count() + 1;
+                assert!(!is_whole_word, "{} line {line}: `{word}` {reason}", self.name);
             }
         }
     }
 }
 
-fn word_ends_before(code: &str, at: usize) -> bool {
-    !code[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_' || c == ':' || c == '$')
+fn is_word_start(code: &str, index: usize) -> bool {
+    !code[..index].ends_with(|c: char| c.is_alphanumeric() || c == '_' || c == ':' || c == '$')
 }
 
-/// `a` of `a::b`, or `a` and `c` of `{a::b, c}`.
-fn names(path: &str) -> Vec<String> {
+/// Returns the first segment of each path: `a` for `a::b`, and `a` and `c` for `{a::b, c}`.
+fn first_segments(path: &str) -> Vec<String> {
     let name = |path: &str| path.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>();
     let Some(group) = path.strip_prefix('{') else { return vec![name(path)] };
-    let (mut depth, mut found) = (0, vec![name(group.trim_start())]);
-    for (at, c) in group.char_indices() {
+    let (mut depth, mut segments) = (0, vec![name(group.trim_start())]);
+    for (index, c) in group.char_indices() {
         match c {
             '{' => depth += 1,
             '}' if depth == 0 => break,
             '}' => depth -= 1,
-            ',' if depth == 0 => found.push(name(group[at + 1..].trim_start())),
+            ',' if depth == 0 => segments.push(name(group[index + 1..].trim_start())),
             _ => {}
         }
     }
-    found.retain(|name| !name.is_empty());
-    found
+    segments.retain(|name| !name.is_empty());
+    segments
 }
 
-/// What `lib.rs` shows of its modules: `SeqId` is `ids`.
+/// Maps each name re-exported by `lib.rs` to its module, such as `SeqId` to `ids`.
 fn exports() -> BTreeMap<String, String> {
-    let code = code_of(&fs::read_to_string("../../src/stratalog/src/lib.rs").unwrap());
+    let code = strip_to_code(&fs::read_to_string("../../src/stratalog/src/lib.rs").unwrap());
     let mut exports = BTreeMap::new();
     for item in code.split(';').filter_map(|item| item.split_once("pub use ")) {
         let (module, path) = item.1.split_once("::").unwrap();
-        exports.extend(names(path).into_iter().map(|name| (name, module.to_owned())));
+        exports.extend(first_segments(path).into_iter().map(|name| (name, module.to_owned())));
     }
     assert_eq!(exports.get("SeqId").map(String::as_str), Some("ids"));
     exports
@@ -184,7 +184,7 @@ fn sources() -> Vec<Source> {
     assert!(files.len() > 30, "{files:?}");
     let read = |path: &PathBuf| Source {
         name: path.strip_prefix("../../src/stratalog/src").unwrap().to_str().unwrap().to_owned(),
-        code: code_of(&fs::read_to_string(path).unwrap()),
+        code: strip_to_code(&fs::read_to_string(path).unwrap()),
     };
     files.iter().map(read).collect()
 }
@@ -193,31 +193,28 @@ fn collect(directory: &Path, files: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         let test = path.file_stem().is_some_and(|name| name == "tests");
-        if path.join("Cargo.toml").exists() {
-            continue; // a package of its own
-        }
         if path.is_dir() && !test {
             collect(&path, files);
-        } else if path.extension().is_some_and(|ending| ending == "rs") && !test {
+        } else if path.extension().is_some_and(|extension| extension == "rs") && !test {
             files.push(path);
         }
     }
 }
 
-/// The code without comments, without what stands in texts, and without the tests at its foot.
-fn code_of(source: &str) -> String {
-    let code = without_texts(source);
-    let tests = code.match_indices("#[cfg(test)]").find(|(at, mark)| {
-        let mut item = code[at + mark.len()..].trim_start();
+/// Removes comments, string literals and the trailing test module.
+fn strip_to_code(source: &str) -> String {
+    let code = strip_comments_and_strings(source);
+    let tests = code.match_indices("#[cfg(test)]").find(|(index, mark)| {
+        let mut item = code[index + mark.len()..].trim_start();
         while let Some((_, after)) = item.strip_prefix("#[").and_then(|attribute| attribute.split_once(']')) {
             item = after.trim_start();
         }
         item.starts_with("mod ") && item.lines().next().is_some_and(|line| line.ends_with('{'))
     });
-    code[..tests.map_or(code.len(), |(at, _)| at)].to_owned()
+    code[..tests.map_or(code.len(), |(index, _)| index)].to_owned()
 }
 
-fn without_texts(source: &str) -> String {
+fn strip_comments_and_strings(source: &str) -> String {
     let mut out = String::with_capacity(source.len());
     let mut rest = source;
     while let Some(c) = rest.chars().next() {
@@ -228,7 +225,7 @@ fn without_texts(source: &str) -> String {
             let close = format!("\"{}", &open[1..open.len() - 1]);
             open.len() + rest[open.len()..].find(&close).unwrap() + close.len()
         } else if c == '"' {
-            1 + text_len(&rest[1..])
+            1 + string_literal_len(&rest[1..])
         } else if let Some(literal) =
             ["'\"'", "'\\''", "'\\\\'"].into_iter().find(|open| rest.starts_with(open))
         {
@@ -238,31 +235,31 @@ fn without_texts(source: &str) -> String {
             rest = &rest[c.len_utf8()..];
             continue;
         };
-        // Lines stay counted.
+        // Keep newlines so that line numbers stay correct.
         out.extend(rest[..skipped].chars().filter(|c| *c == '\n'));
         rest = &rest[skipped..];
     }
     out
 }
 
-/// Bytes up to and with the quote that ends a text.
-fn text_len(text: &str) -> usize {
+/// Returns the length of a string literal's contents, including the closing quote.
+fn string_literal_len(text: &str) -> usize {
     let mut escaped = false;
-    for (at, c) in text.char_indices() {
+    for (index, c) in text.char_indices() {
         match c {
-            '"' if !escaped => return at + 1,
+            '"' if !escaped => return index + 1,
             '\\' => escaped = !escaped,
             _ => escaped = false,
         }
     }
-    panic!("a text without an end")
+    panic!("unterminated string literal")
 }
 
 #[test]
-fn what_this_test_reads_is_code_alone() {
+fn scanner_ignores_comments_strings_and_tests() {
     let source = "let a = \"unsafe \\\" crate::log\"; // crate::log\nuse crate::{ids::SeqId, log};\n#[cfg(test)]\n#[allow(x)]\nmod tests {\n}";
-    let code = code_of(source);
+    let code = strip_to_code(source);
     assert_eq!(code, "let a = ; \nuse crate::{ids::SeqId, log};\n");
     let source = Source { name: "segment/view.rs".into(), code };
-    assert_eq!(source.named_modules(), ["ids", "log"]);
+    assert_eq!(source.imports(), ["ids", "log"]);
 }

@@ -1,34 +1,39 @@
-//! Damage is found and repaired, and what is not damage is not called so.
+//! Tests that corruption is detected and repaired, and that intact logs are not reported as corrupt.
 
-mod verbs;
+/// Defines two tests for the function `$name(&Sweep)`: one that runs one in `$stride` cases, and an ignored
+/// one that runs them all. A prime stride avoids aligning with the layout of the data.
+macro_rules! sweep_tests {
+    ($name:ident, $stride:literal) => {
+        mod $name {
+            #[test]
+            fn sweep_sample() {
+                super::$name(&super::Sweep::new($stride));
+            }
 
-mod bits;
-mod controls;
+            #[test]
+            #[ignore = "slow; run by .ci/run extended"]
+            fn sweep_exhaustive() {
+                super::$name(&super::Sweep::new(1));
+            }
+        }
+    };
+}
+
+mod bit_flips;
+mod concurrency;
+mod control_records;
 mod copies;
-mod cursor_before_damage;
-mod directory_is_held;
-mod directory_under_load;
-mod empty_segment;
-mod exhaustive_bits;
-mod file_systems;
+mod directory;
 mod files;
-mod forks;
-mod found_by_fuzzing;
-mod freed_beside_readers;
-mod freeing;
-mod hostile_payload;
-mod hostile_sizes;
-mod kept_aside;
-mod known_as_a_log;
-mod lock_is_kept;
-mod lost_headers;
-mod misleading_headers;
+mod forged;
+mod hostile_input;
+mod open;
 mod power_cut;
 mod random;
+mod reclaim;
 mod recycled_files;
 mod repair;
-mod right_checksums;
 mod stale_frames;
+mod support;
 mod truncation;
-mod verify_beside_writer;
-mod witness_cut_off;
+mod whole_log;

@@ -1,74 +1,84 @@
-//! A repair that is cut off anywhere and run again comes to the same end; without damage it
-//! changes nothing.
+//! Repair keeps all intact records, quarantines the data it removes, and can be interrupted and resumed.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::corruption::verbs::{
-    Reading, all, append, assert_repaired, closed_log, crashed_log, fill, flip_bit, frames, image, names,
-    open, repair, segments, size, stream, verify, zero_range,
-};
-use stratalog::check;
 use stratalog::storage::{Access, MemoryStorage, Storage};
-use stratalog::{Batch, Record};
+use stratalog::{Batch, Durability, Record, check};
 use testkit::wrapped::{Hooks, WrappedStorage};
 
-/// Carries out so many changes, and from then on nothing any more. The last write is torn.
-struct CutOff {
-    left: AtomicU64,
+use super::support::{
+    ScanResult, append, assert_repaired, closed_log, crashed_log, file_names, fill, flip_bit, frames, image,
+    open, options, read_all, records_in, remove_checkpoints, repair, segments, size, stream, verify, write,
+    zero_range,
+};
+
+/// Allows a fixed number of modifications and fails all later ones, tearing the last write.
+struct FailAfter {
+    remaining: AtomicU64,
 }
 
-impl Hooks for CutOff {
+impl Hooks for FailAfter {
     fn before(&self, operation: &str, _file: &str) -> io::Result<()> {
         if ["list", "open", "map"].contains(&operation) {
             return Ok(());
         }
-        let spent = self.left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
-        spent.map(drop).map_err(|_| io::Error::other("the power is off"))
+        let result = self
+            .remaining
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| remaining.checked_sub(1));
+        result.map(drop).map_err(|_| io::Error::other("simulated power failure"))
     }
     fn tears_writes(&self) -> bool {
         true
     }
 }
 
-/// Repairs with the power cut after each change in turn, then again without.
-fn cut_off_everywhere(damaged: &MemoryStorage, due: &[Record], hit: &std::ops::Range<u64>, what: &str) {
-    let whole = damaged.copy().unwrap();
-    let expected = repair(&whole).unwrap();
-    assert_repaired(&whole, due, hit, what);
+/// Interrupts a repair after each modification in turn, and asserts that a second repair completes it.
+fn assert_repair_resumes(
+    corrupt: &MemoryStorage,
+    expected: &[Record],
+    affected: &std::ops::Range<u64>,
+    context: &str,
+) {
+    let uninterrupted = corrupt.copy().unwrap();
+    let baseline = repair(&uninterrupted).unwrap();
+    assert_repaired(&uninterrupted, expected, affected, context);
     for changes in 0.. {
-        let what = format!("{what}, cut off after {changes} changes");
-        let storage = damaged.copy().unwrap();
-        let cut_off = WrappedStorage::new(Arc::new(storage.clone()), CutOff { left: changes.into() });
-        let outcome = check::repair(Arc::new(cut_off));
-        // In between, whatever can be opened shows every record that was not hit, or an error.
+        let context = format!("{context}, interrupted after {changes} changes");
+        let storage = corrupt.copy().unwrap();
+        let failing = WrappedStorage::new(Arc::new(storage.clone()), FailAfter { remaining: changes.into() });
+        let result = check::repair(Arc::new(failing));
+        // A partly repaired log that opens must return every intact record or an error.
         if let Ok(log) = open(&storage.copy().unwrap()) {
-            let reading = Reading::of(log.reader(..).unwrap());
-            let left: Vec<&Record> = due.iter().filter(|record| !hit.contains(&record.seq_id.0)).collect();
-            if reading.errors.is_empty() {
-                assert_eq!(reading.records.iter().collect::<Vec<_>>(), left, "{what}");
+            let scan = ScanResult::frame_with(log.reader(..).unwrap());
+            let remaining: Vec<&Record> =
+                expected.iter().filter(|record| !affected.contains(&record.seq_id.0)).collect();
+            if scan.errors.is_empty() {
+                assert_eq!(scan.records.iter().collect::<Vec<_>>(), remaining, "{context}");
             }
-            assert!(reading.records.iter().all(|record| left.contains(&record)), "{what}");
+            assert!(scan.records.iter().all(|record| remaining.contains(&record)), "{context}");
         }
-        let again = storage.copy().unwrap();
-        let report = repair(&again).unwrap();
-        assert!(outcome.is_err() || report.actions.is_empty(), "{what}: {:?}", report.actions);
-        assert_eq!(report.last_seq_id, expected.last_seq_id, "{what}");
-        for kept in &expected.copied_aside {
-            assert!(again.open(kept, Access::Read).is_ok(), "{what}: {kept} is gone");
+        let resumed = storage.copy().unwrap();
+        let report = repair(&resumed).unwrap();
+        assert!(result.is_err() || report.actions.is_empty(), "{context}: {:?}", report.actions);
+        assert_eq!(report.last_seq_id, baseline.last_seq_id, "{context}");
+        for quarantined in &baseline.copied_aside {
+            assert!(resumed.open(quarantined, Access::Read).is_ok(), "{context}: {quarantined} is gone");
         }
-        assert_repaired(&again, due, hit, &what);
-        if outcome.is_ok() {
-            assert!(changes > 10, "{what}");
+        assert_repaired(&resumed, expected, affected, &context);
+        if result.is_ok() {
+            assert!(changes > 10, "{context}");
             return;
         }
     }
 }
 
-/// Once its segment is freed, the tail would pass for records that were never purged.
+/// If the tail were left in place, it would look like unpurged records once its segment is freed.
 #[test]
-fn a_repair_cuts_off_a_torn_tail() {
+fn repair_truncates_torn_tail() {
     let storage = crashed_log();
     let frames = frames(&storage);
     let (first, last) = (&frames[0], frames.last().unwrap());
@@ -81,53 +91,64 @@ fn a_repair_cuts_off_a_torn_tail() {
 }
 
 #[test]
-fn a_repair_cut_off_anywhere_and_run_again_comes_to_the_same_end() {
+fn interrupted_repair_can_be_resumed() {
     let storage = closed_log();
-    let due = all(&open(&storage.copy().unwrap()).unwrap());
-    let place = frames(&storage).into_iter().find(|frame| frame.records.len() > 4).unwrap();
-    let damaged = storage.copy().unwrap();
-    flip_bit(&damaged, &place.file, place.records[2].start * 8);
-    cut_off_everywhere(&damaged, &due, &place.hit(place.records[2].start), "a record");
+    let expected = records_in(&storage);
+    let frame = frames(&storage).into_iter().find(|frame| frame.records.len() > 4).unwrap();
+    let corrupt = storage.copy().unwrap();
+    flip_bit(&corrupt, &frame.file, frame.records[2].start * 8);
+    assert_repair_resumes(&corrupt, &expected, &frame.affected(frame.records[2].start), "a record");
 
-    let damaged = storage.copy().unwrap();
+    let corrupt = storage.copy().unwrap();
     let missing = segments(&storage)[1].clone();
-    let held = frames(&storage).into_iter().filter(|frame| frame.file == missing && !frame.seqs.is_empty());
-    let held: Vec<u64> = held.flat_map(|frame| frame.seqs).collect();
-    damaged.remove(&missing).unwrap();
-    cut_off_everywhere(&damaged, &due, &(held[0]..held[held.len() - 1] + 1), "a missing segment");
+    let seq_ids =
+        frames(&storage).into_iter().filter(|frame| frame.file == missing && !frame.seq_ids.is_empty());
+    let seq_ids: Vec<u64> = seq_ids.flat_map(|frame| frame.seq_ids).collect();
+    corrupt.remove(&missing).unwrap();
+    assert_repair_resumes(
+        &corrupt,
+        &expected,
+        &(seq_ids[0]..seq_ids[seq_ids.len() - 1] + 1),
+        "a missing segment",
+    );
 
-    let damaged = storage.copy().unwrap();
+    let corrupt = storage.copy().unwrap();
     for name in segments(&storage) {
-        zero_range(&damaged, &name, 0..128);
+        zero_range(&corrupt, &name, 0..128);
     }
-    cut_off_everywhere(&damaged, &due, &(0..0), "all headers");
+    assert_repair_resumes(&corrupt, &expected, &(0..0), "all headers");
 
-    let damaged = storage.copy().unwrap();
-    damaged.rename(&missing, "00000000000000000007.segment").unwrap();
-    flip_bit(&damaged, &place.file, place.records[2].start * 8);
-    cut_off_everywhere(&damaged, &due, &place.hit(place.records[2].start), "a renamed segment and a record");
+    let corrupt = storage.copy().unwrap();
+    corrupt.rename(&missing, "00000000000000000007.segment").unwrap();
+    flip_bit(&corrupt, &frame.file, frame.records[2].start * 8);
+    assert_repair_resumes(
+        &corrupt,
+        &expected,
+        &frame.affected(frame.records[2].start),
+        "a renamed segment and a record",
+    );
 }
 
 #[test]
-fn a_repair_of_a_crashed_log_recovers_its_end_too() {
+fn repair_recovers_tail_of_crashed_log() {
     let storage = crashed_log();
-    let due = all(&open(&storage.copy().unwrap()).unwrap());
+    let expected = records_in(&storage);
     let frames = frames(&storage);
-    // After the last checkpoint, so that nothing but later frames tells that it was durable.
-    let place = frames.iter().rev().nth(4).unwrap();
-    let damaged = storage.copy().unwrap();
-    flip_bit(&damaged, &place.file, place.start * 8 + 70);
+    // This frame follows the last checkpoint, so only later frames prove that it was durable.
+    let frame = frames.iter().rev().nth(4).unwrap();
+    let corrupt = storage.copy().unwrap();
+    flip_bit(&corrupt, &frame.file, frame.start * 8 + 70);
     let last = frames.last().unwrap();
-    cut_off_everywhere(&damaged, &due, &place.seqs, "after the checkpoint");
+    assert_repair_resumes(&corrupt, &expected, &frame.seq_ids, "after the checkpoint");
 
-    // And with a torn end after it.
-    flip_bit(&damaged, &last.file, last.end * 8 - 1);
-    let rest = &due[..last.seqs.start as usize - 1];
-    cut_off_everywhere(&damaged, rest, &place.seqs, "with a torn end");
+    // Add a torn tail.
+    flip_bit(&corrupt, &last.file, last.end * 8 - 1);
+    let rest = &expected[..last.seq_ids.start as usize - 1];
+    assert_repair_resumes(&corrupt, rest, &frame.seq_ids, "with a torn tail");
 }
 
 #[test]
-fn without_damage_nothing_is_changed() {
+fn repair_of_clean_log_changes_nothing() {
     for storage in [closed_log(), crashed_log()] {
         let before = image(&storage);
         for report in [check::plan_repair(Arc::new(storage.clone())).unwrap(), repair(&storage).unwrap()] {
@@ -138,96 +159,95 @@ fn without_damage_nothing_is_changed() {
 }
 
 #[test]
-fn a_plan_says_what_the_repair_does_and_changes_nothing() {
+fn plan_matches_repair_and_changes_nothing() {
     let storage = closed_log();
-    let place = frames(&storage).into_iter().nth(9).unwrap();
-    flip_bit(&storage, &place.file, place.start * 8 + 77);
+    let frame = frames(&storage).into_iter().nth(9).unwrap();
+    flip_bit(&storage, &frame.file, frame.start * 8 + 77);
     let before = image(&storage);
     let plan = check::plan_repair(Arc::new(storage.clone())).unwrap();
     assert_eq!(image(&storage), before);
     let report = repair(&storage).unwrap();
     assert_eq!(plan.actions, report.actions);
     assert_eq!((plan.lost, plan.copied_aside), (report.lost, report.copied_aside.clone()));
-    // The original is kept, to the byte.
-    let kept = image(&storage).remove(&report.copied_aside[0]).unwrap();
-    assert_eq!(kept, before[&place.file]);
+    // The quarantined file is an exact copy of the original.
+    let quarantined = image(&storage).remove(&report.copied_aside[0]).unwrap();
+    assert_eq!(quarantined, before[&frame.file]);
 }
 
 #[test]
-fn a_log_can_be_damaged_and_repaired_again_and_again() {
+fn log_can_be_repaired_repeatedly() {
     let mut storage = closed_log();
     let mut lost = 0;
     for round in 0..6u64 {
-        let places: Vec<_> = frames(&storage).into_iter().filter(|frame| !frame.seqs.is_empty()).collect();
-        let place = &places[(round as usize * 31) % places.len()];
-        flip_bit(&storage, &place.file, place.start * 8 + 90);
-        lost += place.seqs.end - place.seqs.start;
-        let before = Reading::of(open(&storage.copy().unwrap()).unwrap().reader(..).unwrap()).records;
+        let spans: Vec<_> = frames(&storage).into_iter().filter(|frame| !frame.seq_ids.is_empty()).collect();
+        let frame = &spans[(round as usize * 31) % spans.len()];
+        flip_bit(&storage, &frame.file, frame.start * 8 + 90);
+        lost += frame.seq_ids.end - frame.seq_ids.start;
+        let before =
+            ScanResult::frame_with(open(&storage.copy().unwrap()).unwrap().reader(..).unwrap()).records;
         let report = repair(&storage).unwrap();
-        // Next to what an earlier repair cut out, the two can't be told apart.
-        assert!(report.lost_records >= place.seqs.end - place.seqs.start, "round {round}: {report:#?}");
+        // The count may include an adjacent gap left by an earlier repair.
+        assert!(report.lost_records >= frame.seq_ids.end - frame.seq_ids.start, "round {round}: {report:#?}");
         assert!(verify(&storage).is_clean(), "round {round}");
         let log = open(&storage).unwrap();
-        assert_eq!(Reading::of(log.reader(..).unwrap()).records, before, "round {round}");
+        assert_eq!(ScanResult::frame_with(log.reader(..).unwrap()).records, before, "round {round}");
         fill(&log, round * 100..round * 100 + 8);
         assert_eq!(log.committed().0, verify(&storage).records + lost, "round {round}");
-        // Now closed, now not.
+        // Alternate between clean shutdowns and crashes.
         if round % 2 == 0 {
             log.close().unwrap();
         }
         storage = storage.copy().unwrap();
     }
-    assert!(names(&storage, ".aside").len() >= 6);
+    assert!(file_names(&storage, ".aside").len() >= 6);
 }
 
 #[test]
-fn log_offsets_are_not_reused_where_nobody_knows_whose_records_were_lost() {
+fn log_offsets_are_not_reused_when_lost_stream_is_unknown() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     for n in 0..9 {
         append(&log, n);
     }
-    // The only record of its stream, and the last ones of another; then one that witnesses them.
+    // Append one stream's only record and another's last, then frames that prove both durable.
     let only = log.append(stream(80), &Batch::one(b"alone")).unwrap();
     let last = log.append(stream(0), &Batch::one(b"the last")).unwrap();
     append(&log, 2);
     append(&log, 2);
-    let due = all(&log);
+    let expected = read_all(&log);
     let storage = storage.copy().unwrap();
     let frames = frames(&storage);
-    let of = |seq: u64| frames.iter().find(|frame| frame.seqs.contains(&seq)).unwrap();
-    let (a, b) = (of(only.first_seq_id.0), of(last.first_seq_id.0));
-    // Nothing is left of both, not even whose they were.
+    let frame_with = |seq: u64| frames.iter().find(|frame| frame.seq_ids.contains(&seq)).unwrap();
+    let (a, b) = (frame_with(only.first_seq_id.0), frame_with(last.first_seq_id.0));
+    // Erase both frames, including their stream IDs.
     zero_range(&storage, &a.file, a.start..b.end);
     let report = repair(&storage).unwrap();
     assert_eq!(report.lost_records, 2);
-    let left: Vec<Record> = due
+    let remaining: Vec<Record> = expected
         .iter()
-        .filter(|r| !(a.seqs.contains(&r.seq_id.0) || b.seqs.contains(&r.seq_id.0)))
+        .filter(|record| !(a.seq_ids.contains(&record.seq_id.0) || b.seq_ids.contains(&record.seq_id.0)))
         .cloned()
         .collect();
     let log = open(&storage).unwrap();
-    assert_eq!(Reading::of(log.reader(..).unwrap()).records, left);
-    let again = log.append(stream(0), &Batch::one(b"a new one")).unwrap();
-    assert!(again.first_log_offset > last.first_log_offset, "{again:?} after {last:?}");
+    assert_eq!(ScanResult::frame_with(log.reader(..).unwrap()).records, remaining);
+    let appended = log.append(stream(0), &Batch::one(b"a new one")).unwrap();
+    assert!(appended.first_log_offset > last.first_log_offset, "{appended:?} after {last:?}");
     assert!(log.record_at(stream(0), last.first_log_offset).is_err());
     log.close().unwrap();
     assert!(verify(&storage).is_clean());
-    // A log of which the checkpoints are gone as well is scanned from its start.
-    for name in ["checkpoint-0", "checkpoint-1"] {
-        storage.remove(name).unwrap();
-    }
+    // Without checkpoints, recovery scans the log from the start.
+    remove_checkpoints(&storage);
     let log = open(&storage).unwrap();
-    assert_eq!(Reading::of(log.reader(..).unwrap()).records.len(), left.len() + 1);
+    assert_eq!(ScanResult::frame_with(log.reader(..).unwrap()).records.len(), remaining.len() + 1);
     assert_eq!(
         log.append(stream(0), &Batch::one(b"x")).unwrap().first_log_offset.0,
-        again.first_log_offset.0 + 1
+        appended.first_log_offset.0 + 1
     );
 }
 
-/// What a crash leaves in the last segment, which recovery writes again under the same name.
+/// Recovery rewrites the last segment of a crashed log under the same name.
 #[test]
-fn every_original_that_a_repair_promises_to_keep_is_kept() {
+fn repair_quarantines_original_of_last_segment() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     append(&log, 1);
@@ -236,7 +256,7 @@ fn every_original_that_a_repair_promises_to_keep_is_kept() {
     append(&log, 2);
     let storage = storage.copy().unwrap();
     let name = segments(&storage).pop().unwrap();
-    // Two bits of the log's id: what follows the header can be read.
+    // Corrupt the log ID, which leaves the frames readable.
     [16 * 8, 17 * 8].into_iter().for_each(|bit| flip_bit(&storage, &name, bit));
     let before = image(&storage);
     let plan = check::plan_repair(Arc::new(storage.clone())).unwrap();
@@ -247,26 +267,131 @@ fn every_original_that_a_repair_promises_to_keep_is_kept() {
 }
 
 #[test]
-fn log_offsets_of_lost_records_are_not_reused_when_the_checkpoints_go_too() {
+fn lost_log_offsets_are_not_reused_without_checkpoints() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     (0..9).for_each(|n| append(&log, n));
     let last = log.append(stream(0), &Batch::one(b"the last")).unwrap();
     append(&log, 2);
     log.close().unwrap();
-    let place = frames(&storage).into_iter().find(|frame| frame.seqs.contains(&last.first_seq_id.0)).unwrap();
-    flip_bit(&storage, &place.file, (place.start + 16) * 8);
+    let frame =
+        frames(&storage).into_iter().find(|frame| frame.seq_ids.contains(&last.first_seq_id.0)).unwrap();
+    flip_bit(&storage, &frame.file, (frame.start + 16) * 8);
     repair(&storage).unwrap();
     for _ in 0..2 {
-        names(&storage, "").iter().filter(|name| name.starts_with("checkpoint")).for_each(|name| {
-            storage.remove(name).unwrap();
-        });
+        remove_checkpoints(&storage);
         open(&storage).unwrap().close().unwrap();
         assert!(verify(&storage).is_clean(), "{:#?}", verify(&storage).findings);
     }
     let log = open(&storage).unwrap();
-    let again = log.append(stream(0), &Batch::one(b"a new one")).unwrap();
-    assert!(again.first_log_offset > last.first_log_offset, "{again:?} after {last:?}");
+    let appended = log.append(stream(0), &Batch::one(b"a new one")).unwrap();
+    assert!(appended.first_log_offset > last.first_log_offset, "{appended:?} after {last:?}");
     log.close().unwrap();
     assert!(verify(&storage).is_clean(), "{:#?}", verify(&storage).findings);
+}
+
+fn quarantined_files(storage: &MemoryStorage) -> BTreeMap<String, Vec<u8>> {
+    image(storage).into_iter().filter(|(name, _)| name.ends_with(".aside")).collect()
+}
+
+/// Tears the log at the same position three times, and asserts that `recover` never overwrites an earlier
+/// quarantine file.
+fn tear_repeatedly(recover: impl Fn(&MemoryStorage)) {
+    let mut storage = MemoryStorage::new();
+    let log = open(&storage).unwrap();
+    append(&log, 1);
+    log.close().unwrap();
+    let mut before = BTreeMap::new();
+    for round in 1..4u8 {
+        let options = options().durability(Durability::Buffered).checkpoint_bytes(1 << 30);
+        let log = options.open_storage(Arc::new(storage.clone())).unwrap();
+        let first_seq_id = log.committed().0 + 1;
+        for _ in 0..20 {
+            log.append(stream(1), &Batch::one(&[round; 9_000])).unwrap();
+        }
+        storage = storage.copy().unwrap();
+        let first = frames(&storage).into_iter().find(|frame| frame.seq_ids.contains(&first_seq_id)).unwrap();
+        flip_bit(&storage, &first.file, (first.end - 1) * 8);
+        let interrupted = storage.copy().unwrap();
+        recover(&storage);
+        let current = quarantined_files(&storage);
+        assert!(current.len() >= before.len() + 2, "round {round}: {:?}", current.keys());
+        assert!(before.iter().all(|(name, bytes)| current.get(name) == Some(bytes)), "round {round}");
+        // Simulate a recovery that was interrupted after it had written the quarantine files.
+        current.iter().for_each(|(name, bytes)| write(&interrupted, name, bytes));
+        recover(&interrupted);
+        assert!(
+            quarantined_files(&interrupted) == current,
+            "round {round}: {:?}",
+            quarantined_files(&interrupted).keys()
+        );
+        before = current;
+    }
+}
+
+#[test]
+fn recovery_quarantines_every_torn_tail() {
+    tear_repeatedly(|storage| open(storage).unwrap().close().unwrap());
+}
+
+#[test]
+fn repair_quarantines_every_torn_tail() {
+    tear_repeatedly(|storage| {
+        // Repair only runs if there is corruption.
+        flip_bit(storage, "00000000000000000001.segment", 4096 * 8 + 16 * 8);
+        repair(storage).unwrap();
+    });
+}
+
+/// Applies `corrupt`, repairs the log, and asserts that exactly the SeqIds in `affected` are lost.
+fn assert_repair_loses(
+    storage: &MemoryStorage,
+    corrupt: impl Fn(&MemoryStorage),
+    affected: &Range<u64>,
+    context: &str,
+) {
+    let expected = records_in(storage);
+    corrupt(storage);
+    let report = repair(storage).unwrap();
+    assert_eq!(report.lost_records, affected.end - affected.start, "{context}: {report:#?}");
+    assert_repaired(storage, &expected, affected, context);
+}
+
+#[test]
+fn zeroed_segment_start_loses_only_affected_frames() {
+    for name in segments(&closed_log()) {
+        let storage = closed_log();
+        let spans = frames(&storage);
+        let zeroed = spans.iter().filter(|frame| frame.file == name && frame.start < 8192);
+        let affected =
+            zeroed.map(|frame| frame.seq_ids.clone()).reduce(|first, next| first.start..next.end).unwrap();
+        assert_repair_loses(&storage, |storage| zero_range(storage, &name, 0..8192), &affected, &name);
+    }
+}
+
+#[test]
+fn salt_is_recovered_from_corrupt_header() {
+    let storage = closed_log();
+    let name = segments(&storage).remove(1);
+    let first = frames(&storage).into_iter().find(|frame| frame.file == name).unwrap();
+    let corrupt = |storage: &MemoryStorage| {
+        storage.remove(&name.replace("segment", "index")).unwrap();
+        // Corrupt the log ID and the first frame's SeqId.
+        [16 * 8, 17 * 8, (first.start + 16) * 8].into_iter().for_each(|bit| flip_bit(storage, &name, bit));
+    };
+    assert_repair_loses(&storage, corrupt, &first.seq_ids, &name);
+}
+
+#[test]
+fn single_frame_is_recovered_without_header() {
+    let storage = MemoryStorage::new();
+    let log = open(&storage).unwrap();
+    for _ in 0..3 {
+        // Each record is larger than a segment.
+        log.append(stream(0), &Batch::one(&[1; 70_000])).unwrap();
+    }
+    log.close().unwrap();
+    let name = segments(&storage).remove(0);
+    assert_eq!(frames(&storage).iter().filter(|frame| frame.file == name).count(), 1);
+    assert_repair_loses(&storage, |storage| zero_range(storage, &name, 0..512), &(0..0), &name);
 }

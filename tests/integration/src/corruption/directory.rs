@@ -1,0 +1,369 @@
+//! An open log keeps using its directory whatever happens to the path. It never touches another directory,
+//! and appends fail if its own is removed.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+use std::{fs, thread};
+
+use stratalog::storage::DiskStorage;
+use stratalog::{Batch, Durability, Error, Log, Options, Record};
+use testkit::{files, remove_directory};
+
+use super::support::{CURRENT_DIRECTORY, append, assert_clean, fill, options, read_all, stream};
+
+const DURABILITIES: [Durability; 3] =
+    [Durability::Sync, Durability::Buffered, Durability::SyncEvery(Duration::from_millis(5))];
+
+/// Verifies the log in `directory` and returns its records.
+fn verified_records(directory: &Path) -> Vec<Record> {
+    assert_clean(&DiskStorage::existing(directory).unwrap(), "verify");
+    let log = options().open(directory).unwrap();
+    let records = read_all(&log);
+    log.close().unwrap();
+    records
+}
+
+#[test]
+fn log_survives_chdir() {
+    let root = tempfile::tempdir().unwrap();
+    let elsewhere = root.path().join("elsewhere");
+    fs::create_dir_all(elsewhere.join("log")).unwrap();
+    let _guard = CURRENT_DIRECTORY.lock();
+    let before = std::env::current_dir().unwrap();
+    std::env::set_current_dir(root.path()).unwrap();
+    let log = options().open("log").unwrap();
+    let follower = options().open_read_only("log").unwrap();
+    append(&log, 0);
+    std::env::set_current_dir(&elsewhere).unwrap();
+    fill(&log, 1..100);
+    let expected = read_all(&log);
+    follower.refresh().unwrap();
+    let follower_records = read_all(&follower);
+    log.close().unwrap();
+    std::env::set_current_dir(before).unwrap();
+    assert_eq!(follower_records, expected[..follower_records.len()]);
+    assert_eq!(files(&elsewhere.join("log")), BTreeMap::new());
+    assert_eq!(verified_records(&root.path().join("log")), expected);
+}
+
+#[test]
+fn log_follows_renamed_directory() {
+    for durability in DURABILITIES {
+        for replaced in [false, true] {
+            let root = tempfile::tempdir().unwrap();
+            let (path, moved) = (root.path().join("log"), root.path().join("moved"));
+            let log = options().durability(durability).open(&path).unwrap();
+            fill(&log, 0..10);
+            fs::rename(&path, &moved).unwrap();
+            let mut other_files = BTreeMap::new();
+            if replaced {
+                let other = options().open(&path).unwrap();
+                fill(&other, 0..5);
+                other.close().unwrap();
+                other_files = files(&path);
+            }
+            fill(&log, 10..100);
+            let expected = read_all(&log);
+            log.close().unwrap();
+            assert_eq!(verified_records(&moved), expected, "{durability:?}");
+            match replaced {
+                true => assert_eq!(files(&path), other_files, "{durability:?}"),
+                false => assert!(!path.exists(), "{durability:?}"),
+            }
+        }
+    }
+}
+
+/// Simulates log rotation at various points during a load.
+#[test]
+fn directory_rotation_under_load_loses_nothing() {
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("log");
+    for round in 0..20 {
+        let log = Arc::new(options().open(&path).unwrap());
+        let writer = {
+            let log = Arc::clone(&log);
+            std::thread::spawn(move || fill(&log, 0..60))
+        };
+        while log.committed().0 < round * 8 {
+            std::thread::yield_now();
+        }
+        let moved = root.path().join(format!("moved-{round}"));
+        fs::rename(&path, &moved).unwrap();
+        fs::create_dir(&path).unwrap();
+        writer.join().unwrap();
+        let expected = read_all(&log);
+        log.close().unwrap();
+        assert_eq!(files(&path), BTreeMap::new());
+        assert_eq!(verified_records(&moved), expected);
+        fs::remove_dir(&path).unwrap();
+    }
+}
+
+#[test]
+fn sync_append_to_removed_directory_fails_immediately() {
+    for keeps_directory in [false, true] {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("log");
+        let log = options().open(&path).unwrap();
+        append(&log, 0);
+        for file in fs::read_dir(&path).unwrap() {
+            // The log may rename a file concurrently.
+            let _ = fs::remove_file(file.unwrap().path());
+        }
+        if !keeps_directory {
+            remove_directory(&path);
+        }
+        for _ in 0..3 {
+            let error = log.append(stream(1), &Batch::one(b"lost")).unwrap_err();
+            assert!(error.to_string().contains("removed"), "{error}");
+        }
+        assert!(log.close().is_err());
+    }
+}
+
+/// The next sync detects the removal, and both write paths also check periodically.
+#[test]
+fn unsynced_append_to_removed_directory_fails_eventually() {
+    let hour = Durability::SyncEvery(Duration::from_secs(3600));
+    for (durability, bytes) in
+        [(Durability::Buffered, 4), (Durability::Buffered, 9 << 10), (hour, 4), (hour, 9 << 10)]
+    {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("log");
+        let idle = Duration::from_secs(3600);
+        let log = Options::new().durability(durability).idle_sync_delay(idle).open(&path).unwrap();
+        append(&log, 0);
+        remove_directory(&path);
+        let append = |_| log.append(stream(1), &Batch::one(&vec![7; bytes]));
+        let errors: Vec<_> = (0..100).filter_map(|n| append(n).err()).collect();
+        assert!(errors.len() >= 36, "{durability:?}, {bytes} bytes: {} acknowledged", 100 - errors.len());
+        assert!(errors.iter().all(|error| error.to_string().contains("removed")), "{errors:?}");
+    }
+}
+
+#[test]
+fn replacement_of_removed_directory_is_untouched() {
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("log");
+    let log: Log = options().open(&path).unwrap();
+    fill(&log, 0..10);
+    remove_directory(&path);
+    fs::create_dir(&path).unwrap();
+    fs::write(path.join("foreign"), "foreign").unwrap();
+    assert!(log.append(stream(1), &Batch::one(b"lost")).is_err());
+    let _ = log.checkpoint();
+    drop(log);
+    assert_eq!(files(&path).into_keys().collect::<Vec<_>>(), ["foreign"]);
+}
+
+/// Payloads of acknowledged records, by SeqId.
+type Acknowledged = BTreeMap<u64, Vec<u8>>;
+
+struct LoadResult {
+    acknowledged: Acknowledged,
+    failure: Option<Error>,
+}
+
+/// Stops the producers on drop, so that a failed assertion does not hang the test.
+struct StopProducers<'a>(&'a AtomicBool);
+
+impl Drop for StopProducers<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Returns the number of rounds per test. Set `ROUNDS` for a longer run.
+fn rounds() -> u64 {
+    std::env::var("ROUNDS").map_or(2, |rounds| rounds.parse().unwrap())
+}
+
+/// Runs two producers, calls `action` after `trigger_count` appends, and stops them 150 appends later.
+fn run_load(log: &Log, trigger_count: u64, action: impl FnOnce()) -> LoadResult {
+    let (append_count, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let producer = |number: u64| {
+        let mut load = LoadResult { acknowledged: Acknowledged::new(), failure: None };
+        for n in 0.. {
+            if stop.load(Ordering::Relaxed) {
+                break;
+            }
+            let mut payload = format!("{number} {n} ").into_bytes();
+            payload.resize(20 + (n as usize * 997) % 3000, n as u8);
+            match log.append(stream(number), &Batch::one(&payload)) {
+                Ok(appended) => drop(load.acknowledged.insert(appended.first_seq_id.0, payload)),
+                Err(error) => {
+                    load.failure = Some(error);
+                    break;
+                }
+            }
+            append_count.fetch_add(1, Ordering::Relaxed);
+        }
+        load
+    };
+    thread::scope(|scope| {
+        let producer = &producer;
+        let producers = [1, 2].map(|number| scope.spawn(move || producer(number)));
+        let all_finished = || producers.iter().total(|producer| producer.is_finished());
+        while append_count.load(Ordering::Relaxed) < trigger_count && !all_finished() {
+            thread::yield_now();
+        }
+        let guard = StopProducers(&stop);
+        action();
+        // This is enough to create new segments and checkpoints.
+        let after = append_count.load(Ordering::Relaxed) + 150;
+        while append_count.load(Ordering::Relaxed) < after && !all_finished() {
+            thread::yield_now();
+        }
+        drop(guard);
+        let loads = producers.map(|producer| producer.join().unwrap());
+        loads.into_iter().reduce(|mut total, other| {
+            total.acknowledged.extend(other.acknowledged);
+            total.failure = total.failure.or(other.failure);
+            total
+        })
+    })
+    .unwrap()
+}
+
+/// Asserts that no append failed and that the log contains exactly the acknowledged records.
+#[track_caller]
+fn assert_matches_load(directory: &Path, load: &LoadResult) {
+    let records = verified_records(directory).into_iter();
+    let records: Acknowledged = records.map(|record| (record.seq_id.0, record.payload.to_vec())).collect();
+    assert!(load.failure.is_none(), "{:?}", load.failure);
+    assert!(records == load.acknowledged, "{} read, {} acknowledged", records.len(), load.acknowledged.len());
+}
+
+/// Calls `round` for each durability mode with a parent directory, a log and a random append count.
+fn run_rounds(round: impl Fn(&Path, &Log, u64)) {
+    for n in 0..rounds() {
+        for durability in [Durability::Sync, Durability::Buffered] {
+            let root = tempfile::tempdir().unwrap();
+            let options = options().durability(durability).recycle(n % 2 == 1);
+            let log = options.open(root.path().join("log")).unwrap();
+            round(root.path(), &log, fastrand::u64(1..=400));
+        }
+    }
+}
+
+#[test]
+fn replace_directory_under_load() {
+    run_rounds(|root, log, trigger_count| {
+        let (path, moved, other) = (root.join("log"), root.join("moved"), root.join("other"));
+        let other_log = options().open(&other).unwrap();
+        append(&other_log, 0);
+        other_log.close().unwrap();
+        let before = files(&other);
+        let load = run_load(log, trigger_count, || {
+            fs::rename(&path, &moved).unwrap();
+            fs::rename(&other, &path).unwrap();
+        });
+        log.close().unwrap();
+        assert_matches_load(&moved, &load);
+        assert_eq!(files(&path).into_values().collect::<Vec<_>>(), before.into_values().collect::<Vec<_>>());
+    });
+}
+
+#[test]
+fn remove_directory_under_load() {
+    run_rounds(|root, log, trigger_count| {
+        let path = root.join("log");
+        let load = run_load(log, trigger_count, || {
+            remove_directory(&path);
+            fs::create_dir(&path).unwrap();
+        });
+        assert!(load.failure.is_some(), "appends should fail");
+        assert!(log.close().is_err());
+        assert_eq!(files(&path), BTreeMap::new());
+    });
+}
+
+#[test]
+fn remove_lock_file_under_load() {
+    run_rounds(|root, log, trigger_count| {
+        let path = root.join("log");
+        let load = run_load(log, trigger_count, || {
+            for _ in 0..20 {
+                let _ = fs::remove_file(path.join("LOCK"));
+                let second = options().open(&path);
+                assert!(matches!(second, Err(Error::Locked { .. })), "{second:?}");
+            }
+        });
+        log.close().unwrap();
+        assert_matches_load(&path, &load);
+    });
+}
+
+#[test]
+fn chdir_under_load() {
+    let _guard = CURRENT_DIRECTORY.lock();
+    let before = std::env::current_dir().unwrap();
+    for n in 0..rounds() {
+        for durability in [Durability::Sync, Durability::Buffered] {
+            let root = tempfile::tempdir().unwrap();
+            let elsewhere = root.path().join("elsewhere");
+            fs::create_dir_all(elsewhere.join("log")).unwrap();
+            std::env::set_current_dir(root.path()).unwrap();
+            let log = options().durability(durability).open("log").unwrap();
+            let load = run_load(&log, fastrand::u64(..400), || {
+                std::env::set_current_dir(&elsewhere).unwrap();
+            });
+            log.close().unwrap();
+            std::env::set_current_dir(&before).unwrap();
+            assert_matches_load(&root.path().join("log"), &load);
+            assert_eq!(files(&elsewhere.join("log")), BTreeMap::new());
+        }
+    }
+}
+
+/// Backup tools create sparse files, and share blocks if the file system supports it.
+#[test]
+fn write_to_sparse_or_reflinked_copy_under_load() {
+    for flag in ["--sparse=always", "--reflink=auto"] {
+        run_rounds(|root, log, trigger_count| {
+            let (path, copy) = (root.join("log"), root.join("copy"));
+            let load = run_load(log, trigger_count, || {
+                // Files are created and removed concurrently, so `cp` may fail on some.
+                let output = Command::new("cp").args(["-r", flag]).args([&path, &copy]).output().unwrap();
+                assert!(copy.is_dir(), "{output:?}");
+                write_to_copy(&copy);
+            });
+            log.close().unwrap();
+            assert_matches_load(&path, &load);
+        });
+    }
+}
+
+/// Appends to the copy if it opens. It is not a consistent snapshot, so it may not.
+fn write_to_copy(copy: &Path) {
+    if let Ok(other) = options().open(copy) {
+        for _ in 0..40 {
+            other.append(stream(3), &Batch::one(&vec![3; 2000])).unwrap();
+        }
+        other.close().unwrap();
+    }
+}
+
+#[test]
+fn write_to_hard_linked_copy_under_load() {
+    run_rounds(|root, log, trigger_count| {
+        let (path, copy) = (root.join("log"), root.join("copy"));
+        let load = run_load(log, trigger_count, || {
+            fs::create_dir(&copy).unwrap();
+            for entry in fs::read_dir(&path).unwrap().map(Result::unwrap) {
+                // Each directory needs its own lock file. Other files may vanish concurrently.
+                if entry.file_name() != "LOCK" {
+                    let _ = fs::hard_link(entry.path(), copy.join(entry.file_name()));
+                }
+            }
+            write_to_copy(&copy);
+        });
+        log.close().unwrap();
+        assert_matches_load(&path, &load);
+    });
+}

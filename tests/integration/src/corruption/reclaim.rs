@@ -1,0 +1,218 @@
+//! A crash or power cut while segments are being freed loses no records or cursors.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use stratalog::storage::{Access, MemoryStorage, SimulatedStorage, Storage, Survives};
+use stratalog::{Durability, Log, Maintenance, Options, check};
+use testkit::wrapped::{HookedStorage, nothing};
+
+use super::support::{
+    Sweep, append_records, assert_clean, open, options, read_all, remove_checkpoints, repair, segments,
+    stream, verify,
+};
+
+/// Acknowledged state: the last SeqId in the high 32 bits and the cursor position in the low 32 bits.
+type Acked = Arc<AtomicU64>;
+
+fn newest(acked: u64) -> u64 {
+    acked >> 32
+}
+
+fn cursor(acked: u64) -> u64 {
+    acked & u64::from(u32::MAX)
+}
+
+/// Frees segments at the start and in the middle of the log, while a slow stream pins one in between.
+fn run_workload(log: &Log, acked: &Acked) {
+    for round in 0..3 {
+        for k in 0..28 {
+            let last = append_records(log, 0, 9);
+            acked.store(last.0 << 32 | cursor(acked.load(Ordering::SeqCst)), Ordering::SeqCst);
+            if round == 1 && k == 4 {
+                append_records(log, 1, 1);
+            }
+        }
+        let up_to = log.committed();
+        log.advance_cursor(stream(0), "reader", up_to).unwrap();
+        acked.store(newest(acked.load(Ordering::SeqCst)) << 32 | up_to.0, Ordering::SeqCst);
+        log.purge_consumed(stream(0)).unwrap();
+    }
+    log.delete_stream(stream(1)).unwrap();
+    append_records(log, 2, 2);
+}
+
+fn assert_recovers(storage: &Arc<dyn Storage>, options: &Options, acked: u64, context: &str) {
+    let (newest, cursor) = (newest(acked), cursor(acked));
+    assert_clean(storage.as_ref(), context);
+    let plan = check::plan_repair(Arc::clone(storage)).unwrap();
+    assert!(plan.actions.is_empty(), "{context}: {:?}", plan.actions);
+    let log = options.open_storage(Arc::clone(storage)).unwrap_or_else(|error| panic!("{context}: {error}"));
+    assert!(log.committed().0 >= newest, "{context}: {} of {newest}", log.committed());
+    let position = log.cursor(stream(0), "reader").map_or(0, |cursor| cursor.seq_id.0);
+    assert!(position >= cursor && position <= log.committed().0, "{context}: {position} of {cursor}");
+    let up_to = log.purge_point(stream(0)).map_or(0, |point| point.seq_id.0);
+    assert!(up_to <= position, "{context}: purged {up_to}, cursor {position}");
+    for record in log.reader(..).unwrap() {
+        record.unwrap_or_else(|error| panic!("{context}: {error}"));
+    }
+    for n in 0..3 {
+        for record in log.stream_reader(stream(n), ..).unwrap() {
+            record.unwrap_or_else(|error| panic!("{context}: stream {n}: {error}"));
+        }
+    }
+    append_records(&log, 0, 1);
+    log.close().unwrap();
+    assert_clean(storage.as_ref(), &format!("{context}, closed"));
+}
+
+/// Returns options without timer-driven syncs, so that storage calls are mostly deterministic.
+fn deterministic_options(durability: Durability) -> Options {
+    options().durability(durability).idle_sync_delay(std::time::Duration::from_secs(3600))
+}
+
+fn crash_while_freeing_segments_is_recoverable(sweep: &Sweep) {
+    for durability in [Durability::Sync, Durability::Buffered] {
+        let options = deterministic_options(durability);
+        let storage = MemoryStorage::new();
+        let acked = Acked::default();
+        let enabled = Arc::new(AtomicBool::new(false));
+        let calls = Arc::new(AtomicU64::new(0));
+        let failure: Arc<parking_lot::Mutex<Option<String>>> = Arc::default();
+        let stride = sweep.stride;
+        let hook = {
+            let (storage, acked, enabled, calls) =
+                (storage.clone(), Arc::clone(&acked), Arc::clone(&enabled), Arc::clone(&calls));
+            let (options, failure) = (options.clone(), Arc::clone(&failure));
+            Arc::new(move |operation: &str, name: &str| {
+                let call = calls.fetch_add(1, Ordering::SeqCst);
+                let selected = call % stride == 0 && (operation != "write" || call % 3 == 0);
+                if enabled.load(Ordering::SeqCst) && selected && failure.lock().is_none() {
+                    let acked = acked.load(Ordering::SeqCst);
+                    let image: Arc<dyn Storage> = Arc::new(storage.copy()?);
+                    let context = format!("before {operation} {name}");
+                    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+                        assert_recovers(&image, &options, acked, &context);
+                    }));
+                    if let Err(panic) = result {
+                        let text = panic.downcast_ref::<String>().cloned();
+                        *failure.lock() = Some(text.unwrap_or(context));
+                    }
+                }
+                Ok(())
+            })
+        };
+        let hooked = HookedStorage::around(Arc::new(storage.clone()), hook, nothing());
+        let log = options.open_storage(Arc::new(hooked)).unwrap();
+        append_records(&log, 2, 1);
+        enabled.store(true, Ordering::SeqCst);
+        run_workload(&log, &acked);
+        log.close().unwrap();
+        enabled.store(false, Ordering::SeqCst);
+        assert_eq!(*failure.lock(), None);
+        assert!(calls.load(Ordering::SeqCst) > 200);
+        assert!(segments(&storage).len() < 6, "{:?}", segments(&storage));
+    }
+}
+sweep_tests!(crash_while_freeing_segments_is_recoverable, 7);
+
+/// Number of power cuts, spread evenly over the storage calls of a run.
+const CUTS: u64 = 240;
+
+fn power_cut_while_freeing_segments_is_recoverable(sweep: &Sweep) {
+    for durability in [Durability::Sync, Durability::Buffered] {
+        let options = deterministic_options(durability);
+        let calls = {
+            let storage = SimulatedStorage::new(1);
+            let log = options.open_storage(Arc::new(storage.clone())).unwrap();
+            run_workload(&log, &Acked::default());
+            storage.calls()
+        };
+        for n in sweep.sample(0..CUTS) {
+            let storage = SimulatedStorage::new(n);
+            let acked = Acked::default();
+            storage.capture_at_call(calls * n / CUTS, Arc::clone(&acked));
+            let log = options.open_storage(Arc::new(storage.clone())).unwrap();
+            run_workload(&log, &acked);
+            drop(log);
+            let Some((cut, acked)) = storage.take_capture() else { continue };
+            let acked = if durability == Durability::Sync { acked } else { 0 };
+            let survives = match n % 3 {
+                0 => Survives::Nothing,
+                1 => Survives::Everything,
+                _ => Survives::Chance((n * 37 % 256) as u8),
+            };
+            let after: Arc<dyn Storage> = Arc::new(cut.after_power_cut(survives, n));
+            if segments(after.as_ref()).is_empty() {
+                assert_eq!(acked, 0);
+                continue;
+            }
+            assert_recovers(&after, &options, acked, &format!("{durability:?}, cut {n}, {survives:?}"));
+        }
+    }
+}
+sweep_tests!(power_cut_while_freeing_segments_is_recoverable, 13);
+
+/// Without a checkpoint, recovery must start at the first segment, which has been freed.
+#[test]
+fn losing_both_checkpoints_after_freeing_requires_repair() {
+    let storage = MemoryStorage::new();
+    let acked = Acked::default();
+    let log = options().open_storage(Arc::new(storage.clone())).unwrap();
+    run_workload(&log, &acked);
+    let expected: Vec<_> = log.reader(..).unwrap().map(Result::unwrap).collect();
+    log.close().unwrap();
+    assert!(storage.open("00000000000000000001.segment", Access::Read).is_err(), "not freed");
+    remove_checkpoints(&storage);
+
+    let open_log = || options().open_storage(Arc::new(storage.clone()));
+    let message = open_log().unwrap_err().to_string();
+    assert!(message.contains("checkpoint") && message.contains("repair"), "{message}");
+    let report = verify(&storage);
+    assert!(!report.is_clean());
+    check::repair(Arc::new(storage.clone())).unwrap();
+    assert_clean(&storage, "verify");
+    // The record of which SeqIds were freed is lost, so readers get `Gone` errors for them.
+    let log = open_log().unwrap();
+    assert_eq!(log.reader(..).unwrap().filter_map(Result::ok).collect::<Vec<_>>(), expected);
+}
+
+/// A merged segment overlaps its source segments if a crash prevented their removal.
+#[test]
+fn freed_merged_segment_does_not_supersede_its_sources() {
+    let (disk, failed_removals) = (Arc::new(MemoryStorage::new()), Arc::new(AtomicU64::new(0)));
+    let open_log = || {
+        let failed_removals = Arc::clone(&failed_removals);
+        let before = move |operation: &str, file: &str| {
+            if operation != "remove" || !file.ends_with(".segment") {
+                return Ok(());
+            }
+            failed_removals.fetch_add(1, Ordering::SeqCst);
+            Err(std::io::Error::other("simulated power failure"))
+        };
+        let storage = HookedStorage::around(disk.clone(), Arc::new(before), nothing());
+        Options::new().maintenance(Maintenance::Caller).open_storage(Arc::new(storage)).unwrap()
+    };
+    // Add sessions until closing the log merges their segments.
+    for session in 0.. {
+        let log = open_log();
+        append_records(&log, u64::from(session > 0), 3);
+        log.close().unwrap();
+        if failed_removals.load(Ordering::SeqCst) > 0 {
+            break;
+        }
+    }
+    let log = open_log();
+    let expected = read_all(&log)[3..].to_vec();
+    log.purge(stream(0), log.committed()).unwrap_err();
+
+    let crashed = disk.copy().unwrap();
+    remove_checkpoints(&crashed);
+    let repaired = crashed.copy().unwrap();
+    repair(&repaired).unwrap();
+    for storage in [crashed, repaired] {
+        // After repair, the SeqId of the purge record is reported as gone.
+        let reader = open(&storage).unwrap().reader(..).unwrap();
+        assert_eq!(reader.filter_map(Result::ok).collect::<Vec<_>>(), expected);
+    }
+}
