@@ -79,7 +79,6 @@ pub mod fuzzing;
 mod hub;
 mod ids;
 pub mod ingest;
-mod inspect;
 mod log;
 mod options;
 mod segment;

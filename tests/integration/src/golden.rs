@@ -190,7 +190,7 @@ fn documented_segment_matches_golden_file() {
         let position: usize = position.parse().unwrap();
         let hex = rest.trim_start().split("  ").next().unwrap();
         let documented: Vec<u8> = hex.split(' ').map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
-        assert!(bytes[next..position].iter().read_all(|byte| *byte == 0), "bytes omitted before {line:?}");
+        assert!(bytes[next..position].iter().all(|byte| *byte == 0), "bytes omitted before {line:?}");
         assert_eq!(bytes[position..position + documented.len()], documented, "{line:?}");
         next = position + documented.len();
     }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
-use stratalog::check::{self, ControlFacts, FrameFacts, FrameKind, Inspected};
+use stratalog::check::{self, ControlInfo, FrameInfo, FrameKind, InspectItem};
 use stratalog::storage::DiskStorage;
 use stratalog::{Cursor, Error, PurgePoint, StreamId};
 
@@ -61,9 +61,9 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     Ok(Exit::Success)
 }
 
-fn print_item(item: &Inspected, records: bool, out: &mut Output) -> Result<(), CliError> {
+fn print_item(item: &InspectItem, records: bool, out: &mut Output) -> Result<(), CliError> {
     match item {
-        Inspected::Segment(info) => {
+        InspectItem::Segment(info) => {
             let rewritten = if info.rewritten { " (rewritten)" } else { "" };
             writeln!(
                 out,
@@ -78,20 +78,20 @@ fn print_item(item: &Inspected, records: bool, out: &mut Output) -> Result<(), C
             )?;
             info.end_seq_id.map_or(Ok(()), |end| writeln!(out, "its SeqIds end before {end}"))
         }
-        Inspected::Frame(info) => print_frame(info, records, out),
-        Inspected::Damage { position, expected, found, next_valid } => {
+        InspectItem::Frame(info) => print_frame(info, records, out),
+        InspectItem::Corruption { position, expected, found, next_valid } => {
             let next = next_valid.map_or("no valid frame follows".to_owned(), |next| {
                 format!("the next valid frame is at {next}")
             });
             writeln!(out, "{position:>12}  CORRUPT: expected {expected}, found {found}; {next}")
         }
-        Inspected::Unused { position, bytes, written: 0 } => {
+        InspectItem::Unused { position, bytes, written: 0 } => {
             writeln!(out, "{position:>12}  {bytes} unused bytes, all zero")
         }
-        Inspected::Unused { position, bytes, written } => {
+        InspectItem::Unused { position, bytes, written } => {
             writeln!(out, "{position:>12}  {bytes} unused bytes ({written} nonzero), no frames")
         }
-        Inspected::Index(info) => writeln!(
+        InspectItem::Index(info) => writeln!(
             out,
             "index of log {}: SeqIds {}..{}, frames up to {}, salt {:08x}, {} streams",
             info.log_id,
@@ -101,11 +101,11 @@ fn print_item(item: &Inspected, records: bool, out: &mut Output) -> Result<(), C
             info.salt,
             count(info.streams)
         ),
-        Inspected::IndexStream { stream, first_log_offset, frames } => {
+        InspectItem::IndexStream { stream, first_log_offset, frames } => {
             let positions = frames.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
             writeln!(out, "stream {stream} from log_offset {first_log_offset}, frames at {positions}")
         }
-        Inspected::Checkpoint(info) => writeln!(
+        InspectItem::Checkpoint(info) => writeln!(
             out,
             "checkpoint {} of log {}: next SeqId {}, recovery starts in segment {} at {}, {}, {}, {} \
              streams, {} control records",
@@ -119,9 +119,9 @@ fn print_item(item: &Inspected, records: bool, out: &mut Output) -> Result<(), C
             count(info.streams),
             count(info.controls)
         ),
-        Inspected::CheckpointControl(control) => writeln!(out, "{control}"),
-        Inspected::CheckpointSegment(base) => writeln!(out, "segment from SeqId {base}"),
-        Inspected::CheckpointStream(stream) => writeln!(
+        InspectItem::CheckpointControl(control) => writeln!(out, "{control}"),
+        InspectItem::CheckpointSegment(base) => writeln!(out, "segment from SeqId {base}"),
+        InspectItem::CheckpointStream(stream) => writeln!(
             out,
             "stream {} with next log_offset {}, SeqIds {} to {}",
             stream.stream,
@@ -129,7 +129,7 @@ fn print_item(item: &Inspected, records: bool, out: &mut Output) -> Result<(), C
             stream.first_seq_id,
             stream.last_seq_id
         ),
-        Inspected::Other { bytes, written, head } => {
+        InspectItem::Other { bytes, written, head } => {
             write!(out, "not a segment, index or checkpoint: {bytes} bytes ({written} nonzero)")?;
             if head.is_empty() { writeln!(out) } else { writeln!(out, ", starting with {}", hex(head)) }
         }
@@ -137,7 +137,7 @@ fn print_item(item: &Inspected, records: bool, out: &mut Output) -> Result<(), C
     }
 }
 
-fn print_frame(info: &FrameFacts, records: bool, out: &mut Output) -> Result<(), CliError> {
+fn print_frame(info: &FrameInfo, records: bool, out: &mut Output) -> Result<(), CliError> {
     let record_count = info.record_bytes.len() as u64;
     let (seq, offset) = (info.first_seq_id.0, info.first_log_offset.0);
     let (position, time) = (info.position, utc(info.unix_micros));
@@ -166,75 +166,77 @@ fn print_frame(info: &FrameFacts, records: bool, out: &mut Output) -> Result<(),
     for (seq_id, control) in &info.controls {
         writeln!(out, "{:>12}  SeqId {seq_id}: {control}", "")?;
     }
-    if let Some(note) = &info.note {
-        writeln!(out, "{:>12}  {note}", "")?;
+    if let Some(producer_info) = &info.producer {
+        writeln!(out, "{:>12}  {producer_info}", "")?;
     }
     for (seq_id, len) in (seq..).zip(&info.record_bytes).filter(|_| records) {
         writeln!(out, "{:>12}  record: SeqId {seq_id}, {len} bytes", "")?;
     }
-    for error in &info.damaged {
-        let (position, seq_id) = (error.position, seq + u64::from(error.number));
+    for error in &info.corrupt_records {
+        let (position, seq_id) = (error.position, seq + u64::from(error.index));
         let (expected, found) = (&error.expected, &error.found);
         writeln!(out, "{position:>12}  CORRUPT record: SeqId {seq_id}, expected {expected}, found {found}")?;
     }
-    if let Some(error) = &info.damaged_note {
+    if let Some(error) = &info.corrupt_producer_sequence {
         let (position, expected, found) = (error.position, &error.expected, &error.found);
         writeln!(out, "{position:>12}  CORRUPT producer sequence: expected {expected}, found {found}")?;
     }
     Ok(())
 }
 
-fn to_json(item: &Inspected, records: bool) -> Value {
+fn to_json(item: &InspectItem, records: bool) -> Value {
     match item {
-        Inspected::Segment(info) => json!({
+        InspectItem::Segment(info) => json!({
             "type": "segment", "log_id": info.log_id.to_string(), "first_seq_id": info.first_seq_id.0,
             "durable_upto": info.durable_upto.0, "unix_micros": info.unix_micros, "salt": info.salt,
             "rewritten": info.rewritten, "end_seq_id": info.end_seq_id.map(|end| end.0),
             "file_bytes": info.file_bytes,
         }),
-        Inspected::Frame(info) => frame_to_json(info, records),
-        Inspected::Damage { position, expected, found, next_valid } => json!({
+        InspectItem::Frame(info) => frame_to_json(info, records),
+        InspectItem::Corruption { position, expected, found, next_valid } => json!({
             "type": "corruption", "position": position, "expected": expected, "found": found,
             "next_valid": next_valid,
         }),
-        Inspected::Unused { position, bytes, written } => json!({
+        InspectItem::Unused { position, bytes, written } => json!({
             "type": "unused", "position": position, "bytes": bytes, "written": written,
         }),
-        Inspected::Index(info) => json!({
+        InspectItem::Index(info) => json!({
             "type": "index", "log_id": info.log_id.to_string(), "first_seq_id": info.first_seq_id.0,
             "end_seq_id": info.end_seq_id.0, "data_end": info.data_end, "salt": info.salt,
             "streams": info.streams,
         }),
-        Inspected::IndexStream { stream, first_log_offset, frames } => json!({
+        InspectItem::IndexStream { stream, first_log_offset, frames } => json!({
             "type": "index_stream", "stream": stream.to_string(), "first_log_offset": first_log_offset.0,
             "frames": frames,
         }),
-        Inspected::Checkpoint(info) => json!({
+        InspectItem::Checkpoint(info) => json!({
             "type": "checkpoint", "log_id": info.log_id.to_string(), "generation": info.generation,
             "next_seq_id": info.next_seq_id.0, "scan_segment": info.scan_segment.0,
             "scan_position": info.scan_position, "unix_micros": info.unix_micros, "clean": info.clean,
             "streams": info.streams, "controls": info.controls,
         }),
-        Inspected::CheckpointControl(control) => {
+        InspectItem::CheckpointControl(control) => {
             with_fields(control_to_json(control), [("type", json!("checkpoint_control"))])
         }
-        Inspected::CheckpointSegment(base) => json!({ "type": "checkpoint_segment", "first_seq_id": base.0 }),
-        Inspected::CheckpointStream(stream) => json!({
+        InspectItem::CheckpointSegment(base) => {
+            json!({ "type": "checkpoint_segment", "first_seq_id": base.0 })
+        }
+        InspectItem::CheckpointStream(stream) => json!({
             "type": "checkpoint_stream", "stream": stream.stream.to_string(),
             "next_log_offset": stream.last_log_offset.next().0, "first_seq_id": stream.first_seq_id.0,
             "last_seq_id": stream.last_seq_id.0,
         }),
-        Inspected::Other { bytes, written, head } => json!({
+        InspectItem::Other { bytes, written, head } => json!({
             "type": "other", "bytes": bytes, "written": written, "head": hex(head),
         }),
         other => json!({ "type": "other", "debug": format!("{other:?}") }),
     }
 }
 
-fn frame_to_json(info: &FrameFacts, records: bool) -> Value {
-    let corrupt = info.damaged.iter().map(|error| {
+fn frame_to_json(info: &FrameInfo, records: bool) -> Value {
+    let corrupt = info.corrupt_records.iter().map(|error| {
         json!({
-            "seq_id": info.first_seq_id.0 + u64::from(error.number), "position": error.position,
+            "seq_id": info.first_seq_id.0 + u64::from(error.index), "position": error.position,
             "expected": error.expected, "found": error.found,
         })
     });
@@ -256,10 +258,10 @@ fn frame_to_json(info: &FrameFacts, records: bool) -> Value {
         controls.map(|(id, control)| with_fields(control_to_json(control), [("seq_id", json!(id.0))]));
     let lengths = records.then(|| ("record_bytes", json!(info.record_bytes)));
     let controls = (info.kind == FrameKind::Control).then(|| ("controls", controls.collect()));
-    let note = info.note.as_ref();
-    let producer = note.map(|note| ("producer", json!(note.producer.to_string())));
-    let sequence = note.map(|note| ("sequence", json!(note.sequence)));
-    let corrupt_sequence = info.damaged_note.as_ref().map(|error| {
+    let producer_info = info.producer.as_ref();
+    let producer = producer_info.map(|producer_info| ("producer", json!(producer_info.producer.to_string())));
+    let sequence = producer_info.map(|producer_info| ("sequence", json!(producer_info.sequence)));
+    let corrupt_sequence = info.corrupt_producer_sequence.as_ref().map(|error| {
         (
             "corrupt_producer_sequence",
             json!({ "position": error.position, "expected": error.expected, "found": error.found }),
@@ -275,7 +277,7 @@ fn with_fields(object: Value, extra: impl IntoIterator<Item = (&'static str, Val
     Value::Object(fields)
 }
 
-fn control_to_json(control: &ControlFacts) -> Value {
+fn control_to_json(control: &ControlInfo) -> Value {
     let cursor = |action: &str, cursor: &Cursor| {
         json!({
             "action": action, "stream": cursor.stream.to_string(), "cursor": cursor.name,
@@ -289,25 +291,31 @@ fn control_to_json(control: &ControlFacts) -> Value {
         })
     };
     match control {
-        ControlFacts::Advanced(target) => cursor("advanced", target),
-        ControlFacts::RolledBack(target) => cursor("rolled back", target),
-        ControlFacts::Dropped { stream, name } => {
+        ControlInfo::Advanced(target) => cursor("advanced", target),
+        ControlInfo::RolledBack(target) => cursor("rolled back", target),
+        ControlInfo::Dropped { stream, name } => {
             json!({ "action": "dropped", "stream": stream.to_string(), "cursor": name })
         }
-        ControlFacts::Purged { stream, upto } => purge("purged", stream, upto),
-        ControlFacts::Deleted { stream, upto } => purge("deleted", stream, upto),
-        ControlFacts::Named { stream, name } => {
+        ControlInfo::Purged { stream, upto } => purge("purged", stream, upto),
+        ControlInfo::Deleted { stream, upto } => purge("deleted", stream, upto),
+        ControlInfo::Named { stream, name } => {
             json!({ "action": "named", "stream": stream.to_string(), "name": name })
         }
-        ControlFacts::Freed(freed) => {
+        ControlInfo::Freed(freed) => {
             json!({ "action": "freed", "first_seq_id": freed.start().0, "last_seq_id": freed.end().0 })
         }
-        ControlFacts::Produced { note, stream, first_seq_id, first_log_offset, records } => json!({
-            "action": "produced", "producer": note.producer.to_string(), "sequence": note.sequence,
+        ControlInfo::Produced {
+            producer: producer_info,
+            stream,
+            first_seq_id,
+            first_log_offset,
+            records,
+        } => json!({
+            "action": "produced", "producer": producer_info.producer.to_string(), "sequence": producer_info.sequence,
             "stream": stream.to_string(), "first_seq_id": first_seq_id.0,
             "first_log_offset": first_log_offset.0, "records": records,
         }),
-        ControlFacts::Forked { stream, source, seq_id, log_offset } => json!({
+        ControlInfo::Forked { stream, source, seq_id, log_offset } => json!({
             "action": "forked", "stream": stream.to_string(), "source": source.to_string(),
             "upto_seq_id": seq_id.0, "upto_log_offset": log_offset.0,
         }),

@@ -45,10 +45,10 @@ impl Serialize for Summary<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let report = self.report;
         let actions =
-            report.actions.iter().map(|action| json!({ "file": action.file, "action": action.what }));
+            report.actions.iter().map(|action| json!({ "file": action.file, "action": action.description }));
         let lost = report.lost.iter().map(|ids| [ids.start().0, ids.end().0]);
         let object = json!({
-            "done": self.done, "actions": actions.collect::<Vec<_>>(), "quarantined": report.copied_aside,
+            "done": self.done, "actions": actions.collect::<Vec<_>>(), "quarantined": report.quarantined,
             "lost": lost.collect::<Vec<_>>(), "lost_records": report.lost_records,
             "last_seq_id": report.last_seq_id.0, "findings": verify::findings(&report.findings),
         });
@@ -69,7 +69,7 @@ impl fmt::Display for Summary<'_> {
             if self.done { ("completed actions:", "lost") } else { ("planned actions:", "would be lost") };
         writeln!(f, "{heading}")?;
         for action in &report.actions {
-            writeln!(f, "  {}: {}", action.file, action.what)?;
+            writeln!(f, "  {}: {}", action.file, action.description)?;
         }
         for ids in &report.lost {
             writeln!(f, "{lost}: SeqIds {} to {}", ids.start(), ids.end())?;

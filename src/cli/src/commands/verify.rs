@@ -43,7 +43,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     }
     let count_findings =
         |severity| report.findings.iter().filter(|finding| finding.severity == severity).count();
-    let message = match (count_findings(Severity::Damage), count_findings(Severity::Rebuilt)) {
+    let message = match (count_findings(Severity::Corruption), count_findings(Severity::Rebuildable)) {
         (0, files) => format!("found {}; no records were lost", quantity(files as u64, "corrupt file")),
         (regions, files) => format!("found corruption in {}", quantity((regions + files) as u64, "location")),
     };

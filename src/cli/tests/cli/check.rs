@@ -59,7 +59,8 @@ fn corruption_is_located_and_repaired_only_with_yes() {
     let output = run(&format!("verify --dir {dir} --json"));
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert!(output.failure(4).contains("repair"));
-    let finding = report["findings"].as_array().unwrap().iter().find(|f| f["severity"] == "damage").unwrap();
+    let finding =
+        report["findings"].as_array().unwrap().iter().find(|f| f["severity"] == "corruption").unwrap();
     assert_eq!((&finding["file"], &finding["position"]), (&name.as_str().into(), &position.into()));
     assert_eq!((&finding["first_seq_id"], &finding["last_seq_id"]), (&seq_id.into(), &seq_id.into()));
     let text = run(&format!("inspect {}", segment.display())).text();

@@ -9,27 +9,27 @@ use crate::segment::names;
 use crate::storage::atomic_file::temporary;
 use crate::storage::{Access, DirectoryEntry, Storage, StorageFile, StorageLock, file_ops};
 
-/// Runs the checks of [`verify`](super::verify) on an unfinished copy. Damaged indexes are removed, since they can be
-/// rebuilt from their segments.
+/// Runs the checks of [`verify`](super::verify) on an unfinished copy. Corrupt indexes are removed, since
+/// they can be rebuilt from their segments.
 ///
 /// # Errors
-/// `Corrupt` for any other damage, and `Io` if a file cannot be read.
+/// Returns `Corrupt` for any other corruption, and `Io` if a file cannot be read.
 pub(crate) fn verify_copy(storage: &dyn Storage) -> Result<()> {
-    let result = scan::scan(&WithoutMarker(storage), &mut |_| {})?;
-    if let Some(error) = result.refused {
+    let result = scan::scan_log(&WithoutMarker(storage), &mut |_| {})?;
+    if let Some(error) = result.fatal_error {
         return Err(error);
     }
     let bad_indexes: Vec<String> = result.bad_indexes.into_iter().map(names::index).collect();
     let mut findings = result.report.findings.into_iter();
     match findings.find(|finding| finding.severity > Severity::Note && !bad_indexes.contains(&finding.file)) {
-        Some(damage) => {
-            Err(Error::corrupt(damage.file, damage.position.unwrap_or(0), damage.expected, damage.found))
+        Some(finding) => {
+            Err(Error::corrupt(finding.file, finding.position.unwrap_or(0), finding.expected, finding.found))
         }
         None => bad_indexes.iter().try_for_each(|name| file_ops::remove(storage, name)),
     }
 }
 
-/// Hides `ORIGIN.tmp`, the marker that makes every reader refuse an unfinished copy.
+/// Hides `ORIGIN.tmp`, the marker that makes every reader reject an unfinished copy.
 #[derive(Debug)]
 struct WithoutMarker<'a>(&'a dyn Storage);
 

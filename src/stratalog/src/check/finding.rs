@@ -1,4 +1,4 @@
-//! What a check has to say.
+//! The findings and the report of a verification.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -7,26 +7,26 @@ use crate::error::{Corruption, Error};
 use crate::format::FormatError;
 use crate::ids::SeqId;
 
-/// How much a finding matters.
+/// The severity of a [`Finding`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Severity {
-    /// Nothing is wrong: what a crash or an earlier repair leaves.
+    /// A harmless trace of a crash or an earlier repair.
     Note,
-    /// A file that only saves time is damaged. It is made again from the segments; no record is hit.
-    Rebuilt,
-    /// Committed bytes, or a file that the log needs, are damaged or missing.
-    Damage,
+    /// A derived file, such as an index, is corrupt. It can be rebuilt without losing records.
+    Rebuildable,
+    /// Committed data or a required file is corrupt or missing.
+    Corruption,
 }
 
 impl Severity {
-    /// One word, as commands show it.
+    /// Returns the severity as a lowercase word.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Severity::Note => "note",
-            Severity::Rebuilt => "rebuildable",
-            Severity::Damage => "damage",
+            Severity::Rebuildable => "rebuildable",
+            Severity::Corruption => "corruption",
         }
     }
 }
@@ -37,33 +37,34 @@ impl fmt::Display for Severity {
     }
 }
 
-/// Something worth knowing about one file.
+/// A problem or observation concerning one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Finding {
-    /// How much it matters.
+    /// The severity of the finding.
     pub severity: Severity,
-    /// The file.
+    /// The file name, relative to the log directory.
     pub file: String,
-    /// Bytes from the start of the file; `None` if it is about the file as a whole.
+    /// The byte offset in the file, or `None` if the finding applies to the whole file.
     pub position: Option<u64>,
-    /// What should have stood there.
+    /// A description of the expected contents.
     pub expected: String,
-    /// What stands there.
+    /// A description of the actual contents.
     pub found: String,
-    /// The records that can't be read because of it.
+    /// The records that are unreadable as a result.
     pub seq_ids: Option<RangeInclusive<SeqId>>,
-    /// What to do about it.
+    /// The recommended action.
     pub remedy: String,
 }
 
-pub(super) const REPAIR: &str = "restore the file from a copy, or run a repair to go on without what was hit";
-pub(super) const REPAIR_KEEPS_ALL: &str = "run a repair; no record is lost by it";
-pub(super) const NOTHING: &str = "nothing need be done";
+const RESTORE_OR_REPAIR: &str =
+    "restore the file from a backup, or run a repair to drop the affected records";
+pub(super) const LOSSLESS_REPAIR: &str = "run a repair; no records will be lost";
+const NO_ACTION: &str = "no action needed";
 
 impl Finding {
     fn new(severity: Severity, file: &str, expected: impl Into<String>, found: impl Into<String>) -> Self {
-        let remedy = if severity == Severity::Damage { REPAIR } else { NOTHING };
+        let remedy = if severity == Severity::Corruption { RESTORE_OR_REPAIR } else { NO_ACTION };
         Finding {
             severity,
             file: file.to_owned(),
@@ -75,21 +76,25 @@ impl Finding {
         }
     }
 
-    pub(super) fn damage(file: &str, expected: impl Into<String>, found: impl Into<String>) -> Self {
-        Finding::new(Severity::Damage, file, expected, found)
+    pub(super) fn corruption(file: &str, expected: impl Into<String>, found: impl Into<String>) -> Self {
+        Finding::new(Severity::Corruption, file, expected, found)
     }
 
     pub(super) fn note(file: &str, expected: impl Into<String>, found: impl Into<String>) -> Self {
         Finding::new(Severity::Note, file, expected, found)
     }
 
-    pub(super) fn invalid(severity: Severity, file: &str, position: u64, invalid: &FormatError) -> Self {
-        Finding::new(severity, file, &invalid.expected, &invalid.found)
-            .at(position.saturating_add(invalid.offset))
+    pub(super) fn from_format_error(
+        severity: Severity,
+        file: &str,
+        position: u64,
+        error: &FormatError,
+    ) -> Self {
+        Finding::new(severity, file, &error.expected, &error.found).at(position.saturating_add(error.offset))
     }
 
-    /// An error of reading one file, as a finding about it.
-    pub(super) fn error(severity: Severity, file: &str, error: &Error) -> Self {
+    /// Converts an error from reading `file` into a finding.
+    pub(super) fn from_error(severity: Severity, file: &str, error: &Error) -> Self {
         match error {
             Error::Corrupt(corruption) => {
                 let Corruption { position, expected, found, .. } = corruption.as_ref();
@@ -102,9 +107,9 @@ impl Finding {
                 format!("version {found}"),
             )
             .at(8)
-            .remedy("use a newer build; if no newer one wrote it, restore the file from a copy"),
-            other => Finding::new(severity, file, "a file that can be read", other.to_string())
-                .remedy("check the disk, then restore the file from a copy"),
+            .remedy("upgrade stratalog, or restore the file from a backup if no newer version wrote it"),
+            other => Finding::new(severity, file, "a readable file", other.to_string())
+                .remedy("check the disk, then restore the file from a backup"),
         }
     }
 
@@ -113,8 +118,8 @@ impl Finding {
         self
     }
 
-    /// SeqIds from `first` to before `end`; none if that is nothing.
-    pub(super) fn hits(mut self, first: u64, end: u64) -> Self {
+    /// Sets the affected SeqIds to `first..end`, which may be empty.
+    pub(super) fn affecting(mut self, first: u64, end: u64) -> Self {
         self.seq_ids = (first < end).then(|| SeqId(first)..=SeqId(end - 1));
         self
     }
@@ -131,58 +136,60 @@ impl fmt::Display for Finding {
         if let Some(position) = self.position {
             write!(f, " at position {position}")?;
         }
-        write!(f, ": expected {}, found {}", self.expected, self.found)?;
-        if let Some(hit) = &self.seq_ids {
-            let (first, last) = (hit.start(), hit.end());
+        match self.severity {
+            Severity::Note => write!(f, ": {}", self.found)?,
+            _ => write!(f, ": expected {}, found {}", self.expected, self.found)?,
+        }
+        if let Some(seq_ids) = &self.seq_ids {
+            let (first, last) = (seq_ids.start(), seq_ids.end());
             if first == last {
-                write!(f, "; hits SeqId {first}")?
+                write!(f, "; affects SeqId {first}")?
             } else {
-                write!(f, "; hits SeqIds {first} to {last}")?
+                write!(f, "; affects SeqIds {first} to {last}")?
             }
         }
         write!(f, "; {}", self.remedy)
     }
 }
 
-/// What [`verify`](super::verify) found.
+/// The result of [`verify`](super::verify).
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct VerifyReport {
-    /// Files of the log.
+    /// The number of files that belong to the log.
     pub files: u64,
-    /// Bytes in them.
+    /// The total size of those files, in bytes.
     pub bytes: u64,
-    /// Segments read.
+    /// The number of segments read.
     pub segments: u64,
-    /// Good frames in them.
+    /// The number of frames with an intact header.
     pub frames: u64,
-    /// Good records in the frames.
+    /// The number of intact records.
     pub records: u64,
-    /// Good control records, which have SeqIds as well: cursors moved, purges, freed segments.
+    /// The number of intact control records, such as cursor updates and purges. These also have SeqIds.
     pub controls: u64,
-    /// The newest SeqId, damaged or not; 0 if there is none.
+    /// The highest SeqId, whether or not its record is intact, or 0 if the log is empty.
     pub last_seq_id: SeqId,
-    /// Every SeqId up to here is known to be durable, by what the files themselves say.
+    /// The highest SeqId that the files prove to be durable.
     pub durable: SeqId,
     /// All findings, sorted by file and position.
     pub findings: Vec<Finding>,
 }
 
 impl VerifyReport {
-    /// True if nothing is wrong: an unfinished last commit and the traces of an earlier repair are
-    /// not wrong.
+    /// Returns `true` if every finding is a [`Severity::Note`], so that no repair is needed.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.findings.iter().all(|finding| finding.severity == Severity::Note)
     }
 }
 
-/// How far a check has come, in bytes.
+/// The progress of [`verify`](super::verify).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Progress {
-    /// Bytes read.
+    /// The number of bytes read so far.
     pub done: u64,
-    /// Bytes of all files.
+    /// The total number of bytes to read.
     pub total: u64,
 }

@@ -1,37 +1,38 @@
-//! Looking into the files of a log, and repairing them.
+//! Verification, inspection and repair of a log's files.
 //!
-//! * [`verify`] reads every byte of every file and lists all damage. It writes nothing, takes no
-//!   lock and may run beside a writer.
-//! * [`inspect`] shows what one file holds, for people.
-//! * [`repair`] makes a damaged log whole again: without the records that the damage hit, with all
-//!   others, under the numbers they had. Nothing else in this crate repairs anything.
+//! * [`verify`] reads every file and reports all corruption. It can run while the log is open.
+//! * [`inspect`] decodes the structure of a single file, for debugging.
+//! * [`repair`] removes corrupt records and keeps all others under their original SeqIds and log offsets.
+//!   Opening a log never does this implicitly.
 //!
-//! What is damage, and what a crash may leave, the rule of recovery decides: see `docs/design.md`.
+//! These functions use the same rule as recovery to tell corruption from the torn tail left by a crash.
 
-mod control_records;
+mod control_tracker;
 mod copy;
 mod finding;
-mod freed_ranges;
+mod inspect;
 mod repair;
 mod scan;
 mod segment_order;
-mod stream_numbers;
+mod stream_tracker;
 
-pub use crate::inspect::{
-    CheckpointFacts, ControlFacts, DamagedRecord, FrameFacts, FrameKind, IndexFacts, Inspected, NoteFacts,
-    SegmentFacts, inspect,
-};
 pub(crate) use copy::verify_copy;
 pub use finding::{Finding, Progress, Severity, VerifyReport};
+pub use inspect::{
+    CheckpointInfo, ControlInfo, CorruptRecord, FrameInfo, FrameKind, IndexInfo, InspectItem, ProducerInfo,
+    SegmentInfo, inspect,
+};
 pub use repair::{RepairAction, RepairReport, plan_repair, repair};
 
 use crate::error::Result;
 use crate::storage::Storage;
 
-/// Reads every byte of every file of the log in `storage` and lists all damage: with file and
-/// position, what was expected there and what was found, and which records it hits. Writes nothing
-/// and takes no lock; a writer may be at work meanwhile.
+/// Reads every file of the log in `storage` and reports all corruption, with its position and the affected
+/// records. Calls `progress` periodically.
 ///
+/// This writes nothing and takes no lock, so it can run concurrently with a writer.
+///
+/// # Examples
 /// ```
 /// # use stratalog::{Batch, Options, StreamId, check, storage::MemoryStorage};
 /// # use std::sync::Arc;
@@ -45,8 +46,8 @@ use crate::storage::Storage;
 /// ```
 ///
 /// # Errors
-/// Returns [`Error::NotALog`](crate::Error::NotALog), and the I/O error reported by the operating system where
-/// the directory cannot be read. Damage and files that cannot be read are findings and no errors.
+/// Returns [`Error::NotALog`](crate::Error::NotALog) if `storage` holds no log, and an I/O error if the
+/// directory cannot be listed. Corrupt and unreadable files are reported as findings rather than errors.
 pub fn verify(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)) -> Result<VerifyReport> {
-    scan::scan(storage, progress).map(|result| result.report)
+    scan::scan_log(storage, progress).map(|result| result.report)
 }

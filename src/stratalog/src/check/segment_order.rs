@@ -1,35 +1,37 @@
-//! The segments that a log should have, in order, and what stands in their places.
+//! Determines the sequence of segments that a log should have, and the state of each one's file.
 
 use std::sync::OnceLock;
 
+use crate::check::finding::{Finding, LOSSLESS_REPAIR, Severity};
 use crate::error::{Error, Result};
 use crate::format::DATA_START;
 use crate::format::checkpoint::Checkpoint;
+use crate::format::control::Control;
+use crate::format::frame::Kind;
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::LogId;
 use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::listing::{
     CompactedRanges, FreedContents, inspect_freed_segment, matches_checkpoint, not_freed_error,
 };
+use crate::log::recovery::scan::gap_before;
+use crate::segment::scan::FrameCursor;
 use crate::segment::{LogFiles, header_recovery, names, scan};
 use crate::storage::{Storage, StorageFile, file_ops};
 
-use super::finding::{Finding, REPAIR_KEEPS_ALL, Severity};
-use super::freed_ranges;
-
-/// One place in the order of segments.
+/// An entry in the expected sequence of segments.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) base: u64,
     pub(super) name: String,
-    pub(super) content: Content,
+    pub(super) content: SlotContent,
 }
 
-/// Whether the same files stand in both places.
+/// Slots are equal if they refer to the same file, which its salt identifies.
 impl PartialEq for Slot {
     fn eq(&self, other: &Slot) -> bool {
         let salt = |slot: &Slot| match &slot.content {
-            Content::Segment(header) => Some(header.salt),
+            SlotContent::Segment(header) => Some(header.salt),
             _ => None,
         };
         (self.base, salt(self)) == (other.base, salt(other))
@@ -37,136 +39,142 @@ impl PartialEq for Slot {
 }
 
 impl Slot {
-    /// Whether `due` lies within it, because it was compacted and holds what were several segments.
-    pub(super) fn reaches(&self, due: u64) -> bool {
-        matches!(&self.content, Content::Segment(header)
-            if header.compacted && (header.base + 1..header.end).contains(&due))
+    /// Returns whether this is a compacted segment that contains `seq` after its base.
+    pub(super) fn spans(&self, seq: u64) -> bool {
+        matches!(&self.content, SlotContent::Segment(header)
+            if header.compacted && (header.base + 1..header.end).contains(&seq))
     }
 }
 
 #[derive(Debug)]
-pub(super) enum Content {
+pub(super) enum SlotContent {
     /// A segment of this log.
     Segment(SegmentHeader),
-    /// A file with a damaged header, and what that must have said, if anything proves it.
-    Headless(Error, Option<SegmentHeader>),
-    /// No such file, or one that belongs elsewhere.
+    /// A segment with a corrupt header, and the reconstructed header if there is one.
+    CorruptHeader(Error, Option<SegmentHeader>),
+    /// The file is missing or belongs to another log.
     Absent,
-    /// A file of which nothing can be said. A finding says why.
+    /// The file could not be examined. A finding gives the reason.
     Unknown,
 }
 
-/// A good segment in a place that is not its own.
+/// A valid segment that has the wrong name or belongs to another log.
 #[derive(Debug)]
-pub(super) struct Misplaced {
+pub(super) struct MisplacedSegment {
     pub(super) name: String,
-    /// Where it stands.
+    /// The base SeqId in the file name.
     pub(super) base: u64,
-    /// Where it belongs, if that is in this log.
-    pub(super) belongs: Option<u64>,
+    /// The base SeqId in the header, or `None` if the segment belongs to another log.
+    pub(super) correct_base: Option<u64>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct SegmentOrder {
     pub(super) log_id: LogId,
     pub(super) slots: Vec<Slot>,
-    /// Which SeqIds were freed, and what was purged before that.
+    /// The freed SeqId ranges, and the purges that allowed them to be freed.
     pub(super) freed: ControlState,
-    pub(super) misplaced: Vec<Misplaced>,
+    pub(super) misplaced: Vec<MisplacedSegment>,
     pub(super) findings: Vec<Finding>,
-    /// A segment that should be there was not there, or not any more.
+    /// Whether an expected segment was missing, possibly because of a concurrent writer.
     pub(super) incomplete: bool,
-    /// What a repair must not touch.
-    pub(super) refused: Option<Error>,
-    /// SeqIds of segments that hold live records, though they are said to be freed.
-    pub(super) not_freed: Vec<(u64, u64)>,
+    /// A problem that prevents an automatic repair.
+    pub(super) fatal_error: Option<Error>,
+    /// SeqId ranges that hold live records although they are marked as freed.
+    pub(super) live_ranges: Vec<(u64, u64)>,
 }
 
-/// A segment file, its header, and the header it must have had if that is damaged.
-struct ReadSegment {
+/// A segment's stored header, and its reconstruction if the stored header is corrupt.
+struct SegmentFile {
     base: u64,
     header: Result<SegmentHeader>,
-    lost: Option<SegmentHeader>,
+    reconstructed: Option<SegmentHeader>,
 }
 
 impl SegmentOrder {
-    /// `segments` are the bases of all segment files, and whether each is a regular file.
+    /// Builds the sequence from `segments`, which yields each file's base and whether it is a regular file.
     pub(super) fn build(
         storage: &dyn Storage,
         segments: impl Iterator<Item = (u64, bool)>,
         checkpoints: &[&Checkpoint],
     ) -> Result<SegmentOrder> {
         let mut order = SegmentOrder::default();
-        let mut read = Vec::new();
+        let mut files = Vec::new();
         for (base, is_file) in segments {
             if !is_file {
-                order.add(base, Content::Unknown);
+                order.add(base, SlotContent::Unknown);
                 continue;
             }
             let name = names::segment(base);
             match file_ops::find(storage, &name) {
                 Ok(Some(file)) => {
                     let header = scan::read_header(file.as_ref(), &name);
-                    let lost = wrong_base(file.as_ref(), &name, base, &header)?;
-                    let header = match (&lost, header) {
+                    let reconstructed = corrected_header(file.as_ref(), &name, base, &header)?;
+                    let header = match (&reconstructed, header) {
                         (Some(_), Ok(header)) => Err(wrong_base_error(&name, base, header.base)),
                         (_, header) => header,
                     };
-                    read.push(ReadSegment { base, header, lost });
+                    files.push(SegmentFile { base, header, reconstructed });
                 }
                 Ok(None) => order.incomplete = true,
-                Err(error) => read.push(ReadSegment { base, header: Err(error), lost: None }),
+                Err(error) => files.push(SegmentFile { base, header: Err(error), reconstructed: None }),
             }
         }
-        let newest = |own: Option<LogId>| {
-            let own = checkpoints.iter().copied().filter(|read| own.is_none_or(|id| id == read.head.log_id));
-            own.max_by_key(|read| read.head.generation)
+        let newest = |log_id: Option<LogId>| {
+            let matching = checkpoints
+                .iter()
+                .copied()
+                .filter(|checkpoint| log_id.is_none_or(|id| id == checkpoint.head.log_id));
+            matching.max_by_key(|checkpoint| checkpoint.head.generation)
         };
-        order.log_id = log_id(read.iter(), newest(None));
+        order.log_id = majority_log_id(files.iter(), newest(None));
         let checkpoint = newest(Some(order.log_id));
-        for segment in &mut read {
+        for segment in &mut files {
             let name = names::segment(segment.base);
-            if let (Err(Error::Corrupt(_)), None) = (&segment.header, segment.lost)
+            if let (Err(Error::Corrupt(_)), None) = (&segment.header, segment.reconstructed)
                 && let Some(file) = file_ops::find(storage, &name)?
             {
-                let lost =
+                let reconstructed =
                     header_recovery::reconstruct(storage, file.as_ref(), &name, order.log_id, segment.base);
-                // What can't be read proves nothing.
-                segment.lost = if matches!(lost, Err(Error::Io { .. })) { None } else { lost? };
+                // After an I/O error, treat the header as unrecoverable.
+                segment.reconstructed =
+                    if matches!(reconstructed, Err(Error::Io { .. })) { None } else { reconstructed? };
             }
         }
-        let own = |segment: &ReadSegment| {
-            let own = segment.header.as_ref().ok().filter(|header| header.log_id == order.log_id);
-            own.copied().or(segment.lost).map(|header| (names::segment(segment.base), header))
+        let usable_header = |segment: &SegmentFile| {
+            let stored = segment.header.as_ref().ok().filter(|header| header.log_id == order.log_id);
+            stored.copied().or(segment.reconstructed).map(|header| (names::segment(segment.base), header))
         };
-        let mut readable: Vec<_> = read.iter().filter_map(own).collect();
+        let mut readable: Vec<_> = files.iter().filter_map(usable_header).collect();
         readable.sort_unstable_by_key(|(_, header)| header.base);
-        order.freed = freed_ranges::find(storage, &readable, checkpoint)?;
-        order.keep_live(storage, &readable);
-        read.into_iter().for_each(|segment| order.place(segment));
-        // A misplaced file has a place of its own only if it is the one that is missing there.
+        order.freed = find_freed_ranges(storage, &readable, checkpoint)?;
+        order.restore_live_segments(storage, &readable);
+        files.into_iter().for_each(|segment| order.classify(segment));
+        // A misnamed segment gets a slot only if no other file has its correct name.
         for k in 0..order.misplaced.len() {
-            let Some(base) = order.misplaced.get(k).and_then(|stray| stray.belongs) else { continue };
-            if !order.holds(base) {
-                order.add(base, Content::Unknown);
+            let Some(base) = order.misplaced.get(k).and_then(|segment| segment.correct_base) else {
+                continue;
+            };
+            if !order.contains(base) {
+                order.add(base, SlotContent::Unknown);
             }
         }
-        let compacted = order.pass_superseded(checkpoint);
+        let compacted = order.remove_superseded(checkpoint);
         for base in checkpoint.iter().flat_map(|checkpoint| checkpoint.segments()) {
             let needed = !order.freed.is_freed(base) && !compacted.supersedes(base, &order.freed);
-            if !order.holds(base) && needed {
+            if !order.contains(base) && needed {
                 order.incomplete = true;
-                let expected = "this segment, which the checkpoint names";
-                order.findings.push(Finding::damage(&names::segment(base), expected, "no such file"));
-                order.add(base, Content::Absent);
+                let expected = "a segment listed in the checkpoint";
+                order.findings.push(Finding::corruption(&names::segment(base), expected, "no such file"));
+                order.add(base, SlotContent::Absent);
             }
         }
         order.slots.sort_unstable_by_key(|slot| slot.base);
         Ok(order)
     }
 
-    /// A segment with a record that is not purged was not freed, whatever was said.
-    fn keep_live(&mut self, storage: &dyn Storage, readable: &[(String, SegmentHeader)]) {
+    /// Unmarks segments that are recorded as freed but still contain unpurged records.
+    fn restore_live_segments(&mut self, storage: &dyn Storage, readable: &[(String, SegmentHeader)]) {
         let log_id = OnceLock::from(self.log_id);
         let files = LogFiles::new(storage, &log_id);
         for (k, (name, header)) in readable.iter().enumerate() {
@@ -175,19 +183,20 @@ impl SegmentOrder {
             else {
                 continue;
             };
-            let remains = inspect_freed_segment(files, header.base, &self.freed);
-            if let Ok(FreedContents::Live { stream, seq, position }) = remains {
+            let contents = inspect_freed_segment(files, header.base, &self.freed);
+            if let Ok(FreedContents::Live { stream, seq, position }) = contents {
                 let error = not_freed_error(header.base, stream, seq, position);
-                self.findings.push(Finding::error(Severity::Damage, name, &error).remedy(REPAIR_KEEPS_ALL));
+                self.findings
+                    .push(Finding::from_error(Severity::Corruption, name, &error).remedy(LOSSLESS_REPAIR));
                 let next = readable.get(k + 1).map_or(end, |(_, next)| next.base.min(end));
-                self.not_freed.push((header.base, next));
+                self.live_ranges.push((header.base, next));
             }
         }
-        self.not_freed.iter().for_each(|(first, end)| self.freed.unmark_freed(*first, *end));
+        self.live_ranges.iter().for_each(|(first, end)| self.freed.unmark_freed(*first, *end));
     }
 
-    /// Leaves out the segments of which a compacted one holds all that is left.
-    fn pass_superseded(&mut self, checkpoint: Option<&Checkpoint>) -> CompactedRanges {
+    /// Removes the slots of segments that compaction has merged into another segment.
+    fn remove_superseded(&mut self, checkpoint: Option<&Checkpoint>) -> CompactedRanges {
         let mut compacted = CompactedRanges::default();
         self.slots.sort_unstable_by_key(|slot| slot.base);
         let bases: Vec<u64> = self.slots.iter().map(|slot| slot.base).collect();
@@ -195,76 +204,79 @@ impl SegmentOrder {
             return compacted;
         }
         for slot in &self.slots {
-            if let Content::Segment(header) | Content::Headless(_, Some(header)) = &slot.content {
+            if let SlotContent::Segment(header) | SlotContent::CorruptHeader(_, Some(header)) = &slot.content
+            {
                 compacted.add(header);
             }
         }
         for slot in self.slots.extract_if(.., |slot| compacted.supersedes(slot.base, &self.freed)) {
-            let found = "one of which a compacted segment holds all that is left";
+            let found = "a segment superseded by compaction";
             let finding = Finding::note(&slot.name, "no such file", found);
             self.findings.push(finding.remedy("opening the log for writing removes it"));
         }
         compacted
     }
 
-    fn holds(&self, base: u64) -> bool {
+    fn contains(&self, base: u64) -> bool {
         self.slots.iter().any(|slot| slot.base == base)
     }
 
-    fn add(&mut self, base: u64, content: Content) {
+    fn add(&mut self, base: u64, content: SlotContent) {
         self.slots.push(Slot { base, name: names::segment(base), content });
     }
 
-    fn place(&mut self, segment: ReadSegment) {
-        let ReadSegment { base, header, lost } = segment;
+    fn classify(&mut self, segment: SegmentFile) {
+        let SegmentFile { base, header, reconstructed } = segment;
         let name = names::segment(base);
         let freed = self.freed.is_freed(base);
         match header {
             Ok(header) if freed && header.log_id == self.log_id && header.base == base => {
-                self.still_there(&name)
+                self.note_leftover(&name)
             }
-            Err(Error::Corrupt(_)) if freed => self.still_there(&name),
+            Err(Error::Corrupt(_)) if freed => self.note_leftover(&name),
             Ok(header) if header.log_id != self.log_id => {
                 let expected = format!("a segment of log {}", self.log_id);
-                let found = format!("one of log {}; was the file copied here?", header.log_id);
-                self.stray(Finding::damage(&name, expected, found).at(16), base, None);
+                let found = format!("a segment of log {}", header.log_id);
+                self.add_misplaced(Finding::corruption(&name, expected, found).at(16), base, None);
                 if !freed {
-                    self.add(base, Content::Absent);
+                    self.add(base, SlotContent::Absent);
                 }
             }
             Ok(header) if header.base != base => {
-                let expected = format!("base SeqId {base}, as the file is named");
+                let expected = format!("base SeqId {base} to match the file name");
                 let found = format!("{}; was the file renamed or copied?", header.base);
-                let remedy = format!("its name was {}; run a repair", names::segment(header.base));
-                let finding = Finding::damage(&name, expected, found).at(32).remedy(remedy);
-                self.stray(finding, base, Some(header.base));
+                let remedy = format!("run a repair; the original name was {}", names::segment(header.base));
+                let finding = Finding::corruption(&name, expected, found).at(32).remedy(remedy);
+                self.add_misplaced(finding, base, Some(header.base));
             }
-            Ok(header) => self.add(base, Content::Segment(header)),
-            Err(error @ Error::Corrupt(_)) => self.add(base, Content::Headless(error, lost)),
+            Ok(header) => self.add(base, SlotContent::Segment(header)),
+            Err(error @ Error::Corrupt(_)) => {
+                self.add(base, SlotContent::CorruptHeader(error, reconstructed))
+            }
             Err(error) => {
-                self.findings.push(Finding::error(Severity::Damage, &name, &error));
-                self.add(base, Content::Unknown);
-                self.refused.get_or_insert(error);
+                self.findings.push(Finding::from_error(Severity::Corruption, &name, &error));
+                self.add(base, SlotContent::Unknown);
+                self.fatal_error.get_or_insert(error);
             }
         }
     }
 
-    /// A crash came between the record that a segment is freed and the removal of its file.
-    fn still_there(&mut self, name: &str) {
-        let found = "a segment that was freed: everything in it is purged";
+    /// Notes a freed segment whose removal was interrupted by a crash.
+    fn note_leftover(&mut self, name: &str) {
+        let found = "a freed segment whose records are all purged";
         let finding = Finding::note(name, "no such file", found);
         self.findings.push(finding.remedy("opening the log for writing removes it"));
     }
 
-    fn stray(&mut self, finding: Finding, base: u64, belongs: Option<u64>) {
-        self.misplaced.push(Misplaced { name: finding.file.clone(), base, belongs });
+    fn add_misplaced(&mut self, finding: Finding, base: u64, correct_base: Option<u64>) {
+        self.misplaced.push(MisplacedSegment { name: finding.file.clone(), base, correct_base });
         self.findings.push(finding);
     }
 }
 
-/// The right header of a segment whose own one has another base than its name, if its first frame agrees with the
-/// name.
-fn wrong_base(
+/// Returns a corrected header if the file name and the first frame agree on a base that differs from the
+/// header's.
+fn corrected_header(
     file: &dyn StorageFile,
     name: &str,
     base: u64,
@@ -275,22 +287,25 @@ fn wrong_base(
         return Ok(None);
     }
     let first = scan::Scanner::new(file, name, header.salt)?.head_at(DATA_START)?;
-    let right =
+    let corrected =
         SegmentHeader { base, durable_upto: 0, rewritten: false, compacted: false, end: 0, ..*header };
-    Ok(first.is_ok_and(|frame| frame.first_seq == base).then_some(right))
+    Ok(first.is_ok_and(|frame| frame.first_seq == base).then_some(corrected))
 }
 
 fn wrong_base_error(name: &str, base: u64, found: u64) -> Error {
-    let expected = format!("base SeqId {base}, as the file is named and its first frame says");
+    let expected = format!("base SeqId {base} to match the file name and first frame");
     Error::corrupt(name, 32, expected, found.to_string())
 }
 
-/// The log that most of its files belong to.
-fn log_id<'a>(segments: impl Iterator<Item = &'a ReadSegment>, checkpoint: Option<&Checkpoint>) -> LogId {
+/// Returns the log ID that most files have.
+fn majority_log_id<'a>(
+    segments: impl Iterator<Item = &'a SegmentFile>,
+    checkpoint: Option<&Checkpoint>,
+) -> LogId {
     let ids = segments.filter_map(|segment| segment.header.as_ref().ok()).map(|header| header.log_id);
     let ids: Vec<LogId> = checkpoint.iter().map(|checkpoint| checkpoint.head.log_id).chain(ids).collect();
     let votes = |id: &LogId| ids.iter().filter(|other| *other == id).count();
-    // Of equals the first: the checkpoint, then the oldest segment.
+    // Ties go to the checkpoint, then to the oldest segment.
     let mut best = ids.first().copied().unwrap_or_default();
     for id in &ids {
         if votes(id) > votes(&best) {
@@ -298,4 +313,66 @@ fn log_id<'a>(segments: impl Iterator<Item = &'a ReadSegment>, checkpoint: Optio
         }
     }
     best
+}
+
+/// Collects the freed ranges, purges and forks from `checkpoint` and the frames after it.
+///
+/// This runs before the segments are ordered, because a freed segment must not count as a gap. A segment is
+/// freed only once a durable record shows that it is no longer needed, so trusting a `Freed` record cannot
+/// hide a loss, even if that record is uncommitted.
+///
+/// `segments` lists the readable segments, sorted by the base in their headers.
+fn find_freed_ranges(
+    storage: &dyn Storage,
+    segments: &[(String, SegmentHeader)],
+    checkpoint: Option<&Checkpoint>,
+) -> Result<ControlState> {
+    let mut state = ControlState::default();
+    let scan_base = checkpoint.map_or(0, |checkpoint| checkpoint.head.scan_base);
+    checkpoint.iter().flat_map(|checkpoint| &checkpoint.controls).for_each(|control| state.apply(control));
+    let mut durable = checkpoint.map_or(0, Checkpoint::durable);
+    let mut candidates = Vec::new();
+    let mut expected_seq = scan_base;
+    let first = segments.partition_point(|(_, header)| header.base < scan_base);
+    for (k, (name, header)) in segments.iter().enumerate().skip(first) {
+        durable = durable.max(header.durable_upto);
+        let bound = segments.get(k + 1).map_or(u64::MAX, |(_, next)| next.base);
+        let mut contiguous = checkpoint.is_none()
+            || expected_seq == header.base
+            || gap_before(storage, header.base).is_ok_and(|first| first == Some(expected_seq));
+        expected_seq = header.base;
+        // If the file has vanished, it was freed, and a later segment records that.
+        let Some(file) = file_ops::find(storage, name).ok().flatten() else { continue };
+        let mut cursor = FrameCursor::new(file.as_ref(), name, header.salt)?;
+        loop {
+            let start = cursor.position;
+            let frame_header = cursor.seek(|frame_header| {
+                frame_header.first_seq >= expected_seq && frame_header.next_seq() <= bound
+            })?;
+            let Some(frame_header) = frame_header else { break };
+            contiguous &=
+                checkpoint.is_none() || (cursor.position == start && frame_header.first_seq == expected_seq);
+            durable = durable.max(frame_header.durable_upto);
+            expected_seq = frame_header.next_seq();
+            if frame_header.kind == Kind::Control
+                && let Ok(frame) = cursor.frame()?
+                && frame.corrupt_records.is_empty()
+            {
+                let (_, body) = frame_header.split(cursor.content(&frame)?);
+                let is_relevant = |control: &Control| {
+                    use Control::{Delete, Fork, Freed, Purge};
+                    matches!(control, Freed { .. } | Purge { .. } | Delete { .. } | Fork(_))
+                };
+                let controls = Control::decode_all(body).unwrap_or_default().into_iter().filter(is_relevant);
+                candidates.extend(controls.map(|control| (contiguous, frame_header.next_seq() - 1, control)));
+            }
+            cursor.position += frame_header.frame_bytes();
+        }
+        if !contiguous {
+            expected_seq = 0;
+        }
+    }
+    let trusted = candidates.iter().filter(|(contiguous, seq, _)| *contiguous || *seq <= durable);
+    trusted.for_each(|(_, _, control)| state.apply(control));
+    Ok(state)
 }

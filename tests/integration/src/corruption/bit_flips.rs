@@ -284,7 +284,7 @@ fn repair_keeps_unaffected_records(sweep: &Sweep) {
             assert_eq!(report.findings, before.findings, "{context}");
             assert_eq!(report.lost_records, affected.end - affected.start, "{context}");
             assert_eq!(report.last_seq_id.0, expected.len() as u64, "{context}");
-            assert!(report.copied_aside.iter().all(|name| size(&corrupt, name) > 0), "{context}");
+            assert!(report.quarantined.iter().all(|name| size(&corrupt, name) > 0), "{context}");
             assert_repaired(&corrupt, &expected, &affected, &context);
         }
     }

@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::sync::mpsc;
 
-use stratalog::check::{self, FrameFacts, FrameKind, Inspected, Severity};
+use stratalog::check::{self, FrameInfo, FrameKind, InspectItem, Severity};
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{
     AppendOptions, Batch, Cursor, Log, LogOffset, ProducerId, PurgePoint, Record, SeqId, StreamId,
@@ -167,7 +167,7 @@ fn checkpoint_seq_id(storage: &MemoryStorage) -> SeqId {
     let mut next = SeqId(0);
     for name in ["checkpoint-0", "checkpoint-1"] {
         check::inspect(storage, name, &mut |item| {
-            if let Inspected::Checkpoint(info) = item {
+            if let InspectItem::Checkpoint(info) = item {
                 next = next.max(info.next_seq_id);
             }
             Ok(())
@@ -178,12 +178,12 @@ fn checkpoint_seq_id(storage: &MemoryStorage) -> SeqId {
 }
 
 /// Returns the frames that contain control records or a producer sequence, with their file names.
-fn control_frames(storage: &MemoryStorage) -> Vec<(String, FrameFacts)> {
+fn control_frames(storage: &MemoryStorage) -> Vec<(String, FrameInfo)> {
     let mut frames = Vec::new();
     for file in segments(storage) {
         check::inspect(storage, &file, &mut |item| {
-            if let Inspected::Frame(info) = item
-                && (info.kind == FrameKind::Control || info.note.is_some())
+            if let InspectItem::Frame(info) = item
+                && (info.kind == FrameKind::Control || info.producer.is_some())
             {
                 frames.push((file.clone(), info));
             }
@@ -209,16 +209,16 @@ fn control_frame_bit_flip_is_detected(sweep: &Sweep) {
 }
 sweep_tests!(control_frame_bit_flip_is_detected, 53);
 
-fn reports_frame(report: &check::VerifyReport, file: &str, info: &FrameFacts) -> bool {
+fn reports_frame(report: &check::VerifyReport, file: &str, info: &FrameInfo) -> bool {
     let frame = info.position..info.position + info.bytes;
     report.findings.iter().any(|finding| {
-        finding.severity == Severity::Damage
+        finding.severity == Severity::Corruption
             && finding.file == file
             && finding.position.is_some_and(|position| frame.contains(&position))
     })
 }
 
-fn seq_ids(info: &FrameFacts) -> Range<u64> {
+fn seq_ids(info: &FrameInfo) -> Range<u64> {
     let first = info.first_seq_id.0;
     first..first + info.record_bytes.len() as u64
 }
@@ -291,7 +291,7 @@ fn checkpoint_bit_flip_is_detected_and_loses_nothing(sweep: &Sweep) {
     let storage = closed_log_with_holes();
     let before = read_state(&storage.copy().unwrap());
     for name in ["checkpoint-0", "checkpoint-1"] {
-        for bit in sweep.sample(0..content(&storage, name).len() as u64 * 8) {
+        for bit in sweep.sample(0..read_file(&storage, name).len() as u64 * 8) {
             let report = with_flipped(&storage, name, bit, || verify(&storage));
             let reported = report
                 .findings
@@ -319,7 +319,8 @@ fn missing_live_segment_is_corruption() {
         let corrupt = storage.copy().unwrap();
         corrupt.remove(&name).unwrap();
         let report = verify(&corrupt);
-        let finding = report.findings.iter().find(|finding| finding.severity == Severity::Damage).unwrap();
+        let finding =
+            report.findings.iter().find(|finding| finding.severity == Severity::Corruption).unwrap();
         assert_eq!(finding.file, name);
         assert!(open(&corrupt).is_err_and(|error| error.is_corruption()), "{name}");
         repair(&corrupt).unwrap();
@@ -392,7 +393,7 @@ fn next_segment_base(storage: &MemoryStorage, file: &str) -> u64 {
 fn retry_is_deduplicated_after_repair() {
     let storage = closed_log_with_holes();
     let (producer_file, producer_frame) =
-        control_frames(&storage).into_iter().find(|(_, info)| info.note.is_some()).unwrap();
+        control_frames(&storage).into_iter().find(|(_, info)| info.producer.is_some()).unwrap();
     let retry = |storage: &MemoryStorage| {
         let append_options = AppendOptions::new().producer(PRODUCER, 7);
         open(storage).unwrap().append_with(stream(2), &Batch::one(b"by a producer"), &append_options).unwrap()
@@ -404,11 +405,11 @@ fn retry_is_deduplicated_after_repair() {
         let corrupt = storage.copy().unwrap();
         let other = control_frames(&corrupt)
             .into_iter()
-            .find(|(file, info)| *file == producer_file && info.note.is_none());
+            .find(|(file, info)| *file == producer_file && info.producer.is_none());
         let (file, info) = other.unwrap();
         flip_bit(&corrupt, &file, info.position * 8 + 700);
         repair(&corrupt).unwrap();
-        assert!(control_frames(&corrupt).iter().any(|(_, info)| info.note == producer_frame.note));
+        assert!(control_frames(&corrupt).iter().any(|(_, info)| info.producer == producer_frame.producer));
         if without_checkpoints {
             remove_checkpoints(&corrupt);
             assert!(open(&corrupt).is_err());
@@ -453,10 +454,10 @@ fn log_with_corrupt_record(at_log_end: bool) -> MemoryStorage {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     for n in 1..=3 {
-        log.append(stream(1), &Batch::backlog(format!("record number {n}").as_bytes())).unwrap();
+        log.append(stream(1), &Batch::one(format!("record number {n}").as_bytes())).unwrap();
     }
     if !at_log_end {
-        log.append(stream(2), &Batch::backlog(b"another stream")).unwrap();
+        log.append(stream(2), &Batch::one(b"another stream")).unwrap();
     }
     log.close().unwrap();
     drop(log);
@@ -492,12 +493,12 @@ fn purge_is_idempotent() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     for n in 1..=3u64 {
-        log.append(stream(1), &Batch::backlog(&n.to_le_bytes())).unwrap();
+        log.append(stream(1), &Batch::one(&n.to_le_bytes())).unwrap();
     }
     for n in 4..=9u64 {
-        log.append(stream(2), &Batch::backlog(&n.to_le_bytes())).unwrap();
+        log.append(stream(2), &Batch::one(&n.to_le_bytes())).unwrap();
     }
-    log.append(stream(1), &Batch::backlog(b"tenth")).unwrap();
+    log.append(stream(1), &Batch::one(b"tenth")).unwrap();
     let first_purge = log.purge(stream(1), SeqId(9)).unwrap();
     // A reader positioned after the last purged record is unaffected.
     let mut reader = log.stream_reader_by_seq_id(stream(1), SeqId(5)..).unwrap();

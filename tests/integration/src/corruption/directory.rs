@@ -208,7 +208,7 @@ fn run_load(log: &Log, trigger_count: u64, action: impl FnOnce()) -> LoadResult 
     thread::scope(|scope| {
         let producer = &producer;
         let producers = [1, 2].map(|number| scope.spawn(move || producer(number)));
-        let all_finished = || producers.iter().total(|producer| producer.is_finished());
+        let all_finished = || producers.iter().all(|producer| producer.is_finished());
         while append_count.load(Ordering::Relaxed) < trigger_count && !all_finished() {
             thread::yield_now();
         }
@@ -303,7 +303,7 @@ fn remove_lock_file_under_load() {
 fn chdir_under_load() {
     let _guard = CURRENT_DIRECTORY.lock();
     let before = std::env::current_dir().unwrap();
-    for n in 0..rounds() {
+    for _ in 0..rounds() {
         for durability in [Durability::Sync, Durability::Buffered] {
             let root = tempfile::tempdir().unwrap();
             let elsewhere = root.path().join("elsewhere");

@@ -36,7 +36,7 @@ fn assert_reported(storage: &MemoryStorage, files: &[&str], context: &str) {
         files.iter().any(|file| report
             .findings
             .iter()
-            .any(|finding| finding.severity == Severity::Damage && finding.file == *file)),
+            .any(|finding| finding.severity == Severity::Corruption && finding.file == *file)),
         "{context}: {:#?}",
         report.findings
     );
@@ -86,7 +86,7 @@ fn missing_segment_is_reported_without_checkpoints() {
             verify(&corrupt)
                 .findings
                 .iter()
-                .any(|finding| finding.severity == Severity::Damage && finding.file == *name),
+                .any(|finding| finding.severity == Severity::Corruption && finding.file == *name),
             "{name}"
         );
         repair(&corrupt).unwrap();
@@ -135,7 +135,7 @@ fn duplicate_segment_is_quarantined() {
         copy(&corrupt, &name, stray);
         assert_reported(&corrupt, &[stray], &name);
         let report = repair(&corrupt).unwrap();
-        assert_eq!((report.lost_records, report.copied_aside.len()), (0, 1), "{name}");
+        assert_eq!((report.lost_records, report.quarantined.len()), (0, 1), "{name}");
         assert_repaired(&corrupt, &expected, &(0..0), &name);
     }
 }
@@ -204,7 +204,7 @@ fn foreign_segment_is_quarantined() {
         write(&corrupt, &name, &read_file(&other, &foreign));
         assert_reported(&corrupt, &[&name], &name);
         let report = repair(&corrupt).unwrap();
-        assert_eq!(report.copied_aside.len(), 1, "{name}");
+        assert_eq!(report.quarantined.len(), 1, "{name}");
         assert_repaired(&corrupt, &expected, &segment_seq_ids(&storage, &name), &name);
     }
 }
@@ -263,7 +263,10 @@ fn corrupt_or_missing_checkpoints_lose_nothing() {
             }
             let report = verify(&corrupt);
             assert_eq!(report.is_clean(), !truncated, "{files:?}: {:#?}", report.findings);
-            assert!(report.findings.iter().all(|finding| finding.severity < Severity::Damage), "{files:?}");
+            assert!(
+                report.findings.iter().all(|finding| finding.severity < Severity::Corruption),
+                "{files:?}"
+            );
             assert_eq!(records_in(&corrupt), expected, "{files:?}");
             let actions = repair(&corrupt).unwrap().actions;
             assert_eq!(actions.len(), if truncated { files.len() } else { 0 }, "{actions:?}");
@@ -284,7 +287,7 @@ fn corrupt_missing_or_stale_indexes_lose_nothing() {
         let report = verify(&corrupt);
         assert!(
             has_finding(&report, name, 0..1_000_000)
-                && report.findings.iter().all(|finding| finding.severity < Severity::Damage)
+                && report.findings.iter().all(|finding| finding.severity < Severity::Corruption)
         );
         assert_eq!(records_in(&corrupt), expected);
         let report = repair(&corrupt).unwrap();
@@ -385,7 +388,7 @@ fn non_regular_file_is_reported() {
                     && report
                         .findings
                         .iter()
-                        .any(|finding| finding.file == entry.name && finding.severity == Severity::Damage)
+                        .any(|finding| finding.file == entry.name && finding.severity == Severity::Corruption)
             );
             let error = check::repair(disk).unwrap_err();
             assert!(error.to_string().contains(&entry.name), "{error}");
@@ -418,8 +421,8 @@ fn verify_and_repair_work_on_disk() {
     assert!(!check::verify(disk.as_ref(), &mut |_| {}).unwrap().is_clean(), "planning modified the log");
     let report = check::repair(Arc::clone(&disk)).unwrap();
     assert_eq!(
-        (&plan.actions, &plan.copied_aside, plan.lost_records),
-        (&report.actions, &report.copied_aside, 1)
+        (&plan.actions, &plan.quarantined, plan.lost_records),
+        (&report.actions, &report.quarantined, 1)
     );
     let log = options().open(dir.path()).unwrap();
     let scan = scan_log(&log);

@@ -105,7 +105,7 @@ fn random_corruption_is_repaired(sweep: &Sweep) {
                 let is_expected = matches!(error, Error::UnsupportedVersion { .. }) || error.is_corruption();
                 assert!(is_expected, "{context}: {error}");
                 assert!(
-                    report.findings.iter().any(|finding| finding.severity == Severity::Damage),
+                    report.findings.iter().any(|finding| finding.severity == Severity::Corruption),
                     "{context}: {error}"
                 );
             }
@@ -237,7 +237,7 @@ fn lost_records_stay_gone_after_segment_is_freed() {
     log.close().unwrap();
     let report = verify(&storage);
     assert!(report.is_clean(), "{:#?}", report.findings);
-    assert!(report.findings.iter().any(|finding| finding.found.contains("earlier repair")));
+    assert!(report.findings.iter().any(|finding| finding.found.contains("a gap in stream")));
 }
 
 /// Found by fuzzing: the check for merged segments overflowed.

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use stratalog::check::{Inspected, inspect};
+use stratalog::check::{InspectItem, inspect};
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{Batch, Log, Maintenance, Options, Record, SeqId, StreamId};
 
 use super::support::{
-    FrameSpan, Sweep, append, copy_with_flip, file_names, flip_bit, frames, read_all, read_file, scan_log,
-    segments, verify,
+    FrameSpan, Sweep, copy_with_flip, file_names, flip_bit, frames, read_all, read_file, scan_log, segments,
+    verify,
 };
 
 const LEN: usize = 1_200;
@@ -46,7 +46,7 @@ fn recycled_log(len: impl Fn(u64) -> usize) -> (MemoryStorage, Vec<Record>) {
 fn is_recycled(storage: &MemoryStorage, name: &str) -> bool {
     let mut recycled = false;
     let result = inspect(storage, name, &mut |item| {
-        recycled |= matches!(item, Inspected::Segment(info) if info.recycled);
+        recycled |= matches!(item, InspectItem::Segment(info) if info.recycled);
         Ok(())
     });
     result.is_ok() && recycled
@@ -66,7 +66,7 @@ fn previous_contents_are_ignored() {
         let report = verify(&storage);
         assert!(report.is_clean() && report.findings.is_empty(), "{:?}", report.findings);
         inspect(&storage, &last, &mut |item| {
-            assert!(!matches!(item, Inspected::Damage { .. }), "{item:?}");
+            assert!(!matches!(item, InspectItem::Corruption { .. }), "{item:?}");
             Ok(())
         })
         .unwrap();

@@ -11,9 +11,9 @@ use stratalog::{Batch, Durability, Record, check};
 use testkit::wrapped::{Hooks, WrappedStorage};
 
 use super::support::{
-    ScanResult, append, assert_repaired, closed_log, crashed_log, file_names, fill, flip_bit, frames, image,
-    open, options, read_all, records_in, remove_checkpoints, repair, segments, size, stream, verify, write,
-    zero_range,
+    append, assert_repaired, closed_log, crashed_log, file_names, fill, flip_bit, frames, image, open,
+    options, read_all, records_in, remove_checkpoints, repair, scan_log, segments, size, stream, verify,
+    write, zero_range,
 };
 
 /// Allows a fixed number of modifications and fails all later ones, tearing the last write.
@@ -53,7 +53,7 @@ fn assert_repair_resumes(
         let result = check::repair(Arc::new(failing));
         // A partly repaired log that opens must return every intact record or an error.
         if let Ok(log) = open(&storage.copy().unwrap()) {
-            let scan = ScanResult::frame_with(log.reader(..).unwrap());
+            let scan = scan_log(&log);
             let remaining: Vec<&Record> =
                 expected.iter().filter(|record| !affected.contains(&record.seq_id.0)).collect();
             if scan.errors.is_empty() {
@@ -65,7 +65,7 @@ fn assert_repair_resumes(
         let report = repair(&resumed).unwrap();
         assert!(result.is_err() || report.actions.is_empty(), "{context}: {:?}", report.actions);
         assert_eq!(report.last_seq_id, baseline.last_seq_id, "{context}");
-        for quarantined in &baseline.copied_aside {
+        for quarantined in &baseline.quarantined {
             assert!(resumed.open(quarantined, Access::Read).is_ok(), "{context}: {quarantined} is gone");
         }
         assert_repaired(&resumed, expected, affected, &context);
@@ -85,7 +85,7 @@ fn repair_truncates_torn_tail() {
     flip_bit(&storage, &last.file, 8 * last.end - 1);
     flip_bit(&storage, &first.file, 8 * first.end - 1);
     let report = repair(&storage).unwrap();
-    assert_eq!(report.copied_aside.len(), 2, "{report:?}");
+    assert_eq!(report.quarantined.len(), 2, "{report:?}");
     assert_eq!(size(&storage, &last.file), last.start);
     assert!(verify(&storage).is_clean());
 }
@@ -152,7 +152,7 @@ fn repair_of_clean_log_changes_nothing() {
     for storage in [closed_log(), crashed_log()] {
         let before = image(&storage);
         for report in [check::plan_repair(Arc::new(storage.clone())).unwrap(), repair(&storage).unwrap()] {
-            assert!(report.actions.is_empty() && report.copied_aside.is_empty(), "{report:#?}");
+            assert!(report.actions.is_empty() && report.quarantined.is_empty(), "{report:#?}");
         }
         assert_eq!(image(&storage), before);
     }
@@ -168,9 +168,9 @@ fn plan_matches_repair_and_changes_nothing() {
     assert_eq!(image(&storage), before);
     let report = repair(&storage).unwrap();
     assert_eq!(plan.actions, report.actions);
-    assert_eq!((plan.lost, plan.copied_aside), (report.lost, report.copied_aside.clone()));
+    assert_eq!((plan.lost, plan.quarantined), (report.lost, report.quarantined.clone()));
     // The quarantined file is an exact copy of the original.
-    let quarantined = image(&storage).remove(&report.copied_aside[0]).unwrap();
+    let quarantined = image(&storage).remove(&report.quarantined[0]).unwrap();
     assert_eq!(quarantined, before[&frame.file]);
 }
 
@@ -183,14 +183,13 @@ fn log_can_be_repaired_repeatedly() {
         let frame = &spans[(round as usize * 31) % spans.len()];
         flip_bit(&storage, &frame.file, frame.start * 8 + 90);
         lost += frame.seq_ids.end - frame.seq_ids.start;
-        let before =
-            ScanResult::frame_with(open(&storage.copy().unwrap()).unwrap().reader(..).unwrap()).records;
+        let before = scan_log(&open(&storage.copy().unwrap()).unwrap()).records;
         let report = repair(&storage).unwrap();
         // The count may include an adjacent gap left by an earlier repair.
         assert!(report.lost_records >= frame.seq_ids.end - frame.seq_ids.start, "round {round}: {report:#?}");
         assert!(verify(&storage).is_clean(), "round {round}");
         let log = open(&storage).unwrap();
-        assert_eq!(ScanResult::frame_with(log.reader(..).unwrap()).records, before, "round {round}");
+        assert_eq!(scan_log(&log).records, before, "round {round}");
         fill(&log, round * 100..round * 100 + 8);
         assert_eq!(log.committed().0, verify(&storage).records + lost, "round {round}");
         // Alternate between clean shutdowns and crashes.
@@ -229,7 +228,7 @@ fn log_offsets_are_not_reused_when_lost_stream_is_unknown() {
         .cloned()
         .collect();
     let log = open(&storage).unwrap();
-    assert_eq!(ScanResult::frame_with(log.reader(..).unwrap()).records, remaining);
+    assert_eq!(scan_log(&log).records, remaining);
     let appended = log.append(stream(0), &Batch::one(b"a new one")).unwrap();
     assert!(appended.first_log_offset > last.first_log_offset, "{appended:?} after {last:?}");
     assert!(log.record_at(stream(0), last.first_log_offset).is_err());
@@ -238,7 +237,7 @@ fn log_offsets_are_not_reused_when_lost_stream_is_unknown() {
     // Without checkpoints, recovery scans the log from the start.
     remove_checkpoints(&storage);
     let log = open(&storage).unwrap();
-    assert_eq!(ScanResult::frame_with(log.reader(..).unwrap()).records.len(), remaining.len() + 1);
+    assert_eq!(scan_log(&log).records.len(), remaining.len() + 1);
     assert_eq!(
         log.append(stream(0), &Batch::one(b"x")).unwrap().first_log_offset.0,
         appended.first_log_offset.0 + 1
@@ -261,8 +260,8 @@ fn repair_quarantines_original_of_last_segment() {
     let before = image(&storage);
     let plan = check::plan_repair(Arc::new(storage.clone())).unwrap();
     let report = repair(&storage).unwrap();
-    assert_eq!((&plan.actions, &plan.copied_aside), (&report.actions, &report.copied_aside));
-    assert_eq!(image(&storage).get(&report.copied_aside[0]), before.get(&name));
+    assert_eq!((&plan.actions, &plan.quarantined), (&report.actions, &report.quarantined));
+    assert_eq!(image(&storage).get(&report.quarantined[0]), before.get(&name));
     assert!(verify(&storage).is_clean());
 }
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use stratalog::check::{self, FrameKind, Inspected, Severity, VerifyReport};
+use stratalog::check::{self, FrameKind, InspectItem, Severity, VerifyReport};
 use stratalog::storage::{Access, DiskStorage, MemoryStorage, Storage};
 use stratalog::{Batch, Error, Log, LogOffset, Options, Record, SeqId, StreamId};
 
@@ -232,11 +232,11 @@ pub(super) fn frames(storage: &dyn Storage) -> Vec<FrameSpan> {
     let mut frames = Vec::new();
     for file in segments(storage) {
         check::inspect(storage, &file, &mut |item| {
-            if let Inspected::Frame(info) = item {
+            if let InspectItem::Frame(info) = item {
                 let count = info.record_bytes.len() as u64;
                 assert_eq!(info.kind == FrameKind::Witness, count == 0);
-                let note = u64::from(info.note.is_some());
-                let mut position = info.position + 64 + 8 * (count + note);
+                let producer_entries = u64::from(info.producer.is_some());
+                let mut position = info.position + 64 + 8 * (count + producer_entries);
                 let records = info.record_bytes.iter().map(|len| {
                     let start = position;
                     position += u64::from(*len).next_multiple_of(8);

@@ -184,7 +184,7 @@ fn records_in_reused_empty_segment_survive_crash() {
     let crashed = storage.copy().unwrap();
     // Simulate losing the only frame of the new segment.
     let last = segments(&crashed).pop().unwrap();
-    crashed.open(&last, Access::Write).unwrap().set_len(4096).unwrap();
+    truncate(&crashed, &last, 4096);
     let log = testkit::open(&testkit::small(), &crashed);
     let expected = read_all(&log);
     assert_eq!(expected.len() as u64, written - 1);

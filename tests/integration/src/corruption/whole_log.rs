@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use stratalog::check::{Finding, FrameKind, Inspected, Severity, VerifyReport};
+use stratalog::check::{Finding, FrameKind, InspectItem, Severity, VerifyReport};
 use stratalog::storage::MemoryStorage;
 use stratalog::{
     AppendOptions, Batch, Cursor, Durability, Error, Log, LogOffset, Options, ProducerId, PurgePoint, Record,
@@ -269,8 +269,9 @@ impl Case<'_> {
         let has_problem = report.findings.iter().any(|finding| finding.severity > Severity::Note);
         assert_eq!(report.is_clean(), !has_problem);
         // A sealed segment truncated at a frame boundary looks as if its successor were missing.
-        let is_truncation =
-            |finding: &Finding| self.bytes.end - self.bytes.start > 1 && finding.found.contains("truncated");
+        let is_truncation = |finding: &Finding| {
+            self.bytes.end - self.bytes.start > 1 && finding.found.contains("truncated predecessor")
+        };
         assert!(
             !has_problem
                 || has_finding(report, self.file, self.allowed_positions())
@@ -300,9 +301,9 @@ fn assert_complete(storage: &MemoryStorage, image: &Image) {
     let mut producer_frames = 0;
     for file in segments(storage) {
         check::inspect(storage, &file, &mut |item| {
-            if let Inspected::Frame(info) = item {
+            if let InspectItem::Frame(info) = item {
                 *kinds.entry(format!("{:?}", info.kind)).or_insert(0) += 1;
-                producer_frames += u64::from(info.note.is_some());
+                producer_frames += u64::from(info.producer.is_some());
             }
             Ok(())
         })

@@ -54,7 +54,11 @@ fn what_a_race_of_delete_and_advance_leaves_is_no_damage() {
     fill(&log, stream(1), 3);
     log.close().unwrap();
     let report = check::verify(&memory, &mut |_| {}).unwrap();
-    assert!(report.findings.iter().all(|f| f.severity != check::Severity::Damage), "{:?}", report.findings);
+    assert!(
+        report.findings.iter().all(|f| f.severity != check::Severity::Corruption),
+        "{:?}",
+        report.findings
+    );
 }
 
 /// A purge looks at all segments: it must not keep all of them open.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use stratalog::check::{self, Inspected, inspect};
+use stratalog::check::{self, InspectItem, inspect};
 use stratalog::storage::{DiskStorage, MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{Durability, Error, Log, LogOffset, Maintenance, Options, Record, SeqId};
 use testkit::{all, all_of, batch, payload, small, stream};
@@ -53,7 +53,7 @@ fn recycled(storage: &dyn Storage) -> usize {
     let mut count = 0;
     for name in names.filter(|name| name.ends_with(".segment")) {
         inspect(storage, &name, &mut |seen| {
-            count += usize::from(matches!(seen, Inspected::Segment(facts) if facts.recycled));
+            count += usize::from(matches!(seen, InspectItem::Segment(facts) if facts.recycled));
             Ok(())
         })
         .unwrap();

@@ -1,65 +1,64 @@
-//! Everything there is to know of a log's files: what `verify` reports and what `repair` acts on.
+//! The full scan of a log on which both `verify` and `repair` are based.
 //!
-//! Segments are read in order. A segment ends where the next one begins; what stands after that was written
-//! again there and is no loss. At the first place that does not hold the frame that is due, the
-//! [rule](crate::log::recovery::rule) decides. Where it says corrupt, the scan goes on at the next good frame;
-//! where it says torn or end, the log ends.
+//! Segments are read in order. Each ends at the base of the next one, since any later frames in it were
+//! rewritten there. Where the expected frame is missing, the [recovery rule](crate::log::recovery::rule)
+//! decides whether the log ends or is corrupt. After corruption, the scan resumes at the next valid frame.
 //!
-//! Beside a live writer a place is looked at again before it is called damage: what the second look finds
-//! whole was only being written.
+//! A concurrent writer may be in the middle of a frame, so a frame is reread before it is reported.
 
-mod checkpoints;
-mod frames;
-mod indexes;
-mod opening;
-mod other_files;
+mod index;
 mod result;
+mod segment;
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use crate::check::control_records::ControlRecords;
+use bytes::Bytes;
+
+use crate::check::control_tracker::ControlTracker;
 use crate::check::finding::{Finding, Progress, Severity};
-use crate::check::segment_order::{Content, SegmentOrder, Slot};
+use crate::check::segment_order::{SegmentOrder, Slot, SlotContent};
 use crate::error::{Error, Result};
+use crate::format::checkpoint::Checkpoint;
 use crate::ids::SeqId;
 use crate::log::metadata::control_state::ControlState;
-use crate::log::recovery::listing::{self, ListedFile};
+use crate::log::recovery::listing::{self, DirectoryListing, ListedFile, not_a_file};
+use crate::log::recovery::recover_state;
+use crate::log::recovery::rule::ScanMode;
 use crate::log::snapshot::read_origin;
+use crate::options::ReadMode;
+use crate::segment::LogFiles;
 use crate::segment::names::{self, Name};
-use crate::segment::scan::read_header;
+use crate::segment::scan::{read_header, read_table};
 use crate::storage::{Storage, StorageFile, file_ops};
-use frames::SegmentEnd;
-use indexes::ExpectedIndex;
-use result::ReadCheckpoint;
+
+use result::CheckpointFile;
+use segment::{SegmentEnd, SegmentScan};
 
 pub(super) use result::{ScanResult, SegmentState};
 
-/// A writer that purges takes names away while they are listed. So often the scan begins again.
-const ATTEMPTS: usize = 5;
+/// The number of times to restart if a concurrent writer removes files while they are being listed.
+const MAX_RESTARTS: usize = 5;
 
-/// So often a writer may change a segment before this has read it.
-const CHANGES: usize = 100;
+/// The number of times to reload the segment list if a segment changes before it can be read.
+const MAX_RELOADS: usize = 100;
 
-/// Reads every file; changes nothing.
+/// Reads every file of the log without modifying it.
 ///
 /// # Errors
-/// `NotALog`, and the I/O error of the operating system where the directory itself cannot be read.
-pub(super) fn scan(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)) -> Result<ScanResult> {
-    for _ in 0..ATTEMPTS {
-        if let Some(result) = LogScan::begin(storage, progress)?.run(true)? {
+/// Returns `NotALog` if `storage` holds no log, and an I/O error if the directory cannot be listed.
+pub(super) fn scan_log(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)) -> Result<ScanResult> {
+    for _ in 0..MAX_RESTARTS {
+        if let Some(result) = LogScan::new(storage, progress)?.run(true)? {
             return Ok(result);
         }
     }
-    let last = LogScan::begin(storage, progress)?.run(false)?;
+    let last = LogScan::new(storage, progress)?.run(false)?;
     Ok(last.unwrap_or_default())
 }
 
-/// The names in a log's directory.
-///
-/// # Errors
-/// `NotALog` if nothing in it is a log's.
-pub(super) fn directory(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
+/// Lists the directory, and fails with `NotALog` if it contains no log files.
+pub(super) fn list_log_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
     let files = listing::list_files(storage)?;
     if files
         .iter()
@@ -71,301 +70,427 @@ pub(super) fn directory(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
     Ok(files)
 }
 
-/// A file that may be gone, or cannot be opened.
-type Opened = Result<Option<Arc<dyn StorageFile>>>;
+fn read_if_exists(storage: &dyn Storage, name: &str) -> Result<Option<Bytes>> {
+    let file = file_ops::find(storage, name)?;
+    file.map(|file| read_table(file.as_ref(), name, ReadMode::Positioned)).transpose()
+}
+
+/// The result of opening a file that may no longer exist.
+type OpenResult = Result<Option<Arc<dyn StorageFile>>>;
 
 struct LogScan<'a> {
     storage: &'a dyn Storage,
-    report: &'a mut dyn FnMut(Progress),
+    on_progress: &'a mut dyn FnMut(Progress),
     progress: Progress,
     files: Vec<ListedFile>,
-    /// Bytes of each file.
+    /// The size of each file, in bytes.
     sizes: HashMap<String, u64>,
-    found: ScanResult,
-    expected_indexes: HashMap<u64, ExpectedIndex>,
+    result: ScanResult,
 }
 
 impl<'a> LogScan<'a> {
-    fn begin(storage: &'a dyn Storage, report: &'a mut dyn FnMut(Progress)) -> Result<Self> {
-        // Checkpoints before segments: whatever a checkpoint names was there before it.
-        let mut found = ScanResult::default();
-        checkpoints::read(storage, &directory(storage)?, &mut found)?;
+    fn new(storage: &'a dyn Storage, on_progress: &'a mut dyn FnMut(Progress)) -> Result<Self> {
+        // Read the checkpoints before listing segments, so that the listing has every segment they refer to.
+        let mut result = ScanResult::default();
+        result.load_checkpoints(storage, &list_log_files(storage)?);
         let mut sizes = HashMap::new();
-        let mut files = directory(storage)?;
-        // Names come and go while a writer is at work; a file that cannot be opened is reported later.
+        let mut files = list_log_files(storage)?;
+        // A concurrent writer may remove files. Other failures to open a file are reported later.
         files.retain(|file| {
             if !file.is_file || matches!(file.kind, Name::Foreign | Name::Reserve) {
                 return true;
             }
-            let opened = file_ops::find(storage, &file.name);
-            let gone = matches!(opened, Ok(None)) && !matches!(file.kind, Name::Segment(_));
-            let size = opened.ok().flatten().and_then(|opened| opened.size().ok());
+            let handle = file_ops::find(storage, &file.name);
+            let removed = matches!(handle, Ok(None)) && !matches!(file.kind, Name::Segment(_));
+            let size = handle.ok().flatten().and_then(|handle| handle.size().ok());
             sizes.insert(file.name.clone(), size.unwrap_or(0));
-            !gone
+            !removed
         });
         let progress = Progress { done: 0, total: sizes.values().sum() };
-        let expected_indexes = HashMap::new();
-        Ok(LogScan { storage, report, progress, files, sizes, found, expected_indexes })
+        Ok(LogScan { storage, on_progress, progress, files, sizes, result })
     }
 
-    /// `None` if the names changed meanwhile and another attempt may do better.
-    fn run(mut self, patient: bool) -> Result<Option<ScanResult>> {
+    /// Runs the scan. Returns `None` if `can_restart` is set and the directory may have changed concurrently.
+    fn run(mut self, can_restart: bool) -> Result<Option<ScanResult>> {
         self.advance(0);
-        let mut order = segment_order(self.storage, &self.files, &self.found.checkpoints)?;
-        if patient && order.incomplete {
+        let mut order = segment_order(self.storage, &self.files, &self.result.checkpoints)?;
+        if can_restart && order.incomplete {
             return Ok(None);
         }
-        self.found.report.findings.append(&mut order.findings);
-        if let Some(error) = order.refused.take() {
-            self.found.refused.get_or_insert(error);
+        self.result.report.findings.append(&mut order.findings);
+        if let Some(error) = order.fatal_error.take() {
+            self.result.fatal_error.get_or_insert(error);
         }
-        self.found.order.log_id = order.log_id;
-        self.drop_foreign_checkpoints(&order);
-        self.note_passed_cursors();
-        let checkpoints = self.found.checkpoints.iter().map(|read| read.checkpoint.durable());
+        self.result.order.log_id = order.log_id;
+        self.result.drop_foreign_checkpoints(&order);
+        self.result.note_overrun_cursors();
+        let checkpoints = self.result.checkpoints.iter().map(|file| file.checkpoint.durable());
         let headers = order.slots.iter().filter_map(|slot| match &slot.content {
-            Content::Segment(header) | Content::Headless(_, Some(header)) => Some(header.durable_upto),
+            SlotContent::Segment(header) | SlotContent::CorruptHeader(_, Some(header)) => {
+                Some(header.durable_upto)
+            }
             _ => None,
         });
         // A snapshot records its own length. An unreadable ORIGIN is reported with the other files.
         let has_origin = self.files.iter().any(|file| file.kind == Name::Origin);
         let origin = if has_origin { read_origin(self.storage).ok().flatten() } else { None };
-        let copied = origin.filter(|origin| !origin.is_written_to()).map(|origin| origin.last_seq);
-        self.found.end.durable = checkpoints.chain(headers).chain(copied).max().unwrap_or(0);
-        self.found.end.last_micros = self.found.newest().map_or(0, |newest| newest.head.last_micros);
-        self.found.controls = ControlRecords::new(self.found.newest());
-        self.found.controls.keep(&order.not_freed);
-        self.found.numbers.know_before(&order.freed);
+        let snapshot_end = origin.filter(|origin| !origin.is_written_to()).map(|origin| origin.last_seq);
+        self.result.end.durable = checkpoints.chain(headers).chain(snapshot_end).max().unwrap_or(0);
+        self.result.end.last_micros =
+            self.result.newest_checkpoint().map_or(0, |newest| newest.head.last_micros);
+        self.result.controls = ControlTracker::new(self.result.newest_checkpoint());
+        self.result.controls.mark_live(&order.live_ranges);
+        self.result.streams.load_start_offsets(&order.freed);
         let slots = std::mem::take(&mut order.slots);
-        if !self.slots(slots, &mut order.freed, patient)? {
+        if !self.scan_segments(slots, &mut order.freed, can_restart)? {
             return Ok(None);
         }
-        self.found.order = order;
-        self.check_places();
-        self.check_bases();
-        self.try_to_open();
-        if self.found.only_checkpoints_know() {
-            if patient {
+        self.result.order = order;
+        self.result.check_checkpoint_positions();
+        self.result.check_checkpoint_segments();
+        self.check_recovery();
+        if self.result.lacks_required_checkpoint() {
+            if can_restart {
                 return Ok(None);
             }
-            self.no_checkpoint();
+            self.result.report_missing_checkpoint();
         }
-        self.other_files()?;
-        self.found.report.last_seq_id = SeqId(self.found.next_seq.saturating_sub(1));
-        self.found.report.durable = SeqId(self.found.end.durable);
-        self.found.report.findings.sort_by(|a, b| (&a.file, a.position).cmp(&(&b.file, b.position)));
+        self.check_other_files()?;
+        self.result.report.last_seq_id = SeqId(self.result.next_seq.saturating_sub(1));
+        self.result.report.durable = SeqId(self.result.end.durable);
+        self.result.report.findings.sort_by(|a, b| (&a.file, a.position).cmp(&(&b.file, b.position)));
         self.advance(self.progress.total);
-        Ok(Some(self.found))
+        Ok(Some(self.result))
     }
 
     fn advance(&mut self, done: u64) {
         self.progress.done = done;
-        (self.report)(self.progress);
+        (self.on_progress)(self.progress);
     }
 
     fn size_of(&self, name: &str) -> u64 {
         self.sizes.get(name).copied().unwrap_or(0)
     }
 
-    /// Reads all segments; false to begin again.
-    fn slots(&mut self, mut slots: Vec<Slot>, freed: &mut ControlState, patient: bool) -> Result<bool> {
-        let (mut due, mut next, mut changes) = (1, 0, 0);
+    /// Scans all segments. Returns `false` if the scan must restart.
+    fn scan_segments(
+        &mut self,
+        mut slots: Vec<Slot>,
+        freed: &mut ControlState,
+        can_restart: bool,
+    ) -> Result<bool> {
+        let (mut expected_seq, mut next, mut reloads) = (1, 0, 0);
         while let Some(slot) = slots.get(next) {
-            // Held from here on: its bytes can be read though its name goes.
+            // The open handle keeps the file readable even if it is removed.
             let file = file_ops::find(self.storage, &slot.name);
-            // One before it may have gone while the names were listed.
-            let skipped = slot.base > freed.freed_range_at(due).map_or(due, |(_, end)| end);
-            let changed = skipped || changed_since(slot, &file)?;
-            if changed && changes < CHANGES {
-                changes += 1;
-                let order = self.order_by_now()?;
+            // An earlier segment may have been freed during the listing.
+            let skipped = slot.base > freed.freed_range_at(expected_seq).map_or(expected_seq, |(_, end)| end);
+            let changed = skipped || has_changed(slot, &file)?;
+            if changed && reloads < MAX_RELOADS {
+                reloads += 1;
+                let order = self.reload_order()?;
                 *freed = order.freed;
                 if order.slots.iter().eq(&slots) {
-                    // It says no more the second time.
-                    changes = CHANGES;
+                    // Nothing changed, so stop reloading.
+                    reloads = MAX_RELOADS;
                 } else {
                     slots = order.slots;
-                    next = place_of(&slots, freed, due);
+                    next = resume_index(&slots, freed, expected_seq);
                 }
                 continue;
             }
-            changes = 0;
+            reloads = 0;
             next += 1;
             if freed.is_freed(slot.base) {
                 continue;
             }
             let later = slots.get(next..).unwrap_or_default();
-            due = self.over_freed(freed, due);
-            if slot.base > due && patient && file_ops::find(self.storage, &names::segment(due))?.is_some() {
+            expected_seq = self.skip_freed(freed, expected_seq);
+            if slot.base > expected_seq
+                && can_restart
+                && file_ops::find(self.storage, &names::segment(expected_seq))?.is_some()
+            {
                 return Ok(false);
             }
-            while due < slot.base {
-                let end = freed.segment_end(due, slot.base);
-                self.missing(due, end, slot);
-                due = self.over_freed(freed, end);
+            while expected_seq < slot.base {
+                let end = freed.segment_end(expected_seq, slot.base);
+                self.report_missing(expected_seq, end, slot);
+                expected_seq = self.skip_freed(freed, end);
             }
-            if slot.base < due && !slot.reaches(due) {
-                self.overlap(due, slot);
+            if slot.base < expected_seq && !slot.spans(expected_seq) {
+                self.report_overlap(expected_seq, slot);
             }
             let next_base = later.first().map_or(u64::MAX, |next| next.base);
             let next_base = Some(freed.segment_end(slot.base, next_base)).filter(|next| *next < u64::MAX);
-            let from = if slot.reaches(due) { due } else { slot.base };
-            match self.slot(slot, later, next_base, file, from)? {
-                SegmentEnd::Next(next) => due = next,
+            let from = if slot.spans(expected_seq) { expected_seq } else { slot.base };
+            match self.scan_slot(slot, later, next_base, file, from)? {
+                SegmentEnd::Next(next) => expected_seq = next,
                 SegmentEnd::Log(next) => {
-                    due = next;
-                    self.unreachable(due, later);
+                    expected_seq = next;
+                    self.report_unreachable(expected_seq, later);
                     break;
                 }
             }
         }
-        if self.found.end.unreachable.is_empty() {
-            due = self.over_freed(freed, due);
+        if self.result.end.unreachable.is_empty() {
+            expected_seq = self.skip_freed(freed, expected_seq);
         }
-        self.found.next_seq = due.max(self.found.end.durable + 1);
-        let end = self.found.next_seq;
-        if due < end && self.found.refused.is_none() && self.found.end.unreachable.is_empty() {
-            let expected = format!("a segment with SeqIds {due} to {}, which were durable", end - 1);
-            let finding = Finding::damage(&names::segment(due), expected, "no such file");
-            self.found.lose_segment(due, end, false, Some(finding));
+        self.result.next_seq = expected_seq.max(self.result.end.durable + 1);
+        let end = self.result.next_seq;
+        if expected_seq < end && self.result.fatal_error.is_none() && self.result.end.unreachable.is_empty() {
+            let expected = format!("a segment with SeqIds {expected_seq} to {}, which were durable", end - 1);
+            let finding = Finding::corruption(&names::segment(expected_seq), expected, "no such file");
+            self.result.mark_segment_lost(expected_seq, end, false, Some(finding));
         }
         Ok(true)
     }
 
-    /// Where it goes on if `due` was freed.
-    fn over_freed(&mut self, freed: &ControlState, due: u64) -> u64 {
-        let Some((_, end)) = freed.freed_range_at(due) else { return due };
-        self.found.free(due, end);
+    /// Returns the first SeqId at or after `expected_seq` that was not freed.
+    fn skip_freed(&mut self, freed: &ControlState, expected_seq: u64) -> u64 {
+        let Some((_, end)) = freed.freed_range_at(expected_seq) else { return expected_seq };
+        self.result.mark_freed(expected_seq, end);
         end
     }
 
-    /// The segments as a writer at work has left them by now.
-    fn order_by_now(&mut self) -> Result<SegmentOrder> {
+    /// Reloads the segment list after a concurrent writer has changed it.
+    fn reload_order(&mut self) -> Result<SegmentOrder> {
         let mut order = SegmentOrder::default();
-        // What says that a segment was freed may be freed itself meanwhile.
-        for _ in 0..ATTEMPTS {
-            let files = directory(self.storage)?;
-            let mut look = ScanResult::default();
-            checkpoints::read(self.storage, &files, &mut look)?;
-            order = segment_order(self.storage, &files, &look.checkpoints)?;
+        // The segment that holds a `Freed` record may itself be freed concurrently.
+        for _ in 0..MAX_RESTARTS {
+            let files = list_log_files(self.storage)?;
+            let mut latest = ScanResult::default();
+            latest.load_checkpoints(self.storage, &files);
+            order = segment_order(self.storage, &files, &latest.checkpoints)?;
             if !order.incomplete {
                 break;
             }
         }
-        self.found.numbers.know_before(&order.freed);
+        self.result.streams.load_start_offsets(&order.freed);
         Ok(order)
     }
 
-    /// No segment begins where the one before `next` ends.
-    fn missing(&mut self, due: u64, end: u64, next: &Slot) {
-        let found = format!("no such file, or a segment before it cut short; the next one is {}", next.name);
-        let expected = format!("a segment from SeqId {due} on");
-        let finding = Finding::damage(&names::segment(due), expected, found);
-        self.found.lose_segment(due, end, false, Some(finding));
+    /// Reports that no segment holds the SeqIds `expected_seq..end`.
+    fn report_missing(&mut self, expected_seq: u64, end: u64, next: &Slot) {
+        let found = format!("no such file, or a truncated predecessor; the next segment is {}", next.name);
+        let expected = format!("a segment starting at SeqId {expected_seq}");
+        let finding = Finding::corruption(&names::segment(expected_seq), expected, found);
+        self.result.mark_segment_lost(expected_seq, end, false, Some(finding));
     }
 
-    fn overlap(&mut self, due: u64, slot: &Slot) {
-        let expected = format!("a segment from SeqId {due} on");
-        let finding = Finding::damage(&slot.name, expected.as_str(), slot.base.to_string()).at(32);
-        let remedy = "two segments hold the same SeqIds: move away the one that does not belong here";
+    fn report_overlap(&mut self, expected_seq: u64, slot: &Slot) {
+        let expected = format!("a segment starting at SeqId {expected_seq}");
+        let finding = Finding::corruption(&slot.name, expected.as_str(), slot.base.to_string()).at(32);
+        let remedy = "two segments hold the same SeqIds; move the wrong one out of the directory";
         let error = Error::corrupt(&slot.name, 32, expected, slot.base.to_string());
-        self.found.refuse(finding.remedy(remedy), error);
+        self.result.add_fatal(finding.remedy(remedy), error);
     }
 
-    fn unreachable(&mut self, due: u64, later: &[Slot]) {
+    fn report_unreachable(&mut self, expected_seq: u64, later: &[Slot]) {
         for slot in later {
-            let found = "a segment after the end of the log, never synced";
-            let finding = Finding::note(&slot.name, format!("SeqId {due}"), found);
-            self.found.add(finding.remedy("opening the log puts it aside"));
+            let found = "an unsynced segment after the end of the log";
+            let finding = Finding::note(&slot.name, format!("SeqId {expected_seq}"), found);
+            self.result.add(finding.remedy("opening the log will quarantine it"));
         }
-        self.found.end.unreachable = later.iter().map(|slot| slot.base).collect();
+        self.result.end.unreachable = later.iter().map(|slot| slot.base).collect();
     }
 
-    /// Reads what stands in one place of the order, from a SeqId on.
-    fn slot(
+    /// Scans the segment in `slot`, starting at SeqId `from`.
+    fn scan_slot(
         &mut self,
         slot: &Slot,
         later: &[Slot],
         next_base: Option<u64>,
-        file: Opened,
+        file: OpenResult,
         from: u64,
     ) -> Result<SegmentEnd> {
-        let mut end = next_base.unwrap_or(self.found.end.durable + 1).max(slot.base);
-        if let (None, Content::Headless(_, None)) = (next_base, &slot.content) {
-            let log_id = self.found.order.log_id;
-            end = end.max(indexes::known_end(self.storage, log_id, slot.base).unwrap_or(end));
+        let mut end = next_base.unwrap_or(self.result.end.durable + 1).max(slot.base);
+        if let (None, SlotContent::CorruptHeader(_, None)) = (next_base, &slot.content) {
+            let log_id = self.result.order.log_id;
+            end = end.max(index::segment_end(self.storage, log_id, slot.base).unwrap_or(end));
         }
         let header = match &slot.content {
-            Content::Segment(header) => *header,
-            Content::Headless(error, header) => {
-                let finding = Finding::error(Severity::Damage, &slot.name, error).hits(slot.base, end);
+            SlotContent::Segment(header) => *header,
+            SlotContent::CorruptHeader(error, header) => {
+                let finding =
+                    Finding::from_error(Severity::Corruption, &slot.name, error).affecting(slot.base, end);
                 let Some(header) = header else {
-                    self.found.lose_segment(slot.base, end, true, Some(finding));
+                    self.result.mark_segment_lost(slot.base, end, true, Some(finding));
                     return Ok(SegmentEnd::Next(end));
                 };
-                self.found.add(finding.remedy("run a repair: what follows the header can be read"));
+                self.result.add(finding.remedy("run a repair; the frames after the header are readable"));
                 *header
             }
-            Content::Absent => {
+            SlotContent::Absent => {
                 if let Some(finding) =
-                    self.found.report.findings.iter_mut().find(|held| held.file == slot.name)
+                    self.result.report.findings.iter_mut().find(|finding| finding.file == slot.name)
                 {
-                    *finding = finding.clone().hits(slot.base, end);
+                    *finding = finding.clone().affecting(slot.base, end);
                 }
-                self.found.lose_segment(slot.base, end, false, None);
+                self.result.mark_segment_lost(slot.base, end, false, None);
                 return Ok(SegmentEnd::Next(end));
             }
-            Content::Unknown => {
-                self.found.lose(slot.base, end);
+            SlotContent::Unknown => {
+                self.result.mark_lost(slot.base, end);
                 return Ok(SegmentEnd::Next(end));
             }
         };
-        let before = self.progress.done;
-        let read = match file {
-            Ok(Some(file)) => self.segment(file.as_ref(), slot, later, next_base, (header, from)),
+        let previous = self.progress.done;
+        let result = match file {
+            Ok(Some(file)) => SegmentScan::new(self, file.as_ref(), slot, header, from, next_base)
+                .and_then(|segment| segment.run(later)),
             Ok(None) => Err(Error::io("open", &slot.name, std::io::ErrorKind::NotFound.into())),
             Err(error) => Err(error),
         };
-        self.advance(before + self.size_of(&slot.name));
-        match read {
+        self.advance(previous + self.size_of(&slot.name));
+        match result {
             Err(error @ Error::Io { .. }) => {
-                let finding = Finding::error(Severity::Damage, &slot.name, &error).hits(slot.base, end);
-                self.found.refuse(finding, error);
+                let finding =
+                    Finding::from_error(Severity::Corruption, &slot.name, &error).affecting(slot.base, end);
+                self.result.add_fatal(finding, error);
                 Ok(SegmentEnd::Next(end))
             }
             other => other,
         }
     }
+
+    /// If the log is otherwise clean, checks that recovery succeeds from each checkpoint.
+    fn check_recovery(&mut self) {
+        if self.result.report.is_clean() {
+            let failures = self.result.checkpoints.iter().filter_map(|file| {
+                // Retry once, in case a concurrent writer caused the failure.
+                let error = self.recovery_error(file).and_then(|_| self.recovery_error(file))?;
+                let expected = "a checkpoint from which the log can be opened".to_owned();
+                Some((file.name.clone(), expected, format!("a recovery error: {error}")))
+            });
+            let failures = failures.collect();
+            self.result.reject_checkpoints(failures);
+        }
+    }
+
+    fn recovery_error(&self, file: &CheckpointFile) -> Option<Error> {
+        let log_id = OnceLock::from(self.result.order.log_id);
+        let files = LogFiles::new(self.storage, &log_id);
+        let mut listing = DirectoryListing::read(self.storage).ok()?;
+        let result = recover_state(files, &mut listing, Some(&file.checkpoint), ScanMode::Follow);
+        let error = result.err().filter(Error::is_corruption)?;
+        // Ignore the error if a writer has replaced the checkpoint since it was loaded.
+        let bytes = read_if_exists(self.storage, &file.name).ok()??;
+        let is_unchanged = |current: &Checkpoint| current.head.generation == file.checkpoint.head.generation;
+        Checkpoint::decode(&bytes).ok().filter(is_unchanged).map(|_| error)
+    }
+
+    /// Counts all files, and checks those that are not segments.
+    fn check_other_files(&mut self) -> Result<()> {
+        for file in std::mem::take(&mut self.files) {
+            let bytes = self.size_of(&file.name);
+            if !file.is_file && file.kind != Name::Foreign {
+                let error = not_a_file(&file.name);
+                let finding = Finding::from_error(Severity::Corruption, &file.name, &error);
+                let finding = finding.remedy("move it out of the directory, then run a repair");
+                self.result.add(Finding { position: None, ..finding });
+                self.result.fatal_error = Some(error);
+                continue;
+            }
+            if file.kind == Name::Reserve {
+                // The reserve file holds no data.
+                continue;
+            }
+            if file.kind != Name::Foreign {
+                self.result.report.files += 1;
+                self.result.report.bytes += bytes;
+            }
+            match file.kind {
+                Name::Segment(_) => continue,
+                Name::Foreign => {}
+                Name::Index(base) => {
+                    let finding = index::check(self.storage, base, &self.result.expected_indexes)?;
+                    if finding.as_ref().is_some_and(|finding| finding.severity > Severity::Note) {
+                        self.result.bad_indexes.push(base);
+                    }
+                    self.result.report.findings.extend(finding);
+                }
+                Name::Origin => self.check_origin(&file.name),
+                _ => self.check_readable(&file, bytes),
+            }
+            self.result.report.findings.extend(unused_file_note(&file, bytes));
+            self.advance(self.progress.done + bytes);
+        }
+        Ok(())
+    }
+
+    /// Checks the `ORIGIN` file, which records the ID and source of a copied log.
+    fn check_origin(&mut self, name: &str) {
+        match read_origin(self.storage) {
+            Ok(_) => {}
+            Err(error @ Error::Corrupt(_)) => {
+                let remedy = "a repair or the next writer will rewrite it with a new log ID";
+                self.result.add(Finding::from_error(Severity::Rebuildable, name, &error).remedy(remedy));
+                self.result.bad_origin = true;
+            }
+            Err(error) => {
+                self.result.add_fatal(Finding::from_error(Severity::Corruption, name, &error), error)
+            }
+        }
+    }
+
+    /// Checks that a file can be read, ignoring its contents.
+    fn check_readable(&mut self, file: &ListedFile, bytes: u64) {
+        let read = || -> Result<()> {
+            let Some(handle) = file_ops::find(self.storage, &file.name)? else { return Ok(()) };
+            file_ops::read_chunks(handle.as_ref(), &file.name, 0, bytes, |_, _| Ok(()))
+        };
+        if let Err(error) = read() {
+            self.result.add_fatal(Finding::from_error(Severity::Corruption, &file.name, &error), error);
+        }
+    }
 }
 
-/// Whether the file of a segment is gone, or another one has its name by now: it was freed or compacted.
-fn changed_since(slot: &Slot, file: &Opened) -> Result<bool> {
+/// Returns a note for a file that the log does not use.
+fn unused_file_note(file: &ListedFile, bytes: u64) -> Option<Finding> {
+    let (expected, found, remedy) = match file.kind {
+        Name::Foreign => ("a log file", "an unrelated file".to_owned(), "the file is ignored"),
+        Name::Temporary => {
+            ("a complete file", "a temporary file".to_owned(), "opening the log for writing removes it")
+        }
+        Name::Quarantined => {
+            let found = format!("{bytes} bytes quarantined by recovery or repair");
+            ("a file in use", found, "delete it when you no longer need it")
+        }
+        _ => return None,
+    };
+    Some(Finding::note(&file.name, expected, found).remedy(remedy))
+}
+
+/// Returns whether a segment was freed or replaced by compaction after `slot` was read.
+fn has_changed(slot: &Slot, file: &OpenResult) -> Result<bool> {
     Ok(match (&slot.content, file) {
-        (Content::Segment(_), Ok(None)) => true,
-        (Content::Segment(header), Ok(Some(file))) => {
-            read_header(file.as_ref(), &slot.name).is_ok_and(|now| now.salt != header.salt)
+        (SlotContent::Segment(_), Ok(None)) => true,
+        (SlotContent::Segment(header), Ok(Some(file))) => {
+            read_header(file.as_ref(), &slot.name).is_ok_and(|current| current.salt != header.salt)
         }
         _ => false,
     })
 }
 
-/// The segment in which `due` is due: where it begins, or one that was compacted and goes on there.
-fn place_of(slots: &[Slot], freed: &ControlState, due: u64) -> usize {
-    let next = slots.partition_point(|slot| slot.base < due);
-    let begins = slots.get(next).is_some_and(|slot| slot.base == due) || freed.is_freed(due);
-    let before = next.checked_sub(1).filter(|k| slots.get(*k).is_some_and(|slot| slot.reaches(due)));
-    before.filter(|_| !begins).unwrap_or(next)
+/// Returns the index of the slot at which to resume: the one that starts at `expected_seq`, or else a compacted
+/// segment that contains it.
+fn resume_index(slots: &[Slot], freed: &ControlState, expected_seq: u64) -> usize {
+    let next = slots.partition_point(|slot| slot.base < expected_seq);
+    let starts_here =
+        slots.get(next).is_some_and(|slot| slot.base == expected_seq) || freed.is_freed(expected_seq);
+    let previous = next.checked_sub(1).filter(|k| slots.get(*k).is_some_and(|slot| slot.spans(expected_seq)));
+    previous.filter(|_| !starts_here).unwrap_or(next)
 }
 
 fn segment_order(
     storage: &dyn Storage,
     files: &[ListedFile],
-    checkpoints: &[ReadCheckpoint],
+    checkpoints: &[CheckpointFile],
 ) -> Result<SegmentOrder> {
     let segments = files.iter().filter_map(|file| match file.kind {
         Name::Segment(base) => Some((base, file.is_file)),
         _ => None,
     });
-    let checkpoints: Vec<_> = checkpoints.iter().map(|read| &read.checkpoint).collect();
+    let checkpoints: Vec<_> = checkpoints.iter().map(|file| &file.checkpoint).collect();
     SegmentOrder::build(storage, segments, &checkpoints)
 }

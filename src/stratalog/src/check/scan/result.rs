@@ -1,135 +1,304 @@
-//! What a scan of a whole log finds.
+//! The state accumulated by a scan, and its comparison with the checkpoints.
 
-use crate::check::control_records::ControlRecords;
-use crate::check::finding::{Finding, VerifyReport};
+use std::collections::HashMap;
+
+use super::index::ExpectedIndex;
+use crate::check::control_tracker::ControlTracker;
+use crate::check::finding::{Finding, LOSSLESS_REPAIR, Severity, VerifyReport};
 use crate::check::segment_order::SegmentOrder;
-use crate::check::stream_numbers::StreamNumbers;
+use crate::check::stream_tracker::StreamTracker;
 use crate::error::Error;
-use crate::format::checkpoint::{Checkpoint, StreamState, StreamTable};
+use crate::format::HeaderError;
+use crate::format::checkpoint::{Checkpoint, CheckpointHeader, StreamState, StreamTable};
+use crate::format::control::Control;
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::StreamId;
+use crate::log::recovery::checkpoint_control_state;
+use crate::log::recovery::listing::ListedFile;
 use crate::log::recovery::scan::LogEnd;
+use crate::segment::names::{CHECKPOINTS, Name};
+use crate::storage::Storage;
 
-/// A segment as it should be after a repair.
+/// The condition of a segment and the SeqId range that it must cover after a repair.
 #[derive(Debug)]
 pub(crate) struct SegmentState {
     pub(crate) base: u64,
     pub(crate) end: u64,
-    /// What can be read of it, and with which salt; `None` if there is nothing.
+    /// The stored or reconstructed header, or `None` if the segment is unreadable.
     pub(crate) header: Option<SegmentHeader>,
-    /// The file is there.
+    /// Whether the file exists.
     pub(crate) present: bool,
-    /// It must be written again.
-    pub(crate) damaged: bool,
-    /// Positions of its frames that are whole and contradict the others, ascending.
-    pub(crate) left_out: Vec<u64>,
+    /// Whether the segment must be rewritten.
+    pub(crate) corrupt: bool,
+    /// The positions of frames that have valid checksums but contradict the log, in ascending order.
+    pub(crate) rejected_frames: Vec<u64>,
 }
 
-/// A checkpoint file that can be read.
+/// A successfully decoded checkpoint.
 #[derive(Debug)]
-pub(crate) struct ReadCheckpoint {
+pub(crate) struct CheckpointFile {
     pub(crate) name: String,
     pub(crate) checkpoint: Checkpoint,
-    /// The scan came past its place.
-    pub(super) passed: bool,
+    /// Whether the scan has reached the position that the checkpoint points to.
+    pub(super) reached: bool,
 }
 
+impl CheckpointFile {
+    /// Returns a note if a stream is purged past one of its cursors.
+    fn overrun_cursor(&self) -> Option<Finding> {
+        let control_state = checkpoint_control_state(&self.checkpoint);
+        control_state.purge_points().find_map(|(stream, purged)| {
+            let (name, cursor) =
+                control_state.slowest_cursor(&stream).filter(|(_, cursor)| cursor.seq < purged.seq)?;
+            let found = format!(
+                "stream {stream} purged up to SeqId {}, past cursor {name:?} at SeqId {}",
+                purged.seq, cursor.seq
+            );
+            let finding = Finding::note(&self.name, "no purge past a cursor", found);
+            Some(finding.remedy("retention dropped records that this consumer had not applied"))
+        })
+    }
+}
+
+/// The verification report, together with the state needed for a repair.
 #[derive(Debug, Default)]
 pub(crate) struct ScanResult {
     pub(crate) report: VerifyReport,
     pub(crate) order: SegmentOrder,
-    pub(crate) states: Vec<SegmentState>,
-    /// The SeqId after the last one, whether its record is there or lost.
+    pub(crate) segments: Vec<SegmentState>,
+    /// The SeqId after the last one assigned, counting lost records.
     pub(crate) next_seq: u64,
     pub(crate) end: LogEnd,
-    pub(crate) numbers: StreamNumbers,
-    pub(crate) controls: ControlRecords,
-    pub(crate) checkpoints: Vec<ReadCheckpoint>,
+    pub(crate) streams: StreamTracker,
+    pub(crate) controls: ControlTracker,
+    pub(crate) checkpoints: Vec<CheckpointFile>,
     pub(crate) bad_checkpoints: Vec<String>,
     pub(crate) bad_indexes: Vec<u64>,
-    /// A compaction left records out, which only checkpoints know.
+    /// The indexes rebuilt from the frames, by segment base.
+    pub(super) expected_indexes: HashMap<u64, ExpectedIndex>,
+    /// Whether compaction has removed records whose effects only checkpoints preserve.
     any_compacted: bool,
-    /// The log is a copy, and does not know of what.
+    /// Whether the `ORIGIN` file is corrupt.
     pub(crate) bad_origin: bool,
-    /// What a repair must leave alone, and so cannot repair the log.
-    pub(crate) refused: Option<Error>,
+    /// A problem that prevents an automatic repair.
+    pub(crate) fatal_error: Option<Error>,
 }
 
 impl ScanResult {
-    /// The newest checkpoint that can be read.
-    pub(crate) fn newest(&self) -> Option<&Checkpoint> {
-        self.checkpoints.iter().map(|read| &read.checkpoint).max_by_key(|read| read.head.generation)
+    /// Returns the newest checkpoint that could be decoded.
+    pub(crate) fn newest_checkpoint(&self) -> Option<&Checkpoint> {
+        self.checkpoints
+            .iter()
+            .map(|file| &file.checkpoint)
+            .max_by_key(|checkpoint| checkpoint.head.generation)
     }
 
-    /// The newest one whose content agrees with the log.
-    pub(crate) fn newest_good(&self) -> Option<&Checkpoint> {
-        let good = self.checkpoints.iter().filter(|read| !self.bad_checkpoints.contains(&read.name));
-        good.map(|read| &read.checkpoint).max_by_key(|read| read.head.generation)
+    /// Returns the newest checkpoint that is consistent with the frames.
+    fn newest_valid_checkpoint(&self) -> Option<&Checkpoint> {
+        let valid = self.checkpoints.iter().filter(|file| !self.bad_checkpoints.contains(&file.name));
+        valid.map(|file| &file.checkpoint).max_by_key(|checkpoint| checkpoint.head.generation)
     }
 
-    /// Segments were freed or compacted, and no good checkpoint is left that knows what they said.
-    pub(crate) fn only_checkpoints_know(&self) -> bool {
-        self.newest_good().is_none() && (self.controls.any_freed() || self.any_compacted)
+    /// Returns whether segments were freed or compacted and no valid checkpoint remains.
+    pub(crate) fn lacks_required_checkpoint(&self) -> bool {
+        self.newest_valid_checkpoint().is_none() && (self.controls.any_freed() || self.any_compacted)
     }
 
-    /// Where each stream stands after everything; and whether SeqIds are lost that may have been control
-    /// records.
+    /// Returns the final state of every stream, and whether control records may have been lost.
     pub(crate) fn stream_states(&mut self) -> (Vec<(StreamId, StreamState)>, bool) {
-        let mut numbers = std::mem::take(&mut self.numbers);
-        let Some(newest) = self.newest_good() else {
-            self.newest().into_iter().for_each(|wrong| numbers.know_freed(&wrong.streams));
-            return numbers.finish(&StreamTable::default(), 1);
+        let mut streams = std::mem::take(&mut self.streams);
+        let Some(newest) = self.newest_valid_checkpoint() else {
+            self.newest_checkpoint()
+                .into_iter()
+                .for_each(|invalid| streams.load_freed_streams(&invalid.streams));
+            return streams.finish(&StreamTable::default(), 1);
         };
-        numbers.finish(&newest.streams, newest.head.next_seq)
+        streams.finish(&newest.streams, newest.head.next_seq)
     }
 
     pub(super) fn add(&mut self, finding: Finding) {
         self.report.findings.push(finding);
     }
 
-    /// A repair must not go on because of `error`, which `finding` describes.
-    pub(super) fn refuse(&mut self, finding: Finding, error: Error) {
+    /// Adds a finding that makes a repair fail with `error`.
+    pub(super) fn add_fatal(&mut self, finding: Finding, error: Error) {
         self.report.findings.push(finding);
-        self.refused.get_or_insert(error);
+        self.fatal_error.get_or_insert(error);
     }
 
-    /// SeqIds `first..end` are lost, and it is unknown what they were.
-    pub(super) fn lose(&mut self, first: u64, end: u64) {
+    /// Records the loss of the SeqIds `first..end`, whose contents are unknown.
+    pub(super) fn mark_lost(&mut self, first: u64, end: u64) {
         if first < end {
-            self.numbers.lose(first, end);
-            self.controls.lose(end);
+            self.streams.mark_lost(first, end);
+            self.controls.mark_lost(end);
         }
     }
 
-    /// SeqIds `base..end`, which one segment should hold, are lost; a `finding` says why, unless there is one already.
-    pub(super) fn lose_segment(&mut self, base: u64, end: u64, present: bool, finding: Option<Finding>) {
-        self.report.findings.extend(finding.map(|finding| finding.hits(base, end)));
-        self.lose(base, end);
-        let left_out = Vec::new();
-        self.states.push(SegmentState { base, end, header: None, present, damaged: true, left_out });
+    /// Records the loss of control record `seq`, which applied to `stream`.
+    pub(super) fn mark_control_lost(&mut self, seq: u64, stream: &StreamId) {
+        self.controls.mark_control_lost(seq, stream);
+        self.streams.mark_control_lost(stream);
     }
 
-    /// SeqIds `first..end` were freed. Whatever they were, a checkpoint knows it; without one it is lost.
-    pub(super) fn free(&mut self, first: u64, end: u64) {
-        if self.newest().is_some() {
-            self.numbers.free(first, end);
+    /// Returns whether `control` frees live segments or refers to records that its stream does not have.
+    pub(super) fn contradicts(&self, control: &Control) -> bool {
+        let checkpoint = self.newest_checkpoint();
+        let checkpoint_end = checkpoint.map_or(1, |checkpoint| checkpoint.head.next_seq);
+        let has_gaps = self.streams.any_lost() || self.streams.any_freed_after(checkpoint_end);
+        let stream = control.source_stream();
+        let stored = checkpoint.and_then(|checkpoint| checkpoint.streams.find(&stream));
+        let stored_offset = stored.map_or(0, |state| state.next_log_offset - 1);
+        let max_offset = self.streams.last_log_offset(&stream).max(stored_offset);
+        self.controls.contradicts(control) || (!has_gaps && control.check_max_offset(max_offset).is_err())
+    }
+
+    /// Records the loss of the segment for `base..end`. `finding` is `None` if it was already reported.
+    pub(super) fn mark_segment_lost(&mut self, base: u64, end: u64, present: bool, finding: Option<Finding>) {
+        self.report.findings.extend(finding.map(|finding| finding.affecting(base, end)));
+        self.mark_lost(base, end);
+        let rejected_frames = Vec::new();
+        self.segments.push(SegmentState { base, end, header: None, present, corrupt: true, rejected_frames });
+    }
+
+    /// Records that the SeqIds `first..end` were freed.
+    pub(super) fn mark_freed(&mut self, first: u64, end: u64) {
+        self.mark_reclaimed(first, end);
+        self.controls.mark_freed(first, end);
+    }
+
+    /// Records that compaction removed the SeqIds `first..end`, which were purged or were control records.
+    pub(super) fn mark_compacted(&mut self, first: u64, end: u64) {
+        if first < end {
+            self.any_compacted = true;
+            self.mark_reclaimed(first, end);
+        }
+    }
+
+    /// Only a checkpoint preserves the effects of reclaimed records, so without one they count as lost.
+    fn mark_reclaimed(&mut self, first: u64, end: u64) {
+        if self.newest_checkpoint().is_some() {
+            self.streams.mark_freed(first, end);
         } else {
-            self.lose(first, end);
+            self.mark_lost(first, end);
         }
-        self.controls.free(first, end);
     }
 
-    /// A compaction left out SeqIds `first..end`: they were purged, or control records. Without a checkpoint that
-    /// knows them, they are lost.
-    pub(super) fn compacted(&mut self, first: u64, end: u64) {
-        if first >= end {
-            return;
+    /// Loads the checkpoints among `files`.
+    pub(super) fn load_checkpoints(&mut self, storage: &dyn Storage, files: &[ListedFile]) {
+        for file in files.iter().filter(|file| file.kind == Name::Checkpoint && file.is_file) {
+            let name = &file.name;
+            let bytes = match super::read_if_exists(storage, name) {
+                Ok(Some(bytes)) => bytes,
+                Ok(None) => continue,
+                Err(error) => {
+                    self.add_fatal(Finding::from_error(Severity::Corruption, name, &error), error);
+                    continue;
+                }
+            };
+            match Checkpoint::decode(&bytes) {
+                Ok(checkpoint) => {
+                    self.checkpoints.push(CheckpointFile { name: name.clone(), checkpoint, reached: false });
+                }
+                Err(error @ HeaderError::Invalid(_)) => {
+                    let finding = Finding::from_error(Severity::Rebuildable, name, &error.in_file(name));
+                    self.add(finding.remedy("the log or a repair will rewrite this checkpoint"));
+                    self.bad_checkpoints.push(name.clone());
+                }
+                Err(error) => {
+                    let error = error.in_file(name);
+                    self.add_fatal(Finding::from_error(Severity::Corruption, name, &error), error);
+                }
+            }
         }
-        self.any_compacted = true;
-        if self.newest().is_some() {
-            self.numbers.free(first, end);
-        } else {
-            self.lose(first, end);
+    }
+
+    pub(super) fn drop_foreign_checkpoints(&mut self, order: &SegmentOrder) {
+        let has_log_id = |file: &CheckpointFile| file.checkpoint.head.log_id == order.log_id;
+        let (matching, foreign) = std::mem::take(&mut self.checkpoints).into_iter().partition(has_log_id);
+        self.checkpoints = matching;
+        for file in foreign {
+            let found = "a checkpoint of another log";
+            let finding = Finding::corruption(&file.name, "a checkpoint of this log", found).at(16);
+            self.add(finding.remedy(LOSSLESS_REPAIR));
+            self.bad_checkpoints.push(file.name);
+        }
+    }
+
+    /// Reports that no checkpoint is usable. Recovery would have to read every SeqId from 1, which is
+    /// impossible once segments have been freed or compacted.
+    pub(super) fn report_missing_checkpoint(&mut self) {
+        let expected = "a checkpoint, because segments have been freed or compacted";
+        let found = "no valid checkpoint, so some cursors and purges may be lost";
+        self.add(Finding::corruption(CHECKPOINTS[0], expected, found));
+    }
+
+    /// Adds a note for each checkpoint in which retention has purged past a cursor.
+    pub(super) fn note_overrun_cursors(&mut self) {
+        self.report.findings.extend(self.checkpoints.iter().filter_map(CheckpointFile::overrun_cursor));
+    }
+
+    /// Compares the checkpoints selected by `is_at_position` with the state built from the frames so far.
+    pub(super) fn compare_checkpoints(
+        &mut self,
+        expected_seq: u64,
+        is_at_position: impl Fn(&CheckpointHeader) -> bool,
+    ) {
+        let mut mismatches = Vec::new();
+        let (streams, controls) = (&self.streams, &self.controls);
+        let is_reached = |file: &&mut CheckpointFile| !file.reached && is_at_position(&file.checkpoint.head);
+        for file in self.checkpoints.iter_mut().filter(is_reached) {
+            file.reached = true;
+            let next_seq = file.checkpoint.head.next_seq;
+            let seq_mismatch = (next_seq != expected_seq)
+                .then(|| (format!("next SeqId {expected_seq}"), next_seq.to_string()));
+            let omission = |expected| (expected, "a checkpoint without that change".to_owned());
+            let difference = seq_mismatch
+                .or_else(|| streams.find_mismatch(&file.checkpoint.streams))
+                .or_else(|| controls.find_missing_from(&file.checkpoint).map(omission));
+            mismatches.extend(difference.map(|(expected, found)| (file.name.clone(), expected, found)));
+        }
+        self.reject_checkpoints(mismatches);
+    }
+
+    /// Checks that every checkpoint points to a frame boundary.
+    pub(super) fn check_checkpoint_positions(&mut self) {
+        // Checkpoints never point into a compacted segment, so one that does was replaced during the scan.
+        let compacted = |state: &SegmentState| state.header.is_some_and(|header| header.compacted);
+        let is_intact = |base| {
+            let mut states = self.segments.iter().filter(|state| state.base == base);
+            states.any(|state| state.present && !state.corrupt && !compacted(state))
+        };
+        let missed =
+            self.checkpoints.iter().filter(|file| !file.reached && is_intact(file.checkpoint.head.scan_base));
+        let mismatches = missed.map(|file| {
+            let found = file.checkpoint.head.scan_position.to_string();
+            (file.name.clone(), "a scan position between two frames".to_owned(), found)
+        });
+        let mismatches = mismatches.collect();
+        self.reject_checkpoints(mismatches);
+    }
+
+    /// Checks that every checkpoint lists all segments before its scan position, as recovery requires.
+    pub(super) fn check_checkpoint_segments(&mut self) {
+        let find_mismatch = |file: &CheckpointFile| {
+            let listed: Vec<u64> = file.checkpoint.segments().collect();
+            let is_omitted =
+                |base: u64| base < file.checkpoint.head.scan_base && listed.binary_search(&base).is_err();
+            let omitted = self.segments.iter().find(|state| state.present && is_omitted(state.base))?;
+            let expected = format!("segment {} in the segment list", omitted.base);
+            Some((file.name.clone(), expected, "no such entry".to_owned()))
+        };
+        let mismatches = self.checkpoints.iter().filter_map(find_mismatch).collect();
+        self.reject_checkpoints(mismatches);
+    }
+
+    /// Reports invalid checkpoints, given as `(file name, expected, found)`.
+    pub(super) fn reject_checkpoints(&mut self, mismatches: Vec<(String, String, String)>) {
+        for (name, expected, found) in mismatches {
+            self.add(Finding::corruption(&name, expected, found).remedy(LOSSLESS_REPAIR));
+            if !self.bad_checkpoints.contains(&name) {
+                self.bad_checkpoints.push(name);
+            }
         }
     }
 }

@@ -1,0 +1,492 @@
+//! Scans the frames of one segment.
+//!
+//! A witness frame has no records and no SeqId. It only proves that the frames before it are durable.
+
+use super::LogScan;
+use super::index::ExpectedIndex;
+use super::result::{ScanResult, SegmentState};
+use crate::check::finding::{Finding, LOSSLESS_REPAIR, Progress, Severity};
+use crate::check::segment_order::{Slot, SlotContent};
+use crate::error::Result;
+use crate::format::checkpoint::CheckpointHeader;
+use crate::format::control::{Control, Point, ProducerEntry};
+use crate::format::frame::Kind;
+use crate::format::segment_header::SegmentHeader;
+use crate::format::{DATA_START, FormatError, MAX_SEGMENT_SEQS, SEGMENT_HEADER_BYTES};
+use crate::log::recovery::rule::{self, Decision, FrameProbe, ScanMode, ScanPoint};
+use crate::log::recovery::scan::{LaterSegment, Truncation, declared_gap, look_ahead, out_of_order};
+use crate::segment::scan::{CheckedFrame, FrameCursor, raw_records};
+use crate::segment::{MemoryIndex, header_recovery, names};
+use crate::storage::{Storage, StorageFile, file_ops};
+
+/// The way in which the scan of a segment ended.
+pub(super) enum SegmentEnd {
+    /// The log continues at this SeqId in another segment, which may be missing.
+    Next(u64),
+    /// The log ends before this SeqId.
+    Log(u64),
+}
+
+const PRODUCER_LOST: &str =
+    "run a repair; no records will be lost, but a retry of this batch will not be deduplicated";
+/// The number of bytes between progress reports.
+const PROGRESS_STEP: u64 = 1 << 20;
+const SECTOR_BYTES: u64 = 512;
+
+/// Returns whether a checkpoint points into this segment. Checkpoints never point into a compacted segment,
+/// so one that appears to is outdated and refers to an earlier file of the same name.
+fn points_into(head: &CheckpointHeader, header: &SegmentHeader) -> bool {
+    head.scan_base == header.base && !header.compacted
+}
+
+/// The scan of one segment, which adds its findings to the enclosing [`LogScan`].
+pub(super) struct SegmentScan<'a> {
+    storage: &'a dyn Storage,
+    result: &'a mut ScanResult,
+    on_progress: &'a mut dyn FnMut(Progress),
+    /// The overall progress at the start of this segment.
+    progress: Progress,
+    cursor: FrameCursor<'a>,
+    file: &'a dyn StorageFile,
+    name: &'a str,
+    header: SegmentHeader,
+    expected_seq: u64,
+    next_base: Option<u64>,
+    corrupt: bool,
+    /// The SeqId ranges removed by an earlier repair.
+    gaps: Vec<(u64, u64)>,
+    /// The positions of frames that have valid checksums but contradict the log.
+    rejected_frames: Vec<u64>,
+    index: Option<MemoryIndex>,
+    /// The end position of the last frame that has records.
+    data_end: u64,
+    reported_position: u64,
+}
+
+impl<'a> SegmentScan<'a> {
+    /// Prepares to scan the segment in `slot`, starting at SeqId `from`.
+    pub(super) fn new(
+        log: &'a mut LogScan<'_>,
+        file: &'a dyn StorageFile,
+        slot: &'a Slot,
+        header: SegmentHeader,
+        from: u64,
+        next_base: Option<u64>,
+    ) -> Result<Self> {
+        let check_index = from == header.base && log.sizes.contains_key(&names::index(header.base));
+        Ok(SegmentScan {
+            storage: log.storage,
+            result: &mut log.result,
+            on_progress: log.on_progress,
+            progress: log.progress,
+            cursor: FrameCursor::new(file, &slot.name, header.salt)?,
+            file,
+            name: &slot.name,
+            header,
+            expected_seq: from,
+            next_base,
+            corrupt: matches!(slot.content, SlotContent::CorruptHeader(..)),
+            gaps: Vec::new(),
+            rejected_frames: Vec::new(),
+            index: check_index.then(|| MemoryIndex::new(header.base)),
+            data_end: DATA_START,
+            reported_position: 0,
+        })
+    }
+
+    /// Reads the frame at the cursor, and checks that it has the expected SeqId.
+    fn read_frame(&mut self) -> Result<Result<CheckedFrame, FormatError>> {
+        let frame = self.cursor.frame()?;
+        Ok(frame.and_then(|frame| {
+            let (first, next) = (frame.header.first_seq, frame.header.next_seq());
+            let is_expected = self.scan_point(FrameProbe::Frame(first, next), 0).is_expected(first, next);
+            if is_expected { Ok(frame) } else { Err(out_of_order(self.expected_seq, first)) }
+        }))
+    }
+
+    fn scan_point(&self, probe: FrameProbe, durable: u64) -> ScanPoint {
+        ScanPoint {
+            mode: ScanMode::Follow,
+            expected_seq: self.expected_seq,
+            next_base: self.next_base,
+            rewritten: self.header.rewritten_end(),
+            compacted: self.header.compacted,
+            probe,
+            durable,
+            checkpoint_after: false,
+        }
+    }
+
+    /// Skips the frames before SeqId `from`, which were scanned before compaction moved them to this file.
+    fn skip_to(&mut self, from: u64) -> Result<()> {
+        while from > self.header.base
+            && let Ok(head) = self.cursor.scanner.head_at(self.cursor.position)?
+            && head.next_seq() <= from
+        {
+            self.cursor.position += head.frame_bytes();
+        }
+        Ok(())
+    }
+
+    /// Returns whether the rest of a compacted segment duplicates the next segment.
+    fn reached_next_segment(&mut self) -> Result<bool> {
+        let head = self.cursor.scanner.head_at(self.cursor.position)?;
+        Ok(head
+            .is_ok_and(|head| self.scan_point(FrameProbe::Empty, 0).belongs_to_next_segment(head.first_seq)))
+    }
+
+    /// Rereads the frame at the cursor, and returns whether a concurrent writer has since completed it.
+    fn was_completed(&mut self) -> Result<bool> {
+        let position = self.cursor.position;
+        self.cursor = FrameCursor::new(self.file, self.name, self.header.salt)?;
+        self.cursor.position = position;
+        Ok(self.read_frame()?.is_ok_and(|frame| frame.corrupt_records.is_empty()))
+    }
+
+    /// Scans the segment. `later` holds the slots after it.
+    pub(super) fn run(mut self, later: &[Slot]) -> Result<SegmentEnd> {
+        let SegmentScan { file, name, header, .. } = self;
+        let base = header.base;
+        self.result.report.segments += 1;
+        self.check_header_padding()?;
+        if header.compacted && header_recovery::read_footer(file, name)? != Some(header) {
+            let finding =
+                Finding::note(name, "a backup header at the end of the file", "no valid backup header");
+            self.result.add(finding.remedy("no action needed; the primary header is used"));
+        }
+        self.skip_to(self.expected_seq)?;
+        let segment_end = self.scan_frames(later)?;
+        let (position, end) = (self.cursor.position, self.expected_seq);
+        let size = self.cursor.scanner.size();
+        // The scan stops at the next segment's base, so a checkpoint may point past a trailing witness frame.
+        let points_to_end = |head: &CheckpointHeader| {
+            points_into(head, &header) && head.scan_position >= position && head.next_seq == end
+        };
+        self.result.compare_checkpoints(end, points_to_end);
+        let heads = self.result.checkpoints.iter().map(|file| &file.checkpoint.head);
+        let max_position = heads.filter(|head| points_to_end(head)).map(|head| head.scan_position).max();
+        if let Some(min_size) = max_position.filter(|position| *position > size.max(DATA_START)) {
+            // The witness frame is truncated, which makes opening the log fail.
+            let expected = format!("at least {min_size} bytes, as recorded in a checkpoint");
+            let found = format!("a file of {size} bytes");
+            let finding = Finding::corruption(name, expected, found).at(size);
+            // If the segment is already corrupt, another finding lists the lost records.
+            self.result.add(if self.corrupt { finding } else { finding.remedy(LOSSLESS_REPAIR) });
+            self.corrupt = true;
+        }
+        // Read the rest of the file to detect I/O errors.
+        file_ops::read_chunks(file, name, position, size, |_, _| Ok(()))?;
+        self.note_gaps();
+        if let Some(index) = self.index {
+            let (data_end, corrupt) = (self.data_end, self.corrupt);
+            self.result
+                .expected_indexes
+                .insert(base, ExpectedIndex { index, data_end, header, end, corrupt });
+        }
+        let (header, corrupt, rejected_frames) = (Some(header), self.corrupt, self.rejected_frames);
+        let state = SegmentState { base, end, header, present: true, corrupt, rejected_frames };
+        self.result.segments.push(state);
+        Ok(segment_end)
+    }
+
+    /// Adds a note if the unused bytes between the header and the first frame are not zero.
+    fn check_header_padding(&mut self) -> Result<()> {
+        let SegmentScan { file, name, .. } = *self;
+        let mut first_nonzero = None;
+        file_ops::read_chunks(file, name, SEGMENT_HEADER_BYTES as u64, DATA_START, |bytes, from| {
+            first_nonzero =
+                first_nonzero.or(bytes.iter().position(|byte| *byte != 0).map(|k| from + k as u64));
+            Ok(())
+        })?;
+        if let Some(position) = first_nonzero {
+            self.result.add(Finding::note(name, "zeros", "nonzero padding after the header").at(position));
+        }
+        Ok(())
+    }
+
+    fn scan_frames(&mut self, later: &[Slot]) -> Result<SegmentEnd> {
+        loop {
+            let (header, position) = (self.header, self.cursor.position);
+            self.result.compare_checkpoints(self.expected_seq, |head| {
+                points_into(head, &header) && head.scan_position == position
+            });
+            if rule::segment_end(self.expected_seq, self.next_base).is_some() {
+                return Ok(SegmentEnd::Next(self.expected_seq));
+            }
+            self.report_progress();
+            let (corrupt_frame, error) = match self.read_frame()? {
+                Ok(frame) if frame.corrupt_records.is_empty() => {
+                    self.accept_frame(&frame)?;
+                    continue;
+                }
+                // A crash cannot produce invalid records with valid checksums, so this is not a torn tail.
+                Ok(frame) if frame.checksums_ok() => {
+                    self.report_corrupt_records(&frame)?;
+                    continue;
+                }
+                Ok(frame) => (Some(frame), FormatError::new(0, "a frame", "corrupt records")),
+                Err(error) => (None, error),
+            };
+            if let Some(next) = self.next_base
+                && self.reached_next_segment()?
+            {
+                self.result.mark_compacted(self.expected_seq, next);
+                self.expected_seq = next;
+                return Ok(SegmentEnd::Next(next));
+            }
+            if let Some(target) = self.lost_witness_end()? {
+                self.cursor.position = target;
+                continue;
+            }
+            match self.decide(later)? {
+                Decision::End if self.next_base.is_none() => return Ok(SegmentEnd::Log(self.expected_seq)),
+                _ if self.was_completed()? => {}
+                Decision::Torn { bytes } => {
+                    self.report_torn_tail(bytes);
+                    return Ok(SegmentEnd::Log(self.expected_seq));
+                }
+                Decision::Corrupt(_) => match corrupt_frame {
+                    Some(frame) => self.report_corrupt_records(&frame)?,
+                    None if self.skip_corruption(&error)? => {}
+                    None => return Ok(SegmentEnd::Next(self.expected_seq)),
+                },
+                _ => return Ok(SegmentEnd::Log(self.expected_seq)),
+            }
+        }
+    }
+
+    /// Applies the recovery rule at a position that has no valid frame.
+    fn decide(&mut self, later: &[Slot]) -> Result<Decision> {
+        let (header, position) = (self.header, self.cursor.position);
+        let mut heads = self.result.checkpoints.iter().map(|file| &file.checkpoint.head);
+        let point = ScanPoint {
+            // A checkpoint also covers preceding witness frames, which have no SeqId to compare.
+            checkpoint_after: heads.any(|head| points_into(head, &header) && head.scan_position > position),
+            ..self.scan_point(FrameProbe::Partial, self.result.end.durable)
+        };
+        let decision = point.decide(None);
+        if decision != Decision::LookAhead {
+            return Ok(decision);
+        }
+        let later = later.iter().filter_map(|slot| match &slot.content {
+            SlotContent::Segment(_) => match file_ops::find(self.storage, &slot.name) {
+                Ok(file) => file.map(|file| Ok(LaterSegment::File(slot.name.clone(), file))),
+                Err(error) => Some(Err(error)),
+            },
+            // An unreadable segment may have held the proof that the frame was durable.
+            _ => Some(Ok(LaterSegment::Unreadable(slot.name.clone()))),
+        });
+        let scanner = &mut self.cursor.scanner;
+        let lookahead = look_ahead(scanner, position, self.expected_seq, &self.header, later)?;
+        Ok(point.decide(Some(&lookahead)))
+    }
+
+    /// Returns the position after a witness frame that a checkpoint covers but a power cut erased.
+    ///
+    /// Such a frame is never synced, because everything before it already was. Writes are lost in whole
+    /// sectors, so at least one of its sectors reads as zeros.
+    fn lost_witness_end(&mut self) -> Result<Option<u64>> {
+        let (header, position) = (self.header, self.cursor.position);
+        let size = self.cursor.scanner.size();
+        let heads = self.result.checkpoints.iter().map(|file| &file.checkpoint.head);
+        let targets = heads.filter(|head| points_into(head, &header) && head.next_seq == self.expected_seq);
+        let targets = targets.map(|head| head.scan_position);
+        let Some(target) = targets.filter(|target| *target > position && *target <= size).min() else {
+            return Ok(None);
+        };
+        // In a recycled file, lost sectors revert to old data instead. Only the witness frame can be missing.
+        if self.header.recycled {
+            return Ok(Some(target));
+        }
+        let mut start = position;
+        while start < target {
+            let end = (start / SECTOR_BYTES + 1).saturating_mul(SECTOR_BYTES).min(target);
+            if self.cursor.scanner.bytes(start, end - start)?.iter().all(|byte| *byte == 0) {
+                return Ok(Some(target));
+            }
+            start = end;
+        }
+        Ok(None)
+    }
+
+    /// Adds `frame` to the scan state and advances past it.
+    fn accept_frame(&mut self, frame: &CheckedFrame) -> Result<()> {
+        let header = &frame.header;
+        if header.first_seq > self.expected_seq {
+            let lost_from = if self.header.compacted { header.lost_from() } else { self.expected_seq };
+            self.result.mark_compacted(self.expected_seq, lost_from);
+            if lost_from < header.first_seq {
+                self.result.mark_lost(lost_from, header.first_seq);
+                self.gaps.push((lost_from, header.first_seq));
+            }
+        }
+        let corrupt_count =
+            frame.corrupt_records.iter().filter(|record| record.index < header.count).count() as u64;
+        let intact_count = u64::from(header.count) - corrupt_count;
+        match header.kind {
+            Kind::Batch => {
+                if !self.add_to_stream(frame) {
+                    self.reject_frame(frame);
+                } else if header.has_producer && !frame.is_producer_corrupt() {
+                    let entry = ProducerEntry::from_frame(header, self.cursor.content(frame)?);
+                    entry.into_iter().for_each(|entry| self.result.controls.add_producer_entry(entry));
+                }
+                self.result.report.records += intact_count;
+            }
+            Kind::Control => {
+                self.apply_controls(frame)?;
+                self.result.report.controls += intact_count;
+            }
+            Kind::Witness => {}
+        }
+        self.result.report.frames += 1;
+        self.result.end.advance(self.header.base, frame.position, header);
+        if let Some(index) = &mut self.index {
+            index.add(frame.position, header);
+        }
+        self.cursor.advance_past(frame);
+        if header.next_seq() > self.expected_seq {
+            self.data_end = self.cursor.position;
+        }
+        self.expected_seq = header.next_seq();
+        Ok(())
+    }
+
+    fn apply_controls(&mut self, frame: &CheckedFrame) -> Result<()> {
+        let header = &frame.header;
+        let content = self.cursor.content(frame)?;
+        let (mut contradicts, mut after_gap) = (false, false);
+        for (index, (_, _, bytes)) in (0..).zip(raw_records(header, content)) {
+            let seq = header.first_seq + u64::from(index);
+            let control = Control::decode_at(bytes, seq);
+            after_gap |= declared_gap(header, control.as_ref().ok()).is_some();
+            if let (true, Ok(Control::Purge { stream, upto })) = (after_gap, &control) {
+                self.result.streams.continue_at(stream, *upto);
+            }
+            if let Ok(Control::Fork(fork)) = &control {
+                let upto = Point { seq, log_offset: fork.upto.log_offset };
+                self.result.streams.continue_at(&fork.stream, upto);
+            }
+            match control {
+                Ok(control) if !frame.is_record_corrupt(index) && self.result.contradicts(&control) => {
+                    let expected = "a control record consistent with the preceding frames";
+                    let finding = Finding::corruption(self.name, expected, format!("{control:?}"));
+                    self.result.add(finding.at(frame.position).affecting(seq, seq + 1));
+                    self.result.mark_control_lost(seq, &header.stream);
+                    contradicts = true;
+                }
+                Ok(control) if !frame.is_record_corrupt(index) => self.result.controls.apply(seq, &control),
+                _ => self.result.mark_control_lost(seq, &header.stream),
+            }
+        }
+        if contradicts {
+            self.reject_frame(frame);
+        }
+        Ok(())
+    }
+
+    /// Adds a batch to its stream. Returns `false` if its log offset is out of sequence.
+    fn add_to_stream(&mut self, frame: &CheckedFrame) -> bool {
+        let (name, header, position) = (self.name, &frame.header, frame.position);
+        let stream = header.stream;
+        let first = header.first_log_offset;
+        match self.result.streams.add_batch(header) {
+            Ok(false) => {}
+            Ok(true) => {
+                let expected = format!("the records of stream {stream} before log offset {first}");
+                let found = format!("a gap in stream {stream} left by an earlier repair");
+                self.result.add(Finding::note(name, expected, found).at(position));
+            }
+            Err(expected_offset) => {
+                let expected = format!("log offset {expected_offset} of stream {stream}");
+                let found = format!("log offset {first}");
+                let finding = Finding::corruption(name, expected, found).at(position);
+                self.result.add(finding.affecting(header.first_seq, header.next_seq()));
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Marks `frame` for removal by a repair.
+    fn reject_frame(&mut self, frame: &CheckedFrame) {
+        let (first, end) = (frame.header.first_seq, frame.header.next_seq());
+        self.result.mark_lost(first, end);
+        self.result.end.durable = self.result.end.durable.max(end - 1);
+        self.rejected_frames.push(frame.position);
+        self.corrupt = true;
+    }
+
+    /// Reports the corrupt records of a frame whose header is intact, then accepts the frame.
+    fn report_corrupt_records(&mut self, frame: &CheckedFrame) -> Result<()> {
+        for run in frame.corrupt_records.chunk_by(|a, b| a.index + 1 == b.index) {
+            let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
+            // The producer sequence follows the records and has no SeqId.
+            let count = frame.header.count;
+            let seq = |index: u32| frame.header.first_seq + u64::from(index.min(count));
+            let finding =
+                Finding::from_format_error(Severity::Corruption, self.name, frame.position, &first.error);
+            let finding = finding.affecting(seq(first.index), seq(last.index.saturating_add(1)));
+            self.result.add(if first.index < count { finding } else { finding.remedy(PRODUCER_LOST) });
+        }
+        self.corrupt = true;
+        // Part of the frame is known to be durable, and frames become durable as a whole.
+        self.result.end.durable = self.result.end.durable.max(frame.header.next_seq() - 1);
+        self.accept_frame(frame)
+    }
+
+    /// Reports a corrupt range and seeks to the next valid frame. Returns `false` if there is none.
+    fn skip_corruption(&mut self, error: &FormatError) -> Result<bool> {
+        let (position, expected_seq) = (self.cursor.position, self.expected_seq);
+        let written = self.cursor.scanner.torn_tail_bytes(position, expected_seq, &self.header)?;
+        if written == 0 && self.next_base.is_some() {
+            // The segment is truncated. The gap is reported when the next segment is reached.
+            return Ok(false);
+        }
+        self.corrupt = true;
+        if let Ok(header) = self.cursor.scanner.peek_header(position)? {
+            self.result.streams.add_corrupt_header(header);
+        }
+        let bound = self.next_base.unwrap_or(self.header.base.saturating_add(MAX_SEGMENT_SEQS));
+        let next = self.cursor.seek(|head| head.first_seq >= expected_seq && head.next_seq() <= bound)?;
+        let seq = match &next {
+            Some(head) => head.first_seq,
+            None => {
+                self.cursor.position = self.cursor.scanner.size();
+                self.next_base.unwrap_or(self.result.end.durable + 1).max(expected_seq)
+            }
+        };
+        let finding = Finding::from_format_error(Severity::Corruption, self.name, position, error)
+            .affecting(expected_seq, seq);
+        self.result.add(if expected_seq == seq { finding.remedy(LOSSLESS_REPAIR) } else { finding });
+        self.result.mark_lost(expected_seq, seq);
+        self.expected_seq = seq;
+        Ok(next.is_some())
+    }
+
+    fn report_torn_tail(&mut self, bytes: u64) {
+        let position = self.cursor.position;
+        let found = format!("an unfinished commit of {bytes} bytes, never acknowledged");
+        let finding = Finding::note(self.name, format!("the frame of SeqId {}", self.expected_seq), found);
+        let remedy = "opening the log will truncate and quarantine it";
+        self.result.add(finding.at(position).remedy(remedy));
+        self.result.end.torn = Some(Truncation { base: self.header.base, position, bytes });
+    }
+
+    /// Adds a note about the records that an earlier repair removed.
+    fn note_gaps(&mut self) {
+        let (Some((first, _)), Some((_, end))) = (self.gaps.first(), self.gaps.last()) else { return };
+        let missing: u64 = self.gaps.iter().map(|(first, end)| end - first).sum();
+        let found = format!("a segment that lost {missing} of its records in an earlier repair");
+        let finding = Finding::note(self.name, "all SeqIds of the segment", found);
+        self.result.add(if self.gaps.len() == 1 { finding.affecting(*first, *end) } else { finding });
+    }
+
+    fn report_progress(&mut self) {
+        let position = self.cursor.position;
+        if position >= self.reported_position + PROGRESS_STEP {
+            self.reported_position = position;
+            (self.on_progress)(Progress { done: self.progress.done + position, ..self.progress });
+        }
+    }
+}
