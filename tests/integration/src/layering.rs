@@ -171,7 +171,7 @@ fn exports() -> BTreeMap<String, String> {
     let code = strip_to_code(&fs::read_to_string("../../src/stratalog/src/lib.rs").unwrap());
     let mut exports = BTreeMap::new();
     for item in code.split(';').filter_map(|item| item.split_once("pub use ")) {
-        let (module, path) = item.1.split_once("::").unwrap();
+        let (module, path) = item.1.trim_start_matches("crate::").split_once("::").unwrap();
         exports.extend(first_segments(path).into_iter().map(|name| (name, module.to_owned())));
     }
     assert_eq!(exports.get("SeqId").map(String::as_str), Some("ids"));

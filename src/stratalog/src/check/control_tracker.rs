@@ -173,10 +173,7 @@ impl ControlTracker {
             changes.push(format!("mark SeqIds {first} to {} as live", end - 1));
         }
         if lost || self.any_lost {
-            changes.push(
-                "a lost control record may have held a cursor change, purge or fork, so check for missing ones"
-                    .to_owned(),
-            );
+            changes.push("a lost control record may have held a cursor change, purge or fork".to_owned());
         }
         let mut to_reset = std::mem::take(&mut self.moved);
         if lost {

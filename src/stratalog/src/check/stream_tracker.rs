@@ -60,7 +60,7 @@ impl StreamTracker {
         }
     }
 
-    /// Loads fully freed streams from an inconsistent checkpoint, which is the only remaining source for them.
+    /// Loads fully freed streams from an inconsistent checkpoint, which is the only source for them.
     pub(super) fn load_freed_streams(&mut self, table: &StreamTable) {
         for (stream, stored) in table.iter() {
             if !self.streams.contains_key(&stream) && self.is_freed(stored.last_seq) {
@@ -148,7 +148,7 @@ impl StreamTracker {
         Ok(freed && !lost && offset > expected.max(purged + 1))
     }
 
-    /// Compares a checkpoint's `table` with the frames so far, and returns `(expected, offset)` if they differ.
+    /// Compares a checkpoint's `table` with the frames, and returns `(expected, found)` if they differ.
     pub(super) fn find_mismatch(&self, table: &StreamTable) -> Option<(String, String)> {
         let any_lost = self.any_lost();
         let unseen = |(stream, stored): &(StreamId, StreamState)| {
@@ -189,7 +189,7 @@ impl StreamTracker {
     }
 
     /// Returns the final state of every stream, sorted by ID, and whether control records may have been lost
-    /// since the checkpoint. `table` comes from the newest checkpoint, which covers the SeqIds before `checkpoint_end`.
+    /// since the checkpoint. `table` is its stream table, which covers SeqIds before `checkpoint_end`.
     pub(super) fn finish(
         mut self,
         table: &StreamTable,

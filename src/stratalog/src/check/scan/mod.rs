@@ -472,7 +472,7 @@ fn has_changed(slot: &Slot, file: &OpenResult) -> Result<bool> {
     })
 }
 
-/// Returns the index of the slot at which to resume: the one that starts at `expected_seq`, or else a compacted
+/// Returns the index of the slot at which to resume: the one starting at `expected_seq`, or else a compacted
 /// segment that contains it.
 fn resume_index(slots: &[Slot], freed: &ControlState, expected_seq: u64) -> usize {
     let next = slots.partition_point(|slot| slot.base < expected_seq);
