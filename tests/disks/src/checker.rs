@@ -24,7 +24,7 @@ pub(crate) struct Report {
     /// Corruption reported by `check::verify`.
     pub(crate) corruption: Vec<String>,
     pub(crate) records: u64,
-    pub(crate) torn: bool,
+    pub(crate) torn_tail: bool,
     pub(crate) rewritten: u64,
 }
 

@@ -5,9 +5,9 @@
 //! masked.
 
 use std::cell::Cell;
-use std::duration::Duration;
 use std::ops::Add;
 use std::sync::{Arc, PoisonError};
+use std::time::Duration;
 
 use shuttle::future::batch_semaphore::{BatchSemaphore, Fairness};
 use shuttle::rand::{RngCore, thread_rng};
