@@ -85,7 +85,7 @@ impl AppendOptions {
     /// makes room.
     #[must_use]
     pub fn producer(mut self, producer: ProducerId, sequence: u64) -> Self {
-        self.producer = Some(ProducerSequence { producer: producer, sequence });
+        self.producer = Some(ProducerSequence { producer, sequence });
         self
     }
 
