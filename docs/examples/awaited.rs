@@ -11,7 +11,7 @@
 use std::error::Error;
 use std::thread;
 
-use stratalog::ingest::{Ingest, LocalIngest, LogRecord, OperationRecord, Producer, SubmitOptions};
+use stratalog::ingest::{Ingest, LogRecord, OperationRecord, SubmitOptions};
 use stratalog::{PullOptions, SeqId, StreamId};
 
 type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -22,21 +22,21 @@ const BATCH: u64 = 8;
 
 fn main() -> Fallible<()> {
     let directory = tempfile::tempdir()?;
-    let ingest = LocalIngest::open(directory.path())?;
+    let ingest = Ingest::open(directory.path())?;
 
     let reading = ingest.clone();
     let reader = thread::spawn(move || pollster::block_on(read(&reading)));
-    let before = ingest.log().stats().commits;
+    let before = ingest.log().ok_or("not a local log")?.stats().commits;
     pollster::block_on(submit(&ingest))?;
     let (records, bytes) = reader.join().map_err(|_| "the reader panicked")??;
 
-    let after = ingest.log().stats().commits;
+    let after = ingest.log().ok_or("not a local log")?.stats().commits;
     println!("{BATCHES} batches of {BATCH} submitted in {} syncs", after.syncs - before.syncs);
     println!("{records} records read, {bytes} bytes of embeddings");
     Ok(ingest.close()?)
 }
 
-async fn submit(ingest: &LocalIngest) -> Fallible<()> {
+async fn submit(ingest: &Ingest) -> Fallible<()> {
     let options = SubmitOptions::new();
     let mut pending = Vec::new();
     for n in 0..BATCHES {
@@ -56,9 +56,8 @@ async fn submit(ingest: &LocalIngest) -> Fallible<()> {
     Ok(())
 }
 
-async fn read(ingest: &LocalIngest) -> Fallible<(u64, usize)> {
-    let mut pull =
-        ingest.hub().pull(COLLECTION, PullOptions::new().start(SeqId(0)).end(SeqId(BATCHES * BATCH)))?;
+async fn read(ingest: &Ingest) -> Fallible<(u64, usize)> {
+    let mut pull = ingest.pull(COLLECTION, PullOptions::new().start(SeqId(0)).end(SeqId(BATCHES * BATCH)))?;
     let (mut records, mut bytes) = (0, 0);
     while !pull.is_finished() {
         for record in pull.next_batch_async().await? {

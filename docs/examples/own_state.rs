@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::process::{self, Command};
 use std::sync::mpsc;
 
-use stratalog::ingest::{Consumer, Ingest, LocalIngest, LogRecord, Operation, OperationRecord, Producer};
+use stratalog::ingest::{Consumer, Ingest, LogRecord, Operation, OperationRecord, Producer};
 use stratalog::{SeqId, StreamId, SubscribeOptions};
 
 type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -49,7 +49,7 @@ fn main() -> Fallible<()> {
 
 /// Ids come back again and again, some to be deleted.
 fn produce(directory: &Path) -> Fallible<()> {
-    let ingest = LocalIngest::open(directory.join("log"))?;
+    let ingest = Ingest::open(directory.join("log"))?;
     let all: Vec<_> = (0..RECORDS)
         .map(|n| match n % 5 {
             4 => OperationRecord::delete(format!("id {}", n % 35)),
@@ -64,9 +64,9 @@ fn produce(directory: &Path) -> Fallible<()> {
 
 /// Applies what was not applied yet; dies after so many records, with the last of them not saved.
 fn consume(directory: &Path, mut dies_after: Option<u64>) -> Fallible<()> {
-    let ingest = LocalIngest::open(directory.join("log"))?;
+    let ingest = Ingest::open(directory.join("log"))?;
     let mut state = State::load(directory)?;
-    let newest = ingest.log().stream(COLLECTION)?.map_or(SeqId(0), |stream| stream.last_seq_id);
+    let newest = ingest.collection(COLLECTION)?.newest_seq_id;
     if state.seq_id >= newest {
         return Ok(ingest.close()?);
     }
@@ -102,7 +102,9 @@ fn consume(directory: &Path, mut dies_after: Option<u64>) -> Fallible<()> {
     let mut position = SeqId(0);
     while position < newest {
         // Ends with an error if the subscription has given up: its status says why.
-        let stopped = |_| ingest.hub().status(&id).and_then(|status| status.last_error).unwrap_or_default();
+        let stopped = |_| {
+            ingest.subscription(&id).ok().flatten().and_then(|status| status.last_error).unwrap_or_default()
+        };
         position = applied.recv().map_err(stopped)?;
         ingest.advance_cursor(COLLECTION, "own state", position)?;
     }
@@ -112,9 +114,9 @@ fn consume(directory: &Path, mut dies_after: Option<u64>) -> Fallible<()> {
 /// The state as the log itself has it.
 fn check(directory: &Path) -> Fallible<()> {
     let found = State::load(directory)?;
-    let ingest = LocalIngest::open(directory.join("log"))?;
+    let ingest = Ingest::open(directory.join("log"))?;
     let mut due = State::default();
-    for record in ingest.log().stream_reader(COLLECTION, ..)? {
+    for record in ingest.log().ok_or("not a local log")?.stream_reader(COLLECTION, ..)? {
         due.apply(&LogRecord::decode(record?)?);
     }
     if found != due {

@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
-use stratalog::ingest::CollectionStatus;
-use stratalog::{Appended, Error, ErrorKind, Record, Result, StreamId};
+use stratalog::ingest::{CollectionStatus, Error, Result};
+use stratalog::{Appended, ErrorKind, Record, StreamId};
 use tokio::sync::watch;
 
 use stratalog_proto::MAX_OBSERVATIONS;
@@ -109,13 +109,11 @@ impl History {
     }
 
     pub(crate) fn fail(&self, address: &str, reason: &str) {
-        let text = format!(
+        let message = format!(
             "the log at {address} was replaced or rolled back to an older copy ({reason}); reconcile your consumers \
              with its contents, then connect again"
         );
-        self.failure.send_replace(Some(
-            stratalog::ingest::Error::Remote { kind: ErrorKind::Repair, message: text }.into(),
-        ));
+        self.failure.send_replace(Some(Error::Remote { kind: ErrorKind::Repair, message }));
     }
 
     pub(crate) fn check(&self) -> Result<()> {

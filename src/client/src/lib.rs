@@ -1,44 +1,47 @@
-//! A stratalog log elsewhere, as if it were here.
+//! A client for the stratalog log service.
 //!
-//! [`RemoteIngest`] keeps the contract of [`stratalog::ingest`] over a connection to `stratalogd`: what is written for a
-//! local log runs against a remote one. A submit is repeated under its own number until its outcome is known, so nothing
-//! is written twice. Subscriptions go on where they were when a connection comes back.
+//! [`connect`] returns the same [`Ingest`] handle as a local log, backed by a connection to `stratalogd`. Submits
+//! are retried idempotently, so no batch is written twice, and subscriptions resume after a reconnect.
+//!
+//! A client belongs to the log that it first connected to. If that log is replaced or rolled back, subscriptions
+//! stop, and pulls and all later requests fail with [`ErrorKind::Repair`](stratalog::ErrorKind::Repair).
 //!
 //! ```no_run
 //! use stratalog::ingest::{Consumer, OperationRecord, Producer};
 //! use stratalog::{SeqId, StreamId, SubscribeOptions};
-//! use stratalog_client::RemoteIngest;
 //!
 //! # fn main() -> Result<(), stratalog::ingest::Error> {
-//! let ingest = RemoteIngest::connect("http://127.0.0.1:50051")?;
+//! let ingest = stratalog_client::connect("http://127.0.0.1:50051")?;
 //! let collection = StreamId::named("debian");
-//! let (tell, told) = std::sync::mpsc::channel();
+//! let (tx, rx) = std::sync::mpsc::channel();
 //! ingest.subscribe(collection, SubscribeOptions::new().start(SeqId(0)), Box::new(move |records| {
-//!     for one in records {
-//!         tell.send(one.record.id().to_owned())?;
+//!     for entry in records {
+//!         tx.send(entry.record.id().to_owned())?;
 //!     }
 //!     Ok(())
 //! }))?;
 //! ingest.submit_embedding(collection, &OperationRecord::add("libc6").embedding([0.5, -0.25]))?;
-//! assert_eq!(told.recv().as_deref(), Ok("libc6"));
+//! assert_eq!(rx.recv().as_deref(), Ok("libc6"));
 //! # Ok(())
 //! # }
 //! ```
 
-mod calls;
-mod consume;
-mod feed;
+mod backend;
 mod history;
-mod known;
-mod lifetime;
 mod options;
-mod pipe;
 mod producers;
-mod remote;
-mod room;
+mod rpc;
 mod snapshot;
-mod submit;
+mod submit_stream;
 mod watch;
 
 pub use options::ClientOptions;
-pub use remote::RemoteIngest;
+use stratalog::ingest::{Ingest, Result};
+
+/// Connects to a service, such as `http://127.0.0.1:50051`, with the default options.
+///
+/// # Errors
+/// See [`ClientOptions::connect`].
+pub fn connect(address: &str) -> Result<Ingest> {
+    ClientOptions::new().connect(address)
+}

@@ -1,27 +1,26 @@
-//! How a service is reached.
+//! Connection options.
 
 use std::time::Duration;
 
 use secrecy::{ExposeSecret as _, SecretString};
-use stratalog::ingest::{Error, Result};
-use stratalog::{Delivery, Error as LogError, HubOptions};
+use stratalog::Error as LogError;
+use stratalog::ingest::{ConsumerOptions, Error, Ingest, Result};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Endpoint;
 
-use crate::remote::RemoteIngest;
+use crate::backend;
 
-/// A silent connection is asked whether it is still there.
-const ASK_AFTER: Duration = Duration::from_secs(10);
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
 
-const LONGEST_DEADLINE: Duration = Duration::from_secs(24 * 3600);
+const MAX_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 
-/// Bytes that a service may send before this side has read them: a slice of records.
+/// HTTP/2 flow control window in bytes, large enough for a page of records.
 const STREAM_WINDOW: u32 = 8 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
-const FRAME: u32 = 1 << 20;
+const MAX_FRAME_BYTES: u32 = 1 << 20;
 
-/// Options of a [`RemoteIngest`].
+/// Options for connecting to the log service.
 ///
 /// ```
 /// use std::time::Duration;
@@ -32,8 +31,7 @@ const FRAME: u32 = 1 << 20;
 #[derive(Debug, Clone)]
 pub struct ClientOptions {
     pub(crate) deadline: Duration,
-    pub(crate) delivery: Delivery,
-    pub(crate) hub: HubOptions,
+    pub(crate) consumers: ConsumerOptions,
     token: Option<SecretString>,
     #[cfg(feature = "tls")]
     root: Option<Vec<u8>>,
@@ -45,8 +43,7 @@ impl Default for ClientOptions {
     fn default() -> Self {
         ClientOptions {
             deadline: Duration::from_secs(30),
-            delivery: Delivery::Threaded,
-            hub: HubOptions::new(),
+            consumers: ConsumerOptions::new(),
             token: None,
             #[cfg(feature = "tls")]
             root: None,
@@ -57,50 +54,44 @@ impl Default for ClientOptions {
 }
 
 impl ClientOptions {
-    /// The defaults.
+    /// Creates the default options.
     #[must_use]
     pub fn new() -> Self {
         ClientOptions::default()
     }
 
-    /// How long a request may take, with all its tries: 30 s by default, a day at most. `subscribe` makes several.
+    /// Sets the time limit for each request, including retries. Defaults to 30 seconds and is capped at one day.
+    ///
+    /// Some methods, such as `subscribe`, make several requests.
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = deadline.min(LONGEST_DEADLINE);
+        self.deadline = deadline.min(MAX_DEADLINE);
         self
     }
 
-    /// How subscriptions are delivered that do not say it.
+    /// Sets the options for subscriptions and cursors.
     #[must_use]
-    pub fn delivery(mut self, delivery: Delivery) -> Self {
-        self.delivery = delivery;
+    pub fn consumers(mut self, options: ConsumerOptions) -> Self {
+        self.consumers = options;
         self
     }
 
-    /// Options of the subscriptions' threads.
-    #[must_use]
-    pub fn hub(mut self, options: HubOptions) -> Self {
-        self.hub = options;
-        self
-    }
-
-    /// The token that the service asks for.
+    /// Sets the bearer token.
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = Some(SecretString::from(token.into()));
         self
     }
 
-    /// The certificate, in PEM form, that has signed the service's. Needed for addresses that begin with `https`: the
-    /// system's own certificates are not used.
+    /// Sets the PEM-encoded CA certificate. It is required for `https`, since the system's roots are not used.
     #[cfg(feature = "tls")]
     #[must_use]
-    pub fn root(mut self, certificate: impl Into<Vec<u8>>) -> Self {
+    pub fn root_certificate(mut self, certificate: impl Into<Vec<u8>>) -> Self {
         self.root = Some(certificate.into());
         self
     }
 
-    /// The client's own certificate and key, in PEM form, if the service asks for them.
+    /// Sets the PEM-encoded client certificate and key for mutual TLS.
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn identity(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
@@ -111,12 +102,11 @@ impl ClientOptions {
     /// Connects to a service, such as `http://127.0.0.1:50051`.
     ///
     /// # Errors
-    /// [`Error::Unreachable`](stratalog::Error::Unreachable) if none answers within the deadline;
-    /// [`Error::Remote`](stratalog::Error::Remote) if it refuses the token;
-    /// [`Error::Invalid`](stratalog::Error::Invalid) for an address, token or certificate that can't be one, and
-    /// for TLS options with an `http` address.
-    pub fn connect(&self, address: &str) -> Result<RemoteIngest> {
-        RemoteIngest::open(address, self)
+    /// Returns [`Error::Unreachable`] if the service does not respond before the deadline, [`Error::Remote`] if it
+    /// rejects the token, and [`LogError::Invalid`] for a malformed address, token or certificate, or for TLS
+    /// options with an `http` address.
+    pub fn connect(&self, address: &str) -> Result<Ingest> {
+        backend::connect(address, self)
     }
 
     pub(crate) fn endpoint(&self, address: &str) -> Result<Endpoint> {
@@ -128,19 +118,19 @@ impl ClientOptions {
             return Err(invalid(format!("invalid address: {expected}")));
         };
         let endpoint = endpoint
-            .connect_timeout(self.deadline.min(ANSWER_WITHIN))
-            .http2_keep_alive_interval(ASK_AFTER)
-            .keep_alive_timeout(ANSWER_WITHIN)
+            .connect_timeout(self.deadline.min(NETWORK_TIMEOUT))
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(NETWORK_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_frame_size(FRAME)
+            .max_frame_size(MAX_FRAME_BYTES)
             .tcp_nodelay(true);
-        self.encrypted(endpoint, address)
+        self.configure_tls(endpoint, address)
     }
 
     #[cfg(feature = "tls")]
-    fn encrypted(&self, endpoint: Endpoint, address: &str) -> Result<Endpoint> {
+    fn configure_tls(&self, endpoint: Endpoint, address: &str) -> Result<Endpoint> {
         use tonic::transport::{Certificate, ClientTlsConfig, Identity};
         if endpoint.uri().scheme_str() != Some("https") {
             if self.root.is_some() || self.identity.is_some() {
@@ -163,7 +153,7 @@ impl ClientOptions {
     }
 
     #[cfg(not(feature = "tls"))]
-    fn encrypted(&self, endpoint: Endpoint, address: &str) -> Result<Endpoint> {
+    fn configure_tls(&self, endpoint: Endpoint, address: &str) -> Result<Endpoint> {
         match endpoint.uri().scheme_str() == Some("https") {
             false => Ok(endpoint),
             true => {

@@ -8,7 +8,7 @@ use stratalog::ProducerId;
 
 /// Those that have no batch on its way.
 #[derive(Debug)]
-pub(crate) struct Producers {
+pub(crate) struct ProducerPool {
     idle: Mutex<Vec<Producer>>,
     /// Unique to this client.
     client: u64,
@@ -22,9 +22,9 @@ pub(crate) struct Producer {
     pub(crate) sequence: u64,
 }
 
-impl Producers {
+impl ProducerPool {
     pub(crate) fn new(client: u64) -> Self {
-        Producers { idle: Mutex::default(), client, count: Default::default() }
+        ProducerPool { idle: Mutex::default(), client, count: Default::default() }
     }
 
     pub(crate) fn take(&self) -> Producer {
@@ -38,7 +38,7 @@ impl Producers {
     }
 
     /// The outcome of its batch is known. One whose outcome is unknown is not used again.
-    pub(crate) fn put_back(&self, mut producer: Producer) {
+    pub(crate) fn release(&self, mut producer: Producer) {
         producer.sequence += 1;
         self.idle.lock().push(producer);
     }
@@ -50,11 +50,11 @@ mod tests {
 
     #[test]
     fn a_producer_has_one_batch_on_its_way() {
-        let producers = Producers::new(7);
+        let producers = ProducerPool::new(7);
         let (first, second) = (producers.take(), producers.take());
         assert_ne!(first.id, second.id);
         let id = first.id;
-        producers.put_back(first);
+        producers.release(first);
         let again = producers.take();
         assert_eq!((again.id, again.sequence), (id, 2));
         assert_ne!(producers.take().id, second.id);

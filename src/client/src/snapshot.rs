@@ -10,18 +10,18 @@ use stratalog::ingest::{Error, Result};
 use stratalog::stats::SnapshotReport;
 use stratalog::{Error as LogError, Log};
 
-use crate::calls::{Calls, is_of_the_way, said};
+use crate::rpc::{RpcClient, describe, is_transport_error};
 use stratalog_proto::status;
 use stratalog_proto::v1::SnapshotRequest;
 
 /// Downloads the files and takes a local snapshot of them, which verifies them before `target` is replaced.
-pub(crate) fn fetch(calls: &Arc<Calls>, target: &Path) -> Result<SnapshotReport> {
-    let place = create_download_directory(target)?;
-    let (from, into) = (Arc::clone(calls), place.clone());
-    let received = calls.spawn(async move { receive(&from, &into).await })?.wait();
-    let made = received.and_then(|()| Ok(Log::open_read_only(&place)?.snapshot(target)?));
-    let _ = fs::remove_dir_all(&place);
-    made
+pub(crate) fn fetch(rpc: &Arc<RpcClient>, target: &Path) -> Result<SnapshotReport> {
+    let download_dir = create_download_directory(target)?;
+    let (from, into) = (Arc::clone(rpc), download_dir.clone());
+    let received = rpc.runtime.run(async move { receive(&from, &into).await }).flatten();
+    let report = received.and_then(|()| Ok(Log::open_read_only(&download_dir)?.snapshot(target)?));
+    let _ = fs::remove_dir_all(&download_dir);
+    report
 }
 
 /// Creates a private directory next to `target`, so that its files can be linked rather than copied. Falls back to the
@@ -42,21 +42,20 @@ fn create_download_directory(target: &Path) -> Result<PathBuf> {
     Ok(path)
 }
 
-async fn receive(calls: &Calls, place: &Path) -> Result<()> {
-    let unreachable =
-        |why: String| stratalog::ingest::Error::Unreachable { address: calls.address.clone(), reason: why };
+async fn receive(rpc: &RpcClient, download_dir: &Path) -> Result<()> {
+    let unreachable = |reason| Error::Unreachable { address: rpc.address.clone(), reason };
     let failed = |status: &tonic::Status| match status::from_status(status) {
         Some(error) => error,
-        None if is_of_the_way(status.code()) => unreachable(said(status)).into(),
-        None => calls.refused(status),
+        None if is_transport_error(status.code()) => unreachable(describe(status)),
+        None => rpc.rejection(status),
     };
-    let asked = calls.client().snapshot(calls.endless(SnapshotRequest {})).await;
-    let mut parts = asked.map_err(|status| failed(&status))?.into_inner();
+    let response = rpc.client().snapshot(rpc.streaming_request(SnapshotRequest {})).await;
+    let mut parts = response.map_err(|status| failed(&status))?.into_inner();
     let mut open: Option<(PathBuf, File)> = None;
     loop {
         let part = parts.message().await.map_err(|status| failed(&status))?;
         let Some(part) = part else {
-            return Err(unreachable("the copy ended before its last part".to_owned()).into());
+            return Err(unreachable("the snapshot download ended prematurely".to_owned()));
         };
         if (part.is_last || !part.file.is_empty())
             && let Some((path, file)) = open.take()
@@ -64,15 +63,15 @@ async fn receive(calls: &Calls, place: &Path) -> Result<()> {
             file.sync_all().map_err(|error| io_error(&path, error))?;
         }
         if part.is_last {
-            let directory = File::open(place).and_then(|directory| directory.sync_all());
-            return directory.map_err(|error| io_error(place, error));
+            let directory = File::open(download_dir).and_then(|directory| directory.sync_all());
+            return directory.map_err(|error| io_error(download_dir, error));
         }
         if !part.file.is_empty() {
             if Path::new(&part.file).file_name().is_none_or(|name| name != part.file.as_str()) {
                 let text = format!("snapshot: expected the name of a file, found {:?}", part.file);
                 return Err(LogError::Invalid(text).into());
             }
-            let path = place.join(&part.file);
+            let path = download_dir.join(&part.file);
             let mode = (part.mode | 0o600) & 0o666;
             let file = File::options().write(true).create_new(true).mode(mode).open(&path);
             let file = file.map_err(|error| io_error(&path, error))?;

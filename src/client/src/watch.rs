@@ -1,124 +1,211 @@
-//! Hears from the service which collections got records, and finds it again when the connection is lost.
+//! Keeps the status cache up to date through the service's `Watch` stream.
 
-use std::sync::{Arc, Weak};
+use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::{SeqId, StreamId};
-use tokio::sync::mpsc::{self, UnboundedReceiver};
+use parking_lot::{Condvar, Mutex};
+use stratalog::backend::StatusCache;
+use stratalog::ingest::{Error, Result};
+use stratalog::{Error as LogError, Resource, SeqId, StreamId};
+use stratalog_proto::MAX_WATCHED_COLLECTIONS;
+use stratalog_proto::v1::{WatchRequest, WatchResponse};
+use tokio::sync::Notify;
+use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::time;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Code;
 
-use crate::remote::ClientState;
-use stratalog_proto::v1::{WatchRequest, WatchResponse};
+use crate::rpc::{self, RpcClient};
 
-/// How often collections without subscriptions are looked for.
-const TIDY: Duration = Duration::from_secs(5);
-/// Collections that one request names.
-const TOGETHER: usize = 1_000;
-/// Before another try to connect, at first; then twice as long each time.
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const EVICTION_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_IDS_PER_REQUEST: usize = 1_000;
 
-/// Runs until the client is dropped, or its log is found to have been replaced.
-pub(crate) async fn run(client: Weak<ClientState>, wanted: UnboundedReceiver<StreamId>) {
-    let Some(failed) = client.upgrade().map(|client| client.calls.history.failed()) else { return };
-    tokio::select! {
-        () = reconnect(&client, wanted) => {}
-        () = failed => {}
-    }
-    if let Some(client) = client.upgrade() {
-        client.feed.known.stop();
-    }
+/// The set of watched collections, and the background task that receives their updates.
+pub(crate) struct Watcher {
+    rpc: Arc<RpcClient>,
+    cache: Arc<StatusCache>,
+    state: Mutex<State>,
+    state_changed: Condvar,
+    additions: UnboundedSender<StreamId>,
+    shutdown: Notify,
 }
 
-async fn reconnect(client: &Weak<ClientState>, mut wanted: UnboundedReceiver<StreamId>) {
-    // Nothing is asked for until there is a subscription.
-    while wanted.recv().await.is_some() {
-        let mut pause = FIRST_PAUSE;
-        while client.upgrade().is_some_and(|client| !client.feed.known.all().is_empty()) {
-            if hear(client, &mut wanted).await {
-                pause = FIRST_PAUSE;
+#[derive(Default)]
+struct State {
+    watches: HashMap<StreamId, Watch>,
+    is_stopped: bool,
+}
+
+struct Watch {
+    /// The number of the request that added it to the current stream. Earlier responses do not cover it.
+    request: u64,
+    /// Whether the service has sent its initial status.
+    is_confirmed: bool,
+}
+
+impl Watcher {
+    /// Starts a watcher that runs until it is stopped or the log is found to have been replaced.
+    pub(crate) fn spawn(rpc: &Arc<RpcClient>, cache: &Arc<StatusCache>) -> Arc<Self> {
+        let (additions, rx) = mpsc::unbounded_channel();
+        let watcher = Arc::new(Watcher {
+            rpc: Arc::clone(rpc),
+            cache: Arc::clone(cache),
+            state: Mutex::default(),
+            state_changed: Condvar::new(),
+            additions,
+            shutdown: Notify::new(),
+        });
+        let this = Arc::clone(&watcher);
+        rpc.runtime.spawn(async move {
+            tokio::select! {
+                () = this.run(rx) => {}
+                () = this.shutdown.notified() => {}
+                () = this.rpc.history.failed() => {
+                    this.stop();
+                    // Idle consumers notice the failure only when they are woken.
+                    this.ids().into_iter().for_each(|id| this.cache.notify(id));
+                }
             }
-            time::sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+        });
+        watcher
+    }
+
+    /// Watches a collection and blocks until the service confirms it. Returns whether the watch is new.
+    pub(crate) fn add(&self, id: StreamId) -> Result<bool> {
+        let mut state = self.state.lock();
+        let is_new = !state.watches.contains_key(&id);
+        if is_new {
+            let (size, limit) = (state.watches.len() as u64 + 1, MAX_WATCHED_COLLECTIONS as u64);
+            if size > limit {
+                return Err(LogError::Limit { resource: Resource::WatchedCollections, size, limit }.into());
+            }
+            state.watches.insert(id, Watch { request: u64::MAX, is_confirmed: false });
+            let _ = self.additions.send(id);
         }
-    }
-}
-
-/// Until the connection is lost. True if the service said anything.
-async fn hear(client: &Weak<ClientState>, wanted: &mut UnboundedReceiver<StreamId>) -> bool {
-    let (ask, asked) = mpsc::unbounded_channel();
-    let Some(held) = client.upgrade() else { return false };
-    let mut requests = 0;
-    for some in held.feed.known.all().chunks(TOGETHER) {
-        requests += 1;
-        held.feed.known.asked(requests, some);
-        let _ = ask.send(WatchRequest { add: names(some), remove: Vec::new() });
-    }
-    let request = held.calls.endless(UnboundedReceiverStream::new(asked));
-    let calls = Arc::clone(&held.calls);
-    drop(held);
-    let mut answers = match calls.checked(calls.client().watch(request)).await {
-        Ok(answers) => answers.into_inner(),
-        Err(status) => return calls.is_now_verified(&status),
-    };
-    // `calls` owns the runtime, which must shut down when the client is dropped.
-    drop(calls);
-    let (mut heard, mut tidy) = (false, time::interval(TIDY));
-    loop {
-        let change = tokio::select! {
-            answer = answers.message() => {
-                let Some(client) = client.upgrade() else { return heard };
-                // The database was restored while the service kept running.
-                if let Err(status) = &answer && status.code() == Code::DataLoss {
-                    client.calls.history.fail(&client.calls.address, status.message());
-                }
-                let Ok(Some(answer)) = answer else { return heard };
-                heard = true;
-                learn(&client, answer);
-                continue;
-            }
-            id = wanted.recv() => {
-                let (Some(id), Some(client)) = (id, client.upgrade()) else { return heard };
-                client.feed.known.asked(requests + 1, &[id]);
-                WatchRequest { add: names(&[id]), remove: Vec::new() }
-            }
-            _ = tidy.tick() => {
-                let Some(client) = client.upgrade() else { return heard };
-                let idle = client.feed.known.keep(|| client.subscriptions.streams());
-                if idle.is_empty() {
-                    continue;
-                }
-                WatchRequest { add: Vec::new(), remove: names(&idle) }
-            }
+        let is_pending = |state: &mut State| {
+            !state.is_stopped && state.watches.get(&id).is_some_and(|watch| !watch.is_confirmed)
         };
-        requests += 1;
-        if ask.send(change).is_err() {
-            return heard;
+        if self.state_changed.wait_while_for(&mut state, is_pending, self.rpc.deadline).timed_out() {
+            let reason = format!("timed out waiting for the status of collection {id}");
+            return Err(Error::Unreachable { address: self.rpc.address.clone(), reason });
         }
+        Ok(is_new)
     }
-}
 
-fn names(ids: &[StreamId]) -> Vec<String> {
-    ids.iter().map(ToString::to_string).collect()
-}
-
-fn learn(client: &ClientState, answer: WatchResponse) {
-    let (known, history) = (&client.feed.known, &client.calls.history);
-    for collection in answer.collections {
-        if let Ok(id) = collection.collection.parse() {
-            history.record_collection(id, &collection.status());
-            known.told(answer.requests, id, collection.status());
-        }
+    pub(crate) fn stop(&self) {
+        self.state.lock().is_stopped = true;
+        self.state_changed.notify_all();
+        self.shutdown.notify_one();
     }
-    if answer.committed > 0 {
-        known.all_told(answer.requests, SeqId(answer.committed));
-        // Subscriptions to idle collections now move past these SeqIds too.
-        for id in history.collections() {
-            if let Some(status) = known.status(id) {
-                history.record_collection(id, &status);
+
+    fn ids(&self) -> Vec<StreamId> {
+        self.state.lock().watches.keys().copied().collect()
+    }
+
+    async fn run(&self, mut additions: UnboundedReceiver<StreamId>) {
+        // No stream is opened until there is a collection to watch.
+        while additions.recv().await.is_some() {
+            let mut delays = rpc::backoff();
+            while !self.ids().is_empty() {
+                if self.run_stream(&mut additions).await {
+                    delays = rpc::backoff();
+                }
+                if let Some(delay) = delays.next() {
+                    time::sleep(delay).await;
+                }
             }
         }
+    }
+
+    /// Runs one stream until it fails. Returns whether it made progress.
+    async fn run_stream(&self, additions: &mut UnboundedReceiver<StreamId>) -> bool {
+        let (tx, rx) = mpsc::unbounded_channel();
+        let mut requests = 0;
+        let mut send = |add: &[StreamId], remove: &[StreamId]| {
+            requests += 1;
+            let mut state = self.state.lock();
+            for id in add {
+                state.watches.entry(*id).and_modify(|watch| watch.request = requests);
+            }
+            let [add, remove] = [add, remove].map(|ids| ids.iter().map(ToString::to_string).collect());
+            tx.send(WatchRequest { add, remove }).is_ok()
+        };
+        for ids in self.ids().chunks(MAX_IDS_PER_REQUEST) {
+            send(ids, &[]);
+        }
+        let request = self.rpc.streaming_request(UnboundedReceiverStream::new(rx));
+        let mut responses = match self.rpc.with_verification(self.rpc.client().watch(request)).await {
+            Ok(responses) => responses.into_inner(),
+            Err(status) => return self.rpc.is_now_verified(&status),
+        };
+        let (mut made_progress, mut eviction) = (false, time::interval(EVICTION_INTERVAL));
+        loop {
+            let is_open = tokio::select! {
+                response = responses.message() => match response {
+                    Ok(Some(response)) => {
+                        let is_valid = self.apply(response);
+                        made_progress |= is_valid;
+                        is_valid
+                    }
+                    // The database was restored while the service kept running.
+                    Err(status) if status.code() == Code::DataLoss => {
+                        self.rpc.history.fail(&self.rpc.address, status.message());
+                        false
+                    }
+                    Ok(None) | Err(_) => false,
+                },
+                Some(id) = additions.recv() => send(&[id], &[]),
+                _ = eviction.tick() => {
+                    let unused = self.evict();
+                    unused.is_empty() || send(&[], &unused)
+                }
+            };
+            if !is_open {
+                return made_progress;
+            }
+        }
+    }
+
+    fn evict(&self) -> Vec<StreamId> {
+        // Holding the lock keeps `add` from reusing a watch whose cache entry has just been evicted.
+        let mut state = self.state.lock();
+        self.cache.evict(0).into_iter().filter(|id| state.watches.remove(id).is_some()).collect()
+    }
+
+    /// Applies a response. Returns `false` for a malformed ID, since skipping an update could skip records.
+    fn apply(&self, response: WatchResponse) -> bool {
+        for collection in response.collections {
+            let Ok(id) = collection.collection.parse() else { return false };
+            self.rpc.history.record_collection(id, &collection.status());
+            let mut state = self.state.lock();
+            if let Some(watch) = state.watches.get_mut(&id).filter(|watch| watch.request <= response.requests)
+            {
+                self.cache.update(id, &collection.status());
+                watch.is_confirmed = true;
+                drop(state);
+                self.state_changed.notify_all();
+                self.cache.notify(id);
+            }
+        }
+        if response.committed > 0 {
+            let is_covered = |watch: &Watch| watch.is_confirmed && watch.request <= response.requests;
+            let idle: Vec<_> = self
+                .state
+                .lock()
+                .watches
+                .iter()
+                .filter(|(_, watch)| is_covered(watch))
+                .map(|(id, _)| *id)
+                .collect();
+            self.cache.advance(SeqId(response.committed), &idle);
+            // Subscriptions to idle collections now move past these SeqIds too.
+            for id in self.rpc.history.collections() {
+                if let Some(status) = self.cache.get(id) {
+                    self.rpc.history.record_collection(id, &status);
+                }
+            }
+        }
+        true
     }
 }

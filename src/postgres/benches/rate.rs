@@ -1,4 +1,4 @@
-//! Appends through [`PostgresIngest`] beside the same SQL function, called by a client that does nothing else.
+//! Appends through [`Ingest`] beside the same SQL function, called by a client that does nothing else.
 //!
 //! `src/postgres/cluster cargo bench -p stratalog-postgres`. Both take turns in each round. A row gives the medians.
 #![allow(clippy::unwrap_used, missing_docs)]
@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{OperationRecord, Producer};
+use stratalog::ingest::{Ingest, OperationRecord};
 use stratalog::{Batch, StreamId};
-use stratalog_postgres::{PostgresIngest, PostgresOptions};
+use stratalog_postgres::PostgresOptions;
 use tokio::runtime::Runtime;
 use tokio_postgres::NoTls;
 use uuid::Uuid;
@@ -34,7 +34,7 @@ fn main() {
     let (rounds, time) =
         if is_test { (1, Duration::from_millis(50)) } else { (ROUNDS, Duration::from_secs(2)) };
     let one_node = !address.contains(',');
-    let options = PostgresOptions::new().connections(64).schema("bench").one_node_is_enough(one_node);
+    let options = PostgresOptions::new().connections(64).schema("bench").allow_single_node(one_node);
     let (ingest, runtime) = (options.connect(&address).unwrap(), Runtime::new().unwrap());
     println!("records of 2 KiB, each client with a collection of its own; records per second");
     println!("{:>8} {:>8} {:>10} {:>10} {:>6}", "clients", "batch", "stratalog", "bare SQL", "ratio");
@@ -69,7 +69,7 @@ fn collection(client: usize) -> StreamId {
     StreamId::from_u128(client as u128 + 1)
 }
 
-fn through_the_log(ingest: &PostgresIngest, clients: usize, batch: &Batch, time: Duration) -> f64 {
+fn through_the_log(ingest: &Ingest, clients: usize, batch: &Batch, time: Duration) -> f64 {
     let started = Instant::now();
     let run = |client| {
         let mut count = 0;
@@ -107,7 +107,7 @@ async fn bare(address: &str, clients: usize, batch: &Batch, time: Duration) -> f
             tokio::spawn(async move {
                 let (id, caller) = (Uuid::from_bytes(*collection(n).as_bytes()), Uuid::new_v4());
                 let (mut count, mut call) = (0, 0i64);
-                let (bytes, rows) = (vec![records.len() as i32], payload::rows(&records, 256 << 10));
+                let (bytes, rows) = (vec![records.len() as i32], payload::split_rows(&records, 256 << 10));
                 let none = (vec![None::<Uuid>], vec![None::<i64>], vec![None::<i64>]);
                 while started.elapsed() < time {
                     call += 1;

@@ -26,7 +26,7 @@ pub(crate) struct Address {
     /// The schema with the tables, if it is named here.
     pub(crate) schema: Option<String>,
     /// Without the password.
-    pub(crate) shown: String,
+    pub(crate) redacted: String,
 }
 
 impl Address {
@@ -58,8 +58,9 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Address>> {
     }
 }
 
-/// Whether the text is an address of this kind.
-pub(crate) fn is_one(text: &str) -> bool {
+/// Returns whether `text` looks like a PostgreSQL address rather than a directory or service URL.
+#[must_use]
+pub fn is_address(text: &str) -> bool {
     let first = text.split_whitespace().next().unwrap_or_default();
     let (_, url) = named(first);
     url.starts_with("postgres://") || url.starts_with("postgresql://")
@@ -74,7 +75,7 @@ fn named(text: &str) -> (&str, &str) {
 
 fn one(text: &str) -> Result<Address> {
     let (name, url) = named(text);
-    if !is_one(text) || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_') {
+    if !is_address(text) || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_') {
         // Not the text itself: it may have a password.
         return Err(Error::Invalid(format!("address: {EXPECTED}, found something else")));
     }
@@ -96,10 +97,10 @@ fn one(text: &str) -> Result<Address> {
         return Err(Error::Invalid(format!("address: {EXPECTED}, found no host")));
     }
     let database = config.get_dbname().or(config.get_user()).unwrap_or_default().to_owned();
-    let mut address = Address { name: name.to_owned(), config, hosts, root, schema, shown: String::new() };
+    let mut address = Address { name: name.to_owned(), config, hosts, root, schema, redacted: String::new() };
     let named: Vec<_> = (0..address.hosts.len()).map(|host| address.host(host)).collect();
     let schema = address.schema.iter().map(|schema| format!("?schema={schema}")).collect::<String>();
-    address.shown = format!("postgres://{}/{database}{schema}", named.join(","));
+    address.redacted = format!("postgres://{}/{database}{schema}", named.join(","));
     Ok(address)
 }
 
@@ -140,7 +141,7 @@ fn parse_url(url: &str) -> Result<(Config, HashMap<String, String>)> {
         Ok(config) => Ok((config, own)),
         // The parser quotes unknown parameter names.
         Err(_) if may_be_password => Err(malformed()),
-        Err(error) => Err(Error::Invalid(format!("address: {EXPECTED}: {}", failure::said(&error)))),
+        Err(error) => Err(Error::Invalid(format!("address: {EXPECTED}: {}", failure::describe(&error)))),
     }
 }
 
@@ -154,7 +155,7 @@ mod tests {
     #[test]
     fn an_address_names_one_database_or_several() {
         let alone = parse("postgres://log:secret@north,south:5433/log").unwrap();
-        assert_eq!(alone[0].shown, "postgres://north:5432,south:5433/log");
+        assert_eq!(alone[0].redacted, "postgres://north:5432,south:5433/log");
         let several = parse("b=postgres://log@h/two a=postgres://log@h/one").unwrap();
         assert_eq!(several.iter().map(|one| one.name.as_str()).collect::<Vec<_>>(), ["a", "b"]);
     }
@@ -180,7 +181,7 @@ mod tests {
     fn an_address_may_name_the_schema() {
         let address = parse("postgres://log@h/log?schema=second&connect_timeout=3").unwrap().remove(0);
         assert_eq!(address.schema.as_deref(), Some("second"));
-        assert_eq!(address.shown, "postgres://h:5432/log?schema=second");
+        assert_eq!(address.redacted, "postgres://h:5432/log?schema=second");
         assert!(
             parse("postgres://log@h/log?schema=").is_err()
                 && parse("postgres://log@h/log?schema=a%20b").is_err()

@@ -9,20 +9,20 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use parking_lot::Mutex;
-use stratalog::ingest::{Cancellation, Error, Result, UnseenFailures};
+use stratalog::backend::{FailedBatches, Permit};
+use stratalog::ingest::{Cancellation, Error, Result};
 use stratalog::{Appended, Error as LogError, LogOffset, ProducerId, SeqId, StreamId};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::oneshot;
+use tokio::task;
 use tokio::time::Instant;
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 use uuid::Uuid;
 
-use crate::backend::Core;
-use crate::known::Collection;
 use crate::payload;
-use crate::query::{Outcome, Query, ordered, stored, unordered};
-use crate::read::{lost, uuid};
+use crate::query::{Outcome, Query, decode_sequence, encode_sequence, to_bigint, uuid};
+use crate::store::{Collection, Store};
 
 /// Nothing is appended where the collection has less than is known of it: numbers would be given out again.
 const APPEND: &str = "
@@ -43,90 +43,55 @@ const BYTES_TOGETHER: usize = 1 << 20;
 /// Bytes of a row, about.
 const ROW_BYTES: usize = 256 << 10;
 
-/// Bytes that may wait for their commit, counted in units of [`UNIT`].
-const MOST_WAITING: u64 = 256 << 20;
-const UNIT: u64 = 1 << 10;
-
 /// A batch that waits for its commit.
-pub(crate) struct Submitted {
-    pub(crate) records: Bytes,
+pub(crate) struct QueuedBatch {
+    pub(crate) records: Vec<u8>,
     pub(crate) count: u32,
     pub(crate) producer: Option<(ProducerId, u64)>,
     /// The number that it must get.
-    pub(crate) due: Option<LogOffset>,
-    pub(crate) until: Instant,
+    pub(crate) required_offset: Option<LogOffset>,
+    pub(crate) deadline: Instant,
     pub(crate) cancellation: Cancellation,
-    pub(crate) tell: oneshot::Sender<Told>,
-    pub(crate) _room: Room,
+    pub(crate) tx: oneshot::Sender<BatchResult>,
+    pub(crate) _permit: Permit,
 }
 
 /// What a submitter is told. Until it takes a failure, the queue knows that it has not seen it.
-pub(crate) type Told = Result<Appended, Arc<Error>>;
+pub(crate) type BatchResult = Result<Appended, Arc<Error>>;
 
-/// What a batch takes of the queue until its outcome is known.
-pub(crate) type Room = Arc<OwnedSemaphorePermit>;
-
-pub(crate) struct Queue {
+/// The batches waiting to be committed, by collection.
+pub(crate) struct AppendQueue {
+    store: Arc<Store>,
     waiting: Mutex<Waiting>,
-    room: Arc<Semaphore>,
 }
 
 #[derive(Default)]
 struct Waiting {
-    batches: HashMap<StreamId, VecDeque<Submitted>>,
-    failures: UnseenFailures,
+    batches: HashMap<StreamId, VecDeque<QueuedBatch>>,
+    failures: FailedBatches,
 }
 
 impl Waiting {
     /// The outcome of a batch that was not written.
-    fn failed(&mut self, batch: Submitted, error: Error) -> (Submitted, Told) {
-        let why = self.failures.add(batch.producer, error);
-        (batch, Err(why))
+    fn failed(&mut self, batch: QueuedBatch, error: Error) -> (QueuedBatch, BatchResult) {
+        let reason = self.failures.insert(batch.producer, error);
+        (batch, Err(reason))
     }
 }
 
-impl Default for Queue {
-    fn default() -> Self {
-        let room = Arc::new(Semaphore::new((MOST_WAITING / UNIT) as usize));
-        Queue { waiting: Mutex::default(), room }
-    }
-}
-
-fn units(bytes: usize) -> u32 {
-    (bytes as u64).div_ceil(UNIT).clamp(1, MOST_WAITING / UNIT) as u32
-}
-
-impl Queue {
-    /// Room for so many bytes, if there is any.
-    pub(crate) fn try_take(&self, bytes: usize) -> Result<Room> {
-        let room = Arc::clone(&self.room).try_acquire_many_owned(units(bytes));
-        room.map(Arc::new).map_err(|_| {
-            let free = self.room.available_permits() as u64 * UNIT;
-            LogError::QueueFull { queued_bytes: MOST_WAITING - free, limit: MOST_WAITING }.into()
-        })
-    }
-
-    /// Waits for room.
-    pub(crate) async fn take(&self, bytes: usize) -> Result<Room> {
-        let room = Arc::clone(&self.room).acquire_many_owned(units(bytes)).await;
-        room.map(Arc::new).map_err(|_| LogError::Closed.into())
-    }
-
-    /// Waits until nothing is on its way.
-    pub(crate) async fn end(&self) {
-        let all = self.room.acquire_many((MOST_WAITING / UNIT) as u32).await;
-        self.room.close();
-        drop(all);
+impl AppendQueue {
+    pub(crate) fn new(store: Arc<Store>) -> Self {
+        AppendQueue { store, waiting: Mutex::default() }
     }
 
     /// Puts a batch at the end. True if nothing waited there, so that a round has to begin.
-    fn add(&self, id: StreamId, batch: Submitted, address: &str) -> bool {
+    fn add(&self, id: StreamId, batch: QueuedBatch, address: &str) -> bool {
         let mut waiting = self.waiting.lock();
-        waiting.failures.submitted(batch.producer);
-        if let Some(why) = waiting.failures.refusal(batch.producer, address) {
-            let refused = waiting.failed(batch, why);
+        waiting.failures.remove(batch.producer);
+        if let Some(reason) = waiting.failures.earlier_failure(batch.producer, address) {
+            let refused = waiting.failed(batch, reason);
             drop(waiting);
-            tell(vec![refused]);
+            complete(vec![refused]);
             return false;
         }
         let is_first = !waiting.batches.contains_key(&id);
@@ -138,18 +103,18 @@ impl Queue {
     fn fail(
         &self,
         id: StreamId,
-        group: Vec<Submitted>,
+        group: Vec<QueuedBatch>,
         error: &Error,
         address: &str,
-    ) -> Vec<(Submitted, Told)> {
+    ) -> Vec<(QueuedBatch, BatchResult)> {
         let mut waiting = self.waiting.lock();
-        waiting.failures.forget_seen();
+        waiting.failures.prune();
         let mut failed: Vec<_> =
             group.into_iter().map(|batch| waiting.failed(batch, error.clone())).collect();
         let later = waiting.batches.get_mut(&id).map(mem::take).unwrap_or_default();
         for batch in later {
-            match waiting.failures.refusal(batch.producer, address) {
-                Some(why) => failed.push(waiting.failed(batch, why)),
+            match waiting.failures.earlier_failure(batch.producer, address) {
+                Some(reason) => failed.push(waiting.failed(batch, reason)),
                 None => waiting.batches.entry(id).or_default().push_back(batch),
             }
         }
@@ -157,13 +122,13 @@ impl Queue {
     }
 
     /// The batches that the next transaction writes. None: nothing waits, and whatever comes has to begin another round.
-    fn next_group(&self, id: StreamId) -> Option<Vec<Submitted>> {
+    fn next_group(&self, id: StreamId) -> Option<Vec<QueuedBatch>> {
         let mut waiting = self.waiting.lock();
         let of_collection = waiting.batches.get_mut(&id)?;
-        let (mut group, mut bytes) = (Vec::<Submitted>::new(), 0);
+        let (mut group, mut bytes) = (Vec::<QueuedBatch>::new(), 0);
         while let Some(next) = of_collection.front() {
             bytes += next.records.len();
-            let is_later = group.first().is_some_and(|first| next.until > first.until + SIMILAR);
+            let is_later = group.first().is_some_and(|first| next.deadline > first.deadline + SIMILAR);
             if is_later || group.len() == MOST_TOGETHER || bytes > BYTES_TOGETHER && !group.is_empty() {
                 break;
             }
@@ -175,51 +140,47 @@ impl Queue {
         }
         Some(group)
     }
-}
-
-impl Core {
     /// Puts a batch at the end of its collection's queue.
-    pub(crate) fn submit(self: &Arc<Self>, id: StreamId, batch: Submitted) {
-        if self.queue.add(id, batch, self.of(id).address()) {
+    pub(crate) fn submit(self: &Arc<Self>, id: StreamId, batch: QueuedBatch) {
+        if self.add(id, batch, self.store.shard(id).address()) {
             self.write(id);
         }
     }
 
     /// Writes what waits for a collection, one group after the other.
     fn write(self: &Arc<Self>, id: StreamId) {
-        let core = Arc::clone(self);
-        self.run(async move {
-            let Some(group) = core.queue.next_group(id) else { return };
-            let outcomes = core.commit(id, group).await;
-            // The next group does not wait for wakers: one may wait for what is submitted to this collection.
-            core.write(id);
-            core.block(|| tell(outcomes));
+        let queue = Arc::clone(self);
+        self.store.runtime.spawn(async move {
+            let Some(group) = queue.next_group(id) else { return };
+            let outcomes = queue.commit(id, group).await;
+            // The next group starts first, because a waker may block on another batch for this collection.
+            queue.write(id);
+            task::block_in_place(|| complete(outcomes));
         });
     }
 
     /// Writes batches in one transaction. Returns each that has an outcome now.
-    async fn commit(&self, id: StreamId, group: Vec<Submitted>) -> Vec<(Submitted, Told)> {
-        let until = group.iter().map(|batch| batch.until).min().unwrap_or_else(Instant::now);
-        let database = self.of(id);
-        if let Err(error) = self.check_history(id) {
-            return self.queue.fail(id, group, &error.into(), database.address());
+    async fn commit(&self, id: StreamId, group: Vec<QueuedBatch>) -> Vec<(QueuedBatch, BatchResult)> {
+        let deadline = group.iter().map(|batch| batch.deadline).min().unwrap_or_else(Instant::now);
+        let database = self.store.shard(id);
+        if let Err(error) = self.store.check_history(id) {
+            return self.fail(id, group, &error, database.address());
         }
-        let known = self.known.collection(id);
+        let known = self.store.cached(id);
         // A producer's sequence cannot replace the call number. It is not stored when a retry skips a cancelled batch, so
         // a delayed first attempt could still write that batch.
-        let answer =
-            database.once(|caller, number| append(id, &group, caller, number, known.next), until).await;
-        let outcomes = match answer.and_then(|answer| answer.outcomes()) {
+        let response = database
+            .call_once(|caller, number| append(id, &group, caller, number, known.next), deadline)
+            .await;
+        let outcomes = match response.and_then(|response| response.outcomes()) {
             Ok(outcomes) => match outcomes[..] {
-                [Outcome::Lost(next)] => {
-                    let found = Collection { next, ..Collection::default() };
-                    self.known.note_loss(id, found);
-                    let error = lost(id, known, found);
-                    return self.queue.fail(id, group, &error.into(), database.address());
+                [Outcome::RecordsLost(next)] => {
+                    let error = self.store.record_loss(id, known.next, next);
+                    return self.fail(id, group, &error, database.address());
                 }
                 _ => outcomes,
             },
-            Err(error) => return self.queue.fail(id, group, &error.into(), database.address()),
+            Err(error) => return self.fail(id, group, &error, database.address()),
         };
         // Its commit has waited for the standbys. So all before it is there, too.
         let written = outcomes.iter().filter_map(|outcome| match outcome {
@@ -227,22 +188,22 @@ impl Core {
             _ => None,
         });
         if let Some(next) = written.max() {
-            self.known.learn(id, Collection { next, ..Collection::default() });
+            self.store.publish(id, Collection { next, ..Collection::default() });
         }
-        let told = |(batch, outcome)| {
-            let answer = appended(id, &batch, outcome).map_err(Arc::new);
-            (batch, answer)
+        let result = |(batch, outcome)| {
+            let response = appended(id, &batch, outcome).map_err(Arc::new);
+            (batch, response)
         };
-        group.into_iter().zip(outcomes).map(told).collect()
+        group.into_iter().zip(outcomes).map(result).collect()
     }
 }
 
-fn tell(outcomes: Vec<(Submitted, Told)>) {
+fn complete(outcomes: Vec<(QueuedBatch, BatchResult)>) {
     // All give back their room first: a waker may close the log, which waits for that.
-    let outcomes: Vec<_> = outcomes.into_iter().map(|(batch, told)| (batch.tell, told)).collect();
-    for (tell, told) in outcomes {
+    let outcomes: Vec<_> = outcomes.into_iter().map(|(batch, result)| (batch.tx, result)).collect();
+    for (tx, result) in outcomes {
         // A waker that panics must not keep the others from their outcomes.
-        let _ = catch_unwind(AssertUnwindSafe(|| tell.send(told)));
+        let _ = catch_unwind(AssertUnwindSafe(|| tx.send(result)));
     }
 }
 
@@ -263,7 +224,7 @@ impl ToSql for RequiredOffset {
         out: &mut BytesMut,
     ) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
         let offset = if self.cancellation.is_cancelled() { Some(LogOffset(0)) } else { self.offset };
-        offset.map(|offset| stored(offset.0)).to_sql(ty, out)
+        offset.map(|offset| to_bigint(offset.0)).to_sql(ty, out)
     }
 
     fn accepts(ty: &Type) -> bool {
@@ -273,21 +234,27 @@ impl ToSql for RequiredOffset {
     to_sql_checked!();
 }
 
-fn append(id: StreamId, group: &[Submitted], caller: Uuid, number: i64, known_next: u64) -> Query {
+fn append(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, known_next: u64) -> Query {
     let records = group.iter().map(|batch| &batch.records[..]).collect::<Vec<_>>().concat();
     let sizes: Vec<_> = group.iter().map(|batch| batch.records.len() as i32).collect();
     let counts: Vec<_> = group.iter().map(|batch| batch.count as i32).collect();
     let (producers, sequences): (Vec<_>, Vec<_>) = group
         .iter()
         .map(|batch| {
-            batch.producer.map(|(id, sequence)| (Uuid::from_bytes(*id.as_bytes()), ordered(sequence))).unzip()
+            batch
+                .producer
+                .map(|(id, sequence)| (Uuid::from_bytes(*id.as_bytes()), encode_sequence(sequence)))
+                .unzip()
         })
         .unzip();
-    let due: Vec<_> = group
+    let required_offset: Vec<_> = group
         .iter()
-        .map(|batch| RequiredOffset { offset: batch.due, cancellation: batch.cancellation.clone() })
+        .map(|batch| RequiredOffset {
+            offset: batch.required_offset,
+            cancellation: batch.cancellation.clone(),
+        })
         .collect();
-    let (bytes, (row_sizes, row_counts)) = (records.len() as u64, payload::rows(&records, ROW_BYTES));
+    let (bytes, (row_sizes, row_counts)) = (records.len() as u64, payload::split_rows(&records, ROW_BYTES));
     let mut query = Query::write(
         APPEND,
         vec![
@@ -299,37 +266,30 @@ fn append(id: StreamId, group: &[Submitted], caller: Uuid, number: i64, known_ne
             Box::new(counts),
             Box::new(producers),
             Box::new(sequences),
-            Box::new(due),
+            Box::new(required_offset),
             Box::new(row_sizes),
             Box::new(row_counts),
-            Box::new(stored(known_next)),
+            Box::new(to_bigint(known_next)),
         ],
     );
-    query.longer = Duration::from_secs(bytes / BYTES_PER_SECOND);
+    query.extra_timeout = Duration::from_secs(bytes / BYTES_PER_SECOND);
     query
 }
 
 /// What became of a batch.
-fn appended(id: StreamId, batch: &Submitted, outcome: Outcome) -> Result<Appended> {
+fn appended(id: StreamId, batch: &QueuedBatch, outcome: Outcome) -> Result<Appended> {
     match (outcome, batch.producer) {
-        (Outcome::Done(first, count), _) if count == u64::from(batch.count) => {
-            Ok(Appended::new(SeqId(first), LogOffset(first), batch.count))
-        }
-        (Outcome::Done(_, count), _) => Err(LogError::Invalid(format!(
-            "a retry: expected the {count} records of the first try, found {}; nothing was written",
-            batch.count
-        ))
-        .into()),
-        (Outcome::Later(last), Some((producer, found))) => {
-            Err(LogError::StaleSequence { producer, last: unordered(last), found }.into())
+        (Outcome::Done(first, count), _) => Ok(Appended::new(SeqId(first), LogOffset(first), count as u32)),
+        (Outcome::StaleSequence(last), Some((producer, found))) => {
+            Err(LogError::StaleSequence { producer, last: decode_sequence(last), found }.into())
         }
         (Outcome::OtherCollection, Some((producer, number))) => Err(LogError::Invalid(format!(
             "producer {producer} submitted its batch {number} to another collection, a retry must go there: found {id}"
         ))
         .into()),
-        (Outcome::Due(next), _) => {
+        (Outcome::OffsetMismatch(next), _) => {
             batch.cancellation.check()?;
-            let expected = batch.due.unwrap_or_default();
+            let expected = batch.required_offset.unwrap_or_default();
             Err(LogError::Conflict { stream: id, expected, next: LogOffset(next) }.into())
         }
         (other, _) => Err(Error::Log(LogError::Invalid(format!(

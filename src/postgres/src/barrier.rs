@@ -15,7 +15,7 @@ pub(crate) struct Barrier {
 
 impl Barrier {
     /// Returns the timeline of a commit that was begun after this call: of `commit`, or one that another call made.
-    pub(crate) async fn pass<E>(&self, commit: impl Future<Output = Result<u32, E>>) -> Result<u32, E> {
+    pub(crate) async fn wait<E>(&self, commit: impl Future<Output = Result<u32, E>>) -> Result<u32, E> {
         let due = self.begun.load(Ordering::SeqCst) + 1;
         let mut ended = self.ended.lock().await;
         if ended.0 < due {

@@ -1,27 +1,29 @@
 //! What went wrong with one try of a call, and what that means for the next.
 
-use stratalog::{Error, ErrorKind};
+use stratalog::ErrorKind;
+use stratalog::ingest::Error;
 
 /// Why one try has no answer.
 #[derive(Debug, Clone)]
 pub(crate) enum Failure {
     /// It wrote nothing. Another one may succeed.
-    NotNow(String),
+    Transient(String),
     /// It may have been carried out, or still be.
-    Lost(String),
+    Indeterminate(String),
     /// Another one would fail as well.
-    Refused(Error),
+    Fatal(Error),
 }
 
 impl Failure {
-    pub(crate) fn of(error: &tokio_postgres::Error) -> Self {
+    pub(crate) fn classify(error: &tokio_postgres::Error) -> Self {
         let remote =
-            |kind| Failure::Refused(stratalog::ingest::Error::Remote { kind, message: said(error) }.into());
+            |kind| Failure::Fatal(stratalog::ingest::Error::Remote { kind, message: describe(error) }.into());
         let Some(code) = error.code() else {
             let cause = std::error::Error::source(error);
-            let is_of_the_way = error.is_closed() || cause.is_some_and(|cause| cause.is::<std::io::Error>());
-            return if is_of_the_way {
-                Failure::Lost(said(error))
+            let is_transport_error =
+                error.is_closed() || cause.is_some_and(|cause| cause.is::<std::io::Error>());
+            return if is_transport_error {
+                Failure::Indeterminate(describe(error))
             } else {
                 remote(ErrorKind::InvalidArgument)
             };
@@ -30,11 +32,11 @@ impl Failure {
             // Two transactions in each other's way, a lock that others hold, a leader that became a standby, a server that
             // starts, has too many connections or was told to cancel.
             "40001" | "40P01" | "55P03" | "25006" | "57P03" | "53300" | "57014" => {
-                Failure::NotNow(said(error))
+                Failure::Transient(describe(error))
             }
             // The connection failed, or the server ends. It may have committed.
             code if code.starts_with("08") || code.starts_with("57") || code == "40003" => {
-                Failure::Lost(said(error))
+                Failure::Indeterminate(describe(error))
             }
             "XX001" | "XX002" => remote(ErrorKind::Repair),
             // Its disk is full, or failed.
@@ -46,8 +48,12 @@ impl Failure {
     }
 }
 
+pub(crate) fn invalid(message: String) -> Error {
+    stratalog::Error::Invalid(message).into()
+}
+
 /// The text with that of its cause.
-pub(crate) fn said(error: &tokio_postgres::Error) -> String {
+pub(crate) fn describe(error: &tokio_postgres::Error) -> String {
     match std::error::Error::source(error) {
         Some(cause) => format!("{error}: {cause}"),
         None => error.to_string(),

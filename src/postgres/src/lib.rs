@@ -1,18 +1,17 @@
-//! A log in PostgreSQL: for when one machine is not enough.
+//! A replicated, multi-writer stratalog backend on PostgreSQL.
 //!
-//! [`PostgresIngest`] keeps the contract of [`stratalog::ingest`] in a database. Replication, election and durability are
-//! PostgreSQL's: each commit waits until a standby has it, too (quorum commit). When a server fails, Patroni or a managed
-//! service makes another one the leader, and this crate follows it. Any number of programs may write one collection.
+//! [`connect`] returns the same [`Ingest`] handle as a local log. PostgreSQL provides durability and replication:
+//! each commit waits for a synchronous standby. When Patroni or a managed service promotes a new primary, the
+//! backend reconnects to it. Any number of processes may write to the same collection.
 //!
-//! Each collection has numbers of its own: the SeqId of a record is its log_offset.
+//! Collections are numbered independently, and a record's SeqId equals its log offset.
 //!
 //! ```no_run
 //! use stratalog::StreamId;
 //! use stratalog::ingest::{OperationRecord, Producer};
-//! use stratalog_postgres::PostgresIngest;
 //!
 //! # fn main() -> Result<(), stratalog::ingest::Error> {
-//! let ingest = PostgresIngest::connect("postgres://log@north,south,west/log")?;
+//! let ingest = stratalog_postgres::connect("postgres://log@north,south,west/log")?;
 //! let collection = StreamId::named("debian");
 //! ingest.submit_embedding(collection, &OperationRecord::add("libc6").embedding([0.5, -0.25]))?;
 //! # Ok(())
@@ -23,27 +22,29 @@ mod address;
 mod append;
 mod backend;
 mod barrier;
-mod consume;
-mod cursors;
 mod database;
-mod drop;
 mod failure;
-mod feed;
-mod fork_elsewhere;
-mod known;
-mod lifetime;
+mod fork;
 mod migrate;
 mod options;
 mod payload;
 mod pool;
 mod query;
-mod read;
 mod security;
 mod session;
 mod shards;
-mod submit;
+mod store;
 mod tls;
 mod watch;
 
-pub use backend::PostgresIngest;
+pub use address::is_address;
 pub use options::PostgresOptions;
+use stratalog::ingest::{Ingest, Result};
+
+/// Connects to a log with the default options.
+///
+/// # Errors
+/// See [`PostgresOptions::connect`].
+pub fn connect(address: &str) -> Result<Ingest> {
+    PostgresOptions::new().connect(address)
+}

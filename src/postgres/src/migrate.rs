@@ -10,13 +10,13 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use stratalog::{Error, Result};
+use stratalog::ingest::{Error, Result};
 use tokio::time::{self, Instant};
 use tokio_postgres::Row;
 use uuid::Uuid;
 
 use crate::database::Database;
-use crate::failure::Failure;
+use crate::failure::{Failure, invalid};
 use crate::query::{Query, Value};
 use crate::session::unexpected;
 
@@ -50,21 +50,22 @@ struct Shard {
 
 impl Shard {
     /// Reads the row and verifies its version and names. Returns `None` if the database holds no log.
-    async fn read(database: &Database, names: &str, until: Instant) -> Result<Option<Shard>> {
-        let there = database.call(&Query::look(IS_THERE, Vec::new()), until).await?;
+    async fn read(database: &Database, names: &str, deadline: Instant) -> Result<Option<Shard>> {
+        let there = database.call(&Query::read(IS_THERE, Vec::new()), deadline).await?;
         if !there.rows.first().is_some_and(|row| row.get(0)) {
             return Ok(None);
         }
-        let found = database.call(&Query::look(LOG, Vec::new()), until).await?;
+        let found = database.call(&Query::read(LOG, Vec::new()), deadline).await?;
         let shard =
             found.rows.first().and_then(Shard::from_row).ok_or_else(|| unexpected("a log in its schema"))?;
         let address = database.address();
         if shard.is_active() && shard.version != VERSION {
-            return Err(Error::UnsupportedVersion {
-                file: format!("schema {} of {address}", database.pool.way.schema),
+            return Err(stratalog::Error::UnsupportedVersion {
+                file: format!("schema {} of {address}", database.pool.config.schema),
                 found: shard.version as u32,
                 supported: VERSION as u32,
-            });
+            }
+            .into());
         }
         let shown =
             |name: &str| if name.is_empty() { "one without a name".to_owned() } else { name.to_owned() };
@@ -75,7 +76,7 @@ impl Shard {
         } else {
             return Ok(Some(shard));
         };
-        Err(Error::Invalid(format!(
+        Err(invalid(format!(
             "{address}: expected {mismatch}. Shard names determine where collections are stored; list the shards as \
              they were named when the log was created"
         )))
@@ -97,27 +98,27 @@ impl Shard {
 }
 
 /// Verifies that `databases` are exactly the shards of one log, creating it if it is new. Returns the log's id.
-pub(crate) async fn open(databases: &[Database], until: Instant) -> Result<Uuid> {
+pub(crate) async fn open(databases: &[Database], deadline: Instant) -> Result<Uuid> {
     let names = databases.iter().map(|database| database.name.as_str()).collect::<Vec<_>>().join(" ");
     let mut is_new = true;
     for database in databases {
-        if !database.pool.way.one_node_is_enough {
-            wait_for_standby(database, until).await?;
+        if !database.pool.config.allow_single_node {
+            wait_for_standby(database, deadline).await?;
         }
-        is_new &= Shard::read(database, &names, until).await?.is_none_or(|shard| !shard.is_active());
+        is_new &= Shard::read(database, &names, deadline).await?.is_none_or(|shard| !shard.is_active());
     }
     if is_new {
-        check_distinct(databases, until).await?;
+        check_distinct(databases, deadline).await?;
         for database in databases {
-            create(database, &names, until).await?;
+            create(database, &names, deadline).await?;
         }
     }
 
     // Read again even if the log is not new: another process may have created it during the first pass.
     let mut shards = Vec::new();
     for database in databases {
-        let Some(shard) = Shard::read(database, &names, until).await? else {
-            return Err(Error::Invalid(format!(
+        let Some(shard) = Shard::read(database, &names, deadline).await? else {
+            return Err(invalid(format!(
                 "{}: shard {} holds no log, but other shards do; correct its address or restore its database",
                 database.address(),
                 database.name
@@ -139,11 +140,11 @@ pub(crate) async fn open(databases: &[Database], until: Instant) -> Result<Uuid>
         if !shard.is_active() {
             let values: Vec<Value> =
                 vec![Box::new(VERSION), Box::new(log_id), Box::new(PENDING), Box::new(shard.id)];
-            database.call(&Query::write(ACTIVATE, values), until).await?;
+            database.call(&Query::write(ACTIVATE, values), deadline).await?;
         }
         // The barrier makes the activation durable. It also verifies the id, in case a creator with other addresses won.
-        database.pool.way.log_id.get_or_init(|| log_id);
-        database.barrier(until).await?;
+        database.pool.config.log_id.get_or_init(|| log_id);
+        database.barrier(deadline).await?;
     }
     Ok(log_id)
 }
@@ -152,16 +153,17 @@ fn different_logs(databases: &[Database], shards: &[Shard]) -> Error {
     let describe =
         |(database, shard): (&Database, &Shard)| format!("{} holds {}", database.address(), shard.log_id);
     let found = databases.iter().zip(shards).map(describe).collect::<Vec<_>>().join(", ");
-    Error::Invalid(format!("the shards belong to different logs ({found}); correct their addresses"))
+    invalid(format!("the shards belong to different logs ({found}); correct their addresses"))
 }
 
-async fn check_distinct(databases: &[Database], until: Instant) -> Result<()> {
+async fn check_distinct(databases: &[Database], deadline: Instant) -> Result<()> {
     let mut seen = HashMap::<String, _>::new();
     for database in databases {
-        let query = Query::look(LOCATION, vec![Box::new(database.pool.way.schema.clone())]);
-        let location = database.call(&query, until).await?.rows.first().and_then(|row| row.try_get(0).ok());
+        let query = Query::read(LOCATION, vec![Box::new(database.pool.config.schema.clone())]);
+        let location =
+            database.call(&query, deadline).await?.rows.first().and_then(|row| row.try_get(0).ok());
         if let Some(other) = seen.insert(location.ok_or_else(|| unexpected("a location"))?, &database.name) {
-            return Err(Error::Invalid(format!(
+            return Err(invalid(format!(
                 "{}: shards {other} and {} are the same database and schema; give each shard its own",
                 database.address(),
                 database.name
@@ -172,36 +174,32 @@ async fn check_distinct(databases: &[Database], until: Instant) -> Result<()> {
 }
 
 /// While the cluster changes its leader there may be none.
-async fn wait_for_standby(database: &Database, until: Instant) -> Result<()> {
-    let query = Query::look(STANDBYS, Vec::new());
-    let mut found = database.call(&query, until).await?;
+async fn wait_for_standby(database: &Database, deadline: Instant) -> Result<()> {
+    let query = Query::read(STANDBYS, Vec::new());
+    let mut found = database.call(&query, deadline).await?;
     loop {
         let count = |column| found.rows.first().map_or(0, |row| row.get::<_, i64>(column));
         if count(0) > 0 {
             return Ok(());
         }
-        if count(1) > 0 || Instant::now() + PAUSE > until {
-            let why = match count(1) {
-                0 => {
-                    "found none. Start one, or clear synchronous_standby_names and say that one node is enough"
-                }
+        if count(1) > 0 || Instant::now() + PAUSE > deadline {
+            let reason = match count(1) {
+                0 => "found none. Start one, or clear synchronous_standby_names and set allow_single_node",
                 _ => "found some of which this user may not see the state: grant pg_monitor to it",
             };
             let address = database.address();
-            return Err(Error::Invalid(format!(
-                "{address}: expected a standby that commits wait for, {why}"
-            )));
+            return Err(invalid(format!("{address}: expected a standby that commits wait for, {reason}")));
         }
         time::sleep(PAUSE).await;
         // If this poll runs into the deadline, the missing standby is the more useful error.
-        found = database.call(&query, until).await.unwrap_or(found);
+        found = database.call(&query, deadline).await.unwrap_or(found);
     }
 }
 
 /// Creates a pending shard unless the database already holds one, and waits until it is durable.
-async fn create(database: &Database, names: &str, until: Instant) -> Result<()> {
-    let way = &database.pool.way;
-    let tables = format!("begin; create schema if not exists {}; {SCHEMA}", way.quoted_schema());
+async fn create(database: &Database, names: &str, deadline: Instant) -> Result<()> {
+    let config = &database.pool.config;
+    let tables = format!("begin; create schema if not exists {}; {SCHEMA}", config.quoted_schema());
     let row: Vec<Value> = vec![
         Box::new(PENDING),
         Box::new(Uuid::new_v4()),
@@ -211,28 +209,32 @@ async fn create(database: &Database, names: &str, until: Instant) -> Result<()> 
     let insert = Query::write(INSERT, row);
     loop {
         let made = async {
-            let mut taken = database.pool.take().await?;
+            let mut pooled = database.pool.acquire().await?;
             // Locking outside the transaction lets it see the catalog changes of the previous holder. After a failure
             // the session is dropped, which releases the lock.
-            taken.session.call(&Query::look(LOCK, vec![Box::new(way.schema.clone())])).await?;
-            let there = taken.session.call(&Query::look(IS_THERE, Vec::new())).await?;
+            pooled.session.call(&Query::read(LOCK, vec![Box::new(config.schema.clone())])).await?;
+            let there = pooled.session.call(&Query::read(IS_THERE, Vec::new())).await?;
             if !there.first().is_some_and(|row| row.get(0)) {
-                taken.session.run(&tables).await?;
-                taken.session.call(&insert).await?;
-                taken.session.run("commit").await?;
+                pooled.session.run(&tables).await?;
+                pooled.session.call(&insert).await?;
+                pooled.session.run("commit").await?;
             }
-            taken.session.run("select pg_advisory_unlock_all()").await?;
-            database.pool.put_back(taken);
+            pooled.session.run("select pg_advisory_unlock_all()").await?;
+            database.pool.release(pooled);
             Ok(())
         };
         let timed_out = "timed out creating the tables; the commit may be waiting for a synchronous standby";
-        match time::timeout_at(until, made).await.unwrap_or_else(|_| Err(Failure::Lost(timed_out.to_owned())))
+        match time::timeout_at(deadline, made)
+            .await
+            .unwrap_or_else(|_| Err(Failure::Indeterminate(timed_out.to_owned())))
         {
-            Ok(()) => return database.barrier(until).await.map(drop),
-            Err(Failure::Refused(error)) => return Err(error),
-            Err(Failure::NotNow(why) | Failure::Lost(why)) if Instant::now() + PAUSE > until => {
+            Ok(()) => return database.barrier(deadline).await.map(drop),
+            Err(Failure::Fatal(error)) => return Err(error),
+            Err(Failure::Transient(reason) | Failure::Indeterminate(reason))
+                if Instant::now() + PAUSE > deadline =>
+            {
                 let address = database.address().to_owned();
-                return Err(stratalog::ingest::Error::Unreachable { address, reason: why }.into());
+                return Err(Error::Unreachable { address, reason });
             }
             Err(_) => time::sleep(PAUSE).await,
         }

@@ -1,13 +1,12 @@
-//! How a log in PostgreSQL is opened.
+//! Connection options.
 
 use std::time::Duration;
 
-use stratalog::ingest::Result;
-use stratalog::{Delivery, HubOptions};
+use stratalog::ingest::{ConsumerOptions, Ingest, Result};
 
-use crate::backend::PostgresIngest;
+use crate::backend;
 
-/// Options of a [`PostgresIngest`].
+/// Options for connecting to a log in PostgreSQL.
 ///
 /// ```
 /// use std::time::Duration;
@@ -18,12 +17,10 @@ use crate::backend::PostgresIngest;
 #[derive(Debug, Clone)]
 pub struct PostgresOptions {
     pub(crate) deadline: Duration,
-    pub(crate) delivery: Delivery,
-    pub(crate) hub: HubOptions,
+    pub(crate) consumers: ConsumerOptions,
     pub(crate) connections: usize,
     pub(crate) schema: String,
-    pub(crate) one_node_is_enough: bool,
-    pub(crate) purge_on_advance: bool,
+    pub(crate) allow_single_node: bool,
     pub(crate) max_batch_records: usize,
 }
 
@@ -31,54 +28,48 @@ impl Default for PostgresOptions {
     fn default() -> Self {
         PostgresOptions {
             deadline: Duration::from_secs(30),
-            delivery: Delivery::Threaded,
-            hub: HubOptions::new(),
+            consumers: ConsumerOptions::new(),
             connections: 32,
             schema: "stratalog".to_owned(),
-            one_node_is_enough: false,
-            purge_on_advance: false,
+            allow_single_node: false,
             max_batch_records: 1 << 20,
         }
     }
 }
 
 impl PostgresOptions {
-    /// The defaults, named at each method.
+    /// Creates the default options.
     #[must_use]
     pub fn new() -> Self {
         PostgresOptions::default()
     }
 
-    /// How long a call may take, with all its tries: 30 s by default. A failover takes about 20.
+    /// Sets the time limit for each request, including retries.
+    ///
+    /// The default of 30 seconds covers a typical failover, which takes about 20.
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline.min(Duration::from_secs(24 * 3_600));
         self
     }
 
-    /// How subscriptions are delivered that do not say it.
+    /// Sets the options for subscriptions and cursors.
     #[must_use]
-    pub fn delivery(mut self, delivery: Delivery) -> Self {
-        self.delivery = delivery;
+    pub fn consumers(mut self, options: ConsumerOptions) -> Self {
+        self.consumers = options;
         self
     }
 
-    /// Options of the subscriptions' threads.
-    #[must_use]
-    pub fn hub(mut self, options: HubOptions) -> Self {
-        self.hub = options;
-        self
-    }
-
-    /// Connections to each database, at most: 32 by default. Other calls wait for one.
+    /// Sets the maximum number of connections to each database. Defaults to 32.
     #[must_use]
     pub fn connections(mut self, connections: usize) -> Self {
         self.connections = connections.clamp(2, 10_000);
         self
     }
 
-    /// The schema that the tables are in, made if it isn't there: `stratalog` by default. Each has a log of its own. One that
-    /// the address names counts instead: `?schema=second`.
+    /// Sets the schema that holds the log, which is created if necessary. Defaults to `stratalog`.
+    ///
+    /// A `?schema=` parameter in the address takes precedence.
     #[must_use]
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
         self.schema = schema.into();
@@ -89,33 +80,27 @@ impl PostgresOptions {
     /// development and for replicated storage. Commits still wait for a standby whenever `synchronous_standby_names` is
     /// set. Default: false.
     #[must_use]
-    pub fn one_node_is_enough(mut self, is_enough: bool) -> Self {
-        self.one_node_is_enough = is_enough;
+    pub fn allow_single_node(mut self, allow: bool) -> Self {
+        self.allow_single_node = allow;
         self
     }
 
-    /// Whether an advance of a cursor also purges what every cursor of the collection has passed. Default: false.
-    #[must_use]
-    pub fn purge_on_advance(mut self, purge: bool) -> Self {
-        self.purge_on_advance = purge;
-        self
-    }
-
-    /// The most records of a batch: 1,048,576 by default, and no more.
+    /// Sets the maximum number of records in a batch. The default and upper limit is 1,048,576.
     #[must_use]
     pub fn max_batch_records(mut self, records: usize) -> Self {
         self.max_batch_records = records.clamp(1, 1 << 20);
         self
     }
 
-    /// Connects to a log: `postgres://USER@HOST,HOST,HOST/DATABASE`, with all hosts that may become the leader. For a
-    /// log that is spread over several databases: `NAME=postgres://... NAME=postgres://...`, always with the same names.
+    /// Connects to `postgres://USER@HOST,HOST,HOST/DATABASE`, which lists every host that can become the primary.
+    ///
+    /// A sharded log is addressed as `NAME=postgres://... NAME=postgres://...`. Shard names must never change.
     ///
     /// # Errors
-    /// [`Error::Unreachable`](stratalog::Error::Unreachable) if no leader answers within the deadline;
-    /// [`Error::Invalid`](stratalog::Error::Invalid) for an address that can't be one, for servers that could lose what
-    /// they have acknowledged, for a connection pooler, and for a list of databases that is not the log's.
-    pub fn connect(&self, address: &str) -> Result<PostgresIngest> {
-        PostgresIngest::open(address, self)
+    /// Returns [`Unreachable`](stratalog::ingest::Error::Unreachable) if no primary responds before the deadline,
+    /// and [`Invalid`](stratalog::Error::Invalid) for a malformed address, a server that could lose acknowledged
+    /// writes, a connection pooler, or a shard list that does not match the log.
+    pub fn connect(&self, address: &str) -> Result<Ingest> {
+        backend::connect(address, self)
     }
 }

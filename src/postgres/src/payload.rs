@@ -1,69 +1,71 @@
-//! Records as they stand in a row of the database.
+//! The encoding of records in a row of the `batches` table.
 //!
-//! Each is its length and a CRC-32 of length and bytes, four bytes each, little-endian, and then its bytes. So batches can
-//! be joined, and each record is checked when it is read.
+//! Each record is stored as its length, a CRC-32 of the length and payload (both little-endian `u32`), and the
+//! payload. Batches can therefore be concatenated, and every record is verified when it is read.
 
+use byteorder::{ByteOrder as _, LittleEndian};
 use bytes::Bytes;
 use stratalog::Batch;
 
-const HEAD: usize = 8;
+const LENGTH_BYTES: usize = 4;
+const HEADER_BYTES: usize = 8;
 
-/// All records of a batch.
 pub(crate) fn encode(batch: &Batch) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(batch.iter().map(|record| HEAD + record.len()).sum());
+    let mut bytes = Vec::with_capacity(batch.iter().map(|record| HEADER_BYTES + record.len()).sum());
     for record in batch.iter() {
-        let len = (record.len() as u32).to_le_bytes();
-        bytes.extend_from_slice(&len);
-        bytes.extend_from_slice(&checksum(len, record).to_le_bytes());
+        let mut header = [0; HEADER_BYTES];
+        let (length, crc) = header.split_at_mut(LENGTH_BYTES);
+        LittleEndian::write_u32(length, record.len() as u32);
+        LittleEndian::write_u32(crc, checksum(length, record));
+        bytes.extend_from_slice(&header);
         bytes.extend_from_slice(record);
     }
     bytes
 }
 
-/// How records are cut into rows of about so many bytes: the bytes of each row, and its records.
-pub(crate) fn rows(bytes: &[u8], size: usize) -> (Vec<i32>, Vec<i32>) {
-    let (mut sizes, mut counts, mut rest) = (Vec::new(), Vec::new(), bytes);
-    let (mut measured, mut counted) = (0, 0);
-    while let Some(len) = rest.first_chunk::<4>() {
-        let len = HEAD + u32::from_le_bytes(*len) as usize;
-        rest = rest.get(len..).unwrap_or_default();
-        (measured, counted) = (measured + len, counted + 1);
-        if measured >= size || rest.is_empty() {
-            sizes.push(measured as i32);
-            counts.push(counted);
-            (measured, counted) = (0, 0);
+/// Splits encoded records into rows of about `target_size` bytes. Returns each row's size and record count.
+pub(crate) fn split_rows(mut bytes: &[u8], target_size: usize) -> (Vec<i32>, Vec<i32>) {
+    let (mut sizes, mut counts) = (Vec::new(), Vec::new());
+    let (mut size, mut count) = (0, 0);
+    while let Some(length) = bytes.get(..LENGTH_BYTES) {
+        let len = HEADER_BYTES + LittleEndian::read_u32(length) as usize;
+        bytes = bytes.get(len..).unwrap_or_default();
+        (size, count) = (size + len, count + 1);
+        if size >= target_size || bytes.is_empty() {
+            sizes.push(size as i32);
+            counts.push(count);
+            (size, count) = (0, 0);
         }
     }
     (sizes, counts)
 }
 
-fn checksum(len: [u8; 4], record: &[u8]) -> u32 {
+fn checksum(length: &[u8], record: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&len);
+    hasher.update(length);
     hasher.update(record);
     hasher.finalize()
 }
 
-/// The records of a row, of which there must be `count`.
+/// Decodes and verifies a row that should hold `count` records.
 pub(crate) fn decode(mut bytes: Bytes, count: usize) -> Result<Vec<Bytes>, String> {
     let mut records = Vec::new();
-    while let Some((len, rest)) = bytes.split_first_chunk::<4>() {
-        let size = u32::from_le_bytes(*len) as usize;
-        let (expected, body) = rest.split_first_chunk::<4>().ok_or("expected a checksum, found the end")?;
-        let found = body.len();
-        let record = body.get(..size).ok_or_else(|| format!("expected {size} bytes, found {found}"))?;
-        let (expected, found) = (u32::from_le_bytes(*expected), checksum(*len, record));
-        if expected != found {
-            let place = records.len();
-            return Err(format!("record {place}: expected checksum {expected:08x}, found {found:08x}"));
+    while !bytes.is_empty() {
+        let (header, body) = bytes.split_at_checked(HEADER_BYTES).ok_or("truncated record header")?;
+        let (length, crc) = header.split_at(LENGTH_BYTES);
+        let size = LittleEndian::read_u32(length) as usize;
+        let record =
+            body.get(..size).ok_or_else(|| format!("expected {size} bytes, found {}", body.len()))?;
+        let (expected, actual) = (LittleEndian::read_u32(crc), checksum(length, record));
+        if expected != actual {
+            let index = records.len();
+            return Err(format!("record {index}: expected checksum {expected:08x}, found {actual:08x}"));
         }
-        records.push(bytes.slice(HEAD..HEAD + size));
-        bytes = bytes.slice(HEAD + size..);
+        records.push(bytes.split_to(HEADER_BYTES + size).slice(HEADER_BYTES..));
     }
     match records.len() {
-        found if found != count => Err(format!("expected {count} records, found {found}")),
-        _ if !bytes.is_empty() => Err(format!("expected a length, found {} bytes", bytes.len())),
-        _ => Ok(records),
+        actual if actual == count => Ok(records),
+        actual => Err(format!("expected {count} records, found {actual}")),
     }
 }
 
@@ -87,8 +89,8 @@ mod tests {
     #[test]
     fn rows_have_whole_records_and_all_of_them() {
         let bytes = encode(&batch(&[&[1; 50], &[2; 50], &[3; 500], &[4; 10]]));
-        assert_eq!(rows(&bytes, 100), (vec![116, 508, 18], vec![2, 1, 1]));
-        assert_eq!(rows(&bytes, 1 << 20), (vec![bytes.len() as i32], vec![4]));
+        assert_eq!(split_rows(&bytes, 100), (vec![116, 508, 18], vec![2, 1, 1]));
+        assert_eq!(split_rows(&bytes, 1 << 20), (vec![bytes.len() as i32], vec![4]));
     }
 
     #[test]

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
-use stratalog::{Error, ErrorKind};
+use stratalog::ErrorKind;
+use stratalog::ingest::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::task::AbortHandle;
@@ -19,7 +20,7 @@ use tokio_postgres::{AsyncMessage, Client, Config, Connection, NoTls, Row, Simpl
 use uuid::Uuid;
 
 use crate::address::Address;
-use crate::failure::{self, Failure};
+use crate::failure::{self, Failure, invalid};
 use crate::query::Query;
 use crate::tls::{self, Tls};
 
@@ -28,16 +29,16 @@ const CHECK: &str = "select id, name, current_setting('synchronous_standby_names
 
 /// All that is needed to connect to any of the hosts.
 #[derive(Clone)]
-pub(crate) struct Way {
+pub(crate) struct ConnectConfig {
     pub(crate) address: Address,
     pub(crate) tls: Option<Tls>,
     pub(crate) schema: String,
-    pub(crate) one_node_is_enough: bool,
+    pub(crate) allow_single_node: bool,
     /// Set when the log is opened. From then on, sessions verify that the database still holds this log.
     pub(crate) log_id: OnceLock<Uuid>,
 }
 
-impl Way {
+impl ConnectConfig {
     /// The settings that every session needs, spelled as `pg_settings` reports them.
     fn settings(&self) -> [(&'static str, String); 6] {
         [
@@ -56,7 +57,7 @@ impl Way {
     ///
     /// Startup options override role and database defaults and the URL's own `options`. Unlike `SET`, they cannot
     /// leak into a server connection that a pooler shares with other clients.
-    fn config(&self) -> Config {
+    fn driver_config(&self) -> Config {
         let mut config = self.address.config.clone();
         let mut options = config.get_options().unwrap_or_default().to_owned();
         for (name, value) in self.settings() {
@@ -77,11 +78,11 @@ impl Way {
     }
 
     fn pooler_error(&self) -> Failure {
-        Failure::Refused(Error::Invalid(format!(
+        Failure::Fatal(invalid(format!(
             "{}: the session's startup options were not applied, which indicates a connection pooler such as \
              PgBouncer. Poolers are not supported because the log depends on session state; connect to PostgreSQL \
              directly",
-            self.address.shown
+            self.address.redacted
         )))
     }
 
@@ -90,7 +91,7 @@ impl Way {
         let rows = match result {
             Ok(rows) => rows,
             Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Vec::new(),
-            Err(error) => return Err(failure::said(&error)),
+            Err(error) => return Err(failure::describe(&error)),
         };
         let matches = |row: &Row| {
             row.try_get(0).ok() == self.log_id.get().copied()
@@ -112,48 +113,50 @@ pub(crate) struct Session {
     warned: Arc<AtomicBool>,
     prepared: HashMap<&'static str, Statement>,
     connection: AbortHandle,
-    way: Arc<Way>,
+    config: Arc<ConnectConfig>,
 }
 
 impl Session {
     /// Connects to one of the hosts, which must be the leader.
-    pub(crate) async fn connect(way: &Arc<Way>, host: usize) -> Result<Session, Failure> {
-        let shown = way.address.host(host);
-        let (host, port) = &way.address.hosts[host];
-        let config = way.config();
-        let io = |error: std::io::Error| Failure::NotNow(error.to_string());
-        let refused = |error: tokio_postgres::Error| match Failure::of(&error) {
+    pub(crate) async fn connect(config: &Arc<ConnectConfig>, host: usize) -> Result<Session, Failure> {
+        let shown = config.address.host(host);
+        let (host, port) = &config.address.hosts[host];
+        let driver = config.driver_config();
+        let io = |error: std::io::Error| Failure::Transient(error.to_string());
+        let refused = |error: tokio_postgres::Error| match Failure::classify(&error) {
             // PgBouncer rejects startup options unless it is configured to ignore them.
-            Failure::Lost(why) if why.contains("unsupported startup parameter") => way.pooler_error(),
-            Failure::Lost(why) if tls::is_refusal(&error) => {
+            Failure::Indeterminate(reason) if reason.contains("unsupported startup parameter") => {
+                config.pooler_error()
+            }
+            Failure::Indeterminate(reason) if tls::is_certificate_error(&error) => {
                 let remedy =
                     "check sslrootcert, the host name and the server's certificate, which must be X.509 v3";
-                Failure::Refused(Error::Invalid(format!("{shown}: {why}; {remedy}")))
+                Failure::Fatal(invalid(format!("{shown}: {reason}; {remedy}")))
             }
-            Failure::Lost(why) => Failure::NotNow(why),
+            Failure::Indeterminate(reason) => Failure::Transient(reason),
             other => other,
         };
-        match (host, &way.tls) {
+        match (host, &config.tls) {
             (Host::Unix(path), _) => {
                 let stream = UnixStream::connect(path.join(format!(".s.PGSQL.{port}"))).await.map_err(io)?;
-                let (client, connection) = config.connect_raw(stream, NoTls).await.map_err(refused)?;
-                Session::begin(client, connection, way).await
+                let (client, connection) = driver.connect_raw(stream, NoTls).await.map_err(refused)?;
+                Session::begin(client, connection, config).await
             }
             (Host::Tcp(name), None) => {
                 let stream = TcpStream::connect((name.as_str(), *port)).await.map_err(io)?;
                 stream.set_nodelay(true).map_err(io)?;
-                let (client, connection) = config.connect_raw(stream, NoTls).await.map_err(refused)?;
-                Session::begin(client, connection, way).await
+                let (client, connection) = driver.connect_raw(stream, NoTls).await.map_err(refused)?;
+                Session::begin(client, connection, config).await
             }
             (Host::Tcp(name), Some(tls)) => {
                 let stream = TcpStream::connect((name.as_str(), *port)).await.map_err(io)?;
                 stream.set_nodelay(true).map_err(io)?;
                 let tls = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls.clone(), name);
                 let tls = tls.map_err(|error| {
-                    Failure::Refused(Error::Invalid(format!("host {name}: expected a name: {error}")))
+                    Failure::Fatal(invalid(format!("host {name}: expected a name: {error}")))
                 })?;
-                let (client, connection) = config.connect_raw(stream, tls).await.map_err(refused)?;
-                Session::begin(client, connection, way).await
+                let (client, connection) = driver.connect_raw(stream, tls).await.map_err(refused)?;
+                Session::begin(client, connection, config).await
             }
         }
     }
@@ -161,7 +164,7 @@ impl Session {
     async fn begin<S, T>(
         client: Client,
         connection: Connection<S, T>,
-        way: &Arc<Way>,
+        config: &Arc<ConnectConfig>,
     ) -> Result<Session, Failure>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -176,12 +179,14 @@ impl Session {
             warned,
             prepared: HashMap::new(),
             connection,
-            way: Arc::clone(way),
+            config: Arc::clone(config),
         };
         session.check_settings().await?;
-        session.timeline = session.check_server(way).await?;
-        if way.log_id.get().is_some() {
-            way.check_identity(session.client.query_typed(CHECK, &[]).await).map_err(Failure::NotNow)?;
+        session.timeline = session.check_server(config).await?;
+        if config.log_id.get().is_some() {
+            config
+                .check_identity(session.client.query_typed(CHECK, &[]).await)
+                .map_err(Failure::Transient)?;
         }
         // Those of the login say nothing of a commit.
         session.warned.store(false, Ordering::SeqCst);
@@ -193,29 +198,29 @@ impl Session {
     /// A pooler starts its server connections itself. If it replays the options with `SET`, their source is `session`.
     async fn check_settings(&self) -> Result<(), Failure> {
         let text = "select name, setting from pg_catalog.pg_settings where source = 'client'";
-        let messages = self.client.simple_query(text).await.map_err(|error| Failure::of(&error))?;
-        let applied = self.way.settings().iter().all(|(name, value)| {
+        let messages = self.client.simple_query(text).await.map_err(|error| Failure::classify(&error))?;
+        let applied = self.config.settings().iter().all(|(name, value)| {
             messages.iter().any(|message| {
                 matches!(message, SimpleQueryMessage::Row(row) if row.get(0) == Some(name) && row.get(1) == Some(value))
             })
         });
-        if applied { Ok(()) } else { Err(self.way.pooler_error()) }
+        if applied { Ok(()) } else { Err(self.config.pooler_error()) }
     }
 
     /// Verifies that the server is a primary that commits durably, and returns its timeline.
-    async fn check_server(&self, way: &Way) -> Result<u32, Failure> {
+    async fn check_server(&self, config: &ConnectConfig) -> Result<u32, Failure> {
         let text = "
             select case when pg_is_in_recovery() then '' else left(pg_walfile_name(pg_current_wal_lsn()), 8) end,
                 current_setting('fsync'), current_setting('full_page_writes'), current_setting('data_checksums'),
                 current_setting('synchronous_standby_names')";
-        let said = self.client.simple_query(text).await.map_err(|error| Failure::of(&error))?;
+        let said = self.client.simple_query(text).await.map_err(|error| Failure::classify(&error))?;
         let row = said.iter().find_map(|one| match one {
             SimpleQueryMessage::Row(row) => Some(row),
             _ => None,
         });
         let found = |k| row.and_then(|row| row.get(k)).unwrap_or_default();
         let timeline = match found(0) {
-            "" => return Err(Failure::NotNow("a standby".to_owned())),
+            "" => return Err(Failure::Transient("a standby".to_owned())),
             timeline => u32::from_str_radix(timeline, 16).unwrap_or(0),
         };
         let settings = [
@@ -228,9 +233,9 @@ impl Session {
             .filter(|(k, _)| found(*k) != "on")
             .map(|(k, (name, remedy))| format!("{name} = {}: {remedy}", found(k)))
             .collect();
-        if !way.one_node_is_enough && found(4).is_empty() {
+        if !config.allow_single_node && found(4).is_empty() {
             wrong.push(
-                "no synchronous_standby_names: name the standbys, such as 'ANY 1 (*)', or say that one node is enough"
+                "no synchronous_standby_names: name the standbys, such as 'ANY 1 (*)', or set allow_single_node"
                     .to_owned(),
             );
         }
@@ -238,16 +243,16 @@ impl Session {
             return Ok(timeline);
         }
         let expected = "expected a server that keeps what it has acknowledged, found";
-        let text = format!("{}: {expected} {}", way.address.shown, wrong.join("; "));
-        Err(Failure::Refused(Error::Invalid(text)))
+        let text = format!("{}: {expected} {}", config.address.redacted, wrong.join("; "));
+        Err(Failure::Fatal(invalid(text)))
     }
 
     /// Carries out a call: one statement, which is a transaction.
     pub(crate) async fn call(&mut self, query: &Query) -> Result<Vec<Row>, Failure> {
-        let failed = |error: tokio_postgres::Error| Failure::of(&error);
+        let failed = |error: tokio_postgres::Error| Failure::classify(&error);
         let statement = self.prepare(query.text).await.map_err(failed)?;
         let values: Vec<&(dyn ToSql + Sync)> = query.values.iter().map(|value| &**value as _).collect();
-        if self.way.log_id.get().is_none() {
+        if self.config.log_id.get().is_none() {
             // The log is still being opened. A checked barrier follows these statements.
             let rows = self.client.query(&statement, &values).await.map_err(failed)?;
             return self.check_warnings().map(|()| rows);
@@ -259,11 +264,13 @@ impl Session {
         let rows = rows.map_err(failed)?;
         self.check_warnings()?;
         // The statement has committed, so any failure from here on leaves its outcome unknown.
-        let checked = self.way.check_identity(checked).map_err(Failure::Lost)?;
+        let checked = self.config.check_identity(checked).map_err(Failure::Indeterminate)?;
         // Clearing synchronous_standby_names releases waiting commits without a warning.
         let has_standby = checked.try_get(2).unwrap_or(false);
-        if query.writes && !has_standby && !self.way.one_node_is_enough {
-            return Err(Failure::Lost("the server has no synchronous_standby_names any more".to_owned()));
+        if query.writes && !has_standby && !self.config.allow_single_node {
+            return Err(Failure::Indeterminate(
+                "the server has no synchronous_standby_names any more".to_owned(),
+            ));
         }
         Ok(rows)
     }
@@ -279,14 +286,14 @@ impl Session {
 
     /// Carries out statements that are not called often.
     pub(crate) async fn run(&self, text: &str) -> Result<(), Failure> {
-        self.client.batch_execute(text).await.map_err(|error| Failure::of(&error))?;
+        self.client.batch_execute(text).await.map_err(|error| Failure::classify(&error))?;
         self.check_warnings()
     }
 
     /// A commit that no longer waits for its standbys returns success, with a warning. It may be lost with the leader.
     fn check_warnings(&self) -> Result<(), Failure> {
         match self.warned.swap(false, Ordering::SeqCst) {
-            true => Err(Failure::Lost("the server did not wait for its standbys".to_owned())),
+            true => Err(Failure::Indeterminate("the server did not wait for its standbys".to_owned())),
             false => Ok(()),
         }
     }

@@ -4,7 +4,7 @@ use stratalog::StreamId;
 
 /// The place in `names` of the database that has the collection: the one with the highest score. A database more or less
 /// moves only the collections that it gets or had.
-pub(crate) fn home<'a>(names: impl Iterator<Item = &'a str>, collection: StreamId) -> usize {
+pub(crate) fn shard_index<'a>(names: impl Iterator<Item = &'a str>, collection: StreamId) -> usize {
     let scored = names.enumerate().map(|(k, name)| (score(name, collection), k));
     scored.max().map_or(0, |(_, k)| k)
 }
@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     fn homes(names: &[&str]) -> Vec<usize> {
-        (0..10_000).map(|n| home(names.iter().copied(), StreamId::from_u128(n << 64 | n))).collect()
+        (0..10_000).map(|n| shard_index(names.iter().copied(), StreamId::from_u128(n << 64 | n))).collect()
     }
 
     #[test]
@@ -46,7 +46,7 @@ mod tests {
     #[test]
     fn a_collection_stays_where_it_is() {
         let found: Vec<_> =
-            (0..16).map(|n| home(["north", "south"].into_iter(), StreamId::from_u128(n))).collect();
+            (0..16).map(|n| shard_index(["north", "south"].into_iter(), StreamId::from_u128(n))).collect();
         assert_eq!(
             found,
             [0, 0, 1, 0, 1, 0, 0, 1, 1, 1, 1, 1, 0, 0, 1, 1],

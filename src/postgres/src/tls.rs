@@ -5,10 +5,10 @@ use tokio_postgres::config::{Host, SslMode};
 
 use crate::address::Address;
 
-pub(crate) use implementation::{Tls, is_refusal};
+pub(crate) use implementation::{Tls, is_certificate_error};
 
 /// Returns the TLS connector for an address, or `None` if its connections never use TLS.
-pub(crate) fn of(address: &Address) -> Result<Option<Tls>> {
+pub(crate) fn connector(address: &Address) -> Result<Option<Tls>> {
     match address.config.get_ssl_mode() {
         SslMode::Disable => Ok(None),
         SslMode::Prefer if address.hosts.iter().all(|(host, _)| matches!(host, Host::Unix(_))) => Ok(None),
@@ -49,9 +49,9 @@ mod implementation {
     }
 
     fn read_roots(file: &Path) -> Result<RootCertStore> {
-        let wrong = |why: String| {
+        let wrong = |reason: String| {
             Error::Invalid(format!(
-                "sslrootcert {}: expected certificates in PEM form: {why}",
+                "sslrootcert {}: expected certificates in PEM form: {reason}",
                 file.display()
             ))
         };
@@ -64,7 +64,7 @@ mod implementation {
     }
 
     /// Returns whether the server's certificate was rejected, in which case a retry is pointless.
-    pub(crate) fn is_refusal(error: &tokio_postgres::Error) -> bool {
+    pub(crate) fn is_certificate_error(error: &tokio_postgres::Error) -> bool {
         std::error::Error::source(error)
             .and_then(|cause| cause.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref())
             .is_some_and(|cause| matches!(cause, rustls::Error::InvalidCertificate(_)))
@@ -133,7 +133,7 @@ mod implementation {
         Err(Error::Invalid(text.to_owned()))
     }
 
-    pub(crate) fn is_refusal(_: &tokio_postgres::Error) -> bool {
+    pub(crate) fn is_certificate_error(_: &tokio_postgres::Error) -> bool {
         false
     }
 }

@@ -1,109 +1,79 @@
-//! What goes on beside the calls: looks for records that others append, and removes what is gone.
+//! Background tasks that poll for appends by other processes and reclaim purged rows.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use stratalog::{Result, StreamId};
-use tokio::time;
-use tokio_postgres::Row;
-use uuid::Uuid;
+use stratalog::ingest::Result;
+use tokio::time::{self, Instant};
 
-use crate::backend::{Core, State};
 use crate::database::Database;
-use crate::query::Query;
-use crate::read::{collection, uuid};
-use crate::session::unexpected;
+use crate::query::{Query, get_id, params, uuid};
+use crate::store::{Collection, Store};
 
-/// Between two looks for what others append, at least. What is appended through this handle is known at once.
-const PAUSE: Duration = Duration::from_millis(50);
-/// A look may take this part of the time, but for one that waited for a new leader.
-const SHARE: u32 = 10;
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// Between two rounds of removing.
-const CLEAN: Duration = Duration::from_secs(600);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval as a multiple of the previous poll's duration, which limits the load on the server.
+const POLL_INTERVAL_FACTOR: u32 = 10;
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(600);
+/// The number of cached collections above which unused ones are evicted.
+const CACHE_CAPACITY: usize = 100_000;
 
-const GROWN: &str = "select next, purged, is_fork, id from collections where id = any($1)";
-/// Collections that have rows without a record that is left: the program that purged them was stopped.
-const UNCLEAN: &str = "select id from collections where purged > 0 and exists (
-    select from batches where collection = id and first <= purged and first + count - 1 <= purged)";
-/// Programs make a call again within minutes, and producers within 30 days: docs/distributed.md says so.
-const FORGET: &str = "delete from calls
-    where micros < micros_now() - case when collection is null then 86400000000 else 2592000000000 end";
+const COLLECTIONS: &str = "select next, purged, is_fork, id from collections where id = any($1)";
 
-/// Looks at the collections of one database that have subscriptions, for as long as the log is open.
-pub(crate) async fn run(state: Weak<State>, place: usize) {
-    let mut pause = PAUSE;
+/// Starts the tasks, which run until the store is closed or dropped.
+pub(crate) fn spawn(store: &Arc<Store>) {
+    for shard in &store.shards {
+        store.runtime.spawn(poll_periodically(Arc::downgrade(store), Arc::clone(shard)));
+    }
+    store.runtime.spawn(reclaim_periodically(Arc::downgrade(store)));
+}
+
+async fn poll_periodically(store: Weak<Store>, shard: Arc<Database>) {
+    let mut interval = MIN_POLL_INTERVAL;
     loop {
-        time::sleep(pause).await;
-        let Some(state) = state.upgrade() else { return };
-        let (begun, database) = (time::Instant::now(), &state.core.all()[place]);
-        let wanted = || -> HashSet<_> {
-            let subscribed = state.subscriptions.streams();
-            subscribed.into_iter().chain(state.core.known.observers.wanted()).collect()
-        };
-        let is_here = |id: &StreamId| std::ptr::eq(state.core.of(*id), database);
-        let ids: Vec<_> = wanted().into_iter().filter(is_here).collect();
-        if !ids.is_empty() {
-            // A failure is no matter: the next look finds what this one did not.
-            let _ = look(&state.core, database, &ids).await;
-        }
-        state.core.known.forget(wanted);
-        pause = (begun.elapsed() * SHARE).clamp(PAUSE, LONGEST_PAUSE);
+        time::sleep(interval).await;
+        let Some(store) = store.upgrade() else { return };
+        let start = Instant::now();
+        // The next poll picks up anything that a failed one missed.
+        let _ = poll(&store, &shard).await;
+        store.cache.evict(CACHE_CAPACITY);
+        interval = (start.elapsed() * POLL_INTERVAL_FACTOR).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
     }
 }
 
-async fn look(core: &Core, database: &Database, ids: &[StreamId]) -> Result<()> {
-    let query = Query::look(GROWN, vec![Box::new(ids.iter().copied().map(uuid).collect::<Vec<_>>())]);
-    // What was known before, so that what is learned meanwhile is not taken for a loss.
-    let before: HashMap<_, _> = ids.iter().map(|id| (*id, core.known.collection(*id))).collect();
-    let answer = database.call(&query, core.deadline()).await?;
-    let found = |row: &Row| {
-        let id: Uuid = row.try_get(3).map_err(|_| unexpected("a collection"))?;
-        Ok((StreamId::from_bytes(id.into_bytes()), collection(row)?))
-    };
-    let found = answer.rows.iter().map(found).collect::<Result<HashMap<_, _>>>()?;
-    let mut grown = Vec::new();
+async fn poll(store: &Store, shard: &Arc<Database>) -> Result<()> {
+    let ids = store.cache.in_use().into_iter().filter(|id| Arc::ptr_eq(store.shard(*id), shard));
+    // Captured before the query, so that a concurrent append is not mistaken for data loss.
+    let before: Vec<_> = ids.map(|id| (id, store.cached(id))).collect();
+    if before.is_empty() {
+        return Ok(());
+    }
+    let ids: Vec<_> = before.iter().map(|(id, _)| uuid(*id)).collect();
+    let response = shard.call(&Query::read(COLLECTIONS, params![ids]), store.deadline()).await?;
+    let rows = response.rows.iter().map(|row| Ok((get_id(row, 3)?, Collection::from_row(row)?)));
+    let collections = rows.collect::<Result<HashMap<_, _>>>()?;
+    let mut updates = Vec::new();
     for (id, before) in before {
         // A restore can remove the collection's row altogether.
-        let found = found.get(&id).copied().unwrap_or_default();
-        if found.next < before.next {
-            core.known.note_loss(id, found);
-        } else if found != core.known.collection(id) {
-            grown.push((id, found));
+        let current = collections.get(&id).copied().unwrap_or_default();
+        if current.next < before.next {
+            store.record_loss(id, before.next, current.next);
+        } else if current != store.cached(id) {
+            updates.push((id, current));
         }
     }
-    let is_known = grown.is_empty() && database.is_proven(&answer);
-    if !is_known && database.barrier(core.deadline()).await? == answer.timeline {
-        grown.into_iter().for_each(|(id, found)| core.known.learn(id, found));
+    let is_current = updates.is_empty() && shard.is_recently_confirmed(&response);
+    if !is_current && shard.barrier(store.deadline()).await? == response.timeline {
+        updates.into_iter().for_each(|(id, collection)| store.publish(id, collection));
     }
     Ok(())
 }
 
-/// Removes what programs left that were stopped, now and then.
-pub(crate) async fn clean(core: Weak<Core>) {
+async fn reclaim_periodically(store: Weak<Store>) {
     loop {
-        time::sleep(CLEAN).await;
-        let Some(core) = core.upgrade() else { return };
-        core.free_all().await;
-    }
-}
-
-impl Core {
-    /// Removes all rows whose records are purged, and the calls that nobody makes again.
-    pub(crate) async fn free_all(self: &Arc<Self>) {
-        for database in self.all() {
-            // One that can't be reached has its turn with the next round.
-            let _ = self.free_database(database).await;
-        }
-    }
-
-    async fn free_database(&self, database: &Database) -> Result<()> {
-        let found = database.call(&Query::look(UNCLEAN, Vec::new()), self.deadline()).await?;
-        for row in &found.rows {
-            let id: Uuid = row.try_get(0).map_err(|_| unexpected("a collection"))?;
-            self.free(StreamId::from_bytes(id.into_bytes())).await?;
-        }
-        database.call(&Query::write(FORGET, Vec::new()), self.deadline()).await.map(drop)
+        time::sleep(RECLAIM_INTERVAL).await;
+        let Some(store) = store.upgrade() else { return };
+        store.reclaim_all().await;
     }
 }

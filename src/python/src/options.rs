@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDict};
-use stratalog::ingest::{Condition, IngestOptions, SubmitOptions};
+use stratalog::ingest::{Condition, ConsumerOptions, IngestOptions, SubmitOptions};
 use stratalog::{Delivery, Durability, LogOffset, Options, ProducerId, SeqId, Start, SubscribeOptions};
 use stratalog_client::ClientOptions;
 
@@ -25,7 +25,9 @@ pub(crate) fn of_ingest(given: &Bound<'_, PyDict>) -> PyResult<IngestOptions> {
             "queue_bytes" => log = log.queue_bytes(value.extract()?),
             "max_producers" => log = log.max_producers(value.extract()?),
             "recycle" => log = log.recycle(value.extract()?),
-            "purge_on_advance" => ingest = ingest.purge_on_advance(value.extract()?),
+            "purge_on_advance" => {
+                ingest = ingest.consumers(ConsumerOptions::new().purge_on_advance(value.extract()?))
+            }
             _ => {
                 let expected = "durability, segment_bytes, checkpoint_bytes, max_batch_records, max_batch_bytes, \
                     max_record_bytes, queue_bytes, max_producers, recycle or purge_on_advance";
@@ -63,7 +65,7 @@ pub(crate) fn of_client(given: &Bound<'_, PyDict>) -> PyResult<ClientOptions> {
         match name.as_str() {
             "deadline" => options = options.deadline(duration("deadline", value.extract()?)?),
             "token" => options = options.token(value.extract::<String>()?),
-            "root_certificate" => options = options.root(value.extract::<Vec<u8>>()?),
+            "root_certificate" => options = options.root_certificate(value.extract::<Vec<u8>>()?),
             "certificate" => identity.0 = Some(value.extract::<Vec<u8>>()?),
             "key" => identity.1 = Some(value.extract::<Vec<u8>>()?),
             _ => {
@@ -89,8 +91,8 @@ pub(crate) fn of_database(given: &Bound<'_, PyDict>) -> PyResult<stratalog_postg
             "deadline" => options.deadline(duration("deadline", value.extract()?)?),
             "connections" => options.connections(value.extract()?),
             "schema" => options.schema(value.extract::<String>()?),
-            "one_node_is_enough" => options.one_node_is_enough(value.extract()?),
-            _ => return Err(wrong("option", "deadline, connections, schema or one_node_is_enough", name)),
+            "allow_single_node" => options.allow_single_node(value.extract()?),
+            _ => return Err(wrong("option", "deadline, connections, schema or allow_single_node", name)),
         };
     }
     Ok(options)

@@ -26,7 +26,7 @@ pub(crate) fn compact<'py>(py: Python<'py>, store: &Store, dead_share: f64) -> P
     let options = CompactOptions::new().min_garbage_ratio(dead_share);
     let log = store.log()?;
     let report = py.detach(|| log.compact(&options)).map_err(exception)?;
-    Ok(dict!(py, report: bytes_before, bytes_after, rewritten, joined, freed, damaged, aside))
+    Ok(dict!(py, report: bytes_before, bytes_after, rewritten, merged, freed, corrupt_segments, quarantined))
 }
 
 /// Copies the log as it is at one moment.

@@ -2,11 +2,10 @@
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use stratalog::ingest::{Error, Ingest, LocalIngest};
+use stratalog::ingest::{Consumer as _, Error, Ingest, Producer as _};
 use stratalog::{
     Appended, Error as LogError, Log, LogOffset, PullOptions, SeqId, Start, StreamId, SubscriptionId,
 };
-use stratalog_client::RemoteIngest;
 
 use crate::batch::Batch;
 use crate::errors::{exception, wrong};
@@ -18,15 +17,7 @@ use crate::{consume, options};
 
 /// A log with its subscriptions: what `stratalog.Log` and `stratalog.Ingest` are made of.
 #[pyclass(frozen, module = "stratalog._native")]
-pub(crate) struct Store(Here<Place>);
-
-/// Where the log is.
-enum Place {
-    Process(LocalIngest),
-    Service(RemoteIngest),
-    #[cfg(feature = "postgres")]
-    Database(stratalog_postgres::PostgresIngest),
-}
+pub(crate) struct Store(Here<Ingest>);
 
 /// A cursor: its name, SeqId and log_offset.
 type CursorTuple = (String, u64, u64);
@@ -44,34 +35,31 @@ impl Store {
         let options = options::of_ingest(given)?;
         let open = || match (directory, read_only) {
             (Some(directory), false) => options.open(directory),
-            (Some(directory), true) => options.over(stratalog::Log::open_read_only(directory)?),
+            (Some(directory), true) => options.wrap(stratalog::Log::open_read_only(directory)?),
             (None, _) => options.ephemeral(),
         };
         let opened = py.detach(open).map_err(exception)?;
-        Ok(Store(Here::new(Place::Process(opened))))
+        Ok(Store(Here::new(opened)))
     }
 
     /// Connects to a log service, or to a log in PostgreSQL.
     #[staticmethod]
     fn connect(py: Python<'_>, address: &str, given: &Bound<'_, PyDict>) -> PyResult<Store> {
         #[cfg(feature = "postgres")]
-        if stratalog_postgres::PostgresIngest::is_address(address) {
+        if stratalog_postgres::is_address(address) {
             let options = options::of_database(given)?;
             let connected = py.detach(|| options.connect(address)).map_err(exception)?;
-            return Ok(Store(Here::new(Place::Database(connected))));
+            return Ok(Store(Here::new(connected)));
         }
         let options = options::of_client(given)?;
         let connected = py.detach(|| options.connect(address)).map_err(exception)?;
-        Ok(Store(Here::new(Place::Service(connected))))
+        Ok(Store(Here::new(connected)))
     }
 
     /// Returns the address of a log in PostgreSQL without credentials, or `None` for any other log.
     fn database_address(&self) -> PyResult<Option<String>> {
-        Ok(match self.0.get()? {
-            #[cfg(feature = "postgres")]
-            Place::Database(ingest) => Some(ingest.address()),
-            Place::Process(_) | Place::Service(_) => None,
-        })
+        let address = self.get()?.address();
+        Ok(address.contains("postgres://").then(|| address.to_owned()))
     }
 
     /// Appends a batch, and returns the first SeqId, the first log_offset and the count.
@@ -176,8 +164,8 @@ impl Store {
     }
 
     fn committed(&self, py: Python<'_>) -> PyResult<u64> {
-        match self.0.get()? {
-            Place::Process(ingest) => Ok(ingest.log().committed().0),
+        match self.get()?.log() {
+            Some(log) => Ok(log.committed().0),
             _ => {
                 let ingest = self.get()?;
                 Ok(py.detach(|| ingest.status()).map_err(exception)?.newest_seq_id.0)
@@ -311,27 +299,22 @@ impl Store {
 }
 
 impl Store {
-    pub(crate) fn get(&self) -> PyResult<&dyn Ingest> {
-        Ok(match self.0.get()? {
-            Place::Process(ingest) => ingest,
-            Place::Service(ingest) => ingest,
-            #[cfg(feature = "postgres")]
-            Place::Database(ingest) => ingest,
-        })
+    pub(crate) fn get(&self) -> PyResult<&Ingest> {
+        self.0.get()
     }
 
     /// The log of this process.
     pub(crate) fn log(&self) -> PyResult<&Log> {
-        match self.0.get()? {
-            Place::Process(ingest) => Ok(ingest.log()),
+        match self.get()?.log() {
+            Some(log) => Ok(log),
             _ => Err(wrong("log", "one of this process for this call", "one elsewhere: ask on its machine")),
         }
     }
 
     /// The stream to write to. A name that is no UUID is stored, so that it can be listed.
     fn named(&self, stream: &Bound<'_, PyAny>) -> PyResult<StreamId> {
-        match (self.0.get()?, stream.extract::<&str>()) {
-            (Place::Process(ingest), Ok(name)) => ingest.log().name_stream(name).map_err(exception),
+        match (self.get()?.log(), stream.extract::<&str>()) {
+            (Some(log), Ok(name)) => log.name_stream(name).map_err(exception),
             _ => stream_id(stream),
         }
     }

@@ -38,7 +38,7 @@ def ingest(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[stratalog
             pytest.skip("expected a server's address in TEST_POSTGRES, found none; src/postgres/cluster gives it")
         schema = f"test_{uuid4().hex}"
         address = os.environ["TEST_POSTGRES"]
-        with stratalog.connect(address, schema=schema, connections=4, one_node_is_enough=True) as connected:
+        with stratalog.connect(address, schema=schema, connections=4, allow_single_node=True) as connected:
             yield connected
         return
     in_memory = request.param == "in memory"

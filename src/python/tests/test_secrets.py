@@ -43,5 +43,5 @@ def test_chroma_creates_no_directory_from_a_connection_string(
 def test_repr_hides_the_password() -> None:
     server, schema = os.environ["TEST_POSTGRES"], f"test_{uuid4().hex}"
     for address in (f"{server}?password=hunter2", server.replace("@", ":x/hunter2@")):
-        with stratalog.connect(address, schema=schema, one_node_is_enough=True) as ingest:
+        with stratalog.connect(address, schema=schema, allow_single_node=True) as ingest:
             assert repr(ingest) == f"<Ingest {server.replace('postgres@', '')}, open>"

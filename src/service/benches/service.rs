@@ -10,12 +10,10 @@
 #![allow(clippy::unwrap_used)]
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Consumer, Ingest, LocalIngest, LogRecord, OperationRecord, Producer};
+use stratalog::ingest::{Ingest, LogRecord, OperationRecord, Producer};
 use stratalog::{LogOffset, StreamId};
-use stratalog_client::RemoteIngest;
 use stratalog_service::chroma::log_service_client::LogServiceClient;
 use stratalog_service::chroma::{
     self, GetAllCollectionInfoToCompactRequest, PullLogsRequest, PushLogsRequest, ScoutLogsRequest, Vector,
@@ -45,7 +43,7 @@ fn main() {
     let parent = std::env::var_os("DIR").map_or_else(std::env::temp_dir, PathBuf::from);
     let directory = tempfile::tempdir_in(parent).unwrap();
     let runtime = Runtime::new().unwrap();
-    let ingest = LocalIngest::open(directory.path()).unwrap();
+    let ingest = Ingest::open(directory.path()).unwrap();
     let (address, client, remote, stop) = serve(&runtime, &ingest);
 
     let one = || {
@@ -100,23 +98,20 @@ fn is_asked_for(name: &str) -> bool {
     parts.peek().is_none() || parts.any(|part| name.contains(&part))
 }
 
-fn serve(
-    runtime: &Runtime,
-    ingest: &LocalIngest,
-) -> (String, Client, RemoteIngest, tokio::sync::oneshot::Sender<()>) {
+fn serve(runtime: &Runtime, ingest: &Ingest) -> (String, Client, Ingest, tokio::sync::oneshot::Sender<()>) {
     let mut config = Config::default();
     config.listen.set_port(0);
     config.limits.max_uncompacted_records = u64::MAX;
-    let server = runtime.block_on(Server::bind(Arc::new(ingest.clone()), config)).unwrap();
+    let server = runtime.block_on(Server::bind(ingest.clone(), config)).unwrap();
     let address = format!("http://{}", server.address());
     let (stop, stopped) = tokio::sync::oneshot::channel();
     runtime.spawn(server.run(async move { drop(stopped.await) }));
-    let remote = RemoteIngest::connect(&address).unwrap();
+    let remote = stratalog_client::connect(&address).unwrap();
     let client = runtime.block_on(LogServiceClient::connect(address.clone())).unwrap();
     (address, client.max_decoding_message_size(usize::MAX), remote, stop)
 }
 
-fn submit(ingest: &dyn Ingest) {
+fn submit(ingest: &Ingest) {
     let record = OperationRecord::upsert("a").embedding(vec![0.5f32; 512]);
     ingest.submit_embedding(COLLECTION, &record).unwrap();
 }
@@ -148,7 +143,7 @@ fn times(work: Duration, call: impl Fn()) -> Vec<f64> {
     times
 }
 
-fn producers(work: Duration, ingest: &dyn Ingest) -> f64 {
+fn producers(work: Duration, ingest: &Ingest) -> f64 {
     let count: usize = std::thread::scope(|scope| {
         let producers: Vec<_> =
             (0..PRODUCERS).map(|_| scope.spawn(|| times(work, || submit(ingest)).len())).collect();
@@ -183,12 +178,12 @@ fn read(work: Duration, read: impl Fn()) -> f64 {
     PULLED as f64 * 2_048.0 / median(times(work, read))
 }
 
-fn read_here(ingest: &LocalIngest) {
-    let records = ingest.log().stream_reader(COLLECTION, LogOffset(1)..=LogOffset(PULLED)).unwrap();
+fn read_here(ingest: &Ingest) {
+    let records = ingest.log().unwrap().stream_reader(COLLECTION, LogOffset(1)..=LogOffset(PULLED)).unwrap();
     assert!(bytes(records.map(|record| LogRecord::decode(record.unwrap()).unwrap())) > 0);
 }
 
-fn read_all(ingest: &dyn Ingest) {
+fn read_all(ingest: &Ingest) {
     let records = ingest.read_log(COLLECTION, LogOffset(1), PULLED as usize, u64::MAX).unwrap();
     assert!(bytes(records.into_iter()) > 0);
 }
@@ -229,7 +224,7 @@ fn beside_load(work: Duration, runtime: &Runtime, client: &Client, own: &Client)
 }
 
 /// 100 collections of many have something to compact.
-fn dirty_list(collections: u128, runtime: &Runtime, ingest: &LocalIngest, client: &Client) {
+fn dirty_list(collections: u128, runtime: &Runtime, ingest: &Ingest, client: &Client) {
     let record = OperationRecord::delete("a");
     let options = stratalog::ingest::SubmitOptions::new();
     let collection = |n: u128| StreamId::from_u128(1_000 + n);
@@ -237,7 +232,7 @@ fn dirty_list(collections: u128, runtime: &Runtime, ingest: &LocalIngest, client
         .map(|n| ingest.submit_async(collection(n), std::slice::from_ref(&record), &options).unwrap())
         .collect();
     pending.into_iter().for_each(|pending| drop(pending.wait().map(|appended| appended.count)));
-    let newest = ingest.log().committed();
+    let newest = ingest.log().unwrap().committed();
     ingest.advance_cursor(COLLECTION, COMPACTION_CURSOR, newest).unwrap();
     std::thread::scope(|scope| {
         for part in 0..PRODUCERS as u128 {

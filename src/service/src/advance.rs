@@ -45,7 +45,7 @@ pub struct AdvanceReport {
 /// `replay` is out of range, or if another consumer has yet to read records that must be purged. Backend
 /// errors are also returned.
 pub fn run(
-    ingest: &dyn Ingest,
+    ingest: &Ingest,
     id: StreamId,
     position: LogOffset,
     replay: Option<Replay>,
@@ -128,7 +128,7 @@ fn replay_range(id: StreamId, unread: &Range<LogOffset>, replay: Option<Replay>)
     }
 }
 
-fn check_consumers(ingest: &dyn Ingest, id: StreamId, last: LogOffset) -> Result<()> {
+fn check_consumers(ingest: &Ingest, id: StreamId, last: LogOffset) -> Result<()> {
     let mut cursors = ingest.cursors(id)?.into_iter();
     match cursors.find(|cursor| cursor.log_offset < last && !markers::is_chroma_cursor(&cursor.name)) {
         Some(cursor) => {
@@ -146,7 +146,7 @@ fn check_consumers(ingest: &dyn Ingest, id: StreamId, last: LogOffset) -> Result
 
 /// Returns the first offset in `range` that an interrupted run has not yet copied to `target`.
 fn skip_copied(
-    ingest: &dyn Ingest,
+    ingest: &Ingest,
     source: StreamId,
     mut range: Range<LogOffset>,
     target: StreamId,
@@ -166,7 +166,7 @@ fn skip_copied(
     Ok(range.start)
 }
 
-fn copy(ingest: &dyn Ingest, source: StreamId, mut range: Range<LogOffset>, target: StreamId) -> Result<()> {
+fn copy(ingest: &Ingest, source: StreamId, mut range: Range<LogOffset>, target: StreamId) -> Result<()> {
     while !range.is_empty() {
         let records = ingest.read_log(source, range.start, batch_records(&range), BATCH_BYTES)?;
         let missing = || invalid(source, &format!("the record at offset {} is missing", range.start));

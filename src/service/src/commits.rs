@@ -22,7 +22,7 @@ struct Inbox {
 }
 
 impl CommitNotifier {
-    pub(crate) fn register(ingest: &dyn Ingest) -> ingest::Result<Arc<Self>> {
+    pub(crate) fn register(ingest: &Ingest) -> ingest::Result<Arc<Self>> {
         let notifier = Arc::new(CommitNotifier::default());
         let observer: Arc<dyn CommitObserver> = Arc::clone(&notifier) as Arc<dyn CommitObserver>;
         ingest.observe(Arc::downgrade(&observer))?;
@@ -44,11 +44,11 @@ impl CommitObserver for CommitNotifier {
         }
     }
 
-    fn moved(&self) {}
+    fn log_advanced(&self) {}
 
     fn closed(&self) {}
 
-    fn wanted(&self) -> Vec<StreamId> {
+    fn watched_streams(&self) -> Vec<StreamId> {
         self.listeners.read().keys().copied().collect()
     }
 }

@@ -5,12 +5,11 @@
 //! own program. Diagnostics are emitted through `tracing`.
 //!
 //! ```no_run
-//! use std::sync::Arc;
-//! use stratalog::ingest::LocalIngest;
+//! use stratalog::ingest::Ingest;
 //! use stratalog_service::{Config, Server};
 //!
 //! # async fn run() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-//! let ingest = Arc::new(LocalIngest::open("data")?);
+//! let ingest = Ingest::open("data")?;
 //! let server = Server::bind(ingest, Config::default()).await?;
 //! println!("listening on {}", server.address());
 //! server.run(async { tokio::signal::ctrl_c().await.unwrap_or(()) }).await?;

@@ -6,7 +6,6 @@ use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
@@ -15,7 +14,7 @@ use stratalog::ingest::{Ingest, IngestOptions};
 use stratalog::{Durability, LogOffset, Options, SeqId, StreamId};
 use stratalog_service::advance::{self, Replay};
 use stratalog_service::config::{self, ConfigError, LogFormat};
-use stratalog_service::migrate::{self, Store};
+use stratalog_service::migrate;
 use stratalog_service::secret::{REDACTED, SecretUrl, may_contain_password};
 use stratalog_service::{Config, Server};
 use tokio::signal::unix::{SignalKind, signal};
@@ -149,9 +148,9 @@ fn run_advance(args: &AdvanceArgs) -> Result<()> {
     let AdvanceArgs { collection, position, .. } = *args;
     let replay = args.replay_from.map(|first| Replay::From(LogOffset(first)));
     let replay = replay.or(args.no_replay.then_some(Replay::Nothing));
-    let log = Store::open_existing(args.log.expose_secret(), args.allow_single_node)?;
-    let report = advance::run(log.ingest(), collection, LogOffset(position), replay)?;
-    log.ingest().close()?;
+    let log = migrate::open_existing(args.log.expose_secret(), args.allow_single_node)?;
+    let report = advance::run(&log, collection, LogOffset(position), replay)?;
+    log.close()?;
     info!("advanced collection {collection} to position {position} and replayed {} records", report.replayed);
     if let Some(saved) = report.saved {
         info!("saved the uncompacted records in collection {saved}");
@@ -164,8 +163,8 @@ fn run_migrate(args: &MigrateArgs) -> Result<()> {
     if args.from == args.to {
         return Err(ConfigError("--from and --to must be different logs".to_owned()).into());
     }
-    let from = Store::open_existing(args.from.expose_secret(), args.allow_single_node)?;
-    let to = Store::open(args.to.expose_secret(), args.allow_single_node)?;
+    let from = migrate::open_existing(args.from.expose_secret(), args.allow_single_node)?;
+    let to = migrate::open(args.to.expose_secret(), args.allow_single_node)?;
     let selected: Vec<_> = args.collection.iter().map(|name| StreamId::named(name)).collect();
     let on_progress = |id, records| info!("migrated collection {id}: {records} records");
     let stats = migrate::run(&from, &to, &selected, args.keep_source, on_progress)?;
@@ -237,7 +236,7 @@ async fn serve(config: Config, positions: Vec<(StreamId, LogOffset)>) -> Result<
 }
 
 /// Runs [`open`] on the blocking pool, since it may wait for a failover. Also returns the newest SeqId.
-async fn open_in_background(config: Config) -> Result<(Arc<dyn Ingest>, String, SeqId)> {
+async fn open_in_background(config: Config) -> Result<(Ingest, String, SeqId)> {
     let is_database = config.backend.is_some();
     let mut task = tokio::task::spawn_blocking(move || {
         let (ingest, location) = open(&config)?;
@@ -252,7 +251,7 @@ async fn open_in_background(config: Config) -> Result<(Arc<dyn Ingest>, String, 
 }
 
 /// Opens the configured log, and returns it with a description of its location that is safe to print.
-fn open(config: &Config) -> Result<(Arc<dyn Ingest>, String)> {
+fn open(config: &Config) -> Result<(Ingest, String)> {
     match config.backend.as_ref().map(SecretUrl::expose_secret) {
         Some(url) if url.contains(REDACTED) => {
             Err("--print-config redacted a secret in the backend URL; restore it or use PGPASSWORD".into())
@@ -260,9 +259,9 @@ fn open(config: &Config) -> Result<(Arc<dyn Ingest>, String)> {
         #[cfg(feature = "postgres")]
         Some(url) => {
             let options = stratalog_postgres::PostgresOptions::new();
-            let ingest = options.one_node_is_enough(config.allow_single_node).connect(url)?;
-            let location = ingest.address();
-            Ok((Arc::new(ingest), location))
+            let ingest = options.allow_single_node(config.allow_single_node).connect(url)?;
+            let location = ingest.address().to_owned();
+            Ok((ingest, location))
         }
         #[cfg(not(feature = "postgres"))]
         Some(_) => Err("backend is set, but stratalogd was built without the `postgres` feature".into()),
@@ -273,7 +272,7 @@ fn open(config: &Config) -> Result<(Arc<dyn Ingest>, String)> {
             };
             let ingest =
                 IngestOptions::new().log(Options::new().durability(durability)).open(&config.directory)?;
-            Ok((Arc::new(ingest), format!("directory {}", config.directory.display())))
+            Ok((ingest, format!("directory {}", config.directory.display())))
         }
     }
 }

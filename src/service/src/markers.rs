@@ -81,7 +81,7 @@ impl Markers {
         Markers { id, cursors }
     }
 
-    pub(crate) fn read(ingest: &dyn Ingest, id: StreamId) -> Result<Markers> {
+    pub(crate) fn read(ingest: &Ingest, id: StreamId) -> Result<Markers> {
         Ok(Markers::new(id, ingest.cursor_names(id)?))
     }
 
@@ -115,7 +115,7 @@ impl Markers {
     }
 
     /// Marks the collection as Chroma's, and drops the markers that it inherited as a fork.
-    pub(crate) fn claim(&self, ingest: &dyn Ingest) -> Result<()> {
+    pub(crate) fn claim(&self, ingest: &Ingest) -> Result<()> {
         if self.ownership() != Ownership::Chroma {
             self.write(ingest, Marker::Owner(self.id), compacted(ingest, self.id)?)?;
         }
@@ -123,7 +123,7 @@ impl Markers {
     }
 
     /// Fences the collection. Returns false if it already has a fence at or after `position`.
-    pub(crate) fn set_fence(&self, ingest: &dyn Ingest, position: LogOffset) -> Result<bool> {
+    pub(crate) fn set_fence(&self, ingest: &Ingest, position: LogOffset) -> Result<bool> {
         if self.fence() >= Some(position) {
             return Ok(false);
         }
@@ -133,12 +133,12 @@ impl Markers {
     }
 
     /// Removes the fences that existed when the markers were read.
-    pub(crate) fn remove_fences(&self, ingest: &dyn Ingest) -> Result<()> {
+    pub(crate) fn remove_fences(&self, ingest: &Ingest) -> Result<()> {
         self.remove(ingest, |marker| matches!(marker, Marker::Fence(..)))
     }
 
     /// Purges the records up to `last`, whether or not Chroma has compacted them.
-    pub(crate) fn purge(&self, ingest: &dyn Ingest, last: LogOffset) -> Result<()> {
+    pub(crate) fn purge(&self, ingest: &Ingest, last: LogOffset) -> Result<()> {
         let seq_id = ingest.seq_id_at(self.id, last)?.unwrap_or_default();
         for name in self.cursors.iter().filter(|name| is_chroma_cursor(name)) {
             advance_cursor(ingest, self.id, name, seq_id)?;
@@ -147,17 +147,17 @@ impl Markers {
     }
 
     /// Drops all of Chroma's cursors, so that the collection is no longer Chroma's.
-    pub(crate) fn release(&self, ingest: &dyn Ingest) -> Result<()> {
+    pub(crate) fn release(&self, ingest: &Ingest) -> Result<()> {
         ingest.drop_cursor(self.id, COMPACTION_CURSOR)?;
         self.remove(ingest, |_| true)
     }
 
-    fn write(&self, ingest: &dyn Ingest, marker: Marker, offset: LogOffset) -> Result<()> {
+    fn write(&self, ingest: &Ingest, marker: Marker, offset: LogOffset) -> Result<()> {
         let seq_id = ingest.seq_id_at(self.id, offset)?.unwrap_or_default();
         advance_cursor(ingest, self.id, &marker.name(), seq_id)
     }
 
-    fn remove(&self, ingest: &dyn Ingest, matches: impl Fn(Marker) -> bool) -> Result<()> {
+    fn remove(&self, ingest: &Ingest, matches: impl Fn(Marker) -> bool) -> Result<()> {
         let mut names = self.cursors.iter().filter(|name| Marker::parse(name).is_some_and(&matches));
         names.try_for_each(|name| ingest.drop_cursor(self.id, name).map(drop))
     }
@@ -168,14 +168,14 @@ pub(crate) fn is_chroma_cursor(name: &str) -> bool {
 }
 
 /// Returns the offset of the last record that is compacted or purged.
-pub(crate) fn compacted(ingest: &dyn Ingest, id: StreamId) -> Result<LogOffset> {
+pub(crate) fn compacted(ingest: &Ingest, id: StreamId) -> Result<LogOffset> {
     let cursor = ingest.cursors(id)?.into_iter().find(|cursor| cursor.name == COMPACTION_CURSOR);
     let purged = ingest.log_offsets(id)?.start.previous();
     Ok(cursor.map_or(purged, |cursor| cursor.log_offset.max(purged)))
 }
 
 /// Like [`compacted`], but ignores progress that Chroma reported after the collection was fenced.
-pub(crate) fn last_read(ingest: &dyn Ingest, id: StreamId) -> Result<LogOffset> {
+pub(crate) fn last_read(ingest: &Ingest, id: StreamId) -> Result<LogOffset> {
     let cursors = ingest.cursors(id)?.into_iter();
     let fences = cursors.filter(|cursor| matches!(Marker::parse(&cursor.name), Some(Marker::Fence(..))));
     let last = fences.map(|cursor| cursor.log_offset).fold(compacted(ingest, id)?, LogOffset::min);
@@ -183,14 +183,14 @@ pub(crate) fn last_read(ingest: &dyn Ingest, id: StreamId) -> Result<LogOffset> 
 }
 
 /// Records that the collection is Chroma's and is compacted at least up to `seq_id`.
-pub(crate) fn set_compacted(ingest: &dyn Ingest, id: StreamId, seq_id: SeqId) -> Result<()> {
+pub(crate) fn set_compacted(ingest: &Ingest, id: StreamId, seq_id: SeqId) -> Result<()> {
     // The marker moves first, so that an interruption never leaves it holding back a purge.
     advance_cursor(ingest, id, &Marker::Owner(id).name(), seq_id)?;
     advance_cursor(ingest, id, COMPACTION_CURSOR, seq_id)
 }
 
 /// Creates or advances a cursor, unless it is already further ahead.
-pub(crate) fn advance_cursor(ingest: &dyn Ingest, id: StreamId, name: &str, seq_id: SeqId) -> Result<()> {
+pub(crate) fn advance_cursor(ingest: &Ingest, id: StreamId, name: &str, seq_id: SeqId) -> Result<()> {
     match ingest.advance_cursor(id, name, seq_id) {
         Err(Error::Log(LogError::CursorDirection { .. })) => Ok(()),
         result => result.map(drop),

@@ -3,7 +3,7 @@
 //! Offsets and cursors are preserved. A migration can be interrupted and rerun: it resumes at the end of the
 //! target, and deletes a collection from the source only after verifying every record.
 
-use stratalog::ingest::{Condition, Error, Ingest, LocalIngest, LogRecord, Result, SubmitOptions};
+use stratalog::ingest::{Condition, Error, Ingest, LogRecord, Producer as _, Result, SubmitOptions};
 use stratalog::{Batch, Error as LogError, Log, LogOffset, StreamId};
 
 /// Limits on each batch of copied records.
@@ -12,16 +12,6 @@ const BATCH_BYTES: u64 = 4 << 20;
 
 /// The maximum number of consecutive retries without progress.
 const MAX_RETRIES: u32 = 10;
-
-/// The source or target of a migration.
-#[derive(Debug)]
-pub enum Store {
-    /// A log directory, which is locked while it is open.
-    Directory(LocalIngest),
-    /// A log in PostgreSQL.
-    #[cfg(feature = "postgres")]
-    Database(stratalog_postgres::PostgresIngest),
-}
 
 /// The totals of a migration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -33,64 +23,43 @@ pub struct MigrationStats {
     pub records: u64,
 }
 
-impl Store {
-    /// Opens or creates the log at `location`, which is a directory or a `postgres://` URL.
-    ///
-    /// # Errors
-    /// Fails if the log cannot be opened.
-    pub fn open(location: &str, allow_single_node: bool) -> Result<Store> {
-        #[cfg(feature = "postgres")]
-        if is_address(location) {
-            let options = stratalog_postgres::PostgresOptions::new().one_node_is_enough(allow_single_node);
-            return Ok(Store::Database(options.connect(location)?));
-        }
-        let _ = allow_single_node;
-        Ok(Store::Directory(LocalIngest::open(location)?))
+/// Opens or creates the log at `location`, which is a directory or a `postgres://` URL.
+///
+/// # Errors
+/// Fails if the log cannot be opened.
+pub fn open(location: &str, allow_single_node: bool) -> Result<Ingest> {
+    #[cfg(feature = "postgres")]
+    if is_address(location) {
+        let options = stratalog_postgres::PostgresOptions::new().allow_single_node(allow_single_node);
+        return options.connect(location);
     }
+    let _ = allow_single_node;
+    Ok(Ingest::open(location)?)
+}
 
-    /// Like [`open`](Store::open), but does not create a log directory.
-    ///
-    /// # Errors
-    /// Fails if the directory contains no log or the log cannot be opened.
-    pub fn open_existing(location: &str, allow_single_node: bool) -> Result<Store> {
-        if !is_address(location) && Log::open_read_only(location)?.id().is_none() {
-            return Err(
-                LogError::Invalid(format!("no log found in {location}: the directory is empty")).into()
-            );
-        }
-        Store::open(location, allow_single_node)
+/// Like [`open`], but does not create a log directory.
+///
+/// # Errors
+/// Fails if the directory contains no log or the log cannot be opened.
+pub fn open_existing(location: &str, allow_single_node: bool) -> Result<Ingest> {
+    if !is_address(location) && Log::open_read_only(location)?.id().is_none() {
+        return Err(LogError::Invalid(format!("no log found in {location}: the directory is empty")).into());
     }
+    open(location, allow_single_node)
+}
 
-    /// Returns the open log.
-    #[must_use]
-    pub fn ingest(&self) -> &dyn Ingest {
-        match self {
-            Store::Directory(ingest) => ingest,
-            #[cfg(feature = "postgres")]
-            Store::Database(ingest) => ingest,
-        }
-    }
-
-    /// Returns every collection that has a cursor or has ever had a record.
-    fn collections(&self) -> Result<Vec<StreamId>> {
-        let mut ids = match self {
-            Store::Directory(ingest) => {
-                let streams = ingest.log().streams()?;
-                streams.into_iter().map(|stream| stream.stream).collect()
-            }
-            #[cfg(feature = "postgres")]
-            Store::Database(ingest) => ingest.collections()?,
-        };
-        ids.extend(self.ingest().status()?.cursors.into_iter().map(|cursor| cursor.stream));
-        ids.sort_unstable();
-        ids.dedup();
-        Ok(ids)
-    }
+/// Returns every collection that has a cursor or has ever had a record.
+fn collections(ingest: &Ingest) -> Result<Vec<StreamId>> {
+    let mut ids = ingest.collections()?;
+    ids.extend(ingest.status()?.cursors.into_iter().map(|cursor| cursor.stream));
+    ids.sort_unstable();
+    ids.dedup();
+    Ok(ids)
 }
 
 #[cfg(feature = "postgres")]
 fn is_address(location: &str) -> bool {
-    stratalog_postgres::PostgresIngest::is_address(location)
+    stratalog_postgres::is_address(location)
 }
 
 #[cfg(not(feature = "postgres"))]
@@ -108,33 +77,32 @@ fn is_address(_: &str) -> bool {
 /// Fails if the source and target are the same log, a selected collection does not exist, or the target has
 /// conflicting records. Backend errors are also returned.
 pub fn run(
-    from: &Store,
-    to: &Store,
+    from: &Ingest,
+    to: &Ingest,
     selected: &[StreamId],
     keep_source: bool,
     mut on_progress: impl FnMut(StreamId, u64),
 ) -> Result<MigrationStats> {
-    check_distinct(from.ingest(), to.ingest(), keep_source)?;
+    check_distinct(from, to, keep_source)?;
     for id in selected {
-        check_exists(from.ingest(), *id)?;
+        check_exists(from, *id)?;
     }
-    let ids = if selected.is_empty() { from.collections()? } else { selected.to_vec() };
+    let ids = if selected.is_empty() { collections(from)? } else { selected.to_vec() };
     let mut stats = MigrationStats::default();
     for id in ids {
-        let records = migrate_collection(from.ingest(), to.ingest(), id, keep_source)?;
+        let records = migrate_collection(from, to, id, keep_source)?;
         stats.collections += 1;
         stats.records += records;
         on_progress(id, records);
     }
-    #[cfg(feature = "postgres")]
-    if let (Store::Database(source), false) = (from, keep_source) {
-        source.remove_purged()?;
+    if !keep_source {
+        from.reclaim()?;
     }
     Ok(stats)
 }
 
 /// Rejects migrating a log to itself, which would pass verification and then delete the only copy.
-fn check_distinct(from: &dyn Ingest, to: &dyn Ingest, keep_source: bool) -> Result<()> {
+fn check_distinct(from: &Ingest, to: &Ingest, keep_source: bool) -> Result<()> {
     let (from, to) = (from.status()?.log_id, to.status()?.log_id);
     if keep_source || from != to || from.is_empty() {
         return Ok(());
@@ -145,7 +113,7 @@ fn check_distinct(from: &dyn Ingest, to: &dyn Ingest, keep_source: bool) -> Resu
     Err(LogError::Invalid(message).into())
 }
 
-fn check_exists(from: &dyn Ingest, id: StreamId) -> Result<()> {
+fn check_exists(from: &Ingest, id: StreamId) -> Result<()> {
     if from.log_offsets(id)?.end <= LogOffset(1) && from.cursors(id)?.is_empty() {
         let message = format!("collection {id} does not exist in the source");
         return Err(LogError::Invalid(message).into());
@@ -153,7 +121,7 @@ fn check_exists(from: &dyn Ingest, id: StreamId) -> Result<()> {
     Ok(())
 }
 
-fn migrate_collection(from: &dyn Ingest, to: &dyn Ingest, id: StreamId, keep_source: bool) -> Result<u64> {
+fn migrate_collection(from: &Ingest, to: &Ingest, id: StreamId, keep_source: bool) -> Result<u64> {
     let source = from.log_offsets(id)?;
     let target = to.log_offsets(id)?;
     if target.end < source.start {
@@ -198,7 +166,7 @@ fn migrate_collection(from: &dyn Ingest, to: &dyn Ingest, id: StreamId, keep_sou
 }
 
 /// Copies the records that the target does not have yet.
-fn copy(from: &dyn Ingest, to: &dyn Ingest, id: StreamId, end: LogOffset) -> Result<()> {
+fn copy(from: &Ingest, to: &Ingest, id: StreamId, end: LogOffset) -> Result<()> {
     let mut failures = 0;
     loop {
         let next = to.log_offsets(id)?.end;
@@ -224,13 +192,7 @@ fn copy(from: &dyn Ingest, to: &dyn Ingest, id: StreamId, end: LogOffset) -> Res
 }
 
 /// Compares the source and target byte for byte, and returns the number of records.
-fn compare(
-    from: &dyn Ingest,
-    to: &dyn Ingest,
-    id: StreamId,
-    start: LogOffset,
-    end: LogOffset,
-) -> Result<u64> {
+fn compare(from: &Ingest, to: &Ingest, id: StreamId, start: LogOffset, end: LogOffset) -> Result<u64> {
     let (mut next, mut count) = (start, 0);
     while next < end {
         let expected = from.read_log(id, next, BATCH_RECORDS, BATCH_BYTES)?;

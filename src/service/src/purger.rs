@@ -47,7 +47,7 @@ pub(crate) struct Purger {
 
 impl Purger {
     /// Loads the existing compaction cursors and starts their retention periods from now.
-    pub(crate) fn new(ingest: &dyn Ingest, config: &Retention) -> ingest::Result<Self> {
+    pub(crate) fn new(ingest: &Ingest, config: &Retention) -> ingest::Result<Self> {
         let compacted_retention = Duration::from_secs(config.compacted_seconds);
         let deleted_retention =
             (config.deleted_seconds > 0).then(|| Duration::from_secs(config.deleted_seconds));
@@ -78,7 +78,7 @@ impl Purger {
     ///
     /// The collection may merely not be registered yet, so the report must be repeated throughout the
     /// retention period. Only then are the records purged, and only if the collection is marked as Chroma's.
-    pub(crate) fn report_deleted(&self, ingest: &dyn Ingest, id: StreamId) -> ingest::Result<()> {
+    pub(crate) fn report_deleted(&self, ingest: &Ingest, id: StreamId) -> ingest::Result<()> {
         let range = ingest.log_offsets(id)?;
         // A collection with other cursors is still in use outside Chroma.
         let markers = Markers::read(ingest, id)?;
@@ -126,13 +126,13 @@ impl Purger {
     }
 
     /// Runs all purges whose retention period has expired, and returns their errors.
-    pub(crate) fn run(&self, ingest: &dyn Ingest) -> Vec<ingest::Error> {
+    pub(crate) fn run(&self, ingest: &Ingest) -> Vec<ingest::Error> {
         let ids: Vec<_> = self.compacted.lock().keys().copied().collect();
         ids.into_iter().filter_map(|id| self.purge_expired(ingest, id).err()).collect()
     }
 
     /// Purges a collection's expired records, stopping at its slowest cursor.
-    pub(crate) fn purge_expired(&self, ingest: &dyn Ingest, id: StreamId) -> ingest::Result<()> {
+    pub(crate) fn purge_expired(&self, ingest: &Ingest, id: StreamId) -> ingest::Result<()> {
         let expired = self
             .compacted
             .lock()

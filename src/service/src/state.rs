@@ -24,7 +24,7 @@ use crate::telemetry::metrics::Metrics;
 pub(crate) const MAX_INLINE_RECORDS: usize = 256;
 
 pub(crate) struct State {
-    pub(crate) ingest: Arc<dyn Ingest>,
+    pub(crate) ingest: Ingest,
     pub(crate) config: Config,
     pub(crate) instance: Instance,
     pub(crate) commits: Arc<CommitNotifier>,
@@ -44,11 +44,11 @@ pub(crate) struct State {
 }
 
 impl State {
-    pub(crate) fn new(ingest: Arc<dyn Ingest>, config: Config) -> ingest::Result<Self> {
+    pub(crate) fn new(ingest: Ingest, config: Config) -> ingest::Result<Self> {
         Ok(State {
-            instance: Instance::new(ingest.as_ref(), &config)?,
-            commits: CommitNotifier::register(ingest.as_ref())?,
-            purger: Purger::new(ingest.as_ref(), &config.retention)?,
+            instance: Instance::new(&ingest, &config)?,
+            commits: CommitNotifier::register(&ingest)?,
+            purger: Purger::new(&ingest, &config.retention)?,
             push_locks: PushLocks::default(),
             metrics: Arc::new(Metrics::new()),
             scouted: Mutex::default(),
@@ -72,7 +72,7 @@ impl State {
         self: &Arc<Self>,
         call: impl FnOnce(&State) -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {
-        if self.ingest.answers_at_once() { call(self) } else { self.blocking(call).await }
+        if self.ingest.is_nonblocking() { call(self) } else { self.blocking(call).await }
     }
 
     /// Runs `call` on the blocking pool, and cancels it if the returned future is dropped.

@@ -69,6 +69,7 @@
 //! * [`ingest`] adds embedding records and Chroma's producer and consumer interfaces.
 //! * [`stats`] has the types used for monitoring.
 
+pub mod backend;
 mod batch;
 pub mod check;
 mod error;
@@ -90,13 +91,12 @@ pub use batch::Batch;
 pub use error::{Corruption, Error, ErrorKind, Resource, Result};
 pub use format::{FORMAT_VERSION, MAX_BATCH_RECORDS, MAX_BODY_BYTES, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
 pub use hub::{
-    ConsumeError, Delivery, Feed, FeedReader, Hub, HubOptions, PendingDelivery, PermanentError, Pull,
-    PullOptions, Start, SubscribeOptions, SubscriptionId, SubscriptionState, SubscriptionStatus,
-    Subscriptions,
+    ConsumeError, Delivery, Hub, HubOptions, PendingDelivery, PermanentError, Pull, PullOptions, Start,
+    SubscribeOptions, SubscriptionId, SubscriptionState, SubscriptionStatus,
 };
 pub use ids::{LogId, LogOffset, ParseIdError, ProducerId, SeqId, StreamId};
 pub use log::{
-    AppendOptions, Appended, Backlog, CommitObserver, Cursor, Log, Observers, PendingAppend, PurgePoint,
-    Reader, Record, RecordRef, SnapshotOptions, WithForks, stats,
+    AppendOptions, Appended, Backlog, CommitObserver, Cursor, Log, PendingAppend, PurgePoint, Reader, Record,
+    RecordRef, SnapshotOptions, WithForks, stats,
 };
 pub use options::{CompactOptions, Durability, Maintenance, Options, ReadMode, Retention};

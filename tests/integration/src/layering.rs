@@ -35,9 +35,9 @@ fn modules_depend_only_on_lower_layers() {
         let allowed = LAYERS.iter().find(|(name, _)| *name == module).map(|(_, dependencies)| *dependencies);
         let allowed = allowed.unwrap_or_else(|| panic!("{}: add {module} to LAYERS", source.name));
         for imported in source.imports() {
-            let imported = exports.get(&imported).unwrap_or(&imported);
+            let imported = layer(exports.get(&imported).unwrap_or(&imported));
             assert!(
-                *imported == module || allowed.contains(&imported.as_str()),
+                imported == module || allowed.contains(&imported),
                 "{} uses `{imported}`, which is not a layer below `{module}`",
                 source.name
             );
@@ -100,6 +100,11 @@ fn format_has_no_io_or_concurrency() {
     }
 }
 
+/// Returns the layer of a top-level module. `backend` is the storage half of the ingest layer.
+fn layer(module: &str) -> &str {
+    if module == "backend" { "ingest" } else { module }
+}
+
 struct Source {
     /// The path relative to `src`.
     name: String,
@@ -111,7 +116,7 @@ impl Source {
     /// Returns the top-level module, or `None` for `lib.rs`, which may depend on everything.
     fn module(&self) -> Option<String> {
         let first = self.name.split('/').next()?.trim_end_matches(".rs");
-        (first != "lib").then(|| first.to_owned())
+        (first != "lib").then(|| layer(first).to_owned())
     }
 
     /// Returns the names imported from the crate root, through `crate::` or a chain of `super::`.

@@ -3,13 +3,11 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use stratalog::ingest::{
-    self, Condition, Consumer, Ingest, IngestOptions, LocalIngest, Producer, SubmitOptions,
-};
+use stratalog::ingest::{self, Condition, Ingest, IngestOptions, Producer, SubmitOptions};
 use stratalog::storage::Storage;
 use stratalog::{
-    AppendOptions, Cursor, Delivery, Hub, HubOptions, Log, LogOffset, Options, ProducerId, PurgePoint,
-    Record, Result, SeqId, Start, SubscribeOptions,
+    AppendOptions, Cursor, Delivery, Hub, HubOptions, Log, LogOffset, Options, ProducerId, Pull, PullOptions,
+    PurgePoint, Record, Result, SeqId, Start, SubscribeOptions,
 };
 
 use crate::payload::{Codec, RecordId};
@@ -23,7 +21,7 @@ pub(crate) type Delivered = Arc<Mutex<Vec<Record>>>;
 pub(crate) enum Handle {
     Log(Log),
     Hub(Hub, Delivered),
-    Ingest(LocalIngest),
+    Ingest(Ingest),
 }
 
 /// The preconditions of an append.
@@ -65,15 +63,16 @@ impl Handle {
         match self {
             Handle::Log(log) => log,
             Handle::Hub(hub, _) => hub.log(),
-            Handle::Ingest(ingest) => ingest.log(),
+            Handle::Ingest(ingest) => ingest.log().unwrap(),
         }
     }
 
-    pub(crate) fn hub(&self) -> Option<&Hub> {
+    /// Returns `None` for a plain log, which does not support pulls.
+    pub(crate) fn pull(&self, stream: u64, options: PullOptions) -> Option<Result<Pull>> {
         match self {
             Handle::Log(_) => None,
-            Handle::Hub(hub, _) => Some(hub),
-            Handle::Ingest(ingest) => Some(ingest.hub()),
+            Handle::Hub(hub, _) => Some(hub.pull(stream_id(stream), options)),
+            Handle::Ingest(ingest) => Some(ingest.pull(stream_id(stream), options).map_err(Into::into)),
         }
     }
 

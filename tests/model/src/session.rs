@@ -684,7 +684,7 @@ impl<'a> SessionRunner<'a> {
         if self.in_doubt() {
             return Ok(());
         }
-        let Some(hub) = self.handle.as_ref().and_then(Handle::hub) else { return Ok(()) };
+        let Some(handle) = &self.handle else { return Ok(()) };
         let contents = run.history.live.stream(stream);
         let index = self.pulls.iter().position(|(owner, ..)| *owner == stream);
         let (mut next, mut pull) = match index {
@@ -693,8 +693,11 @@ impl<'a> SessionRunner<'a> {
                 (next, pull)
             }
             None => {
-                let purged = hub.log().purge_point(stream_id(stream)).map_or(SeqId(0), |point| point.seq_id);
-                match hub.pull(stream_id(stream), PullOptions::new().start(Start::After(purged))) {
+                let purged =
+                    handle.log().purge_point(stream_id(stream)).map_or(SeqId(0), |point| point.seq_id);
+                let options = PullOptions::new().start(Start::After(purged));
+                let Some(result) = handle.pull(stream, options) else { return Ok(()) };
+                match result {
                     Ok(pull) => (contents.purged + 1, pull),
                     Err(_) if self.may_fail(run) => return Ok(()),
                     Err(error) => {

@@ -8,9 +8,9 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use stratalog::ingest::{Consumer, Ingest, LogRecord, Producer, SubmitOptions};
+use stratalog::ingest::{Consumer, Ingest, LogRecord, SubmitOptions};
 use stratalog::{LogOffset, ProducerId, SeqId, SubscribeOptions};
-use stratalog_postgres::{PostgresIngest, PostgresOptions};
+use stratalog_postgres::PostgresOptions;
 
 use crate::support::{address, collection, record};
 
@@ -23,7 +23,7 @@ const BATCH: u64 = 10;
 type Acked = (u64, u64, u64);
 
 pub(crate) struct Load {
-    ingests: Vec<PostgresIngest>,
+    ingests: Vec<Ingest>,
     stop: Arc<AtomicBool>,
     writers: Vec<JoinHandle<Vec<Acked>>>,
     /// What subscribers got, with the number of their collection.
@@ -32,7 +32,7 @@ pub(crate) struct Load {
     acks: Arc<Mutex<(Instant, Duration)>>,
 }
 
-pub(crate) fn open(schema: &str, deadline: Duration) -> PostgresIngest {
+pub(crate) fn open(schema: &str, deadline: Duration) -> Ingest {
     PostgresOptions::new().schema(schema).connections(16).deadline(deadline).connect(&address()).unwrap()
 }
 
@@ -110,12 +110,7 @@ impl Load {
 }
 
 /// Writes batch after batch, each until it is acknowledged.
-fn write(
-    ingest: &PostgresIngest,
-    writer: u64,
-    stop: &AtomicBool,
-    acks: &Mutex<(Instant, Duration)>,
-) -> Vec<Acked> {
+fn write(ingest: &Ingest, writer: u64, stop: &AtomicBool, acks: &Mutex<(Instant, Duration)>) -> Vec<Acked> {
     let mut acked = Vec::new();
     for number in 0.. {
         let batch: Vec<_> = (0..BATCH).map(|k| record(format!("{writer} {number} {k}"))).collect();
@@ -140,7 +135,7 @@ fn write(
 }
 
 /// The ids of a collection, which must have no hole.
-fn stored(ingest: &PostgresIngest, n: u64) -> Vec<String> {
+fn stored(ingest: &Ingest, n: u64) -> Vec<String> {
     let mut ids = Vec::new();
     loop {
         let from = LogOffset(ids.len() as u64 + 1);

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::LogOffset;
-use stratalog::ingest::{Consumer, Producer};
+use stratalog::ingest::Producer;
 
 use crate::cluster::{Cluster, ask};
 use crate::load::open;

@@ -1,11 +1,9 @@
 //! A log in PostgreSQL keeps every promise of the contract: in one database, spread over two, and through the log service.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::time::Duration;
 
-use stratalog::ingest::{Ingest, Result};
-use stratalog_client::RemoteIngest;
-use stratalog_postgres::PostgresIngest;
+use stratalog::ingest::{ConsumerOptions, Ingest, Result};
 use stratalog_service::{Config, Server};
 use testkit::conformance::Backend;
 use tokio::runtime::Runtime;
@@ -19,17 +17,17 @@ fn longest_wait() -> Duration {
 }
 
 struct Postgres {
-    ingest: PostgresIngest,
+    ingest: Ingest,
     address: String,
     schema: String,
 }
 
 impl Backend for Postgres {
-    fn ingest(&self) -> Arc<dyn Ingest> {
-        Arc::new(self.ingest.clone())
+    fn ingest(&self) -> Ingest {
+        self.ingest.clone()
     }
 
-    fn restart(&mut self) -> Result<Option<Arc<dyn Ingest>>> {
+    fn restart(&mut self) -> Result<Option<Ingest>> {
         self.ingest.close()?;
         self.ingest = options(&self.schema).connect(&self.address)?;
         Ok(Some(self.ingest()))
@@ -73,13 +71,13 @@ static SERVICES: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
 /// A client of a service whose log is spread over two databases.
 struct Served {
-    client: RemoteIngest,
+    client: Ingest,
     service: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
     schema: String,
 }
 
-fn serve(schema: &str) -> (RemoteIngest, (oneshot::Sender<()>, JoinHandle<()>)) {
-    let ingest = Arc::new(options(schema).connect(&spread()).unwrap());
+fn serve(schema: &str) -> (Ingest, (oneshot::Sender<()>, JoinHandle<()>)) {
+    let ingest = options(schema).connect(&spread()).unwrap();
     let mut config = Config::default();
     config.listen.set_port(0);
     (config.drain_ms, config.allow_reset, config.backend) = (0, true, Some(spread().into()));
@@ -87,7 +85,7 @@ fn serve(schema: &str) -> (RemoteIngest, (oneshot::Sender<()>, JoinHandle<()>)) 
     let address = format!("http://{}", server.address());
     let (stop, stopped) = oneshot::channel::<()>();
     let running = SERVICES.spawn(async move { server.run(async { drop(stopped.await) }).await.unwrap() });
-    (RemoteIngest::connect(&address).unwrap(), (stop, running))
+    (stratalog_client::connect(&address).unwrap(), (stop, running))
 }
 
 impl Served {
@@ -101,11 +99,11 @@ impl Served {
 }
 
 impl Backend for Served {
-    fn ingest(&self) -> Arc<dyn Ingest> {
-        Arc::new(self.client.clone())
+    fn ingest(&self) -> Ingest {
+        self.client.clone()
     }
 
-    fn restart(&mut self) -> Result<Option<Arc<dyn Ingest>>> {
+    fn restart(&mut self) -> Result<Option<Ingest>> {
         self.end();
         let (client, service) = serve(&self.schema);
         (self.client, self.service) = (client, Some(service));
@@ -143,4 +141,12 @@ mod two_databases {
 
 mod through_the_service_over_two {
     testkit::conformance_tests!(super::served());
+}
+
+#[test]
+fn purge_on_advance() {
+    let (address, schema) = (address(), schema());
+    let ingest =
+        options(&schema).consumers(ConsumerOptions::new().purge_on_advance(true)).connect(&address).unwrap();
+    testkit::conformance::check_purge_on_advance(&Postgres { ingest, address, schema }).unwrap();
 }

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 
 use stratalog::SeqId;
-use stratalog::ingest::{Consumer, Producer};
+use stratalog::ingest::Producer;
 
 use crate::support::{address, collection, open, record, schema, sql, until};
 

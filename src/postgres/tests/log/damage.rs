@@ -1,6 +1,6 @@
 //! A bit that was flipped in the database is an error that names its place, and never a skipped or a wrong record.
 
-use stratalog::ingest::{Consumer, Producer};
+use stratalog::ingest::Producer;
 use stratalog::{ErrorKind, LogOffset, SeqId};
 
 use crate::support::{address, collection, open, record, schema, sql};
@@ -54,7 +54,7 @@ fn a_flipped_bit_of_a_row_is_named_with_its_log_offset() {
                     );
                 }
                 Err(error) => {
-                    assert!(error.contains("log_offset") && from < 5, "{damage}: from {from}: {error}")
+                    assert!(error.contains("log offset") && from < 5, "{damage}: from {from}: {error}")
                 }
             }
         }

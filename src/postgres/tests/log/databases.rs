@@ -1,7 +1,7 @@
 //! A log that is spread over several databases is one log.
 
 use stratalog::LogOffset;
-use stratalog::ingest::{Consumer, Ingest, Producer};
+use stratalog::ingest::Producer;
 
 use crate::support::{address, collection, options, record, schema, sql};
 

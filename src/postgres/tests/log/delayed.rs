@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::{Cancellation, Consumer as _, Producer as _, SubmitOptions};
+use stratalog::ingest::{Cancellation, Producer as _, SubmitOptions};
 use stratalog::{LogOffset, ProducerId};
 
 use crate::support::{address, collection, options, record, schema};

@@ -1,13 +1,12 @@
 //! A batch that failed can be submitted again: none that its producer submitted after it is written before.
 
-use stratalog::ingest::{OperationRecord, Producer, SubmitOptions};
+use stratalog::ingest::{Ingest, OperationRecord, Producer, SubmitOptions};
 use stratalog::{LogOffset, ProducerId};
-use stratalog_postgres::PostgresIngest;
 
 use crate::support::{address, collection, open, record, schema, sql};
 
 /// The server refuses large records, as if its disk were full.
-fn open_refusing_large(schema: &str) -> PostgresIngest {
+fn open_refusing_large(schema: &str) -> Ingest {
     let ingest = open(schema);
     let refuse = format!(
         "create function {schema}.refuse() returns trigger language plpgsql as \

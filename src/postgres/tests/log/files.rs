@@ -4,7 +4,7 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 
-use stratalog::ingest::{Consumer, Ingest, Producer};
+use stratalog::ingest::Producer;
 use stratalog::{ErrorKind, LogOffset};
 
 use crate::support::{address, collection, open, record, sql};

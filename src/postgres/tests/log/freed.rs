@@ -1,7 +1,7 @@
 //! Purged records leave the database.
 
 use stratalog::SeqId;
-use stratalog::ingest::{Ingest, Producer};
+use stratalog::ingest::Producer;
 
 use crate::support::{address, collection, open, record, schema, sql, until};
 

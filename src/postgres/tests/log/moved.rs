@@ -5,21 +5,21 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Consumer, Ingest, LocalIngest, Producer};
+use stratalog::ingest::{Ingest, Producer};
 use stratalog::{LogOffset, StreamId};
-use stratalog_service::migrate::{self, Store};
+use stratalog_service::migrate;
 
 use crate::support::{address, collection, options, record, schema, sql};
 
 /// Ids and log_offsets of a collection.
-fn read(ingest: &dyn Ingest, id: StreamId) -> Vec<(u64, String)> {
+fn read(ingest: &Ingest, id: StreamId) -> Vec<(u64, String)> {
     let records =
         ingest.read_log(id, ingest.log_offsets(id).unwrap().start, usize::MAX >> 1, 1 << 40).unwrap();
     records.iter().map(|one| (one.log_offset.0, one.record.id().to_owned())).collect()
 }
 
 /// Three collections: one with a cursor, one that was purged in part, one that was deleted.
-fn fill(ingest: &dyn Ingest, records: u64) {
+fn fill(ingest: &Ingest, records: u64) {
     for n in 0..records / 100 {
         let batch: Vec<_> = (0..100).map(|k| record(format!("{n} {k}"))).collect();
         ingest.submit_embeddings(collection(u128::from(n) % 2 + 1), &batch).unwrap();
@@ -31,21 +31,21 @@ fn fill(ingest: &dyn Ingest, records: u64) {
     ingest.delete_log(collection(3)).unwrap();
 }
 
-fn place(schema: &str) -> Store {
-    Store::Database(options(schema).connect(&address()).unwrap())
+fn place(schema: &str) -> Ingest {
+    options(schema).connect(&address()).unwrap()
 }
 
-fn directory(path: &Path) -> Store {
-    Store::Directory(LocalIngest::open(path).unwrap())
+fn directory(path: &Path) -> Ingest {
+    Ingest::open(path).unwrap()
 }
 
 #[test]
 fn collections_keep_their_numbers_and_cursors_there_and_back() {
     let (there, back, schema) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), schema());
-    let local = LocalIngest::open(there.path()).unwrap();
+    let local = Ingest::open(there.path()).unwrap();
     fill(&local, 1_000);
     let expected = [1, 2, 3].map(|n| read(&local, collection(n)));
-    let (from, to) = (Store::Directory(local.clone()), place(&schema));
+    let (from, to) = (local.clone(), place(&schema));
     assert_eq!(migrate::run(&from, &to, &[], false, |_, _| {}).unwrap().records, 950);
     assert_eq!(local.log_offsets(collection(1)).unwrap(), LogOffset(501)..LogOffset(501));
     // Again: there is nothing to do.
@@ -53,10 +53,10 @@ fn collections_keep_their_numbers_and_cursors_there_and_back() {
     // Its numbers are not given out again: what moved away can't come back to the same log.
     let refused = migrate::run(&to, &from, &[], false, |_, _| {}).unwrap_err().to_string();
     assert!(refused.contains("cannot be reused"), "{refused}");
-    let returned = LocalIngest::open(back.path()).unwrap();
-    migrate::run(&to, &Store::Directory(returned.clone()), &[], true, |_, _| {}).unwrap();
-    let Store::Database(database) = &to else { panic!("expected a database") };
-    for ingest in [database as &dyn Ingest, &returned] {
+    let returned = Ingest::open(back.path()).unwrap();
+    migrate::run(&to, &returned, &[], true, |_, _| {}).unwrap();
+    let database = &to;
+    for ingest in [database, &returned] {
         assert_eq!([1, 2, 3].map(|n| read(ingest, collection(n))), expected);
         assert_eq!(ingest.log_offsets(collection(3)).unwrap(), LogOffset(3)..LogOffset(3));
         let cursors = ingest.cursors(collection(1)).unwrap();
@@ -70,13 +70,12 @@ fn collections_keep_their_numbers_and_cursors_there_and_back() {
 #[test]
 fn a_target_with_other_records_is_refused_and_the_source_keeps_all() {
     let (there, schema) = (tempfile::tempdir().unwrap(), schema());
-    let local = LocalIngest::open(there.path()).unwrap();
+    let local = Ingest::open(there.path()).unwrap();
     fill(&local, 200);
     let to = place(&schema);
-    let Store::Database(database) = &to else { panic!("expected a database") };
+    let database = &to;
     database.submit_embedding(collection(1), &record("another")).unwrap();
-    let refused =
-        migrate::run(&Store::Directory(local.clone()), &to, &[], false, |_, _| {}).unwrap_err().to_string();
+    let refused = migrate::run(&local, &to, &[], false, |_, _| {}).unwrap_err().to_string();
     assert!(refused.contains("offset 1"), "{refused}");
     assert_eq!(read(&local, collection(1)).len(), 100);
 }
@@ -86,7 +85,7 @@ fn a_target_with_other_records_is_refused_and_the_source_keeps_all() {
 fn a_log_is_not_moved_into_itself() {
     let schema = schema();
     let (from, to) = (place(&schema), place(&schema));
-    let Store::Database(database) = &from else { panic!("expected a database") };
+    let database = &from;
     fill(database, 200);
     let refused = migrate::run(&from, &to, &[], false, |_, _| {}).unwrap_err().to_string();
     assert!(refused.contains("same log"), "{refused}");
@@ -98,7 +97,7 @@ fn a_source_or_a_collection_that_is_not_there_is_refused() {
     let (there, schema) = (tempfile::tempdir().unwrap(), schema());
     let missing = there.path().join("missing");
     for path in [&missing, there.path()] {
-        Store::open_existing(path.to_str().unwrap(), true).unwrap_err();
+        migrate::open_existing(path.to_str().unwrap(), true).unwrap_err();
     }
     assert!(!missing.exists());
     let from = directory(there.path());
@@ -110,7 +109,7 @@ fn a_source_or_a_collection_that_is_not_there_is_refused() {
 fn what_has_moved_away_leaves_no_rows() {
     let (there, schema) = (tempfile::tempdir().unwrap(), schema());
     let from = place(&schema);
-    let Store::Database(database) = &from else { panic!("expected a database") };
+    let database = &from;
     fill(database, 1_000);
     migrate::run(&from, &directory(there.path()), &[], false, |_, _| {}).unwrap();
     assert_eq!(sql(&address(), &format!("select count(*) from {schema}.batches")), "0");
@@ -131,7 +130,7 @@ fn a_move_that_is_killed_again_and_again_ends_with_every_record_once() {
     let records = std::env::var("MOVED_RECORDS").map_or(20_000, |records| records.parse().unwrap());
     let kills = std::env::var("KILLS").map_or(5, |kills| kills.parse().unwrap());
     let (there, back_again, schema) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), schema());
-    let local = LocalIngest::open(there.path()).unwrap();
+    let local = Ingest::open(there.path()).unwrap();
     fill(&local, records);
     let expected = [1, 2].map(|n| read(&local, collection(n)));
     local.close().unwrap();
@@ -160,12 +159,8 @@ fn a_move_that_is_killed_again_and_again_ends_with_every_record_once() {
         assert!(start().wait().unwrap().success());
         println!("{records} records, {kills} kills, the last run took {:.1?}", started.elapsed());
         let target = if back { directory(directory_now) } else { place(&schema) };
-        let target: &dyn Ingest = match &target {
-            Store::Directory(ingest) => ingest,
-            Store::Database(ingest) => ingest,
-        };
         assert!(
-            [1, 2].map(|n| read(target, collection(n))) == expected,
+            [1, 2].map(|n| read(&target, collection(n))) == expected,
             "back: {back}: other records than before"
         );
         target.close().unwrap();

@@ -1,11 +1,11 @@
 //! Batches of one collection are written in the order in which they were submitted, whatever waits.
 
-use stratalog::ingest::{Consumer, Producer, SubmitOptions};
+use stratalog::ingest::{Ingest, SubmitOptions};
 use stratalog::{LogOffset, StreamId};
 
 use crate::support::{collection, open, record, schema};
 
-fn ids(ingest: &dyn Consumer, id: StreamId) -> Vec<String> {
+fn ids(ingest: &Ingest, id: StreamId) -> Vec<String> {
     let records = ingest.read_log(id, LogOffset(1), 100_000, 1 << 30).unwrap();
     records.iter().map(|one| one.record.id().to_owned()).collect()
 }

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::{Consumer, Producer};
+use stratalog::ingest::Producer;
 use stratalog::{LogOffset, SeqId};
 
 use crate::processes::{PrivateServer, Process, ServerDirectory};

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Ingest, Producer};
-use stratalog_postgres::{PostgresIngest, PostgresOptions};
+use stratalog::ingest::Producer;
+use stratalog_postgres::PostgresOptions;
 
 use crate::support::{address, collection, open, options, record, schema, sql};
 
@@ -15,9 +15,9 @@ fn refused(options: &PostgresOptions, address: &str, said: &[&str]) {
 }
 
 #[test]
-fn a_server_without_a_standby_is_refused_unless_one_node_is_enough() {
+fn a_server_without_a_standby_is_refused_unless_allow_single_node() {
     let options = PostgresOptions::new().schema(schema()).deadline(Duration::from_secs(5));
-    refused(&options, &address(), &["no synchronous_standby_names", "one node is enough"]);
+    refused(&options, &address(), &["no synchronous_standby_names", "allow_single_node"]);
 }
 
 #[test]
@@ -62,5 +62,5 @@ fn a_schema_may_have_any_name() {
 fn only_addresses_of_databases_are_taken_for_such() {
     let texts =
         ["postgres://h/d", "postgresql://h/d", "a=postgres://h/d b=postgres://h/e", "http://h", "a=b", ""];
-    assert_eq!(texts.map(PostgresIngest::is_address), [true, true, true, false, false, false]);
+    assert_eq!(texts.map(stratalog_postgres::is_address), [true, true, true, false, false, false]);
 }

@@ -4,13 +4,12 @@
 use std::collections::HashSet;
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use stratalog::LogOffset;
-use stratalog::ingest::{Consumer, Producer};
-use stratalog_client::{ClientOptions, RemoteIngest};
+use stratalog::ingest::{Ingest, Producer};
+use stratalog_client::ClientOptions;
 use stratalog_service::{Config, Server};
 
 use crate::support::{address, collection, open, options, record, schema};
@@ -20,7 +19,7 @@ use crate::support::{address, collection, open, options, record, schema};
 #[ignore = "a part of another test"]
 fn a_process_that_serves() {
     let told = |name: &str| std::env::var(name).unwrap();
-    let ingest = Arc::new(options(&told("SERVED_SCHEMA")).connect(&address()).unwrap());
+    let ingest = options(&told("SERVED_SCHEMA")).connect(&address()).unwrap();
     let mut config = Config::default();
     config.listen.set_port(told("SERVED_PORT").parse().unwrap());
     config.backend = Some(address().into());
@@ -48,7 +47,7 @@ impl Service {
         Service { port, schema: schema.to_owned(), running }
     }
 
-    fn client(&self) -> RemoteIngest {
+    fn client(&self) -> Ingest {
         let options = ClientOptions::new().deadline(Duration::from_secs(60));
         options.connect(&format!("http://127.0.0.1:{}", self.port)).unwrap()
     }

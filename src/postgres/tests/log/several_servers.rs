@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::{Condition, Consumer, Error, Producer, SubmitOptions};
+use stratalog::ingest::{Condition, Consumer, Error, Ingest, Producer, SubmitOptions};
 use stratalog::{Error as LogError, LogOffset, ProducerId, SeqId, SubscribeOptions};
 
 use crate::support::{collection, open, record, schema};
@@ -55,9 +55,7 @@ fn of_two_servers_that_want_one_number_one_gets_it() {
     let servers = [open(&schema), open(&schema)];
     for due in 1..=20 {
         let options = SubmitOptions::new().condition(Condition::NextOffset(LogOffset(due)));
-        let submit = |server: &stratalog_postgres::PostgresIngest| {
-            server.submit_with(collection(1), &[record("a")], &options)
-        };
+        let submit = |server: &Ingest| server.submit_with(collection(1), &[record("a")], &options);
         let outcomes = thread::scope(|scope| {
             let running = servers.each_ref().map(|server| scope.spawn(move || submit(server)));
             running.map(|one| one.join().unwrap())

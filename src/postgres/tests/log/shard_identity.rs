@@ -4,8 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::SeqId;
-use stratalog::ingest::{Consumer, Ingest, Producer, Result};
-use stratalog_postgres::PostgresIngest;
+use stratalog::ingest::{Ingest, Producer, Result};
 
 use crate::support::{address, collection, open, options, record, schema, sql};
 
@@ -17,7 +16,7 @@ fn list(schemas: &[&String]) -> String {
     schemas.iter().enumerate().map(|(n, schema)| format!("s{n}={}?schema={schema} ", address())).collect()
 }
 
-fn connect(list: &str) -> Result<PostgresIngest> {
+fn connect(list: &str) -> Result<Ingest> {
     options("unused").connect(list)
 }
 

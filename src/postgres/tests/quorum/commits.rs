@@ -4,7 +4,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::{Consumer, Producer, SubmitOptions};
+use stratalog::ingest::{Ingest, Producer, SubmitOptions};
 use stratalog::{LogOffset, ProducerId, SeqId};
 
 use crate::standby::{Standby, cancel_commit, open};
@@ -34,7 +34,7 @@ fn a_retry_that_finds_the_first_try_waits_for_the_standby_as_well() {
     standby.freeze();
     let options = SubmitOptions::new().producer(ProducerId::from_u128(7), 1);
     let (tell, told) = mpsc::channel();
-    let submit = |ingest: stratalog_postgres::PostgresIngest| {
+    let submit = |ingest: Ingest| {
         let (tell, options) = (tell.clone(), options.clone());
         thread::spawn(move || {
             tell.send(ingest.submit_with(collection(1), &[record("a")], &options)).unwrap()
@@ -65,7 +65,7 @@ fn role_database_and_url_settings_cannot_weaken_a_commit_or_hide_its_cancellatio
     let waiting = "select pid from pg_stat_activity where wait_event = 'SyncRep' and query like '%append%'";
     for url in urls {
         for single_node in [false, true] {
-            let ingest = options(&schema()).one_node_is_enough(single_node).connect(&url).unwrap();
+            let ingest = options(&schema()).allow_single_node(single_node).connect(&url).unwrap();
             let outcome = standby.freeze_amid_submit(&ingest);
             until("a waiting commit", || !sql(&address(), waiting).is_empty());
             let cancelled = sql(&address(), waiting);

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::SeqId;
-use stratalog::ingest::{Consumer, Producer};
+use stratalog::ingest::Producer;
 
 use crate::standby::{Standby, cancel_commit, open};
 use crate::support::{address, collection, record, schema, sql, until};

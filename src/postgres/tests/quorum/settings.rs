@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::{Consumer, Producer};
+use stratalog::ingest::Producer;
 use stratalog::{LogOffset, SeqId};
 use stratalog_postgres::PostgresOptions;
 

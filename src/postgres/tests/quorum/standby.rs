@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use stratalog::SeqId;
-use stratalog::ingest::{Producer, Result};
-use stratalog_postgres::{PostgresIngest, PostgresOptions};
+use stratalog::ingest::{Ingest, Producer, Result};
+use stratalog_postgres::PostgresOptions;
 use tempfile::TempDir;
 
 use crate::support::{address, collection, record, sql, until};
@@ -54,7 +54,7 @@ impl Standby {
     }
 
     /// Submits a first record, stops, and lets another thread submit a second one, of which the outcome comes later.
-    pub(crate) fn freeze_amid_submit(&self, ingest: &PostgresIngest) -> mpsc::Receiver<Result<SeqId>> {
+    pub(crate) fn freeze_amid_submit(&self, ingest: &Ingest) -> mpsc::Receiver<Result<SeqId>> {
         ingest.submit_embedding(collection(1), &record("before")).unwrap();
         self.freeze();
         let ((tell, told), ingest) = (mpsc::channel(), ingest.clone());
@@ -111,7 +111,7 @@ impl Drop for Changed {
 }
 
 /// A log that waits for standbys.
-pub(crate) fn open(schema: &str) -> PostgresIngest {
+pub(crate) fn open(schema: &str) -> Ingest {
     let options = PostgresOptions::new().schema(schema).connections(8).deadline(Duration::from_secs(60));
     options.connect(&address()).unwrap()
 }

@@ -2,7 +2,6 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -26,14 +25,14 @@ fn metrics(of: SocketAddr) -> (String, Duration) {
 #[test]
 fn metrics_say_at_once_that_nothing_is_committed_and_the_service_ends_soon() {
     let (standby, schema) = (Standby::start(), schema());
-    let ingest = Arc::new(open(&schema));
+    let ingest = open(&schema);
     ingest.submit_embedding(collection(1), &record("a")).unwrap();
     let mut config = Config::default();
     config.listen.set_port(0);
     (config.status_listen, config.drain_ms) = (Some(([127, 0, 0, 1], 0).into()), 0);
     config.backend = Some(address().into());
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let server = runtime.block_on(Server::bind(Arc::clone(&ingest) as _, config)).unwrap();
+    let server = runtime.block_on(Server::bind(ingest.clone(), config)).unwrap();
     let (status, (stop, stopped)) = (server.status_address().unwrap(), oneshot::channel::<()>());
     let ended = runtime.spawn(server.run(async move { drop(stopped.await) }));
     for line in
@@ -43,7 +42,7 @@ fn metrics_say_at_once_that_nothing_is_committed_and_the_service_ends_soon() {
     }
 
     standby.freeze();
-    let waiting = Arc::clone(&ingest);
+    let waiting = ingest.clone();
     thread::spawn(move || waiting.submit_embedding(collection(1), &record("b")));
     for line in ["name=\"ready\"} 0", "stratalog_newest_seq_id 1", "name=\"standbys\"} 1"] {
         until(line, || metrics(status).0.contains(line));

@@ -7,8 +7,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use stratalog::StreamId;
-use stratalog::ingest::OperationRecord;
-use stratalog_postgres::{PostgresIngest, PostgresOptions};
+use stratalog::ingest::{Ingest, OperationRecord};
+use stratalog_postgres::PostgresOptions;
 
 /// The address that `src/postgres/cluster` gives to what it runs.
 pub(crate) fn address() -> String {
@@ -25,10 +25,10 @@ pub(crate) fn schema() -> String {
 
 pub(crate) fn options(schema: &str) -> PostgresOptions {
     // Small batches, so that one over the limit costs little.
-    PostgresOptions::new().schema(schema).one_node_is_enough(true).connections(8).max_batch_records(100_000)
+    PostgresOptions::new().schema(schema).allow_single_node(true).connections(8).max_batch_records(100_000)
 }
 
-pub(crate) fn open(schema: &str) -> PostgresIngest {
+pub(crate) fn open(schema: &str) -> Ingest {
     options(schema).connect(&address()).unwrap()
 }
 

@@ -45,7 +45,7 @@ class ClientOptions(TypedDict, total=False):
     """Of a log in PostgreSQL: connections to each database, at most. 32 by default."""
     schema: str
     """Of a log in PostgreSQL: where its tables are. ``"stratalog"`` by default."""
-    one_node_is_enough: bool
+    allow_single_node: bool
     """Of a log in PostgreSQL: accepts a server without standbys. What was acknowledged is lost with it."""
 
 

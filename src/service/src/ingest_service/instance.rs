@@ -23,11 +23,11 @@ pub(crate) struct Instance {
 }
 
 impl Instance {
-    pub(crate) fn new(ingest: &dyn Ingest, config: &Config) -> Result<Self> {
+    pub(crate) fn new(ingest: &Ingest, config: &Config) -> Result<Self> {
         let status = ingest.status()?;
         Ok(Instance {
             name: uuid::Uuid::new_v4().simple().to_string(),
-            is_exclusive: config.backend.is_none() && ingest.answers_at_once(),
+            is_exclusive: config.backend.is_none() && ingest.is_nonblocking(),
             log_id: status.log_id,
             newest_at_start: status.newest_seq_id,
         })
@@ -49,7 +49,7 @@ impl Instance {
 
     pub(super) fn verify(
         &self,
-        ingest: &dyn Ingest,
+        ingest: &Ingest,
         request: &VerifyHistoryRequest,
     ) -> Result<VerifyHistoryResponse, Status> {
         if request.observations.len() > MAX_OBSERVATIONS {
@@ -99,7 +99,7 @@ impl Instance {
 }
 
 /// Describes how a collection contradicts an observation, if it does.
-fn find_difference(ingest: &dyn Ingest, id: StreamId, observed: &Observation) -> Result<Option<String>> {
+fn find_difference(ingest: &Ingest, id: StreamId, observed: &Observation) -> Result<Option<String>> {
     let newest = ingest.log_offsets(id)?.end.previous();
     if newest.0 < observed.log_offset {
         return Ok(Some(format!(

@@ -11,6 +11,7 @@ mod watch;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use stratalog::ingest::Producer as _;
 use stratalog::{LogOffset, SeqId, StreamId};
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
@@ -124,8 +125,7 @@ impl ingest_server::Ingest for IngestService {
     }
 
     async fn verify_history(&self, request: Request<VerifyHistoryRequest>) -> Reply<VerifyHistoryResponse> {
-        self.handle(request, |state, request| Ok(state.instance.verify(state.ingest.as_ref(), request)?))
-            .await
+        self.handle(request, |state, request| Ok(state.instance.verify(&state.ingest, request)?)).await
     }
 
     async fn get_collection(&self, request: Request<GetCollectionRequest>) -> Reply<Collection> {

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::ingest::{Cancellation, Condition, Error, PendingSubmit, RecordView, SubmitOptions};
+use stratalog::ingest::{
+    Cancellation, Condition, Error, PendingSubmit, Producer as _, RecordView, SubmitOptions,
+};
 use stratalog::{Appended, Batch, LogOffset, ProducerId};
 use stratalog_proto::record::from_wire;
 use tokio::sync::mpsc;
@@ -101,7 +103,7 @@ async fn enqueue(
     let count = request.records.len() + request.operations.len() + row_count(&request);
     let _lock = state.push_locks.acquire(parse_collection(&request.collection)?, reads_log).await;
     let to_status = |error| to_status(state, error);
-    if state.ingest.answers_at_once() && !reads_log && count <= MAX_INLINE_RECORDS {
+    if state.ingest.is_nonblocking() && !reads_log && count <= MAX_INLINE_RECORDS {
         match token.scope(|| submit_batch(state, &request, true)).map_err(to_status) {
             // Waiting for queue capacity would block this async worker, so retry on the blocking pool.
             Err(status) if status.code() == Code::ResourceExhausted && !request.fail_if_full => {}

@@ -28,7 +28,7 @@ pub(super) fn watch(
         let mut listener = state.commits.listener();
         let (mut requests, mut reported) = (0, 0);
         // PostgreSQL numbers each collection separately, so it has no log-wide progress to report.
-        let has_global_order = state.ingest.answers_at_once();
+        let has_global_order = state.ingest.is_nonblocking();
         let mut ticker = time::interval(PROGRESS_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

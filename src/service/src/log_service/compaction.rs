@@ -19,7 +19,7 @@ use crate::state::{State, now_micros};
 pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRequest) -> RpcResult<()> {
     let (id, position) = parse_position(request)?;
     state.purger.touch(id);
-    let ingest = state.ingest.as_ref();
+    let ingest = &state.ingest;
     let range = ingest.log_offsets(id)?;
     let markers = Markers::read(ingest, id)?;
     if position >= range.end {
@@ -76,7 +76,7 @@ fn fence(state: &State, id: StreamId, position: LogOffset) -> RpcError {
     if position > MAX_POSITION {
         return invalid_argument(format!("log_offset: expected at most {MAX_POSITION}, found {position}"));
     }
-    let ingest = state.ingest.as_ref();
+    let ingest = &state.ingest;
     let status = status::fenced(id, position);
     // The fence is needed even if the request that revealed the position is cancelled.
     match Cancellation::default().scope(|| Markers::read(ingest, id)?.set_fence(ingest, position)) {
@@ -116,7 +116,7 @@ pub(super) fn report_deleted(state: &State, request: &PurgeDirtyForCollectionReq
     let ids = request.collection_ids.iter().map(|id| parse_collection(id));
     for id in ids.collect::<Result<Vec<_>, _>>()? {
         state.scouted.lock().remove(&id);
-        state.purger.report_deleted(state.ingest.as_ref(), id)?;
+        state.purger.report_deleted(&state.ingest, id)?;
     }
     Ok(())
 }
@@ -126,7 +126,7 @@ pub(super) fn backlogs(state: &State) -> RpcResult<Vec<Backlog>> {
     let mut backlogs = state.ingest.backlogs(COMPACTION_CURSOR, 1)?;
     backlogs.retain(|backlog| !state.purger.is_deleted(backlog.stream));
     let mut cursors = HashMap::<_, Vec<_>>::new();
-    if state.ingest.answers_at_once() {
+    if state.ingest.is_nonblocking() {
         for backlog in &backlogs {
             cursors.insert(backlog.stream, state.ingest.cursor_names(backlog.stream)?);
         }

@@ -47,7 +47,7 @@ pub(super) fn submit(state: &State, id: StreamId, records: &[OperationRecord]) -
             options = options.condition(Condition::NextOffset(end));
         }
         let result = state.ingest.submit_async(id, records, &options).and_then(|pending| {
-            if state.ingest.answers_at_once() {
+            if state.ingest.is_nonblocking() {
                 return Ok(Submission::Pending(pending));
             }
             // A remote backend reports a conflict only when the submission completes.

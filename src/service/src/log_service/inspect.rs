@@ -37,7 +37,7 @@ pub(super) fn log_state(
         "next_log_offset": range.end.0,
         "cursors": cursors,
     });
-    let (start, limit) = (markers::compacted(state.ingest.as_ref(), id)?.0 + 1, range.end.0);
+    let (start, limit) = (markers::compacted(&state.ingest, id)?.0 + 1, range.end.0);
     Ok(InspectLogStateResponse { debug: format!("{json:#}"), start, limit, json: json.to_string() })
 }
 
@@ -84,7 +84,7 @@ pub(super) fn scrub(state: &State, request: &ScrubLogRequest) -> RpcResult<Scrub
 pub(super) fn collect_garbage(state: &State, request: &GarbageCollectPhase2Request) -> RpcResult<()> {
     match &request.log_to_collect {
         Some(LogToCollect::CollectionId(id)) => {
-            Ok(state.purger.purge_expired(state.ingest.as_ref(), parse_collection(id)?)?)
+            Ok(state.purger.purge_expired(&state.ingest, parse_collection(id)?)?)
         }
         Some(LogToCollect::DirtyLog(_)) => Err(no_dirty_log()),
         None => Err(Status::not_found("log_to_collect is required").into()),

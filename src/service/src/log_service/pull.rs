@@ -19,9 +19,9 @@ pub(super) fn scout(state: &State, request: &ScoutLogsRequest) -> RpcResult<Scou
     check_database(&request.database_name)?;
     state.purger.touch(id);
     // Reading the start first guarantees `start <= end` despite concurrent pushes and compactions.
-    let start = markers::compacted(state.ingest.as_ref(), id)?.next();
+    let start = markers::compacted(&state.ingest, id)?.next();
     let end = state.ingest.log_offsets(id)?.end;
-    if start < end && Markers::read(state.ingest.as_ref(), id)?.ownership() == Ownership::Unmarked {
+    if start < end && Markers::read(&state.ingest, id)?.ownership() == Ownership::Unmarked {
         state.scouted.lock().insert(id);
     }
     Ok(ScoutLogsResponse {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use stratalog::ingest::{Condition, Error, PendingSubmit, SubmitOptions};
+use stratalog::ingest::{Condition, Error, PendingSubmit, Producer as _, SubmitOptions};
 use stratalog::{LogOffset, StreamId};
 use stratalog_proto::record::from_wire;
 use tonic::Status;
@@ -34,8 +34,8 @@ pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcRes
     let can_run_inline = request.condition.is_none()
         && !request.database_name.is_empty()
         && count <= MAX_INLINE_RECORDS
-        && state.ingest.answers_at_once()
-        && Markers::read(state.ingest.as_ref(), id)?.ownership() == Ownership::Chroma;
+        && state.ingest.is_nonblocking()
+        && Markers::read(&state.ingest, id)?.ownership() == Ownership::Chroma;
     let submission = if can_run_inline {
         submit(state, id, request)?
     } else {
@@ -75,7 +75,7 @@ fn submit(state: &State, id: StreamId, request: PushLogsRequest) -> RpcResult<Su
     for (index, record) in request.records.into_iter().enumerate() {
         records.push(from_wire(record).map_err(|error| invalid_record(index, error))?);
     }
-    markers.claim(state.ingest.as_ref()).map_err(|error| push_error(state, &error))?;
+    markers.claim(&state.ingest).map_err(|error| push_error(state, &error))?;
     if is_legacy && dedup::is_idempotent(&records) {
         return dedup::submit(state, id, &records);
     }
@@ -90,7 +90,7 @@ pub(super) fn fork(state: &State, request: &ForkLogsRequest) -> RpcResult<ForkLo
     check_database(&request.database_name)?;
     check_no_cmek(request.cmek.as_ref())?;
     admit(state, source)?;
-    let ingest = state.ingest.as_ref();
+    let ingest = &state.ingest;
     let compacted = markers::compacted(ingest, source)?;
     let last = ingest.fork_log(source, target, compacted.next())?;
     // A fork of an empty source stays unmarked so that it can be retried.
@@ -102,7 +102,7 @@ pub(super) fn fork(state: &State, request: &ForkLogsRequest) -> RpcResult<ForkLo
 
 /// Checks that a collection is neither fenced nor too far ahead of the compactor, and returns its markers.
 fn admit(state: &State, id: StreamId) -> RpcResult<Markers> {
-    let markers = Markers::read(state.ingest.as_ref(), id)?;
+    let markers = Markers::read(&state.ingest, id)?;
     if let Some(position) = markers.fence() {
         return Err(status::fenced(id, position).into());
     }

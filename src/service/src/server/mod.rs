@@ -67,7 +67,7 @@ impl Server {
     ///
     /// # Errors
     /// Fails if an address cannot be bound, a token or TLS file is invalid, or the backend is unavailable.
-    pub async fn bind(ingest: Arc<dyn Ingest>, config: Config) -> Result<Server, BoxError> {
+    pub async fn bind(ingest: Ingest, config: Config) -> Result<Server, BoxError> {
         let authenticator = Authenticator::load(config.token_file.as_deref())?;
         let mut builder = transport::Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
@@ -111,7 +111,7 @@ impl Server {
     /// Fails if the collection has records and is not compacted up to `log_offset`; use [`advance`] in that
     /// case. Backend errors are also returned.
     pub fn continue_collection(&self, id: StreamId, log_offset: LogOffset) -> Result<(), BoxError> {
-        let ingest = self.state.ingest.as_ref();
+        let ingest = &self.state.ingest;
         if log_offset > markers::compacted(ingest, id)? {
             if !ingest.log_offsets(id)?.is_empty() {
                 let instructions = advance::instructions(id, log_offset);
@@ -178,7 +178,7 @@ impl Server {
         if let Some(listener) = self.status_listener {
             tokio::spawn(telemetry::serve(listener, state.clone()));
         }
-        let is_local = state.ingest.answers_at_once();
+        let is_local = state.ingest.is_nonblocking();
         let log_failed = tokio::select! {
             () = signal => false,
             () = state.log_failed.notified() => true,
@@ -242,8 +242,8 @@ async fn purge_periodically(state: Arc<State>) {
         time::sleep(PURGE_INTERVAL).await;
         let (state, producers) = (state.clone(), producers.clone());
         let task = task::spawn_blocking(move || {
-            let mut errors = state.purger.run(state.ingest.as_ref());
-            errors.extend(producers.lock().expire(state.ingest.as_ref(), Instant::now()).err());
+            let mut errors = state.purger.run(&state.ingest);
+            errors.extend(producers.lock().expire(&state.ingest, Instant::now()).err());
             errors
         });
         for error in task.await.unwrap_or_default() {

@@ -21,7 +21,7 @@ pub(super) struct IdleProducers {
 
 impl IdleProducers {
     /// Removes the producers whose last batch is older than [`IDLE_TIMEOUT`].
-    pub(super) fn expire(&mut self, ingest: &dyn Ingest, now: Instant) -> ingest::Result<()> {
+    pub(super) fn expire(&mut self, ingest: &Ingest, now: Instant) -> ingest::Result<()> {
         if self.samples.back().is_none_or(|(time, _)| now.duration_since(*time) >= SAMPLE_INTERVAL) {
             self.samples.push_back((now, ingest.status()?.newest_seq_id));
         }
@@ -37,19 +37,19 @@ impl IdleProducers {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use stratalog::ingest::{LocalIngest, OperationRecord, Producer as _, SubmitOptions};
+    use stratalog::ingest::{Ingest, OperationRecord, SubmitOptions};
     use stratalog::{ProducerId, StreamId};
 
     use super::*;
 
     #[test]
     fn producer_expires_after_idle_timeout() {
-        let ingest = LocalIngest::ephemeral().unwrap();
+        let ingest = Ingest::ephemeral().unwrap();
         let submit = |producer| {
             let options = SubmitOptions::new().producer(ProducerId::from_u128(producer), 1);
             ingest.submit_with(StreamId::from_u128(1), &[OperationRecord::delete("a")], &options).unwrap();
         };
-        let producer_count = || ingest.log().stats().producers;
+        let producer_count = || ingest.log().unwrap().stats().producers;
         let (mut idle, start) = (IdleProducers::default(), Instant::now());
         submit(1);
         idle.expire(&ingest, start).unwrap();

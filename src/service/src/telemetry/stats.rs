@@ -95,13 +95,13 @@ impl StatsCollector {
         let StatsCollector { state, cached, .. } = self.clone();
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            query_backend(state.ingest.as_ref()).map(|stats| *cached.lock() = stats)
+            query_backend(&state.ingest).map(|stats| *cached.lock() = stats)
         });
         matches!(task.await, Ok(Ok(())))
     }
 }
 
-fn query_backend(ingest: &dyn Ingest) -> ingest::Result<Stats> {
+fn query_backend(ingest: &Ingest) -> ingest::Result<Stats> {
     let status = ingest.status()?;
     let mut cursors = BTreeMap::<String, CursorStats>::new();
     let mut collections_by_cursor = BTreeMap::<String, HashSet<StreamId>>::new();
@@ -139,14 +139,14 @@ fn query_backend(ingest: &dyn Ingest) -> ingest::Result<Stats> {
             .map(|backlog| age(backlog.first_unix_micros))
             .fold(0.0, f64::max),
         backlogs: largest.collect(),
-        backend: status.figures.into_iter().collect(),
+        backend: status.metrics.into_iter().collect(),
         ..Stats::default()
     })
 }
 
 /// Returns the total number of records that cursor `name` has yet to consume in the given collections.
-fn cursor_lag(ingest: &dyn Ingest, name: &str, ids: &HashSet<StreamId>) -> ingest::Result<u64> {
-    if ingest.answers_at_once() {
+fn cursor_lag(ingest: &Ingest, name: &str, ids: &HashSet<StreamId>) -> ingest::Result<u64> {
+    if ingest.is_nonblocking() {
         return ids.iter().map(|id| ingest.backlog(*id, name)).sum();
     }
     // Use one query instead of a round trip per collection.

@@ -90,7 +90,7 @@ async fn abandon_writes(
     end();
     service.client.push_logs(PushLogsRequest { records: named("after"), ..push(id) }).await.unwrap();
     sleep(PATIENCE).await;
-    let ingest = Arc::clone(&service.ingest);
+    let ingest = service.ingest.clone();
     let records =
         spawn_blocking(move || ingest.read_log(collection, LogOffset(1), 100, u64::MAX)).await.unwrap();
     records.unwrap().iter().map(|one| one.record.id().trim().to_owned()).collect()
@@ -146,7 +146,7 @@ fn writes_abandoned_while_postgres_is_down_are_not_written() {
     });
     let log = stratalog_postgres::PostgresOptions::new()
         .schema(&schema)
-        .one_node_is_enough(true)
+        .allow_single_node(true)
         .connect(&url)
         .unwrap();
     run_on_one_thread(async {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use stratalog::ingest::{Consumer as _, LogRecord, OperationRecord};
+use stratalog::ingest::{Consumer as _, LogRecord, OperationRecord, Producer as _};
 use stratalog::{SeqId, StreamId, SubscribeOptions};
 use stratalog_client::ClientOptions;
 use stratalog_service::chroma::ScoutLogsRequest;
@@ -122,7 +122,7 @@ fn a_subscription_whose_token_is_refused_waits_until_it_is_taken_again() {
 #[test]
 fn an_address_that_is_none_is_refused_at_once() {
     for wrong in ["", "127.0.0.1", "ftp://127.0.0.1:1", "http://127.0.0.1:1/log", "http://"] {
-        let refused = stratalog_client::RemoteIngest::connect(wrong).unwrap_err();
+        let refused = stratalog_client::connect(wrong).unwrap_err();
         assert_eq!(refused.kind(), stratalog::ErrorKind::InvalidArgument, "{wrong:?}: {refused}");
         assert!(refused.to_string().contains("expected one such as http://127.0.0.1:50051"), "{refused}");
     }

@@ -48,22 +48,22 @@ impl TestLog {
         self.schema.as_ref().map(|schema| format!("{}?schema={schema}", postgres_url()))
     }
 
-    pub(crate) fn open(&self) -> Arc<dyn Ingest> {
+    pub(crate) fn open(&self) -> Ingest {
         self.open_with(Options::new())
     }
 
     /// Opens the log. `options` apply only to a directory.
-    pub(crate) fn open_with(&self, options: Options) -> Arc<dyn Ingest> {
+    pub(crate) fn open_with(&self, options: Options) -> Ingest {
         #[cfg(feature = "postgres")]
         if let Some(url) = self.url() {
             let options = stratalog_postgres::PostgresOptions::new()
-                .one_node_is_enough(true)
+                .allow_single_node(true)
                 .connections(8)
                 .max_batch_records(MAX_BATCH_RECORDS as usize);
-            return Arc::new(options.connect(&url).unwrap());
+            return options.connect(&url).unwrap();
         }
         let options = options.max_batch_records(MAX_BATCH_RECORDS);
-        Arc::new(IngestOptions::new().log(options).open(self.directory()).unwrap())
+        IngestOptions::new().log(options).open(self.directory()).unwrap()
     }
 
     /// Overwrites `target` with an exact copy, identity included, as `cp -a` or a database restore does.

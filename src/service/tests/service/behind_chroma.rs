@@ -189,7 +189,7 @@ fn the_daemon_logs_the_command_once() {
 fn advance_resumes_after_a_crash_at_any_point() {
     use std::sync::Arc;
 
-    use stratalog::ingest::{self, Consumer as _, IngestOptions, Producer as _};
+    use stratalog::ingest::{self, IngestOptions, Producer as _};
     use stratalog::storage::SimulatedStorage;
     use stratalog_service::advance::{self, Replay};
 
@@ -198,8 +198,7 @@ fn advance_resumes_after_a_crash_at_any_point() {
         let options = stratalog::Options::new().segment_bytes(1 << 16);
         IngestOptions::new().log(options).open_storage(Arc::new(storage.clone())).unwrap()
     };
-    let run =
-        |log: &dyn ingest::Ingest| advance::run(log, id, LogOffset(100), Some(Replay::From(LogOffset(2))));
+    let run = |log: &ingest::Ingest| advance::run(log, id, LogOffset(100), Some(Replay::From(LogOffset(2))));
     for call in 1.. {
         let storage = SimulatedStorage::new(call);
         let log = open(&storage);

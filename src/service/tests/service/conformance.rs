@@ -1,12 +1,12 @@
 //! A log that is served keeps every promise of the contract, as one in this process does: also where the network
 //! between them delays, and cuts connections.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use stratalog::Options;
-use stratalog::ingest::{Ingest, Result};
-use stratalog_client::{ClientOptions, RemoteIngest};
+use stratalog::ingest::{ConsumerOptions, Ingest, Result};
+use stratalog_client::ClientOptions;
 use stratalog_service::{Config, Server};
 use testkit::conformance::Backend;
 use tokio::runtime::Runtime;
@@ -20,7 +20,7 @@ use crate::bad_network;
 static SERVICES: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
 struct Remote {
-    client: RemoteIngest,
+    client: Ingest,
     service: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
     log: TestLog,
     network: Network,
@@ -33,7 +33,7 @@ enum Network {
     Bad,
 }
 
-fn serve(log: &TestLog, network: Network) -> (RemoteIngest, (oneshot::Sender<()>, JoinHandle<()>)) {
+fn serve(log: &TestLog, network: Network) -> (Ingest, (oneshot::Sender<()>, JoinHandle<()>)) {
     // Small segments, so that purges free some.
     let options = Options::new().segment_bytes(64 << 10).checkpoint_bytes(64 << 10);
     let ingest = log.open_with(options);
@@ -64,8 +64,8 @@ impl Remote {
 }
 
 impl Backend for Remote {
-    fn ingest(&self) -> Arc<dyn Ingest> {
-        Arc::new(self.client.clone())
+    fn ingest(&self) -> Ingest {
+        self.client.clone()
     }
 
     fn has_one_order(&self) -> bool {
@@ -76,7 +76,7 @@ impl Backend for Remote {
         Duration::from_secs(120)
     }
 
-    fn restart(&mut self) -> Result<Option<Arc<dyn Ingest>>> {
+    fn restart(&mut self) -> Result<Option<Ingest>> {
         self.end();
         let (client, service) = serve(&self.log, self.network);
         (self.client, self.service) = (client, Some(service));
@@ -102,4 +102,12 @@ mod good_network {
 
 mod bad_network_between {
     testkit::conformance_tests!(super::remote(super::Network::Bad));
+}
+
+#[test]
+fn purge_on_advance() {
+    let mut remote = remote(Network::Good);
+    let options = ClientOptions::new().consumers(ConsumerOptions::new().purge_on_advance(true));
+    remote.client = options.connect(remote.client.address()).unwrap();
+    testkit::conformance::check_purge_on_advance(&remote).unwrap();
 }

@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Consumer as _, Ingest as _, OperationRecord, Producer as _};
+use stratalog::ingest::{Consumer as _, Ingest, OperationRecord};
 use stratalog::{LogOffset, SeqId, StreamId, SubscribeOptions};
-use stratalog_client::{ClientOptions, RemoteIngest};
+use stratalog_client::ClientOptions;
 
 use crate::backend::TestLog;
 
@@ -29,12 +29,12 @@ fn collection(client: u64) -> StreamId {
     StreamId::from_u128(u128::from(client % COLLECTIONS) + 1)
 }
 
-fn connect(address: &str) -> RemoteIngest {
+fn connect(address: &str) -> Ingest {
     ClientOptions::new().deadline(Duration::from_secs(60)).connect(&format!("http://{address}")).unwrap()
 }
 
 /// Submits until told to stop. Returns the ids that were acknowledged, with their log_offsets.
-fn produce(client: &RemoteIngest, number: u64, stop: &AtomicBool) -> Vec<(LogOffset, String)> {
+fn produce(client: &Ingest, number: u64, stop: &AtomicBool) -> Vec<(LogOffset, String)> {
     let mut acknowledged = Vec::new();
     for n in 0.. {
         if stop.load(Ordering::Relaxed) {
@@ -48,7 +48,7 @@ fn produce(client: &RemoteIngest, number: u64, stop: &AtomicBool) -> Vec<(LogOff
     acknowledged
 }
 
-fn read_all(client: &RemoteIngest, id: StreamId) -> Vec<(LogOffset, String)> {
+fn read_all(client: &Ingest, id: StreamId) -> Vec<(LogOffset, String)> {
     let mut found: Vec<(LogOffset, String)> = Vec::new();
     loop {
         let next = LogOffset(found.len() as u64 + 1);

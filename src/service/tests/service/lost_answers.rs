@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use stratalog::ingest::{Error, Ingest as _, OperationRecord, Producer as _, SubmitOptions};
+use stratalog::ingest::{Error, Ingest, OperationRecord, Producer as _, SubmitOptions};
 use stratalog::{Error as LogError, ErrorKind, LogOffset, ProducerId, StreamId};
-use stratalog_client::{ClientOptions, RemoteIngest};
+use stratalog_client::ClientOptions;
 use stratalog_proto::idempotency::RequestId;
 use stratalog_service::v1::ingest_client::IngestClient;
 use stratalog_service::v1::{DeleteRequest, SubmitRequest};
@@ -23,7 +23,7 @@ async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> 
     tokio::task::spawn_blocking(work).await.unwrap()
 }
 
-fn connect(address: std::net::SocketAddr, deadline: u64) -> Result<RemoteIngest, Error> {
+fn connect(address: std::net::SocketAddr, deadline: u64) -> Result<Ingest, Error> {
     ClientOptions::new().deadline(Duration::from_millis(deadline)).connect(&format!("http://{address}"))
 }
 
@@ -72,7 +72,7 @@ fn a_batch_that_was_called_unwritten_is_not_sent_when_the_service_comes_back() {
         // It ends between two tries to connect, which are a second apart by then.
         let client = aside(move || connect(address, 2_700).unwrap()).await;
         service.end().await;
-        let submit = |client: RemoteIngest| {
+        let submit = |client: Ingest| {
             aside(move || client.submit_embedding(COLLECTION, &OperationRecord::delete("a")))
         };
         let outcome = submit(client.clone()).await.unwrap_err();

@@ -2,6 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use stratalog::ingest::Producer as _;
 use stratalog_service::chroma::*;
 use tonic::Code;
 

@@ -1,11 +1,10 @@
-//! What `stratalog.v1.Ingest` promises beyond what `RemoteIngest` uses of it.
+//! What `stratalog.v1.Ingest` promises beyond what `Ingest` uses of it.
 
 use std::sync::mpsc;
 use std::time::Duration;
 
-use stratalog::ingest::{Consumer as _, Ingest as _, LogRecord, OperationRecord, Producer as _};
+use stratalog::ingest::{Consumer as _, LogRecord, OperationRecord, Producer as _};
 use stratalog::{Log, LogOffset, StreamId, SubscribeOptions};
-use stratalog_client::RemoteIngest;
 use stratalog_service::v1::ingest_client::IngestClient;
 use stratalog_service::v1::read_request::Start;
 use stratalog_service::v1::{
@@ -117,7 +116,7 @@ fn a_reset_ends_the_subscriptions_of_the_client_that_asks_and_of_no_other() {
         let address = format!("http://{}", service.address);
         let consumers = tokio::task::spawn_blocking(move || {
             let collection = StreamId::from_u128(0x5e7);
-            let [asks, other] = [(), ()].map(|()| RemoteIngest::connect(&address).unwrap());
+            let [asks, other] = [(), ()].map(|()| stratalog_client::connect(&address).unwrap());
             let (tell, told) = mpsc::channel();
             let consume = move |records: &[LogRecord]| {
                 records.iter().try_for_each(|one| tell.send(one.record.id().to_owned())).map_err(Into::into)
@@ -178,7 +177,7 @@ fn a_snapshot_is_a_log_here_and_the_next_one_takes_its_place() {
         let (mut client, id, target) = (connect(&service).await, new_id(), here.path().join("copy"));
         let remote = format!("http://{}", service.address);
         let remote =
-            tokio::task::spawn_blocking(move || RemoteIngest::connect(&remote).unwrap()).await.unwrap();
+            tokio::task::spawn_blocking(move || stratalog_client::connect(&remote).unwrap()).await.unwrap();
         for count in [3_000, 6_000] {
             client.submit(fields(&id, 0..3_000)).await.unwrap();
             let (remote, target, id) = (remote.clone(), target.clone(), id.parse().unwrap());

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::{self, Ingest};
+use stratalog::ingest::{self, Ingest, Producer as _};
 use stratalog::{LogOffset, StreamId};
 use stratalog_service::chroma::garbage_collect_phase2_request::LogToCollect;
 use stratalog_service::chroma::*;
-use stratalog_service::migrate::{self, Store};
+use stratalog_service::migrate;
 use stratalog_service::v1::{self, ingest_client::IngestClient};
 use stratalog_service::{COMPACTION_CURSOR, Config, Server};
 
@@ -19,7 +19,7 @@ fn purge_promptly(config: &mut Config) {
 }
 
 /// Writes five records through the library, and optionally a `compaction` cursor.
-fn write(log: &dyn Ingest, id: &str, compacted: Option<usize>) {
+fn write(log: &Ingest, id: &str, compacted: Option<usize>) {
     let id = StreamId::named(id);
     let seq_ids = log.submit_embeddings(id, &vec![ingest::OperationRecord::delete("a"); 5]).unwrap();
     if let Some(offset) = compacted {
@@ -70,7 +70,7 @@ fn other_collections_survive_the_compactor_after_a_move() {
         own.submit(v1::SubmitRequest { collection: submitted.clone(), operations, ..Default::default() })
             .await
             .unwrap();
-        write(service.ingest.as_ref(), library, None);
+        write(&service.ingest, library, None);
         service
             .ingest
             .fork_log(StreamId::named(pushed), StreamId::named(library_fork), LogOffset(1))
@@ -78,7 +78,7 @@ fn other_collections_survive_the_compactor_after_a_move() {
         assert_eq!(listed(&mut service).await, ids[..2]);
         service.end().await;
 
-        let [from, to] = [&source, &target].map(|log| Store::open(&log.arguments()[1], true).unwrap());
+        let [from, to] = [&source, &target].map(|log| migrate::open(&log.arguments()[1], true).unwrap());
         migrate::run(&from, &to, &[], false, |_, _| ()).unwrap();
         drop((from, to));
         let mut service = Running::on(&target, purge_promptly).await;
@@ -93,7 +93,7 @@ fn other_collections_survive_the_compactor_after_a_move() {
         assert_eq!(ids.each_ref().map(|id| stored(&service, id)), [0, 0, 5, 5, 5]);
 
         // The id of a deleted collection is no longer Chroma's.
-        write(service.ingest.as_ref(), pushed, None);
+        write(&service.ingest, pushed, None);
         assert!(!listed(&mut service).await.contains(pushed));
         service.end().await;
     });
@@ -103,7 +103,7 @@ fn other_collections_survive_the_compactor_after_a_move() {
 fn a_fork_made_by_chroma_is_chromas_without_a_push() {
     run(async {
         let (mut service, ids) = (Running::with(purge_promptly).await, [new_id(), new_id()]);
-        write(service.ingest.as_ref(), &ids[0], None);
+        write(&service.ingest, &ids[0], None);
         fork(&mut service, &ids[0], &ids[1]).await.unwrap();
         assert_eq!(listed(&mut service).await, ids[1..]);
         report_deleted(&mut service, &ids).await;
@@ -118,7 +118,7 @@ fn collections_in_a_log_without_markers_are_still_compacted() {
         let (log, ids) = (TestLog::new(), [(); 4].map(|()| new_id()));
         let [compacted, imported, queried, pushed] = &ids;
         let earlier = log.open();
-        ids.iter().for_each(|id| write(earlier.as_ref(), id, (id == compacted).then_some(2)));
+        ids.iter().for_each(|id| write(&earlier, id, (id == compacted).then_some(2)));
         let mut config = Config::default();
         config.listen.set_port(0);
         log.configure(&mut config);

@@ -12,7 +12,7 @@ use stratalog::{
     ErrorKind, Log, LogOffset, PullOptions, SeqId, StreamId, SubscribeOptions, SubscriptionId,
     SubscriptionState,
 };
-use stratalog_client::{ClientOptions, RemoteIngest};
+use stratalog_client::ClientOptions;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 
@@ -61,30 +61,30 @@ impl Deployment {
     }
 
     /// Restarts the service on `log`, and runs `prepare` before clients can reconnect.
-    fn serve_after(&mut self, log: &TestLog, prepare: impl FnOnce(&dyn Ingest)) {
+    fn serve_after(&mut self, log: &TestLog, prepare: impl FnOnce(&Ingest)) {
         self.stop();
         let service = self.runtime.block_on(Running::on(log, |config| config.allow_reset = true));
-        prepare(service.ingest.as_ref());
+        prepare(&service.ingest);
         *self.upstream.lock() = Some(service.address);
         self.service = Some(service);
     }
 
-    fn connect(&self) -> RemoteIngest {
+    fn connect(&self) -> Ingest {
         ClientOptions::new().deadline(TIMEOUT).connect(&format!("http://{}", self.address)).unwrap()
     }
 
-    fn ingest(&self) -> &dyn Ingest {
-        self.service.as_ref().unwrap().ingest.as_ref()
+    fn ingest(&self) -> &Ingest {
+        &self.service.as_ref().unwrap().ingest
     }
 }
 
-fn write(ingest: &dyn Ingest, id: StreamId, count: usize) {
+fn write(ingest: &Ingest, id: StreamId, count: usize) {
     ingest.submit_embeddings(id, &vec![OperationRecord::delete("a"); count]).unwrap();
 }
 
 fn write_offline(log: &TestLog, id: StreamId, count: usize) {
     let ingest = log.open();
-    write(ingest.as_ref(), id, count);
+    write(&ingest, id, count);
     ingest.close().unwrap();
 }
 
@@ -115,13 +115,13 @@ fn assert_refused<T: Debug>(outcome: Result<T, impl Into<Error>>) {
 
 /// A subscription to `A` with an advancing cursor.
 struct Subscriber {
-    client: RemoteIngest,
+    client: Ingest,
     id: SubscriptionId,
     offsets: mpsc::Receiver<u64>,
 }
 
 impl Subscriber {
-    fn new(client: &RemoteIngest) -> Self {
+    fn new(client: &Ingest) -> Self {
         let (tx, offsets) = mpsc::channel();
         let consume =
             move |records: &[LogRecord]| Ok(records.iter().try_for_each(|one| tx.send(one.log_offset.0))?);
@@ -175,7 +175,7 @@ fn every_restore_of_a_snapshot_stops_subscribers_before_their_cursor_moves() {
 
 #[test]
 fn no_request_reaches_a_different_log() {
-    let calls: &[fn(&RemoteIngest)] = &[
+    let calls: &[fn(&Ingest)] = &[
         |client| assert_refused(client.submit_embedding(A, &OperationRecord::delete("a"))),
         |client| assert_refused(client.read_log(A, LogOffset(1), 1, 1)),
         |client| assert_refused(client.pull(A, PullOptions::new())),
@@ -316,7 +316,7 @@ fn restarts_purges_forks_and_resets_are_not_mistaken_for_rollbacks() {
     let client = deployment.connect();
     deployment.serve(&log);
     let subscriber = Subscriber::new(&client);
-    let changes: [fn(&dyn Ingest); 6] = [
+    let changes: [fn(&Ingest); 6] = [
         |_| (),
         |ingest| assert_eq!(ingest.fork_log(A, B, LogOffset(2)).unwrap(), LogOffset(5)),
         |ingest| write(ingest, B, 3),

@@ -2,7 +2,6 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use stratalog::ingest::Ingest;
@@ -21,7 +20,7 @@ pub(crate) struct Running {
     pub(crate) client: Client,
     pub(crate) address: std::net::SocketAddr,
     pub(crate) status: Option<std::net::SocketAddr>,
-    pub(crate) ingest: Arc<dyn Ingest>,
+    pub(crate) ingest: Ingest,
     /// Keeps the temporary directory alive.
     _log: Option<TestLog>,
     stop: oneshot::Sender<()>,
@@ -43,10 +42,10 @@ impl Running {
     }
 
     /// Serves `ingest`, regardless of the backend under test.
-    pub(crate) async fn over(ingest: impl Ingest + 'static, change: impl FnOnce(&mut Config)) -> Running {
+    pub(crate) async fn over(ingest: Ingest, change: impl FnOnce(&mut Config)) -> Running {
         let mut config = Running::config();
         change(&mut config);
-        Running::start(Arc::new(ingest), config, None).await
+        Running::start(ingest, config, None).await
     }
 
     fn config() -> Config {
@@ -56,8 +55,8 @@ impl Running {
         config
     }
 
-    async fn start(ingest: Arc<dyn Ingest>, config: Config, log: Option<TestLog>) -> Running {
-        let server = Server::bind(Arc::clone(&ingest), config).await.unwrap();
+    async fn start(ingest: Ingest, config: Config, log: Option<TestLog>) -> Running {
+        let server = Server::bind(ingest.clone(), config).await.unwrap();
         let (address, status) = (server.address(), server.status_address());
         let (stop, stopped) = oneshot::channel();
         let ended = tokio::spawn(async move {

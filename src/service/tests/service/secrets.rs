@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use stratalog::StreamId;
-use stratalog::ingest::{Ingest as _, LocalIngest, OperationRecord, Producer as _};
+use stratalog::ingest::{Ingest, OperationRecord, Producer as _};
 use stratalog_client::ClientOptions;
 use stratalog_service::Config;
 
@@ -76,7 +76,7 @@ fn printed_configuration_is_redacted() {
 #[test]
 fn malformed_and_misplaced_addresses_are_refused_without_being_shown() {
     let directory = tempfile::tempdir().unwrap();
-    let source = LocalIngest::open(directory.path()).unwrap();
+    let source = Ingest::open(directory.path()).unwrap();
     source.submit_embedding(StreamId::from_u128(1), &OperationRecord::delete("a")).unwrap();
     source.close().unwrap();
     let log = directory.path().to_str().unwrap();
@@ -150,7 +150,7 @@ fn the_client_shows_no_secret() {
 #[test]
 fn the_client_refuses_tls_options_on_a_plaintext_address() {
     let options = ClientOptions::new().deadline(Duration::ZERO);
-    for options in [options.clone().root("root"), options.identity("certificate", "key")] {
+    for options in [options.clone().root_certificate("root"), options.identity("certificate", "key")] {
         let error = options.connect("http://127.0.0.1:1").unwrap_err().to_string();
         assert!(error.contains("use https://"), "{error}");
     }

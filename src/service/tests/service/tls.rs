@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use stratalog::ingest::{Error, OperationRecord, Producer as _};
+use stratalog::ingest::{Error, OperationRecord};
 use stratalog::{LogOffset, StreamId};
 use stratalog_client::ClientOptions;
 use stratalog_service::Config;
@@ -47,12 +47,12 @@ fn a_client_that_has_the_certificate_that_signed_is_served() {
     run(async {
         let service = Running::with(encrypted(None)).await;
         let address = format!("https://{}", service.address);
-        let told = submit(address.clone(), ClientOptions::new().root(read("root.pem"))).await;
+        let told = submit(address.clone(), ClientOptions::new().root_certificate(read("root.pem"))).await;
         assert_eq!(told.unwrap(), LogOffset(1));
         let without = submit(address.clone(), ClientOptions::new()).await.unwrap_err().to_string();
         assert!(without.contains("expected the certificate that signed"), "{without}");
         // Signed by another.
-        submit(address, ClientOptions::new().root(read("client.pem"))).await.unwrap_err();
+        submit(address, ClientOptions::new().root_certificate(read("client.pem"))).await.unwrap_err();
         submit(format!("http://{}", service.address), ClientOptions::new()).await.unwrap_err();
         service.end().await;
     });
@@ -63,7 +63,7 @@ fn where_clients_must_show_a_certificate_others_are_not_served() {
     run(async {
         let service = Running::with(encrypted(Some("root.pem"))).await;
         let address = format!("https://{}", service.address);
-        let options = ClientOptions::new().root(read("root.pem"));
+        let options = ClientOptions::new().root_certificate(read("root.pem"));
         submit(address.clone(), options.clone()).await.unwrap_err();
         let shown = options.identity(read("client.pem"), read("client.key"));
         assert_eq!(submit(address, shown).await.unwrap(), LogOffset(1));

@@ -10,9 +10,9 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use sandbox::{Sandbox, mode, set_mode};
-use stratalog::ingest::{Ingest as _, OperationRecord, Producer as _};
+use stratalog::ingest::{Ingest, OperationRecord, Producer as _};
 use stratalog::{Log, StreamId};
-use stratalog_client::{ClientOptions, RemoteIngest};
+use stratalog_client::ClientOptions;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_stratalogd");
 const SEGMENT: &str = "00000000000000000001.segment";
@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 struct Daemon(Child);
 
 impl Daemon {
-    fn start(sandbox: &Sandbox) -> (Daemon, RemoteIngest) {
+    fn start(sandbox: &Sandbox) -> (Daemon, Ingest) {
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let mut command = sandbox.command(&format!("--listen {address}"));
         command.env("STRATALOG_DIRECTORY", sandbox.path("log")).stdout(Stdio::null());
@@ -43,7 +43,7 @@ impl Drop for Daemon {
     }
 }
 
-fn submit_500(client: &RemoteIngest) {
+fn submit_500(client: &Ingest) {
     client.submit_embeddings(StreamId::from_u128(1), &vec![OperationRecord::delete("id"); 500]).unwrap();
 }
 

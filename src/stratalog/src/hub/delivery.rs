@@ -187,7 +187,7 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
     task.pending_cursor = None;
     subscription.reset_attempts();
     if subscription.options.purge
-        && let Err(error) = feed.purge_passed(stream)
+        && let Err(error) = feed.purge_consumed(stream)
     {
         subscription.record_error(format!("failed to purge up to cursor {name:?}: {error}"));
     }

@@ -1,4 +1,4 @@
-//! What a hub delivers from.
+//! The interface through which the hub reads a local log or a remote backend.
 
 use std::fmt;
 use std::ops::Bound;
@@ -8,50 +8,32 @@ use crate::error::{Error, Result};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::{CommitObserver, Cursor, Log, PurgePoint, Reader, Record};
 
-/// Streams of committed records, and the cursors on them: what [`Subscriptions`](super::Subscriptions) deliver from. A
-/// log is one; write another for a backend of yours.
+/// A source of committed records and cursors.
 ///
-/// Some methods are asked under locks, where the text says *from memory*: they wait for nothing.
-pub trait Feed: Send + Sync + fmt::Debug {
-    /// Every committed record of the stream up to this SeqId is known to [`newest`](Self::newest) and can be read. From
-    /// memory.
+/// The hub may call the methods marked as non-blocking while it holds a lock.
+pub(crate) trait Feed: Send + Sync + fmt::Debug {
+    /// Returns the SeqId up to which the stream is readable and reflected in `newest`. Non-blocking.
     fn committed(&self, stream: StreamId) -> SeqId;
 
-    /// As [`committed`](Self::committed), for every stream there is, where streams share one order; elsewhere 0. It may
-    /// pass the end of a subscription whose own stream is silent. From memory.
-    fn committed_in_all(&self) -> SeqId;
+    /// Returns the committed SeqId of the whole log, or 0 if streams are numbered independently. This lets a
+    /// subscription to an idle stream reach its end. Non-blocking.
+    fn log_committed(&self) -> SeqId;
 
-    /// The newest record of the stream. From memory.
+    /// Returns the position of the stream's newest known record. Non-blocking.
     fn newest(&self, stream: StreamId) -> Option<(SeqId, LogOffset)>;
 
-    /// As [`newest`](Self::newest), and looks at what is not known yet.
-    ///
-    /// # Errors
-    /// What kept it from looking.
-    fn look_for_newest(&self, stream: StreamId) -> Result<Option<(SeqId, LogOffset)>> {
-        Ok(self.newest(stream))
-    }
+    /// Returns the position of the stream's newest record, querying storage if necessary.
+    fn fetch_newest(&self, stream: StreamId) -> Result<Option<(SeqId, LogOffset)>>;
 
-    /// Reads what is committed in a stream after a SeqId, up to another one.
-    ///
-    /// # Errors
-    /// As reading.
+    /// Opens a reader for the committed records with `after < SeqId <= end`.
     fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn FeedReader>>;
 
-    /// Whether the stream began with records of another one. They are older than what was committed before them. From
-    /// memory.
+    /// Returns whether the stream is a fork, whose inherited records have older SeqIds. Non-blocking.
     fn is_fork(&self, stream: StreamId) -> bool;
 
-    /// Up to where the stream is purged.
-    ///
-    /// # Errors
-    /// What kept it from looking.
     fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>>;
 
-    /// Refuses a place in a stream before its purge point.
-    ///
-    /// # Errors
-    /// [`Error::Purged`], and what kept it from looking.
+    /// Fails with [`Error::Purged`] if `seq_id` is before the stream's purge point.
     fn check_unpurged(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
         match self.purge_point(stream)? {
             Some(PurgePoint { seq_id: purged, log_offset, .. }) if seq_id < purged => {
@@ -61,68 +43,48 @@ pub trait Feed: Send + Sync + fmt::Debug {
         }
     }
 
-    /// A cursor of the stream, if there is one of that name.
-    ///
-    /// # Errors
-    /// What kept it from looking.
     fn cursor(&self, stream: StreamId, name: &str) -> Result<Option<Cursor>>;
 
-    /// Moves a cursor forward, durably, and makes it if it is new.
-    ///
-    /// # Errors
-    /// [`Error::CursorDirection`] if it is further; [`Error::Purged`] for a new one before the purge point.
+    /// Durably moves a cursor forward, creating it if necessary.
     fn advance_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor>;
 
-    /// Purges what every cursor of the stream has passed, if that frees enough to be worth it.
-    ///
-    /// # Errors
-    /// What kept it from that.
-    fn purge_passed(&self, stream: StreamId) -> Result<()>;
+    /// Purges the records that every cursor has passed, unless that would free too little space.
+    fn purge_consumed(&self, stream: StreamId) -> Result<()>;
 
-    /// Nothing can be written through it, and it tells of no commit: [`refresh`](Self::refresh) has to ask.
+    /// Returns whether the feed is read-only. Such a feed sends no notifications and must be polled.
     fn is_read_only(&self) -> bool {
         false
     }
 
-    /// Looks for what was committed since.
-    ///
-    /// # Errors
-    /// What kept it from looking.
+    /// Polls for new commits.
     fn refresh(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Refuses a process that was forked from the one that opened it. Before any lock.
-    ///
-    /// # Errors
-    /// [`Error::Forked`].
+    /// Fails in a forked child process. Must be called before taking any lock.
     fn check_process(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Checks that the stream has not lost records since the feed was opened, for example through a restore. From memory.
-    /// A feed that detects a loss notifies its observers, so that idle consumers call this.
+    /// Fails if the stream has lost records, for example in a restore. Non-blocking.
     ///
-    /// # Errors
-    /// The loss. It stops the stream's subscriptions and fails its pulls.
+    /// A feed that detects a loss notifies its observers, so that idle consumers call this and stop.
     fn check_history(&self, _stream: StreamId) -> Result<()> {
         Ok(())
     }
 
-    /// Tells `observer` of every commit from now on, for as long as it lives.
+    /// Notifies `observer` of commits until it is dropped.
     fn observe(&self, observer: Weak<dyn CommitObserver>);
 
-    /// A number that cannot be predicted.
+    /// Returns a random number, used to generate subscription IDs.
     fn random(&self) -> u64;
 }
 
-/// Records of one stream, in order.
-pub trait FeedReader: Send + fmt::Debug {
-    /// The next record; `None` if nothing more was committed yet, or the end is reached.
+/// A sequential reader of one stream.
+pub(crate) trait FeedReader: Send + fmt::Debug {
+    /// Returns the next record, or `None` if the reader has caught up or reached its end.
     ///
-    /// # Errors
-    /// As reading. After [`Error::Io`] and [`Error::Backend`] it is tried again from the last record that was taken;
-    /// any other ends the subscription.
+    /// The hub retries after I/O errors and outages. Any other error stops the subscription.
     fn next_record(&mut self) -> Result<Option<Record>>;
 }
 
@@ -133,11 +95,11 @@ impl FeedReader for Reader {
 }
 
 impl Feed for Log {
-    fn committed(&self, _all_share_one_order: StreamId) -> SeqId {
+    fn committed(&self, _stream: StreamId) -> SeqId {
         Log::committed(self)
     }
 
-    fn committed_in_all(&self) -> SeqId {
+    fn log_committed(&self) -> SeqId {
         Log::committed(self)
     }
 
@@ -145,7 +107,7 @@ impl Feed for Log {
         self.cached_stream_stats(stream).map(|stats| (stats.last_seq_id, stats.last_log_offset))
     }
 
-    fn look_for_newest(&self, stream: StreamId) -> Result<Option<(SeqId, LogOffset)>> {
+    fn fetch_newest(&self, stream: StreamId) -> Result<Option<(SeqId, LogOffset)>> {
         Ok(self.stream(stream)?.map(|stats| (stats.last_seq_id, stats.last_log_offset)))
     }
 
@@ -174,10 +136,10 @@ impl Feed for Log {
         Log::advance_cursor(self, stream, name, seq_id)
     }
 
-    fn purge_passed(&self, stream: StreamId) -> Result<()> {
-        let least = self.stream_cursors(stream).into_iter().map(|cursor| cursor.seq_id).min();
-        match least {
-            Some(least) if self.purge_crosses_segment(stream, least) => {
+    fn purge_consumed(&self, stream: StreamId) -> Result<()> {
+        let slowest = self.stream_cursors(stream).into_iter().map(|cursor| cursor.seq_id).min();
+        match slowest {
+            Some(slowest) if self.purge_crosses_segment(stream, slowest) => {
                 Log::purge_consumed(self, stream).map(drop)
             }
             _ => Ok(()),

@@ -23,12 +23,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-pub use feed::{Feed, FeedReader};
+pub(crate) use feed::{Feed, FeedReader};
 pub use options::{Delivery, HubOptions, PullOptions, Start, SubscribeOptions};
 pub use pull::Pull;
-pub(crate) use subscription::Consume;
 pub use subscription::{ConsumeError, PermanentError, SubscriptionId, SubscriptionState, SubscriptionStatus};
-pub use subscriptions::Subscriptions;
+pub(crate) use subscriptions::Subscriptions;
 
 use crate::batch::Batch;
 use crate::error::Result;
@@ -139,17 +138,7 @@ impl Hub {
         F: FnMut(&[Record]) -> Result<(), ConsumeError> + Send + 'static,
     {
         let consume_all = move |records: &[Record]| consume(records).map(|()| records.len());
-        self.subscribe_partial(stream, &options, Box::new(consume_all))
-    }
-
-    /// Subscribes with a callback that may consume only a prefix of each batch.
-    pub(crate) fn subscribe_partial(
-        &self,
-        stream: StreamId,
-        options: &SubscribeOptions,
-        consume: Consume,
-    ) -> Result<SubscriptionId> {
-        self.subscriptions.subscribe_partial(stream, options, consume)
+        self.subscriptions.subscribe_partial(stream, &options, Box::new(consume_all))
     }
 
     /// Removes a subscription. Does nothing if the ID is unknown.

@@ -314,7 +314,7 @@ impl Scheduler {
         self.has_end_waiters.store(true, Ordering::SeqCst);
         // Pairs with the fence in `log_advanced`: either the commit sees the flag, or we see the commit.
         fence(Ordering::SeqCst);
-        feed.committed_in_all() >= end
+        feed.log_committed() >= end
     }
 
     /// Queues the subscriptions whose end the log has reached. Returns the pull consumers to wake.
@@ -322,7 +322,7 @@ impl Scheduler {
         let mut pulls = Vec::new();
         while let Some(entry) = state.end_waiters.first_entry() {
             let (end, key) = *entry.key();
-            if feed.committed_in_all() < end && !self.watch_end(feed, end) {
+            if feed.log_committed() < end && !self.watch_end(feed, end) {
                 break;
             }
             match entry.remove() {

@@ -413,11 +413,15 @@ impl CommitObserver for Dispatcher {
         }
     }
 
-    fn moved(&self) {
+    fn log_advanced(&self) {
         self.scheduler.log_advanced();
     }
 
     fn closed(&self) {
         self.close();
+    }
+
+    fn watched_streams(&self) -> Vec<StreamId> {
+        self.streams()
     }
 }

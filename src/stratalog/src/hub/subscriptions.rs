@@ -1,6 +1,5 @@
-//! Subscriptions over any feed.
+//! The owning handle to a hub's state, shared by `Hub` and the ingest layer.
 
-use std::fmt;
 use std::sync::Arc;
 
 use super::feed::Feed;
@@ -12,32 +11,20 @@ use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
 use crate::log::Appended;
 
-/// Subscriptions over a [`Feed`], with all that a [`Hub`](crate::Hub) does for a log: order, retries, pauses, inline
-/// delivery, cursors, status. For a backend that you write.
-///
-/// Clones are handles on the same ones; they end when [`close`](Self::close) is called or the last handle goes.
+/// The subscriptions to a [`Feed`]. Methods behave like their counterparts on [`Hub`](crate::Hub).
 #[derive(Clone)]
-pub struct Subscriptions {
-    handle: Arc<Handle>,
-}
+pub(crate) struct Subscriptions(Arc<CloseOnDrop>);
 
-/// Owned by the handles alone, so that dropping the last one ends all subscriptions.
-struct Handle {
-    state: Arc<HubState>,
-}
+/// Ends all subscriptions when the last handle is dropped, even though workers still reference the state.
+struct CloseOnDrop(Arc<HubState>);
 
 impl Subscriptions {
-    /// None yet.
-    ///
-    /// # Errors
-    /// [`Error::OutOfRange`] for an option.
-    pub fn new(feed: Arc<dyn Feed>, options: &HubOptions) -> Result<Self> {
+    pub(crate) fn new(feed: Arc<dyn Feed>, options: &HubOptions) -> Result<Self> {
         options.validate()?;
-        let state = HubState::new(feed, options);
-        Ok(Subscriptions { handle: Arc::new(Handle { state }) })
+        Ok(Subscriptions(Arc::new(CloseOnDrop(HubState::new(feed, options)))))
     }
 
-    /// As [`Hub::subscribe`](crate::Hub::subscribe), for a callback that may take the first of its records only.
+    /// Subscribes a callback that may acknowledge only a prefix of each batch.
     pub(crate) fn subscribe_partial(
         &self,
         stream: StreamId,
@@ -47,24 +34,16 @@ impl Subscriptions {
         self.state().subscribe(stream, options, consume)
     }
 
-    /// As [`Hub::unsubscribe`](crate::Hub::unsubscribe).
-    pub fn unsubscribe(&self, id: &SubscriptionId) {
+    pub(crate) fn unsubscribe(&self, id: &SubscriptionId) {
         self.state().unsubscribe(id);
     }
 
-    /// As [`Hub::pull`](crate::Hub::pull).
-    ///
-    /// # Errors
-    /// As there.
-    pub fn pull(&self, stream: StreamId, options: &PullOptions) -> Result<Pull> {
+    pub(crate) fn pull(&self, stream: StreamId, options: &PullOptions) -> Result<Pull> {
         Pull::new(self.state(), stream, options)
     }
 
-    /// Appends by `append`, and returns after the inline subscriptions of the stream were called with that.
-    ///
-    /// # Errors
-    /// As `append`, and [`Error::Closed`] once it is closed.
-    pub fn append<E: From<Error>>(
+    /// Calls `append`, then delivers its records to the stream's inline subscriptions.
+    pub(crate) fn append<E: From<Error>>(
         &self,
         stream: StreamId,
         append: impl FnOnce() -> Result<Appended, E>,
@@ -72,54 +51,34 @@ impl Subscriptions {
         self.state().append(stream, append)
     }
 
-    /// Returns after the inline subscriptions of the stream were called with what is committed up to `upto`.
-    pub fn deliver(&self, stream: StreamId, upto: SeqId) {
+    pub(crate) fn deliver(&self, stream: StreamId, upto: SeqId) {
         let state = self.state();
         state.deliver(stream, upto.min(state.feed.committed(stream)));
     }
 
-    /// As [`Hub::status`](crate::Hub::status).
-    #[must_use]
-    pub fn status(&self, id: &SubscriptionId) -> Option<SubscriptionStatus> {
+    pub(crate) fn status(&self, id: &SubscriptionId) -> Option<SubscriptionStatus> {
         self.state().status(id)
     }
 
-    /// As [`Hub::statuses`](crate::Hub::statuses).
-    #[must_use]
-    pub fn statuses(&self) -> Vec<SubscriptionStatus> {
+    pub(crate) fn statuses(&self) -> Vec<SubscriptionStatus> {
         self.state().statuses()
     }
 
-    /// As [`Hub::evicted_statuses`](crate::Hub::evicted_statuses).
-    #[must_use]
-    pub fn evicted_statuses(&self) -> u64 {
+    pub(crate) fn evicted_statuses(&self) -> u64 {
         self.state().scheduler().evicted_statuses()
     }
 
-    /// The streams of the subscriptions that are not over, and of pulls.
-    #[must_use]
-    pub fn streams(&self) -> Vec<StreamId> {
-        self.state().dispatcher.streams()
-    }
-
-    /// As [`Hub::close`](crate::Hub::close).
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.state().close();
     }
 
     pub(super) fn state(&self) -> &Arc<HubState> {
-        &self.handle.state
+        &self.0.0
     }
 }
 
-impl Drop for Handle {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        self.state.close();
-    }
-}
-
-impl fmt::Debug for Subscriptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Subscriptions").field("feed", &self.state().feed).finish_non_exhaustive()
+        self.0.close();
     }
 }

@@ -211,7 +211,7 @@ impl Poller {
         let delay = match state.feed.refresh() {
             Ok(()) => {
                 self.failures = 0;
-                let committed = state.feed.committed_in_all();
+                let committed = state.feed.log_committed();
                 if committed > self.last_notified {
                     self.last_notified = committed;
                     state.dispatcher.notify_all();

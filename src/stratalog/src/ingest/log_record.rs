@@ -1,33 +1,32 @@
-//! A record as a consumer gets it.
+//! Decoded records, as delivered to consumers.
 
-use crate::ids::{LogOffset, SeqId};
+use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Record;
 
 use super::codec::{DecodeError, RecordView};
 use super::record::OperationRecord;
 
-/// An operation record with its numbers, as it is in the log. Nothing is copied. A record
-/// that was just committed equals the same record read years later.
+/// An operation record and its position in the log.
 ///
-/// It may be kept; its file stays mapped for as long.
+/// This is a zero-copy view. Holding it keeps the underlying segment mapped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LogRecord {
-    /// Its place in the whole log.
+    /// The position in the log.
     pub seq_id: SeqId,
-    /// Its place in its collection.
+    /// The position in the collection.
     pub log_offset: LogOffset,
-    /// When its batch was submitted, in microseconds since 1970; never decreases.
+    /// The time the batch was submitted, in microseconds since the Unix epoch. It never decreases.
     pub unix_micros: i64,
-    /// What was submitted.
+    /// The submitted operation.
     pub record: RecordView,
 }
 
 impl LogRecord {
-    /// Checks a record of a log to its last byte.
+    /// Validates and decodes a raw record.
     ///
     /// # Errors
-    /// [`DecodeError`] if it is not an operation record.
+    /// Returns a [`DecodeError`] if the payload is not an operation record.
     pub fn decode(record: Record) -> Result<Self, DecodeError> {
         Ok(LogRecord {
             seq_id: record.seq_id,
@@ -37,9 +36,47 @@ impl LogRecord {
         })
     }
 
-    /// What was submitted, copied.
+    /// Returns an owned copy of the operation.
     #[must_use]
     pub fn to_record(&self) -> OperationRecord {
         self.record.to_record()
     }
+}
+
+/// A record whose payload is not an operation record.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "SeqId {seq_id} (log offset {log_offset} of stream {stream}): {source}; to skip it, subscribe after it"
+)]
+#[non_exhaustive]
+pub struct NotARecord {
+    /// The collection.
+    pub stream: StreamId,
+    /// The position in the log.
+    pub seq_id: SeqId,
+    /// The position in the collection.
+    pub log_offset: LogOffset,
+    /// The reason that decoding failed.
+    pub source: DecodeError,
+}
+
+/// Replaces the contents of `buffer` with the longest decodable prefix of `records`.
+///
+/// Fails only if the first record is invalid, so that a consumer receives all records before an invalid one.
+pub(super) fn decode_prefix(
+    records: impl IntoIterator<Item = Record>,
+    buffer: &mut Vec<LogRecord>,
+) -> Result<(), NotARecord> {
+    buffer.clear();
+    for record in records {
+        let Record { stream, seq_id, log_offset, .. } = record;
+        match LogRecord::decode(record) {
+            Ok(record) => buffer.push(record),
+            Err(source) if buffer.is_empty() => {
+                return Err(NotARecord { stream, seq_id, log_offset, source });
+            }
+            Err(_) => break,
+        }
+    }
+    Ok(())
 }

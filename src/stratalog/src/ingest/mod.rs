@@ -1,13 +1,11 @@
-//! What a vector database puts into the log, and gets out of it again.
+//! The ingest API for a vector database, modelled on Chroma's.
 //!
-//! [`Producer`] and [`Consumer`] are the contract, in Chroma's words; [`LocalIngest`] keeps it over a
-//! log and a hub of this process; `conformance` (feature `test-util`) is the suite that it and every
-//! other backend must pass.
+//! [`Ingest`] is the entry point. It implements [`Producer`] and [`Consumer`] on a local log or any other
+//! [backend](crate::backend). Each collection is stored as one stream.
 //!
-//! An [`OperationRecord`] is one change to one record of a collection. The log stores it as
-//! bytes: [`OperationRecord::encode_into`] makes them, [`RecordView::decode`] checks them once
-//! and reads them in place. With the feature `json`, `parse_line` and `write_line` turn a record
-//! into one line of JSON and back. Every way through is exact to the bit.
+//! An [`OperationRecord`] describes one change to a collection. [`OperationRecord::encode_into`] serializes it,
+//! and [`RecordView::decode`] validates the bytes and reads them in place. With the `json` feature, `parse_line`
+//! and `write_line` convert records to and from JSON Lines. All conversions are lossless.
 //!
 //! ```
 //! use bytes::Bytes;
@@ -30,36 +28,34 @@
 //! ```
 
 mod codec;
-mod contract;
-mod delivery;
+mod condition;
 mod error;
+mod handle;
 #[cfg(feature = "json")]
 mod json;
-mod local;
 mod log_record;
 mod options;
 mod pending;
 mod record;
-mod submit_options;
-mod unseen_failures;
+mod status;
+mod traits;
 
 pub use crate::log::cancellation::Cancellation;
 pub use codec::{
     DecodeError, EmbeddingView, EncodeError, MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES,
     MAX_PAYLOAD_BYTES, MetadataView, RECORD_VERSION, RecordView, ValueView,
 };
-pub use contract::{CollectionStatus, Consume, Consumer, Ingest, IngestStatus, Producer};
-pub use delivery::NotARecord;
+pub use condition::Condition;
 pub use error::{Error, Result};
+pub use handle::Ingest;
 #[cfg(feature = "json")]
 pub use json::{Envelope, JsonError, JsonLine, parse_line, write_line};
-pub use local::LocalIngest;
-pub use log_record::LogRecord;
-pub use options::IngestOptions;
+pub use log_record::{LogRecord, NotARecord};
+pub use options::{ConsumerOptions, IngestOptions, SubmitOptions};
 pub use pending::PendingSubmit;
 pub use record::{
     DuplicateKeyError, Embedding, EmbeddingRef, Encoding, Metadata, MetadataValue, Operation,
     OperationRecord, OperationRef, SparseVector, SparseVectorError,
 };
-pub use submit_options::{Condition, SubmitOptions};
-pub use unseen_failures::UnseenFailures;
+pub use status::{CollectionStatus, IngestStatus};
+pub use traits::{Consume, Consumer, Producer};

@@ -1,75 +1,177 @@
-//! How an ingest is opened.
+//! Options for opening an [`Ingest`], consuming from it and submitting to it.
 
-use crate::hub::{Delivery, HubOptions};
-use crate::options::Options;
+use std::path::Path;
+use std::sync::Arc;
 
-/// How an ingest is opened.
+use super::{Condition, Ingest};
+use crate::storage::{MemoryStorage, Storage};
+use crate::{Delivery, HubOptions, Log, Options, ProducerId, Result};
+
+/// Options for opening a local [`Ingest`].
 ///
 /// ```
-/// use stratalog::ingest::IngestOptions;
-/// use stratalog::{Delivery, Options};
+/// use stratalog::Options;
+/// use stratalog::ingest::{ConsumerOptions, IngestOptions};
 ///
 /// let ingest = IngestOptions::new()
 ///     .log(Options::new().segment_bytes(16 << 20))
-///     .delivery(Delivery::Inline)
-///     .purge_on_advance(true)
+///     .consumers(ConsumerOptions::new().purge_on_advance(true))
 ///     .ephemeral()?;
-/// # ingest.log();
 /// # Ok::<(), stratalog::Error>(())
 /// ```
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct IngestOptions {
-    pub(super) log: Options,
-    pub(super) hub: HubOptions,
-    pub(super) delivery: Delivery,
-    pub(super) purge_on_advance: bool,
-}
-
-impl Default for IngestOptions {
-    fn default() -> Self {
-        IngestOptions {
-            log: Options::new(),
-            hub: HubOptions::new(),
-            delivery: Delivery::Threaded,
-            purge_on_advance: false,
-        }
-    }
+    log: Options,
+    consumers: ConsumerOptions,
 }
 
 impl IngestOptions {
-    /// The defaults, named at each method.
+    /// Creates the default options.
     #[must_use]
     pub fn new() -> Self {
-        IngestOptions::default()
+        Self::default()
     }
 
-    /// The log's own options: durability, sizes, limits. Default: [`Options::new`].
+    /// Sets the options of the underlying log.
     #[must_use]
     pub fn log(mut self, options: Options) -> Self {
         self.log = options;
         self
     }
 
-    /// The options of the hub that serves subscriptions: threads, what is remembered of subscriptions that
-    /// are over. Default: [`HubOptions::new`].
+    /// Sets the options for subscriptions and cursors.
+    #[must_use]
+    pub fn consumers(mut self, options: ConsumerOptions) -> Self {
+        self.consumers = options;
+        self
+    }
+
+    /// Opens or creates a log in `directory`.
+    ///
+    /// # Errors
+    /// See [`Options::open`].
+    pub fn open(&self, directory: impl AsRef<Path>) -> Result<Ingest> {
+        self.wrap(self.log.open(directory)?)
+    }
+
+    /// Creates an in-memory log, whose contents are lost when it is closed.
+    ///
+    /// # Errors
+    /// Returns [`OutOfRange`](crate::Error::OutOfRange) if an option is invalid.
+    pub fn ephemeral(&self) -> Result<Ingest> {
+        self.open_storage(Arc::new(MemoryStorage::with_system_clock()))
+    }
+
+    /// Opens or creates a log on custom storage.
+    ///
+    /// # Errors
+    /// See [`Options::open_storage`].
+    pub fn open_storage(&self, storage: Arc<dyn Storage>) -> Result<Ingest> {
+        self.wrap(self.log.open_storage(storage)?)
+    }
+
+    /// Wraps an open log, which keeps its own options and may be read-only.
+    ///
+    /// # Errors
+    /// Returns [`OutOfRange`](crate::Error::OutOfRange) if a consumer option is invalid.
+    pub fn wrap(&self, log: Log) -> Result<Ingest> {
+        Ingest::local(log, self.consumers.clone())
+    }
+}
+
+/// Options for all subscriptions and cursors of an [`Ingest`], on any backend.
+#[derive(Debug, Clone, Default)]
+pub struct ConsumerOptions {
+    pub(super) hub: HubOptions,
+    pub(super) delivery: Delivery,
+    pub(super) purge_on_advance: bool,
+}
+
+impl ConsumerOptions {
+    /// Creates the default options.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Configures the threads that run callbacks.
     #[must_use]
     pub fn hub(mut self, options: HubOptions) -> Self {
         self.hub = options;
         self
     }
 
-    /// Which thread calls a consumer that does not choose. Default: [`Delivery::Threaded`].
+    /// Sets the delivery mode of subscriptions that do not specify one. Defaults to [`Delivery::Threaded`].
     #[must_use]
     pub fn delivery(mut self, delivery: Delivery) -> Self {
         self.delivery = delivery;
         self
     }
 
-    /// Whether an advance of a cursor also purges what every cursor of the collection has passed, when
-    /// that may free a segment. Default: false.
+    /// Sets whether advancing a cursor also purges the records that all cursors have passed.
+    ///
+    /// A local log defers the purge until it may free a segment. Defaults to `false`.
     #[must_use]
     pub fn purge_on_advance(mut self, purge: bool) -> Self {
         self.purge_on_advance = purge;
+        self
+    }
+}
+
+/// Options for a single submit.
+///
+/// ```
+/// use stratalog::ingest::{Condition, SubmitOptions};
+/// use stratalog::{LogOffset, ProducerId};
+///
+/// let options = SubmitOptions::new()
+///     .producer(ProducerId::from_u128(0x5eed), 17)
+///     .condition(Condition::NextOffset(LogOffset(40)));
+/// ```
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SubmitOptions {
+    /// The producer ID and sequence number that make the submit idempotent.
+    pub producer: Option<(ProducerId, u64)>,
+    /// The precondition for the write.
+    pub condition: Option<Condition>,
+    /// Whether to fail instead of blocking when the queue is full.
+    pub fail_if_full: bool,
+}
+
+impl SubmitOptions {
+    /// Creates options with no producer and no condition.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Makes the submit idempotent.
+    ///
+    /// If `sequence` matches the producer's last batch, the submit writes nothing and returns the original
+    /// result, even after a restart or if its condition no longer holds. A lower sequence number fails with
+    /// [`StaleSequence`](crate::Error::StaleSequence).
+    ///
+    /// On a remote backend, a timeout or failed transaction also fails the producer's later batches, until the
+    /// producer has received each error or resubmits the batch. A batch that the server rejects does not stop
+    /// later ones, and becomes stale once one of them is written.
+    #[must_use]
+    pub fn producer(mut self, producer: ProducerId, sequence: u64) -> Self {
+        self.producer = Some((producer, sequence));
+        self
+    }
+
+    /// Writes the batch only if `condition` holds.
+    #[must_use]
+    pub fn condition(mut self, condition: Condition) -> Self {
+        self.condition = Some(condition);
+        self
+    }
+
+    /// Fails with [`QueueFull`](crate::Error::QueueFull), writing nothing, instead of blocking on a full queue.
+    #[must_use]
+    pub fn fail_if_full(mut self) -> Self {
+        self.fail_if_full = true;
         self
     }
 }

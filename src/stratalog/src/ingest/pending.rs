@@ -1,4 +1,4 @@
-//! A submitted batch that is waited for later.
+//! The future returned by asynchronous submits.
 
 use std::fmt;
 use std::future::Future;
@@ -10,32 +10,31 @@ use super::error::Result;
 use crate::log::Appended;
 use crate::sync::thread::{self, Thread};
 
-/// A submitted batch on its way: its numbers, once it is committed.
+/// A batch in flight. Await it on any executor, or block with [`wait`](Self::wait).
 ///
-/// A `Future` for any executor; or [`wait`](Self::wait) for it in a thread. Dropping it does not take the
-/// batch back. It keeps the directory locked after the last handle of the log went. Its waker may call the log,
-/// close it, and wait for either.
-#[must_use = "a batch is committed only when `wait` or `.await` says so"]
+/// Dropping it does not cancel the batch. It keeps the log open, even after the last handle is dropped. Its
+/// waker may make blocking calls to the log, including `close`.
+#[must_use = "a batch is not known to be committed until `wait` or `.await` succeeds"]
 pub struct PendingSubmit {
-    outcome: Pin<Box<dyn Future<Output = Result<Appended>> + Send>>,
+    future: Pin<Box<dyn Future<Output = Result<Appended>> + Send>>,
 }
 
 impl PendingSubmit {
-    /// What `outcome` comes to.
-    pub fn new(outcome: impl Future<Output = Result<Appended>> + Send + 'static) -> Self {
-        PendingSubmit { outcome: Box::pin(outcome) }
+    /// Wraps a future that completes when the batch is committed.
+    pub fn new(future: impl Future<Output = Result<Appended>> + Send + 'static) -> Self {
+        PendingSubmit { future: Box::pin(future) }
     }
 
     /// Blocks until the batch is committed.
     ///
     /// # Errors
-    /// Why it is not.
+    /// Returns the error that prevented the commit.
     pub fn wait(mut self) -> Result<Appended> {
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         let mut context = Context::from_waker(&waker);
         loop {
-            match self.outcome.as_mut().poll(&mut context) {
-                Poll::Ready(outcome) => return outcome,
+            match self.future.as_mut().poll(&mut context) {
+                Poll::Ready(result) => return result,
                 Poll::Pending => thread::park(),
             }
         }
@@ -54,7 +53,7 @@ impl Future for PendingSubmit {
     type Output = Result<Appended>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        self.outcome.as_mut().poll(context)
+        self.future.as_mut().poll(context)
     }
 }
 

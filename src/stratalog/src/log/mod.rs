@@ -46,7 +46,8 @@ use crate::options::{CompactOptions, Options, Retention};
 
 pub use metadata::cursors::{Backlog, Cursor};
 pub use metadata::purge::PurgePoint;
-pub use observers::{CommitObserver, Observers};
+pub use observers::CommitObserver;
+pub(crate) use observers::Observers;
 pub use read::reader::{Reader, WithForks};
 pub use read::{Record, RecordRef};
 pub use snapshot::SnapshotOptions;

@@ -1,6 +1,7 @@
-//! What is told which streams got records.
+//! Commit notifications.
 
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 
 use crate::ids::StreamId;
@@ -8,97 +9,99 @@ use crate::log::deferred;
 use crate::sync::RwLock;
 use crate::sync::atomic::{AtomicBool, Ordering};
 
-/// Told of commits, by the thread that committed: after readers see the records and after the waiters were told. It holds
-/// up every append: it must be quick, wait for nothing and write nothing.
+/// A receiver of commit notifications.
+///
+/// Observers run on the committing thread, after the records have become readable. They delay every append, so
+/// they must not block or write to the log. A panic in an observer is caught and ignored.
 pub trait CommitObserver: Send + Sync {
-    /// A batch of this stream was committed. Said again for each batch.
+    /// Called when records have been committed to `stream`.
     fn committed(&self, stream: StreamId);
 
-    /// The newest committed SeqId moved, with records of whatever stream or with none. Said once for
-    /// what was committed together.
-    fn moved(&self);
+    /// Called once per group commit, even if it added no records to has_observers stream.
+    fn log_advanced(&self);
 
-    /// The log was closed.
+    /// Called when the log is closed.
     fn closed(&self);
 
-    /// The streams it wants to hear of, for a log elsewhere, which has to be asked. Those of subscriptions need not be
-    /// named. A log of this process tells of all.
-    fn wanted(&self) -> Vec<StreamId> {
+    /// Returns the streams that a polling backend should check for this observer.
+    ///
+    /// A local log reports commits to all streams regardless.
+    fn watched_streams(&self) -> Vec<StreamId> {
         Vec::new()
     }
 }
 
-/// Those that are told, for a backend that you write.
-pub struct Observers {
-    any: AtomicBool,
-    /// Replaced as a whole, so that nobody is called under the lock.
+/// A list of weakly referenced observers.
+pub(crate) struct Observers {
+    has_observers: AtomicBool,
+    /// Copied on write, so that observers are never called under the lock.
     list: RwLock<Arc<[Weak<dyn CommitObserver>]>>,
 }
 
 impl Default for Observers {
     fn default() -> Self {
-        Observers { any: AtomicBool::new(false), list: RwLock::new(Arc::new([])) }
+        Observers { has_observers: AtomicBool::new(false), list: RwLock::new(Arc::new([])) }
     }
 }
 
 impl fmt::Debug for Observers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Observers").field("any", &self.any).finish_non_exhaustive()
+        f.debug_struct("Observers").field("has_observers", &self.has_observers).finish_non_exhaustive()
     }
 }
 
 impl Observers {
-    /// Tells `observer` from now on, for as long as it lives.
-    pub fn add(&self, observer: Weak<dyn CommitObserver>) {
+    pub(crate) fn add(&self, observer: Weak<dyn CommitObserver>) {
         let mut list = self.list.write();
-        let live = list.iter().filter(|held| held.strong_count() > 0).cloned();
+        let live = list.iter().filter(|existing| existing.strong_count() > 0).cloned();
         *list = live.chain([observer]).collect();
-        self.any.store(true, Ordering::Release);
+        self.has_observers.store(true, Ordering::Release);
     }
 
-    /// The streams of the batches that were committed together, in their order.
-    pub fn committed(&self, streams: impl Iterator<Item = StreamId> + Clone) {
-        if !self.any.load(Ordering::Acquire) {
+    /// Reports a group commit, given the streams of its batches in order.
+    pub(crate) fn committed(&self, streams: impl Iterator<Item = StreamId> + Clone) {
+        if !self.has_observers.load(Ordering::Acquire) {
             return;
         }
         let list = Arc::clone(&self.list.read());
         if deferred::is_deferring() {
             let streams: Vec<_> = streams.collect();
-            deferred::call_unlocked(move || tell(&list, streams.into_iter()));
+            deferred::call_unlocked(move || notify(&list, streams.into_iter()));
         } else {
-            tell(&list, streams);
+            notify(&list, streams);
         }
     }
 
-    /// The newest committed SeqId moved, and no stream is to be named.
-    pub fn moved(&self) {
-        self.committed(std::iter::empty());
+    pub(crate) fn watched_streams(&self) -> Vec<StreamId> {
+        let list = Arc::clone(&self.list.read());
+        let mut streams = Vec::new();
+        for_each(&list, |observer| streams.extend(observer.watched_streams()));
+        streams
     }
 
-    /// What the [observers want](CommitObserver::wanted) to hear of.
-    #[must_use]
-    pub fn wanted(&self) -> Vec<StreamId> {
+    pub(crate) fn closed(&self) {
         let list = Arc::clone(&self.list.read());
-        list.iter().filter_map(Weak::upgrade).flat_map(|observer| observer.wanted()).collect()
-    }
-
-    /// The log was closed.
-    pub fn closed(&self) {
-        let list = Arc::clone(&self.list.read());
-        for observer in list.iter().filter_map(Weak::upgrade) {
-            observer.closed();
-        }
+        for_each(&list, |observer| observer.closed());
     }
 }
 
-fn tell(list: &[Weak<dyn CommitObserver>], streams: impl Iterator<Item = StreamId> + Clone) {
-    for observer in list.iter().filter_map(Weak::upgrade) {
+fn notify(list: &[Weak<dyn CommitObserver>], streams: impl Iterator<Item = StreamId> + Clone) {
+    for_each(list, |observer| {
         let mut last = None;
         for stream in streams.clone() {
             if last.replace(stream) != Some(stream) {
                 observer.committed(stream);
             }
         }
-        observer.moved();
+        observer.log_advanced();
+    });
+}
+
+/// Calls each live observer, isolating the caller and the other observers from its panics.
+fn for_each(list: &[Weak<dyn CommitObserver>], mut call: impl FnMut(&dyn CommitObserver)) {
+    for observer in list.iter().filter_map(Weak::upgrade) {
+        if let Err(payload) = catch_unwind(AssertUnwindSafe(|| call(&*observer))) {
+            deferred::drop_catching_panic(payload);
+        }
     }
 }

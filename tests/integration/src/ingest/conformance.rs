@@ -1,8 +1,6 @@
-//! The whole contract, on both forms of `LocalIngest`, and with both deliveries.
+//! The whole contract, on both forms of `Ingest`, and with both deliveries.
 
-use std::sync::Arc;
-
-use stratalog::ingest::{Ingest, IngestOptions, LocalIngest, Result};
+use stratalog::ingest::{ConsumerOptions, Ingest, IngestOptions, Result};
 use stratalog::{Delivery, Options};
 use tempfile::TempDir;
 use testkit::conformance::{Backend, PROMISES};
@@ -13,11 +11,11 @@ fn options() -> IngestOptions {
         .log(Options::new().segment_bytes(64 << 10).checkpoint_bytes(64 << 10).max_batch_records(100_000))
 }
 
-struct Ephemeral(LocalIngest);
+struct Ephemeral(Ingest);
 
 impl Backend for Ephemeral {
-    fn ingest(&self) -> Arc<dyn Ingest> {
-        Arc::new(self.0.clone())
+    fn ingest(&self) -> Ingest {
+        self.0.clone()
     }
 }
 
@@ -33,16 +31,16 @@ fn in_memory() -> Ephemeral {
 }
 
 struct Persistent {
-    ingest: LocalIngest,
+    ingest: Ingest,
     directory: TempDir,
 }
 
 impl Backend for Persistent {
-    fn ingest(&self) -> Arc<dyn Ingest> {
-        Arc::new(self.ingest.clone())
+    fn ingest(&self) -> Ingest {
+        self.ingest.clone()
     }
 
-    fn restart(&mut self) -> Result<Option<Arc<dyn Ingest>>> {
+    fn restart(&mut self) -> Result<Option<Ingest>> {
         self.ingest.close()?;
         self.ingest = options().open(self.directory.path())?;
         Ok(Some(self.ingest()))
@@ -62,7 +60,7 @@ fn in_a_directory() -> Persistent {
 
 /// The thread that submits calls the subscribers that do not say otherwise.
 fn inline() -> Ephemeral {
-    Ephemeral(options().delivery(Delivery::Inline).ephemeral().unwrap())
+    Ephemeral(options().consumers(ConsumerOptions::new().delivery(Delivery::Inline)).ephemeral().unwrap())
 }
 
 mod ephemeral {

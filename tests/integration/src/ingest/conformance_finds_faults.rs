@@ -2,21 +2,21 @@
 //! most of them as a real queue did.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use stratalog::ingest::{
-    CollectionStatus, Consume, Consumer, Embedding, Error, Ingest, IngestOptions, IngestStatus, LocalIngest,
-    LogRecord, OperationRecord, PendingSubmit, Producer, Result, SubmitOptions,
+    Consume, Consumer, Embedding, Error, Ingest, IngestOptions, OperationRecord, PendingSubmit, Producer,
+    Result, SubmitOptions,
 };
 use stratalog::{
-    Appended, Backlog, Batch, CommitObserver, Cursor, Delivery, LogOffset, Options, Pull, PullOptions,
-    PurgePoint, SeqId, Start, StreamId, SubscribeOptions, SubscriptionId, SubscriptionStatus,
+    Appended, Cursor, Delivery, Options, Pull, PullOptions, PurgePoint, SeqId, Start, StreamId,
+    SubscribeOptions, SubscriptionId,
 };
-use testkit::conformance::{self, Backend};
+use testkit::conformance::{self, Backend, Interceptor};
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Fault {
@@ -102,7 +102,7 @@ fn without_a_fault_those_promises_are_kept() {
 fn a_check_that_panics_fails_and_a_name_that_is_no_promise_too() {
     struct Panics;
     impl Backend for Panics {
-        fn ingest(&self) -> Arc<dyn Ingest> {
+        fn ingest(&self) -> Ingest {
             std::panic::resume_unwind(Box::new("no backend"))
         }
     }
@@ -114,7 +114,7 @@ fn a_check_that_panics_fails_and_a_name_that_is_no_promise_too() {
 
 #[derive(Clone)]
 struct Faulty {
-    inner: LocalIngest,
+    inner: Ingest,
     fault: Option<Fault>,
     submitting: Arc<Mutex<()>>,
 }
@@ -163,8 +163,12 @@ impl Faulty {
 }
 
 impl Backend for Faulty {
-    fn ingest(&self) -> Arc<dyn Ingest> {
-        Arc::new(self.clone())
+    fn ingest(&self) -> Ingest {
+        self.inner.clone()
+    }
+
+    fn interceptor(&self) -> Option<Arc<dyn Interceptor>> {
+        Some(Arc::new(self.clone()))
     }
 
     fn longest_wait(&self) -> Duration {
@@ -172,7 +176,11 @@ impl Backend for Faulty {
     }
 }
 
-impl Producer for Faulty {
+impl Interceptor for Faulty {
+    fn submit_embedding(&self, c: StreamId, record: &OperationRecord) -> Result<SeqId> {
+        Ok(self.submit_embeddings(c, std::slice::from_ref(record))?[0])
+    }
+
     fn submit_embeddings(&self, c: StreamId, records: &[OperationRecord]) -> Result<Vec<SeqId>> {
         let mut seq_ids: Vec<_> = self.submit_with(c, records, &SubmitOptions::new())?.seq_ids().collect();
         if self.is(Fault::SeqIdsById) {
@@ -193,17 +201,15 @@ impl Producer for Faulty {
     ) -> Result<Appended> {
         let _alone = self.is(Fault::WakesUnderLock).then(|| self.submitting.lock());
         let mut kept = SubmitOptions::new();
-        if let (false, Some((producer, sequence))) =
-            (self.is(Fault::RetryWritesAgain), options.chosen_producer())
-        {
+        if let (false, Some((producer, sequence))) = (self.is(Fault::RetryWritesAgain), options.producer) {
             kept = kept.producer(producer, sequence);
         }
-        if let (false, Some(condition)) = (self.is(Fault::ConditionIgnored), options.chosen_condition()) {
+        if let (false, Some(condition)) = (self.is(Fault::ConditionIgnored), options.condition.as_ref()) {
             kept = kept.condition(condition.clone());
         }
         let mut spoiled: Vec<_> = records.iter().map(|record| self.spoiled(record)).collect();
         if self.is(Fault::LimitNotKept) {
-            spoiled.truncate(self.max_batch_size());
+            spoiled.truncate(self.inner.max_batch_size());
         }
         if self.is(Fault::BatchInTwoHalves) && spoiled.len() > 1 {
             let (first, second) = spoiled.split_at(1);
@@ -214,31 +220,19 @@ impl Producer for Faulty {
         self.inner.submit_with(c, &spoiled, &kept)
     }
 
-    fn submit_batch(&self, c: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
-        self.inner.submit_batch(c, batch, options)
-    }
-
-    fn submit_batch_async(
+    fn submit_async(
         &self,
         c: StreamId,
-        batch: &Batch,
+        records: &[OperationRecord],
         options: &SubmitOptions,
     ) -> Result<PendingSubmit> {
-        let pending = self.inner.submit_batch_async(c, batch, options)?;
+        let pending = self.inner.submit_async(c, records, options)?;
         Ok(if self.is(Fault::WakesUnderLock) { self.told_under_lock(pending) } else { pending })
-    }
-
-    fn max_batch_size(&self) -> usize {
-        self.inner.max_batch_size()
-    }
-
-    fn max_batch_bytes(&self) -> u64 {
-        self.inner.max_batch_bytes()
     }
 
     fn purge_log(&self, c: StreamId) -> Result<Option<PurgePoint>> {
         if self.is(Fault::PurgeLogWithoutCursors) && self.inner.cursors(c)?.is_empty() {
-            return self.inner.purge_upto(c, self.inner.log().committed()).map(Some);
+            return self.inner.purge_upto(c, self.inner.log().unwrap().committed()).map(Some);
         }
         self.inner.purge_log(c)
     }
@@ -252,25 +246,15 @@ impl Producer for Faulty {
         self.inner.purge_upto(c, seq_id)
     }
 
-    fn fork_log(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
-        self.inner.fork_log(source, target, from)
-    }
-
-    fn continue_log(&self, c: StreamId, next: LogOffset) -> Result<()> {
-        self.inner.continue_log(c, next)
-    }
-
     fn delete_log(&self, c: StreamId) -> Result<()> {
         let cursors = self.inner.cursors(c)?;
         self.inner.delete_log(c)?;
         for cursor in cursors.iter().filter(|_| self.is(Fault::DeleteKeepsCursors)) {
-            self.inner.advance_cursor(c, &cursor.name, self.inner.log().committed())?;
+            self.inner.advance_cursor(c, &cursor.name, self.inner.log().unwrap().committed())?;
         }
         Ok(())
     }
-}
 
-impl Consumer for Faulty {
     fn subscribe(
         &self,
         c: StreamId,
@@ -278,7 +262,7 @@ impl Consumer for Faulty {
         mut consume: Consume,
     ) -> Result<SubscriptionId> {
         let mut options = options;
-        let newest = self.inner.log().committed();
+        let newest = self.inner.log().unwrap().committed();
         let start = match options.get_start() {
             Start::After(SeqId(0)) if self.is(Fault::ZeroIsNoStart) => Start::Now,
             Start::After(seq_id) if self.is(Fault::StartInclusive) => Start::After(seq_id.previous()),
@@ -334,37 +318,9 @@ impl Consumer for Faulty {
         self.inner.unsubscribe(id)
     }
 
-    fn deliver(&self, c: StreamId) -> Result<()> {
-        self.inner.deliver(c)
-    }
-
     fn pull(&self, c: StreamId, options: PullOptions) -> Result<Pull> {
-        let (options, newest) = (options.clone(), self.inner.log().committed());
+        let (options, newest) = (options.clone(), self.inner.log().unwrap().committed());
         self.inner.pull(c, if self.is(Fault::PullEndsAtNewest) { options.end(newest) } else { options })
-    }
-
-    fn subscription(&self, id: &SubscriptionId) -> Result<Option<SubscriptionStatus>> {
-        self.inner.subscription(id)
-    }
-
-    fn collection(&self, c: StreamId) -> Result<CollectionStatus> {
-        self.inner.collection(c)
-    }
-
-    fn observe(&self, observer: Weak<dyn CommitObserver>) -> Result<()> {
-        self.inner.observe(observer)
-    }
-
-    fn log_offset_at(&self, c: StreamId, seq_id: SeqId) -> Result<LogOffset> {
-        self.inner.log_offset_at(c, seq_id)
-    }
-
-    fn seq_id_at(&self, c: StreamId, log_offset: LogOffset) -> Result<Option<SeqId>> {
-        self.inner.seq_id_at(c, log_offset)
-    }
-
-    fn read_log(&self, c: StreamId, from: LogOffset, records: usize, bytes: u64) -> Result<Vec<LogRecord>> {
-        self.inner.read_log(c, from, records, bytes)
     }
 
     fn advance_cursor(&self, c: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
@@ -374,32 +330,6 @@ impl Consumer for Faulty {
             }
             outcome => outcome,
         }
-    }
-
-    fn rollback_cursor(&self, c: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        self.inner.rollback_cursor(c, name, seq_id)
-    }
-
-    fn drop_cursor(&self, c: StreamId, name: &str) -> Result<bool> {
-        self.inner.drop_cursor(c, name)
-    }
-
-    fn cursors(&self, c: StreamId) -> Result<Vec<Cursor>> {
-        self.inner.cursors(c)
-    }
-
-    fn backlog(&self, c: StreamId, name: &str) -> Result<u64> {
-        self.inner.backlog(c, name)
-    }
-
-    fn backlogs(&self, name: &str, at_least: u64) -> Result<Vec<Backlog>> {
-        self.inner.backlogs(name, at_least)
-    }
-}
-
-impl Ingest for Faulty {
-    fn status(&self) -> Result<IngestStatus> {
-        self.inner.status()
     }
 
     fn reset(&self) -> Result<()> {

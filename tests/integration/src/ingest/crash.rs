@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use stratalog::ingest::{
-    Consumer, Ingest, IngestOptions, LocalIngest, LogRecord, OperationRecord, Producer, SubmitOptions,
+    Consumer, Ingest, IngestOptions, LogRecord, OperationRecord, Producer, SubmitOptions,
 };
 use stratalog::storage::{SimulatedStorage, Survives};
 use stratalog::{Delivery, Options, ProducerId, SeqId, Start, StreamId, SubscribeOptions};
@@ -15,13 +15,13 @@ const COLLECTION: StreamId = StreamId::from_u128(7);
 const OTHER: StreamId = StreamId::from_u128(8);
 const ME: ProducerId = ProducerId::from_u128(1);
 
-fn open(storage: &SimulatedStorage) -> LocalIngest {
+fn open(storage: &SimulatedStorage) -> Ingest {
     let log = Options::new().segment_bytes(64 << 10).checkpoint_bytes(64 << 10);
     IngestOptions::new().log(log).open_storage(Arc::new(storage.clone())).unwrap()
 }
 
 /// Batch `sequence` of the producer: three records that say which ones they are.
-fn submit(ingest: &LocalIngest, sequence: u64) -> Vec<SeqId> {
+fn submit(ingest: &Ingest, sequence: u64) -> Vec<SeqId> {
     let batch: Vec<_> = (0..3)
         .map(|k| OperationRecord::upsert(format!("{sequence}.{k}")).embedding(vec![k as f32; 40]))
         .collect();
@@ -33,7 +33,7 @@ fn submit(ingest: &LocalIngest, sequence: u64) -> Vec<SeqId> {
 }
 
 /// Takes everything, and says up to where before the cursor can know.
-fn consume(ingest: &LocalIngest, delivery: Delivery) -> Arc<AtomicU64> {
+fn consume(ingest: &Ingest, delivery: Delivery) -> Arc<AtomicU64> {
     let taken = Arc::new(AtomicU64::new(0));
     let tell = Arc::clone(&taken);
     let options = SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true).delivery(delivery);
@@ -45,8 +45,8 @@ fn consume(ingest: &LocalIngest, delivery: Delivery) -> Arc<AtomicU64> {
     taken
 }
 
-fn ids(ingest: &LocalIngest) -> Vec<String> {
-    let records = ingest.log().stream_reader(COLLECTION, ..).unwrap();
+fn ids(ingest: &Ingest) -> Vec<String> {
+    let records = ingest.log().unwrap().stream_reader(COLLECTION, ..).unwrap();
     records.map(|record| LogRecord::decode(record.unwrap()).unwrap().record.id().to_owned()).collect()
 }
 
@@ -108,7 +108,7 @@ fn a_producer_that_counts_loses_nothing_and_doubles_nothing_over_crashes() {
 
         // What it does not know the outcome of, it tries again.
         let tried_again = submit(&ingest, there);
-        assert!(tried_again.iter().all(|seq_id| *seq_id <= ingest.log().committed()));
+        assert!(tried_again.iter().all(|seq_id| *seq_id <= ingest.log().unwrap().committed()));
         (there + 1..=there + 5).for_each(|sequence| drop(submit(&ingest, sequence)));
         let due: Vec<_> = (1..=there + 5).flat_map(|n| (0..3).map(move |k| format!("{n}.{k}"))).collect();
         assert_eq!(ids(&ingest), due);

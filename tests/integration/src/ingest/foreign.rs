@@ -3,17 +3,17 @@
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Consumer, Ingest, LocalIngest, LogRecord, OperationRecord, Producer};
+use stratalog::ingest::{Consumer, Ingest, LogRecord, OperationRecord, Producer};
 use stratalog::{Batch, Delivery, LogOffset, SeqId, Start, StreamId, SubscribeOptions, SubscriptionState};
 
 const COLLECTION: StreamId = StreamId::from_u128(7);
 
 /// Three records, one that is none, two records.
-fn with_foreign_bytes() -> LocalIngest {
-    let ingest = LocalIngest::ephemeral().unwrap();
+fn with_foreign_bytes() -> Ingest {
+    let ingest = Ingest::ephemeral().unwrap();
     let record = |n: u64| OperationRecord::add(format!("id {n}"));
     ingest.submit_embeddings(COLLECTION, &[record(1), record(2), record(3)]).unwrap();
-    ingest.log().append(COLLECTION, &Batch::one(b"not a record")).unwrap();
+    ingest.log().unwrap().append(COLLECTION, &Batch::one(b"not a record")).unwrap();
     ingest.submit_embeddings(COLLECTION, &[record(5), record(6)]).unwrap();
     ingest
 }

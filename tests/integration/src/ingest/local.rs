@@ -1,11 +1,11 @@
-//! What `LocalIngest` promises beside the contract: foreign bytes in a collection, purging by itself,
+//! What `Ingest` promises beside the contract: foreign bytes in a collection, purging by itself,
 //! its handles, and what is appended past it.
 
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use stratalog::ingest::{
-    Condition, Consumer, Error, Ingest, IngestOptions, LocalIngest, LogRecord, OperationRecord, Producer,
+    Condition, Consumer, ConsumerOptions, Error, Ingest, IngestOptions, LogRecord, OperationRecord, Producer,
     SubmitOptions,
 };
 use stratalog::storage::MemoryStorage;
@@ -33,7 +33,7 @@ fn records(count: u64) -> Vec<OperationRecord> {
 
 /// Subscribes a consumer that sends every SeqId it gets.
 fn subscribe(
-    ingest: &LocalIngest,
+    ingest: &Ingest,
     options: SubscribeOptions,
 ) -> stratalog::ingest::Result<(SubscriptionId, mpsc::Receiver<u64>)> {
     let (tell, told) = mpsc::channel();
@@ -49,7 +49,7 @@ fn take(told: &mpsc::Receiver<u64>, count: usize) -> Vec<u64> {
 
 /// Waits until the status says so.
 fn until(
-    ingest: &LocalIngest,
+    ingest: &Ingest,
     id: &SubscriptionId,
     says: impl Fn(&SubscriptionStatus) -> bool,
 ) -> SubscriptionStatus {
@@ -67,11 +67,11 @@ fn until(
 #[test]
 fn bytes_that_are_no_operation_record_stop_a_subscription_at_once_and_are_never_skipped() {
     for delivery in [Delivery::Threaded, Delivery::Inline] {
-        let ingest = LocalIngest::ephemeral().unwrap();
+        let ingest = Ingest::ephemeral().unwrap();
         // Were it tried again, it would be for ever.
         let options = SubscribeOptions::new().start(SeqId(0)).delivery(delivery).max_attempts(None);
         ingest.submit_embeddings(COLLECTION, &records(3)).unwrap();
-        ingest.log().append(COLLECTION, &Batch::one(b"not a record")).unwrap();
+        ingest.log().unwrap().append(COLLECTION, &Batch::one(b"not a record")).unwrap();
         ingest.submit_embeddings(COLLECTION, &records(2)).unwrap();
         let (id, told) = subscribe(&ingest, options).unwrap();
         let status = until(&ingest, &id, |status| status.state == SubscriptionState::Stopped);
@@ -87,23 +87,23 @@ fn bytes_that_are_no_operation_record_stop_a_subscription_at_once_and_are_never_
 
 #[test]
 fn what_is_appended_past_it_is_delivered_too() {
-    let ingest = LocalIngest::ephemeral().unwrap();
+    let ingest = Ingest::ephemeral().unwrap();
     let (_, threaded) = subscribe(&ingest, SubscribeOptions::new()).unwrap();
     let (_, inline) = subscribe(&ingest, SubscribeOptions::new().delivery(Delivery::Inline)).unwrap();
     let mut batch = Batch::new();
     batch.try_push_with(|bytes| record(1).encode_into(bytes)).unwrap();
-    ingest.log().append(COLLECTION, &batch).unwrap();
+    ingest.log().unwrap().append(COLLECTION, &batch).unwrap();
     assert_eq!((take(&threaded, 1), take(&inline, 1)), (vec![1], vec![1]));
 }
 
 #[test]
 fn what_was_appended_past_it_is_delivered_when_deliver_returns() {
-    let ingest = LocalIngest::ephemeral().unwrap();
+    let ingest = Ingest::ephemeral().unwrap();
     let (_, told) = subscribe(&ingest, SubscribeOptions::new().delivery(Delivery::Inline)).unwrap();
     let mut payload = Vec::new();
     record(1).encode_into(&mut payload).unwrap();
     for n in 1..=200 {
-        ingest.log().append(COLLECTION, &Batch::one(&payload)).unwrap();
+        ingest.log().unwrap().append(COLLECTION, &Batch::one(&payload)).unwrap();
         ingest.deliver(COLLECTION).unwrap();
         assert_eq!(told.try_iter().last(), Some(n));
     }
@@ -111,7 +111,7 @@ fn what_was_appended_past_it_is_delivered_when_deliver_returns() {
 
 #[test]
 fn the_default_delivery_is_the_one_it_was_opened_with() {
-    let ingest = small().delivery(Delivery::Inline).ephemeral().unwrap();
+    let ingest = small().consumers(ConsumerOptions::new().delivery(Delivery::Inline)).ephemeral().unwrap();
     let (_, inline) = subscribe(&ingest, SubscribeOptions::new()).unwrap();
     for n in 1..=50 {
         ingest.submit_embedding(COLLECTION, &record(n)).unwrap();
@@ -122,7 +122,7 @@ fn the_default_delivery_is_the_one_it_was_opened_with() {
 #[test]
 fn an_advancing_cursor_purges_by_itself_and_frees_segments_if_asked_to() {
     for (purge, by_subscription) in [(true, false), (true, true), (false, false), (false, true)] {
-        let ingest = small().purge_on_advance(purge).ephemeral().unwrap();
+        let ingest = small().consumers(ConsumerOptions::new().purge_on_advance(purge)).ephemeral().unwrap();
         ingest.advance_cursor(COLLECTION, "c", SeqId(0)).unwrap();
         let options =
             SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true).delivery(Delivery::Inline);
@@ -133,7 +133,7 @@ fn an_advancing_cursor_purges_by_itself_and_frees_segments_if_asked_to() {
             if !by_subscription {
                 ingest.advance_cursor(COLLECTION, "c", last).unwrap();
             }
-            most = most.max(ingest.log().stats().segments);
+            most = most.max(ingest.log().unwrap().stats().segments);
         }
         if let Some((id, told)) = &subscribed {
             assert_eq!(take(told, 3_000).len(), 3_000);
@@ -147,7 +147,7 @@ fn an_advancing_cursor_purges_by_itself_and_frees_segments_if_asked_to() {
 
 #[test]
 fn a_retry_of_another_length_is_refused_and_writes_nothing() {
-    let ingest = LocalIngest::ephemeral().unwrap();
+    let ingest = Ingest::ephemeral().unwrap();
     let options = SubmitOptions::new().producer(ProducerId::from_u128(1), 1);
     ingest.submit_with(COLLECTION, &records(3), &options).unwrap();
     for retry in [
@@ -159,24 +159,24 @@ fn a_retry_of_another_length_is_refused_and_writes_nothing() {
             "{retry:?}"
         );
     }
-    assert_eq!(ingest.log().committed(), SeqId(3));
+    assert_eq!(ingest.log().unwrap().committed(), SeqId(3));
 }
 
 #[test]
 fn a_condition_on_ids_is_refused_where_it_cannot_read_what_was_written() {
-    let ingest = LocalIngest::ephemeral().unwrap();
-    ingest.log().append(COLLECTION, &Batch::one(b"not a record")).unwrap();
+    let ingest = Ingest::ephemeral().unwrap();
+    ingest.log().unwrap().append(COLLECTION, &Batch::one(b"not a record")).unwrap();
     let none = |since| Condition::NoneWritten { ids: vec!["a".into()], since: LogOffset(since) };
     let submit =
         |since| ingest.submit_with(COLLECTION, &records(1), &SubmitOptions::new().condition(none(since)));
     let refused = submit(0).unwrap_err().to_string();
-    assert!(refused.contains("log_offset 1") && refused.contains("operation record"), "{refused}");
+    assert!(refused.contains("log offset 1") && refused.contains("operation record"), "{refused}");
     assert_eq!(submit(1).unwrap().first_seq_id, SeqId(2));
 }
 
 #[test]
 fn a_condition_on_ids_waits_for_what_others_have_on_their_way_and_no_longer() {
-    let ingest = LocalIngest::ephemeral().unwrap();
+    let ingest = Ingest::ephemeral().unwrap();
     let none = SubmitOptions::new()
         .condition(Condition::NoneWritten { ids: vec!["mine".into()], since: LogOffset(0) });
     for round in 0..50u64 {
@@ -195,7 +195,7 @@ fn a_condition_on_ids_waits_for_what_others_have_on_their_way_and_no_longer() {
 
 #[test]
 fn a_submit_is_awaited_in_any_executor() {
-    let ingest = LocalIngest::ephemeral().unwrap();
+    let ingest = Ingest::ephemeral().unwrap();
     let seq_ids = pollster::block_on(async {
         let first = ingest.submit_async(COLLECTION, &records(2), &SubmitOptions::new())?;
         let second = ingest.submit_async(COLLECTION, &records(1), &SubmitOptions::new())?;
@@ -218,14 +218,14 @@ fn the_last_handle_closes_it() {
     clone.submit_embedding(COLLECTION, &record(3)).unwrap();
     drop(clone);
     let ingest = open().unwrap();
-    assert_eq!(ingest.log().committed(), SeqId(4));
-    assert!(ingest.log().recovery().clean, "{:?}", ingest.log().recovery());
+    assert_eq!(ingest.log().unwrap().committed(), SeqId(4));
+    assert!(ingest.log().unwrap().recovery().clean, "{:?}", ingest.log().unwrap().recovery());
 }
 
 #[test]
 fn a_callback_may_close_it() {
     for delivery in [Delivery::Threaded, Delivery::Inline] {
-        let ingest = LocalIngest::ephemeral().unwrap();
+        let ingest = Ingest::ephemeral().unwrap();
         let (inside, (tell, told)) = (ingest.clone(), mpsc::channel());
         let consume = move |_: &[LogRecord]| {
             tell.send(inside.close())?;
@@ -240,11 +240,11 @@ fn a_callback_may_close_it() {
 
 #[test]
 fn a_forked_collection_is_read_and_written_as_any_other() {
-    let ingest = LocalIngest::ephemeral().unwrap();
+    let ingest = Ingest::ephemeral().unwrap();
     ingest.submit_embeddings(COLLECTION, &records(3)).unwrap();
     ingest.advance_cursor(COLLECTION, "compaction", SeqId(2)).unwrap();
     let branch = StreamId::from_u128(8);
-    ingest.log().fork(COLLECTION, branch, LogOffset(1)).unwrap();
+    ingest.log().unwrap().fork(COLLECTION, branch, LogOffset(1)).unwrap();
     assert_eq!(ingest.backlog(branch, "compaction").unwrap(), 1);
     let written = |id: &str| Condition::NoneWritten { ids: vec![id.to_owned()], since: LogOffset(1) };
     let submit = |id: &str| {
@@ -269,10 +269,10 @@ fn a_forked_collection_is_read_and_written_as_any_other() {
 #[test]
 fn over_a_log_that_is_read_only_one_subscribes_and_writes_nothing() {
     let directory = tempfile::tempdir().unwrap();
-    let writer = LocalIngest::open(directory.path()).unwrap();
+    let writer = Ingest::open(directory.path()).unwrap();
     writer.submit_embeddings(COLLECTION, &records(3)).unwrap();
     writer.close().unwrap();
-    let ingest = IngestOptions::new().over(Log::open_read_only(directory.path()).unwrap()).unwrap();
+    let ingest = IngestOptions::new().wrap(Log::open_read_only(directory.path()).unwrap()).unwrap();
     let (_, told) = subscribe(&ingest, SubscribeOptions::new().start(SeqId(0))).unwrap();
     assert_eq!(take(&told, 3), [1, 2, 3]);
     let refused = [

@@ -2,15 +2,13 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::{
-    Condition, Error, IngestOptions, LocalIngest, OperationRecord, Producer, SubmitOptions,
-};
+use stratalog::ingest::{Condition, Error, Ingest, IngestOptions, OperationRecord, SubmitOptions};
 use stratalog::{LogOffset, Maintenance, Options, StreamId};
 
 const COLLECTION: StreamId = StreamId::from_u128(7);
 
 /// A call that would never return fails the test and not the run.
-fn returns<T: Send + 'static>(call: impl FnOnce(LocalIngest) -> T + Send + 'static) -> T {
+fn returns<T: Send + 'static>(call: impl FnOnce(Ingest) -> T + Send + 'static) -> T {
     let (tell, told) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let directory = tempfile::tempdir().unwrap();

@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use stratalog::StreamId;
-use stratalog::ingest::{LocalIngest, OperationRecord, Producer};
+use stratalog::ingest::{Ingest, OperationRecord, Producer};
 use stratalog::storage::{MemoryStorage, Storage};
 
 const COLLECTION: StreamId = StreamId::from_u128(7);
@@ -15,17 +15,17 @@ fn now() -> i64 {
 #[test]
 fn records_carry_the_time_of_their_submit_in_memory_as_on_disk() {
     let directory = tempfile::tempdir().unwrap();
-    for ingest in [LocalIngest::ephemeral().unwrap(), LocalIngest::open(directory.path()).unwrap()] {
+    for ingest in [Ingest::ephemeral().unwrap(), Ingest::open(directory.path()).unwrap()] {
         let mut before = now();
         for n in 0..3 {
             let seq_id = ingest.submit_embedding(COLLECTION, &OperationRecord::add(format!("{n}"))).unwrap();
             let after = now();
-            let record = ingest.log().reader(seq_id..).unwrap().next_record().unwrap().unwrap();
+            let record = ingest.log().unwrap().reader(seq_id..).unwrap().next_record().unwrap().unwrap();
             let found = record.unix_micros;
             assert!((before..=after).contains(&found), "{found} is not from {before} to {after}");
             before = found;
         }
-        let backlog = stratalog::ingest::Consumer::backlogs(&ingest, "c", 1).unwrap();
+        let backlog = ingest.backlogs("c", 1).unwrap();
         assert!((now() - backlog[0].first_unix_micros) < 3_600_000_000, "{backlog:?}");
     }
 }

@@ -6,6 +6,7 @@ use super::ensure::{ensure, ensure_eq, ensure_refused, refused};
 use super::samples::{collection, given, ids, numbers, record, records, seq_ids};
 use stratalog::SeqId;
 use stratalog::SubscribeOptions;
+use stratalog::ingest::Producer as _;
 use stratalog::ingest::{Encoding, Error, OperationRecord, Result, SubmitOptions};
 
 pub(super) fn an_empty_batch_returns_nothing_and_writes_nothing(ingest: &Client) -> Checked {

@@ -7,34 +7,83 @@ use std::thread;
 use super::samples::{collection, records};
 use super::seen::Seen;
 use super::{Backend, Fallible};
-use stratalog::ingest::{Ingest, LogRecord, Result};
-use stratalog::{ConsumeError, SubscribeOptions};
-use stratalog::{LogOffset, SeqId};
+use stratalog::ingest::{
+    Consume, Consumer as _, Ingest, LogRecord, OperationRecord, PendingSubmit, Producer as _, Result,
+    SubmitOptions,
+};
+use stratalog::{
+    Appended, ConsumeError, Cursor, LogOffset, Pull, PullOptions, PurgePoint, SeqId, StreamId,
+    SubscribeOptions, SubscriptionId,
+};
 
 #[derive(Clone)]
 pub(super) struct Client {
-    ingest: Arc<dyn Ingest>,
+    ingest: Ingest,
+    interceptor: Option<Arc<dyn Interceptor>>,
     /// See [`Backend::has_one_order`].
     pub(super) has_one_order: bool,
 }
 
 impl Deref for Client {
-    type Target = dyn Ingest;
+    type Target = Ingest;
 
     fn deref(&self) -> &Self::Target {
-        &*self.ingest
+        &self.ingest
     }
+}
+
+macro_rules! intercepted {
+    ($(fn $name:ident($($arg:ident: $type:ty),*) -> $output:ty;)*) => {
+        /// Replaces methods of [`Ingest`], to verify that the suite detects faulty implementations.
+        #[allow(missing_docs, clippy::missing_errors_doc)]
+        pub trait Interceptor: Send + Sync {
+            $(fn $name(&self, $($arg: $type),*) -> Result<$output>;)*
+        }
+
+        impl Client {
+            $(pub(super) fn $name(&self, $($arg: $type),*) -> Result<$output> {
+                match &self.interceptor {
+                    Some(interceptor) => interceptor.$name($($arg),*),
+                    None => self.ingest.$name($($arg),*),
+                }
+            })*
+        }
+    };
+}
+
+intercepted! {
+    fn submit_embedding(id: StreamId, record: &OperationRecord) -> SeqId;
+    fn submit_embeddings(id: StreamId, records: &[OperationRecord]) -> Vec<SeqId>;
+    fn submit_with(id: StreamId, records: &[OperationRecord], options: &SubmitOptions) -> Appended;
+    fn submit_async(id: StreamId, records: &[OperationRecord], options: &SubmitOptions) -> PendingSubmit;
+    fn purge_log(id: StreamId) -> Option<PurgePoint>;
+    fn purge_upto(id: StreamId, seq_id: SeqId) -> PurgePoint;
+    fn delete_log(id: StreamId) -> ();
+    fn subscribe(id: StreamId, options: SubscribeOptions, consume: Consume) -> SubscriptionId;
+    fn unsubscribe(id: &SubscriptionId) -> ();
+    fn pull(id: StreamId, options: PullOptions) -> Pull;
+    fn advance_cursor(id: StreamId, name: &str, seq_id: SeqId) -> Cursor;
+    fn reset() -> ();
+    fn close() -> ();
 }
 
 impl Client {
     pub(super) fn of(backend: &dyn Backend) -> Client {
-        Client { ingest: backend.ingest(), has_one_order: backend.has_one_order() }
+        Client {
+            ingest: backend.ingest(),
+            interceptor: backend.interceptor(),
+            has_one_order: backend.has_one_order(),
+        }
     }
 
     /// Opens the backend again; `None` if it forgets.
     pub(super) fn restarted(backend: &mut dyn Backend) -> Result<Option<Client>> {
         let has_one_order = backend.has_one_order();
-        Ok(backend.restart()?.map(|ingest| Client { ingest, has_one_order }))
+        Ok(backend.restart()?.map(|ingest| Client {
+            ingest,
+            interceptor: backend.interceptor(),
+            has_one_order,
+        }))
     }
 
     /// Submits the records of these numbers to collection `n`, as one batch.

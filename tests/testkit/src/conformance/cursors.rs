@@ -9,6 +9,7 @@ use super::seen::{Seen, stopped, until};
 use super::{Backend, Checked};
 use stratalog::Cursor;
 use stratalog::Error as LogError;
+use stratalog::ingest::Consumer as _;
 use stratalog::ingest::Error;
 use stratalog::{LogOffset, SeqId};
 use stratalog::{Start, SubscribeOptions};

@@ -3,20 +3,19 @@
 //! `conformance_tests!` takes an expression that makes a fresh, empty backend:
 //!
 //! ```
-//! use std::sync::Arc;
 //! use testkit::conformance::Backend;
-//! use stratalog::ingest::{Ingest, LocalIngest};
+//! use stratalog::ingest::Ingest;
 //!
-//! struct Ephemeral(Arc<LocalIngest>);
+//! struct Ephemeral(Ingest);
 //!
 //! impl Backend for Ephemeral {
-//!     fn ingest(&self) -> Arc<dyn Ingest> {
-//!         Arc::clone(&self.0) as Arc<dyn Ingest>
+//!     fn ingest(&self) -> Ingest {
+//!         self.0.clone()
 //!     }
 //! }
 //!
 //! fn fresh() -> Ephemeral {
-//!     Ephemeral(Arc::new(LocalIngest::ephemeral().unwrap()))
+//!     Ephemeral(Ingest::ephemeral().unwrap())
 //! }
 //!
 //! mod ephemeral {
@@ -27,7 +26,6 @@
 //!
 //! A check says what was expected and what was found. It gives up after three times the backend's longest wait, a
 //! minute by default: a deadlock fails.
-//! The checks speak to the backend through the traits alone.
 
 mod batches;
 mod callbacks;
@@ -56,6 +54,8 @@ use std::thread;
 use std::time::Duration;
 
 use client::Client;
+pub use client::Interceptor;
+pub use purges::check_purge_on_advance;
 use stratalog::ingest::Ingest;
 
 /// A check that takes so many times the backend's longest wait has hung.
@@ -64,13 +64,18 @@ const HUNG: u32 = 3;
 /// One backend under test, empty when it is made.
 pub trait Backend: Send {
     /// The backend as it is open now.
-    fn ingest(&self) -> Arc<dyn Ingest>;
+    fn ingest(&self) -> Ingest;
+
+    /// Returns a fault injector. Only the suite's own tests override this.
+    fn interceptor(&self) -> Option<Arc<dyn Interceptor>> {
+        None
+    }
 
     /// Closes it and opens again what it has stored; `None` if this form forgets. By default it does.
     ///
     /// # Errors
     /// What kept it from closing or opening.
-    fn restart(&mut self) -> stratalog::ingest::Result<Option<Arc<dyn Ingest>>> {
+    fn restart(&mut self) -> stratalog::ingest::Result<Option<Ingest>> {
         Ok(None)
     }
 
@@ -277,6 +282,7 @@ promises! { $
         a_waker_may_unsubscribe_while_the_callback_submits
         a_waker_may_close_the_backend
         a_waker_that_panics_holds_up_no_later_submit
+        panicking_observer_affects_no_submit_or_other_observer
     }
     cursors {
         a_cursor_is_registered_listed_and_dropped

@@ -132,7 +132,7 @@ impl CommitObserver for Told {
         let _ = self.0.lock().send(stream);
     }
 
-    fn moved(&self) {}
+    fn log_advanced(&self) {}
 
     fn closed(&self) {}
 }

@@ -167,3 +167,18 @@ pub(super) fn what_was_purged_stays_purged_after_a_restart(backend: &mut dyn Bac
     ensure_eq!(ingest.backlog(collection(2), "c")?, 0, "records of the deleted collection");
     Ok(())
 }
+
+/// Checks that advancing a cursor purges an empty remote backend that was opened with `purge_on_advance`.
+///
+/// # Errors
+/// Describes the violation.
+pub fn check_purge_on_advance(backend: &dyn super::Backend) -> Checked {
+    let ingest = Client::of(backend);
+    let seq_ids = ingest.submit(1, 0..5)?;
+    ingest.advance_cursor(collection(1), "c", seq_ids[1])?;
+    ensure_eq!(ingest.log_offsets(collection(1))?.start.0, 3, "first offset after advance_cursor");
+    let options = SubscribeOptions::new().start(stratalog::Start::cursor("c")).end(seq_ids[3]);
+    ingest.seen(1, options.advance_cursor(true))?.ended(&ingest)?;
+    ensure_eq!(ingest.log_offsets(collection(1))?.start.0, 5, "first offset after the subscription");
+    Ok(())
+}

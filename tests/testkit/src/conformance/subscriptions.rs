@@ -6,6 +6,7 @@ use super::ensure::{ensure, ensure_eq, ensure_refused};
 use super::samples::{collection, ids, numbers, record, seq_ids};
 use super::seen::until;
 use stratalog::Error as LogError;
+use stratalog::ingest::Consumer as _;
 use stratalog::ingest::Error;
 use stratalog::{LogOffset, SeqId};
 use stratalog::{SubscribeOptions, SubscriptionId, SubscriptionState};

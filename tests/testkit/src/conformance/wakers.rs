@@ -15,7 +15,7 @@ use super::seen::longest;
 use super::{Checked, Fallible};
 use stratalog::SeqId;
 use stratalog::ingest::SubmitOptions;
-use stratalog::{Delivery, SubscribeOptions};
+use stratalog::{CommitObserver, Delivery, StreamId, SubscribeOptions};
 
 /// Tries to find a submit that has no outcome yet when it is asked.
 const TRIES: usize = 10_000;
@@ -87,4 +87,34 @@ pub(super) fn a_waker_that_panics_holds_up_no_later_submit(ingest: &Client) -> C
     let next = ingest.submit_embedding(collection(1), &record(1))?;
     ensure!(next > SeqId(1), "expected a SeqId above 1, found {next}");
     Ok(())
+}
+
+/// Reports each commit, then panics.
+struct PanickingObserver(mpsc::Sender<StreamId>);
+
+impl CommitObserver for PanickingObserver {
+    fn committed(&self, stream: StreamId) {
+        let _ = self.0.send(stream);
+        resume_unwind(Box::new("injected panic"));
+    }
+
+    fn log_advanced(&self) {}
+
+    fn closed(&self) {
+        resume_unwind(Box::new("injected panic"));
+    }
+}
+
+pub(super) fn panicking_observer_affects_no_submit_or_other_observer(ingest: &Client) -> Checked {
+    let (tx, rx) = mpsc::channel();
+    let observers =
+        [mpsc::channel().0, tx].map(|tx| Arc::new(PanickingObserver(tx)) as Arc<dyn CommitObserver>);
+    observers.iter().try_for_each(|observer| ingest.observe(Arc::downgrade(observer)))?;
+    for n in 1..=2 {
+        let mut subscriber = ingest.seen(n, SubscribeOptions::new())?;
+        ingest.submit(n, 0..3)?;
+        subscriber.take(3)?;
+        while rx.recv_timeout(longest())? != collection(n) {}
+    }
+    Ok(ingest.close()?)
 }

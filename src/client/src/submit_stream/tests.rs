@@ -1,52 +1,48 @@
 //! Which batches fail when a deadline is over, without a service.
 #![allow(clippy::unwrap_used)]
 
-use tokio::runtime::Builder;
-use tonic::transport::Endpoint;
+use tokio::sync::Semaphore;
 
 use super::*;
-use crate::room::Room;
+use crate::ClientOptions;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
 struct Waiting {
-    pipe: Pipe,
-    entrance: Entrance,
-    room: Arc<Room>,
+    stream: SubmitStream,
+    handle: SubmitHandle,
 }
 
 impl Waiting {
     fn new() -> Waiting {
-        let threads = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let channel = threads.block_on(async { Endpoint::from_static("http://127.0.0.1:1").connect_lazy() });
-        let calls = Calls::new(threads, channel, None, String::new(), HOUR);
-        let (pipe, entrance) = Pipe::new(&Arc::new(calls), &Arc::new(Producers::new(1)));
-        Waiting { pipe, entrance, room: Arc::default() }
+        let rpc = RpcClient::new("http://127.0.0.1:1", &ClientOptions::new()).unwrap();
+        let (stream, handle) = SubmitStream::new(&Arc::new(rpc), &Arc::new(ProducerPool::new(1)));
+        Waiting { stream, handle }
     }
 
-    fn submit(&self, producer: Numbered, deadline: Instant) -> Result<oneshot::Receiver<Told<Appended>>> {
-        let place = Arc::new(self.room.take(0, true, &self.pipe.calls, deadline)?);
-        let (tell, told) = oneshot::channel();
-        let batch = Batch {
-            request: SubmitRequest { producer: Some(producer.on_the_wire()), ..Default::default() },
-            waiting: Some((tell, place)),
+    fn submit(&self, producer: BatchProducer, deadline: Instant) -> Result<oneshot::Receiver<BatchResult>> {
+        let permit = Arc::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
+        let (tx, rx) = oneshot::channel();
+        let batch = InFlightBatch {
+            request: SubmitRequest { producer: Some(producer.to_proto()), ..Default::default() },
+            waiter: Some((tx, permit)),
             producer,
             deadline,
             may_have_arrived: false,
-            is_repeated: false,
+            is_retry: false,
         };
-        self.entrance.submit(&self.pipe.calls, batch).map(|()| told)
+        self.handle.submit(&self.stream.rpc, batch).map(|()| rx)
     }
 
     /// How many batches wait once deadlines are over.
     fn left(&mut self) -> usize {
-        self.pipe.expire(&OnceLock::from(false), None);
-        self.pipe.unanswered.iter().filter(|batch| batch.waiting.is_some()).count()
+        self.stream.expire(&OnceLock::from(false), None);
+        self.stream.in_flight.iter().filter(|batch| batch.waiter.is_some()).count()
     }
 }
 
-fn numbered(producer: u128, sequence: u64) -> Numbered {
-    Numbered::Callers(ProducerId::from_u128(producer), sequence)
+fn numbered(producer: u128, sequence: u64) -> BatchProducer {
+    BatchProducer::Explicit(ProducerId::from_u128(producer), sequence)
 }
 
 /// One that waited for room has an earlier deadline than those that took the room before it.
@@ -54,10 +50,10 @@ fn numbered(producer: u128, sequence: u64) -> Numbered {
 fn a_batch_ends_with_its_deadline_though_those_before_it_have_more_time() {
     let (mut waiting, now) = (Waiting::new(), Instant::now());
     for deadline in [now + HOUR, now] {
-        let own = Numbered::Own(waiting.pipe.producers.take());
+        let own = BatchProducer::Pooled(waiting.stream.producers.take());
         waiting.submit(own, deadline).unwrap();
     }
-    assert_eq!((waiting.left(), waiting.pipe.next_deadline), (1, Some(now + HOUR)));
+    assert_eq!((waiting.left(), waiting.stream.next_deadline), (1, Some(now + HOUR)));
 }
 
 /// They never leave, though there is a connection.
@@ -68,7 +64,7 @@ fn batches_that_fail_before_they_are_sent_are_not_sent() {
         [(1, now), (2, now + HOUR)].map(|(k, deadline)| waiting.submit(numbered(7, k), deadline).unwrap());
     let _of_another = waiting.submit(numbered(8, 9), now + HOUR).unwrap();
     let (send, mut sent) = mpsc::unbounded_channel();
-    assert!(waiting.pipe.expire(&OnceLock::from(true), Some(&send)));
+    assert!(waiting.stream.expire(&OnceLock::from(true), Some(&send)));
     drop(send);
     let sequence = |sent: Outgoing| sent.request.producer.map(|producer| producer.sequence);
     assert_eq!((sent.try_recv().ok().and_then(sequence), sent.try_recv().is_err()), (Some(9), true));
@@ -98,16 +94,18 @@ fn batches_fail_with_an_earlier_one_of_their_producer_until_that_was_seen() {
 #[test]
 fn batches_fail_with_an_earlier_one_that_is_refused_when_it_is_sent_again() {
     let (mut waiting, later) = (Waiting::new(), Instant::now() + HOUR);
-    let told = [1, 2].map(|sequence| waiting.submit(numbered(7, sequence), later).unwrap());
+    let rx = [1, 2].map(|sequence| waiting.submit(numbered(7, sequence), later).unwrap());
     assert_eq!(waiting.left(), 2);
-    let refuse = |pipe: &mut Pipe| pipe.refuse_oldest(&Status::out_of_range("large"), &OnceLock::from(true));
-    assert!(refuse(&mut waiting.pipe));
+    let refuse = |stream: &mut SubmitStream| {
+        stream.reject_oldest(&Status::out_of_range("large"), &OnceLock::from(true))
+    };
+    assert!(refuse(&mut waiting.stream));
     assert_eq!(waiting.left(), 0);
     // The second was told already, which nobody has seen.
-    assert!(refuse(&mut waiting.pipe));
+    assert!(refuse(&mut waiting.stream));
     waiting.submit(numbered(7, 3), later).unwrap_err();
-    for mut told in told {
-        told.try_recv().unwrap().unwrap_err();
+    for mut rx in rx {
+        rx.try_recv().unwrap().unwrap_err();
     }
     waiting.submit(numbered(7, 1), later).unwrap();
 }

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stratalog::ingest::{Error, Result, UnseenFailures};
+use stratalog::backend::{FailedBatches, Permit};
+use stratalog::ingest::{Error, Result};
 use stratalog::{Appended, Error as LogError, ErrorKind, LogOffset, ProducerId, SeqId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{self, Instant};
@@ -20,54 +21,56 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::calls::{self, Calls, Told};
-use crate::producers::{Producer, Producers};
-use crate::room::{MOST_BATCHES, MOST_BYTES, Place};
+use crate::producers::{Producer, ProducerPool};
+use crate::rpc::{self, RpcClient};
 use stratalog_proto::status;
 use stratalog_proto::v1::{self, SubmitOutcome, SubmitRequest, submit_outcome};
 
-/// Before another try, at first; then twice as long each time.
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// Limits on the batches in flight, beyond which a submit blocks.
+pub(crate) const MAX_BATCHES: u32 = 1_024;
+pub(crate) const MAX_BYTES: u32 = 64 << 20;
+
+/// The result of a batch. The error is shared with [`FailedBatches`].
+pub(crate) type BatchResult = Result<Appended, Arc<Error>>;
 
 /// Why a deadline is over, on a connection that was not lost.
 const NO_ANSWER: &str = "no answer came in time";
 
 /// A batch without an answer.
 #[derive(Debug)]
-pub(crate) struct Batch {
+pub(crate) struct InFlightBatch {
     pub(crate) request: SubmitRequest,
     /// `None` once it was told that it failed.
-    pub(crate) waiting: Option<(oneshot::Sender<Told<Appended>>, Arc<Place>)>,
-    pub(crate) producer: Numbered,
+    pub(crate) waiter: Option<(oneshot::Sender<BatchResult>, Permit)>,
+    pub(crate) producer: BatchProducer,
     pub(crate) deadline: Instant,
     pub(crate) may_have_arrived: bool,
     /// It was on its way before, over a connection that was lost.
-    pub(crate) is_repeated: bool,
+    pub(crate) is_retry: bool,
 }
 
 /// Under whose number a batch is submitted.
 #[derive(Debug)]
-pub(crate) enum Numbered {
+pub(crate) enum BatchProducer {
     /// This client's own. It has no other batch on its way.
-    Own(Producer),
-    Callers(ProducerId, u64),
+    Pooled(Producer),
+    Explicit(ProducerId, u64),
 }
 
-impl Numbered {
-    pub(crate) fn on_the_wire(&self) -> v1::Producer {
+impl BatchProducer {
+    pub(crate) fn to_proto(&self) -> v1::Producer {
         let (id, sequence) = match self {
-            Numbered::Own(producer) => (producer.id, producer.sequence),
-            Numbered::Callers(id, sequence) => (*id, *sequence),
+            BatchProducer::Pooled(producer) => (producer.id, producer.sequence),
+            BatchProducer::Explicit(id, sequence) => (*id, *sequence),
         };
         v1::Producer { id: Bytes::copy_from_slice(id.as_bytes()), sequence }
     }
 
     /// The caller's producer, which may have others on their way, and the number of the batch.
-    fn callers(&self) -> Option<(ProducerId, u64)> {
+    fn explicit(&self) -> Option<(ProducerId, u64)> {
         match self {
-            Numbered::Own(_) => None,
-            Numbered::Callers(producer, sequence) => Some((*producer, *sequence)),
+            BatchProducer::Pooled(_) => None,
+            BatchProducer::Explicit(producer, sequence) => Some((*producer, *sequence)),
         }
     }
 }
@@ -86,101 +89,102 @@ impl Outgoing {
     }
 }
 
-impl Batch {
+impl InFlightBatch {
     fn outgoing(&self) -> Outgoing {
         Outgoing { request: self.request.clone(), deadline: self.deadline }
     }
 
     /// Whether its producer may have submitted `other` too.
-    fn has_same_producer(&self, other: &Batch) -> bool {
-        let producers = [self, other].map(|batch| batch.producer.callers().map(|(producer, _)| producer));
+    fn has_same_producer(&self, other: &InFlightBatch) -> bool {
+        let producers = [self, other].map(|batch| batch.producer.explicit().map(|(producer, _)| producer));
         producers[0].is_some() && producers[0] == producers[1]
     }
 }
 
 /// Where batches are submitted.
 #[derive(Debug)]
-pub(crate) struct Entrance {
-    submit: mpsc::UnboundedSender<Batch>,
-    failures: Arc<Mutex<UnseenFailures>>,
+pub(crate) struct SubmitHandle {
+    submit: mpsc::UnboundedSender<InFlightBatch>,
+    failures: Arc<Mutex<FailedBatches>>,
 }
 
-impl Entrance {
+impl SubmitHandle {
     /// Refuses a batch if one before it failed, and its producer has not seen that.
-    pub(crate) fn submit(&self, calls: &Calls, batch: Batch) -> Result<()> {
+    pub(crate) fn submit(&self, rpc: &RpcClient, batch: InFlightBatch) -> Result<()> {
         // Held until it is submitted: the pipe, when it notes a failure, sees all that were submitted before.
         let mut failures = self.failures.lock();
-        failures.submitted(batch.producer.callers());
-        match failures.refusal(batch.producer.callers(), &calls.address) {
+        failures.remove(batch.producer.explicit());
+        match failures.earlier_failure(batch.producer.explicit(), &rpc.address) {
             Some(refusal) => Err(refusal),
             None => self.submit.send(batch).map_err(|_| LogError::Closed.into()),
         }
     }
 }
 
-pub(crate) struct Pipe {
-    calls: Arc<Calls>,
-    producers: Arc<Producers>,
-    submitted: mpsc::UnboundedReceiver<Batch>,
-    failures: Arc<Mutex<UnseenFailures>>,
+pub(crate) struct SubmitStream {
+    rpc: Arc<RpcClient>,
+    producers: Arc<ProducerPool>,
+    submitted: mpsc::UnboundedReceiver<InFlightBatch>,
+    failures: Arc<Mutex<FailedBatches>>,
     /// Oldest first.
-    unanswered: VecDeque<Batch>,
+    in_flight: VecDeque<InFlightBatch>,
     /// Of those that wait. Not later than the first one, and perhaps earlier.
     next_deadline: Option<Instant>,
     /// Why the last connection was lost.
     lost: String,
 }
 
-impl Pipe {
-    pub(crate) fn new(calls: &Arc<Calls>, producers: &Arc<Producers>) -> (Pipe, Entrance) {
+impl SubmitStream {
+    pub(crate) fn new(rpc: &Arc<RpcClient>, producers: &Arc<ProducerPool>) -> (SubmitStream, SubmitHandle) {
         let (submit, submitted) = mpsc::unbounded_channel();
         let failures = Arc::default();
-        let pipe = Pipe {
-            calls: Arc::clone(calls),
+        let stream = SubmitStream {
+            rpc: Arc::clone(rpc),
             producers: Arc::clone(producers),
             submitted,
             failures: Arc::clone(&failures),
-            unanswered: VecDeque::new(),
+            in_flight: VecDeque::new(),
             next_deadline: None,
             lost: NO_ANSWER.to_owned(),
         };
-        (pipe, Entrance { submit, failures })
+        (stream, SubmitHandle { submit, failures })
     }
 
     /// Sends what is submitted, until nobody can submit any more and all is answered.
     pub(crate) async fn run(mut self) {
-        let mut pause = FIRST_PAUSE;
+        let mut delays = rpc::backoff();
         while self.has_work().await {
             if self.connection().await {
-                pause = FIRST_PAUSE;
+                delays = rpc::backoff();
             }
-            if self.unanswered.iter().any(|batch| batch.waiting.is_some()) {
-                self.wait(pause).await;
-                pause = (pause * 2).min(LONGEST_PAUSE);
+            if self.in_flight.iter().any(|batch| batch.waiter.is_some())
+                && let Some(delay) = delays.next()
+            {
+                self.wait(delay).await;
             }
         }
     }
 
     async fn has_work(&mut self) -> bool {
         // Its caller was told that it failed, and may have submitted it again.
-        self.unanswered.retain(|batch| batch.waiting.is_some());
-        if self.unanswered.is_empty() {
+        self.in_flight.retain(|batch| batch.waiter.is_some());
+        if self.in_flight.is_empty() {
             let batch = self.submitted.recv().await;
             batch.into_iter().for_each(|batch| self.add(batch));
         }
-        !self.unanswered.is_empty()
+        !self.in_flight.is_empty()
     }
 
-    fn add(&mut self, batch: Batch) {
+    fn add(&mut self, batch: InFlightBatch) {
         self.next_deadline = self.next_deadline.into_iter().chain([batch.deadline]).min();
-        self.unanswered.push_back(batch);
+        self.in_flight.push_back(batch);
     }
 
     /// Sends and is answered until the connection is lost. True if there was any answer.
     async fn connection(&mut self) -> bool {
         let (send, sent) = mpsc::unbounded_channel();
-        for batch in &mut self.unanswered {
-            batch.is_repeated = batch.may_have_arrived;
+        for batch in &mut self.in_flight {
+            batch.is_retry = batch.may_have_arrived;
             let _ = send.send(batch.outgoing());
         }
         // Batches leave as soon as there is a connection, and before there is any answer. A deadline that is over before
@@ -188,10 +192,11 @@ impl Pipe {
         let leave = Arc::new(OnceLock::new());
         let may_leave = Arc::clone(&leave);
         let sent = UnboundedReceiverStream::new(sent).take_while(move |_| *may_leave.get_or_init(|| true));
-        let mut client = self.calls.client();
-        let calls = Arc::clone(&self.calls);
-        let mut connecting =
-            pin!(calls.checked(client.submit_all(calls.endless(sent.map(Outgoing::into_request)))));
+        let mut client = self.rpc.client();
+        let rpc = Arc::clone(&self.rpc);
+        let mut connecting = pin!(
+            rpc.with_verification(client.submit_all(rpc.streaming_request(sent.map(Outgoing::into_request))))
+        );
         let connected = loop {
             tokio::select! {
                 connected = &mut connecting => break Some(connected),
@@ -205,21 +210,21 @@ impl Pipe {
                 self.answered(&mut answers.into_inner(), &send).await
             }
             Some(Err(status)) => {
-                self.lost = calls::said(&status);
-                if calls::rejecting_instance(&status).is_some() {
+                self.lost = rpc::describe(&status);
+                if rpc::rejecting_instance(&status).is_some() {
                     // The service read none of the batches.
-                    return calls.is_now_verified(&status);
+                    return rpc.is_now_verified(&status);
                 }
-                if !calls::is_of_the_way(status.code()) {
+                if !rpc::is_transport_error(status.code()) {
                     // Another try would be refused as well.
-                    while self.refuse_oldest(&status, &leave) {}
+                    while self.reject_oldest(&status, &leave) {}
                 }
                 false
             }
         };
         // A service may have accepted the stream before anything left.
         let has_left = *leave.get_or_init(|| false);
-        self.unanswered.iter_mut().for_each(|batch| batch.may_have_arrived |= has_left);
+        self.in_flight.iter_mut().for_each(|batch| batch.may_have_arrived |= has_left);
         any
     }
 
@@ -232,7 +237,7 @@ impl Pipe {
         // A queued batch is sent even after its deadline, with a timeout of 0.
         let leave = OnceLock::from(true);
         loop {
-            if is_closed && self.unanswered.is_empty() {
+            if is_closed && self.in_flight.is_empty() {
                 return any;
             }
             tokio::select! {
@@ -245,10 +250,10 @@ impl Pipe {
                     }
                     Ok(None) => return any,
                     Err(status) => {
-                        self.lost = calls::said(&status);
-                        if !calls::is_of_the_way(status.code()) {
+                        self.lost = rpc::describe(&status);
+                        if !rpc::is_transport_error(status.code()) {
                             // All before it were answered: it is this one that can't be taken.
-                            self.refuse_oldest(&status, &leave);
+                            self.reject_oldest(&status, &leave);
                         }
                         return any;
                     }
@@ -263,7 +268,7 @@ impl Pipe {
                 () = until(self.next_deadline) => {
                     self.expire(&leave, Some(send));
                     // They take memory until they are answered, or the connection ends.
-                    if self.unanswered.len() > 2 * MOST_BATCHES || self.expired_bytes() > MOST_BYTES {
+                    if self.in_flight.len() > 2 * MAX_BATCHES as usize || self.expired_bytes() > MAX_BYTES as usize {
                         return any;
                     }
                 }
@@ -279,9 +284,9 @@ impl Pipe {
             }
             Some(submit_outcome::Outcome::Error(error)) => {
                 let status = Status::from(error);
-                Err(status::from_status(&status).unwrap_or_else(|| self.calls.refused(&status)))
+                Err(status::from_status(&status).unwrap_or_else(|| self.rpc.rejection(&status)))
             }
-            None => Err(self.calls.refused(&Status::internal("an answer that says nothing"))),
+            None => Err(self.rpc.rejection(&Status::internal("an answer that says nothing"))),
         };
         if let Err(stopped) = &answer
             && stopped.kind() == ErrorKind::Reopen
@@ -289,58 +294,54 @@ impl Pipe {
             self.lost = stopped.to_string();
             return false;
         }
-        let Some(batch) = self.unanswered.pop_front() else { return false };
+        let Some(batch) = self.in_flight.pop_front() else { return false };
         if let (Ok(appended), Ok(id)) = (&answer, batch.request.collection.parse()) {
-            self.calls.history.record_append(id, appended);
+            self.rpc.history.record_append(id, appended);
         }
         // The log knows a producer's last batch only. With later ones on their way too, this one may have been written
         // before them.
-        let is_hidden = batch.is_repeated
+        let is_hidden = batch.is_retry
             && matches!(&answer, Err(Error::Log(LogError::StaleSequence { .. })))
-            && self.unanswered.iter().any(|later| later.has_same_producer(&batch));
+            && self.in_flight.iter().any(|later| later.has_same_producer(&batch));
         let answer = match answer {
             Err(old) if is_hidden => Err(self.unknown(&old.to_string())),
             answer => answer,
         };
-        if let Numbered::Own(producer) = batch.producer {
-            self.producers.put_back(producer);
+        if let BatchProducer::Pooled(producer) = batch.producer {
+            self.producers.release(producer);
         }
-        if let Some((tell, place)) = batch.waiting {
-            drop(place);
-            let _ = tell.send(answer.map_err(Arc::new));
+        if let Some((tx, permit)) = batch.waiter {
+            drop(permit);
+            let _ = tx.send(answer.map_err(Arc::new));
         }
         true
     }
 
-    fn unknown(&self, why: &str) -> Error {
-        stratalog::ingest::Error::OutcomeUnknown {
-            address: self.calls.address.clone(),
-            reason: why.to_owned(),
-        }
-        .into()
+    fn unknown(&self, reason: &str) -> Error {
+        Error::OutcomeUnknown { address: self.rpc.address.clone(), reason: reason.to_owned() }
     }
 
     fn expired_bytes(&self) -> usize {
-        let expired = self.unanswered.iter().filter(|batch| batch.waiting.is_none());
+        let expired = self.in_flight.iter().filter(|batch| batch.waiter.is_none());
         expired.flat_map(|batch| &batch.request.records).map(|record| record.len()).sum()
     }
 
     /// The oldest batch would be refused again, and those that its producer submitted after it must fail too. `leave` is as in
     /// [`expire`](Self::expire). False if there is none.
-    fn refuse_oldest(&mut self, status: &Status, leave: &OnceLock<bool>) -> bool {
-        let Some(batch) = self.unanswered.pop_front() else { return false };
-        let Some((tell, place)) = batch.waiting else { return true };
-        let error = match batch.is_repeated {
-            true => self.unknown(&calls::said(status)),
-            false => status::from_status(status).unwrap_or_else(|| self.calls.refused(status)),
+    fn reject_oldest(&mut self, status: &Status, leave: &OnceLock<bool>) -> bool {
+        let Some(batch) = self.in_flight.pop_front() else { return false };
+        let Some((tx, permit)) = batch.waiter else { return true };
+        let error = match batch.is_retry {
+            true => self.unknown(&rpc::describe(status)),
+            false => status::from_status(status).unwrap_or_else(|| self.rpc.rejection(status)),
         };
-        let callers = batch.producer.callers();
-        let error = self.failures.lock().add(callers, error);
-        if callers.is_some() {
+        let explicit = batch.producer.explicit();
+        let error = self.failures.lock().insert(explicit, error);
+        if explicit.is_some() {
             self.expire(leave, None);
         }
-        drop(place);
-        let _ = tell.send(Err(error));
+        drop(permit);
+        let _ = tx.send(Err(error));
         true
     }
 
@@ -356,42 +357,42 @@ impl Pipe {
     }
 
     /// Tells batches that they have waited for too long. Those that their producers submitted after them fail too: see
-    /// [`UnseenFailures`]. Unless `leave` says that they left, they don't any more. False if it is not time yet.
+    /// [`FailedBatches`]. Unless `leave` says that they left, they don't any more. False if it is not time yet.
     fn expire(&mut self, leave: &OnceLock<bool>, send: Option<&mpsc::UnboundedSender<Outgoing>>) -> bool {
         let failures = Arc::clone(&self.failures);
         let mut failures = failures.lock();
-        failures.forget_seen();
-        let before = self.unanswered.len();
+        failures.prune();
+        let before = self.in_flight.len();
         while let Ok(batch) = self.submitted.try_recv() {
             self.add(batch);
         }
         let (now, mut failed) = (Instant::now(), Vec::new());
-        for (k, batch) in self.unanswered.iter_mut().enumerate() {
-            let callers = batch.producer.callers();
-            if batch.deadline > now && failures.refusal(callers, &self.calls.address).is_none() {
+        for (k, batch) in self.in_flight.iter_mut().enumerate() {
+            let explicit = batch.producer.explicit();
+            if batch.deadline > now && failures.earlier_failure(explicit, &self.rpc.address).is_none() {
                 continue;
             }
-            let Some((tell, _)) = batch.waiting.take() else { continue };
-            let (address, why) = (self.calls.address.clone(), self.lost.clone());
+            let Some((tx, _)) = batch.waiter.take() else { continue };
+            let (address, reason) = (self.rpc.address.clone(), self.lost.clone());
             let has_left = k < before && (batch.may_have_arrived || *leave.get_or_init(|| false));
-            let error: Error = match has_left {
-                true => stratalog::ingest::Error::OutcomeUnknown { address, reason: why }.into(),
-                false => stratalog::ingest::Error::Unreachable { address, reason: why }.into(),
+            let error = match has_left {
+                true => Error::OutcomeUnknown { address, reason },
+                false => Error::Unreachable { address, reason },
             };
-            failed.push((tell, failures.add(callers, error.into())));
+            failed.push((tx, failures.insert(explicit, error)));
         }
         drop(failures);
-        let mut new = self.unanswered.split_off(before);
-        new.retain(|batch| batch.waiting.is_some());
+        let mut new = self.in_flight.split_off(before);
+        new.retain(|batch| batch.waiter.is_some());
         if let Some(send) = send {
             new.iter().for_each(|batch| drop(send.send(batch.outgoing())));
         }
-        self.unanswered.append(&mut new);
-        let waiting = self.unanswered.iter().filter(|batch| batch.waiting.is_some());
+        self.in_flight.append(&mut new);
+        let waiting = self.in_flight.iter().filter(|batch| batch.waiter.is_some());
         self.next_deadline = waiting.map(|batch| batch.deadline).min();
         let any = !failed.is_empty();
-        for (tell, error) in failed {
-            let _ = tell.send(Err(error));
+        for (tx, error) in failed {
+            let _ = tx.send(Err(error));
         }
         any
     }

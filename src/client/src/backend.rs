@@ -1,0 +1,370 @@
+//! The [`Backend`] implementation, which maps each storage operation to an RPC.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use prost::Message as _;
+use stratalog::backend::{
+    Backend, BackendInfo, ConditionSupport, InFlightLimit, Permit, ReadFrom, StatusCache,
+};
+use stratalog::ingest::{
+    CollectionStatus, Condition, Error, Ingest, IngestStatus, PendingSubmit, Result, SubmitOptions,
+};
+use stratalog::stats::SnapshotReport;
+use stratalog::{
+    Appended, Backlog, Batch, Cursor, Error as LogError, ErrorKind, LogOffset, PurgePoint, Record, Resource,
+    SeqId, StreamId,
+};
+use stratalog_proto::v1::{self, locate_request::At, read_request::Start, submit_request};
+use tokio::sync::oneshot;
+use tokio::task;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use crate::producers::ProducerPool;
+use crate::rpc::Effect::{Idempotent, NonIdempotent, ReadOnly};
+use crate::rpc::RpcClient;
+use crate::submit_stream::{
+    BatchProducer, BatchResult, InFlightBatch, MAX_BATCHES, MAX_BYTES, SubmitHandle, SubmitStream,
+};
+use crate::watch::Watcher;
+use crate::{ClientOptions, snapshot};
+
+/// Calls a unary method of the generated client through [`RpcClient::call`].
+macro_rules! call {
+    ($rpc:expr, $effect:expr, $method:ident($message:expr)) => {
+        $rpc.call($effect, $message, |mut client, request| async move { client.$method(request).await })
+    };
+}
+
+struct RemoteBackend {
+    info: BackendInfo,
+    max_message_bytes: u64,
+    rpc: Arc<RpcClient>,
+    cache: Arc<StatusCache>,
+    watcher: Arc<Watcher>,
+    producers: Arc<ProducerPool>,
+    stream: SubmitHandle,
+    in_flight: InFlightLimit,
+}
+
+pub(crate) fn connect(address: &str, options: &ClientOptions) -> Result<Ingest> {
+    let rpc = Arc::new(RpcClient::new(address, options)?);
+    let status = call!(rpc, ReadOnly, get_status(v1::GetStatusRequest {}))?;
+    rpc.history.record_status(&status);
+    let info = BackendInfo {
+        address: address.to_owned(),
+        max_batch_records: status.max_batch_records as usize,
+        max_batch_bytes: status.max_batch_bytes,
+        timeout: options.deadline,
+        conditions: ConditionSupport::All,
+    };
+    let cache = Arc::default();
+    let producers = Arc::new(ProducerPool::new(Uuid::new_v4().as_u64_pair().1));
+    let (task, stream) = SubmitStream::new(&rpc, &producers);
+    rpc.runtime.spawn(task.run());
+    let backend = RemoteBackend {
+        in_flight: InFlightLimit::new(&info, MAX_BATCHES, MAX_BYTES),
+        watcher: Watcher::spawn(&rpc, &cache),
+        cache: Arc::clone(&cache),
+        max_message_bytes: status.max_message_bytes,
+        info,
+        rpc,
+        producers,
+        stream,
+    };
+    Ingest::new(Arc::new(backend), cache, options.consumers.clone())
+}
+
+impl RemoteBackend {
+    /// Enqueues a batch. `close` waits for it until the returned permit is dropped.
+    fn send(
+        &self,
+        id: StreamId,
+        batch: &Batch,
+        options: &SubmitOptions,
+    ) -> Result<(oneshot::Receiver<BatchResult>, Permit)> {
+        self.rpc.history.check()?;
+        let deadline = Instant::now() + self.rpc.deadline;
+        let records = copy_records(batch);
+        let bytes = records.iter().map(Bytes::len).sum();
+        let permit = self.in_flight.acquire(&self.rpc.runtime, bytes, options.fail_if_full)?;
+        let producer = match options.producer {
+            Some((producer, sequence)) => BatchProducer::Explicit(producer, sequence),
+            None => BatchProducer::Pooled(self.producers.take()),
+        };
+        let request = v1::SubmitRequest {
+            collection: id.to_string(),
+            records,
+            producer: Some(producer.to_proto()),
+            condition: options.condition.clone().map(|condition| match condition {
+                Condition::NextOffset(next) => submit_request::Condition::NextLogOffset(next.0),
+                Condition::NoneWritten { ids, since } => {
+                    submit_request::Condition::NoneWritten(v1::NoneWritten { ids, since: since.0 })
+                }
+            }),
+            fail_if_full: options.fail_if_full,
+            // Reserves space for the size check. The remaining time is filled in when the batch is sent.
+            timeout_ms: Some(u32::MAX),
+            ..Default::default()
+        };
+        let (size, limit) = (request.encoded_len() as u64, self.max_message_bytes);
+        if size > limit {
+            return Err(LogError::Limit { resource: Resource::BatchBytes, size, limit }.into());
+        }
+        let (tx, rx) = oneshot::channel();
+        let waiter = Some((tx, Arc::clone(&permit)));
+        let batch =
+            InFlightBatch { request, waiter, producer, deadline, may_have_arrived: false, is_retry: false };
+        self.stream.submit(&self.rpc, batch)?;
+        Ok((rx, permit))
+    }
+
+    /// Awaits the result of a batch and publishes it to this client's subscriptions.
+    fn complete(
+        &self,
+        id: StreamId,
+        rx: oneshot::Receiver<BatchResult>,
+    ) -> impl Future<Output = Result<Appended>> + use<> {
+        let (cache, address) = (Arc::clone(&self.cache), self.info.address.clone());
+        async move {
+            let closed = |_| Error::OutcomeUnknown { address, reason: "the client was closed".to_owned() };
+            let appended = rx.await.map_err(closed)?.map_err(Arc::unwrap_or_clone)?;
+            if let Some(last) = appended.last_seq_id() {
+                let mut status = CollectionStatus::new(last);
+                status.newest_seq_id = last;
+                status.log_offsets.end = LogOffset(appended.first_log_offset.0 + u64::from(appended.count));
+                if cache.update(id, &status) {
+                    cache.notify(id);
+                }
+            }
+            Ok(appended)
+        }
+    }
+
+    fn get_collection(&self, id: StreamId, with_cursors: bool) -> Result<v1::Collection> {
+        let request = v1::GetCollectionRequest { collection: id.to_string(), with_cursors };
+        let response = call!(self.rpc, ReadOnly, get_collection(request))?;
+        self.rpc.history.record_collection(id, &response.status());
+        self.cache.update(id, &response.status());
+        Ok(response)
+    }
+
+    fn locate(&self, id: StreamId, at: At) -> Result<Option<v1::Position>> {
+        let request = v1::LocateRequest { collection: id.to_string(), at: Some(at) };
+        Ok(call!(self.rpc, ReadOnly, locate(request))?.position)
+    }
+
+    /// An empty `collection` selects all collections.
+    fn list_backlogs(&self, name: &str, min_records: u64, collection: String) -> Result<Vec<Backlog>> {
+        let request = v1::ListBacklogsRequest { cursor: name.to_owned(), min_records, collection };
+        call!(self.rpc, ReadOnly, list_backlogs(request))?.backlogs.iter().map(decode_backlog).collect()
+    }
+}
+
+impl Backend for RemoteBackend {
+    fn info(&self) -> &BackendInfo {
+        &self.info
+    }
+
+    fn check_open(&self) -> Result<()> {
+        self.rpc.runtime.check_open()
+    }
+
+    fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
+        let (response, permit) = self.send(id, batch, options)?;
+        // The caller's waker may block on another batch, so it must not run on the submit stream's task.
+        let (tx, rx) = oneshot::channel();
+        self.rpc.runtime.spawn(async move {
+            if let Ok(result) = response.await {
+                // The waker may also call `close`, which waits for the permit.
+                drop(permit);
+                task::block_in_place(|| drop(tx.send(result)));
+            }
+        });
+        Ok(PendingSubmit::new(self.complete(id, rx)))
+    }
+
+    fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
+        let (rx, _) = self.send(id, batch, options)?;
+        self.rpc.runtime.wait(self.complete(id, rx))
+    }
+
+    fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>> {
+        // On the wire, a limit of 0 selects the service's default.
+        if max_records == 0 {
+            return Ok(Vec::new());
+        }
+        let request = v1::ReadRequest {
+            collection: id.to_string(),
+            start: Some(match from {
+                ReadFrom::Offset(offset) => Start::FromLogOffset(offset.0),
+                ReadFrom::After(seq_id) => Start::AfterSeqId(seq_id.0),
+            }),
+            max_records: u32::try_from(max_records).unwrap_or(u32::MAX),
+            max_bytes: max_bytes.max(1),
+            operations: false,
+        };
+        let decode = |entry: v1::Record| {
+            Record::new(SeqId(entry.seq_id), id, LogOffset(entry.log_offset), entry.unix_micros, entry.record)
+        };
+        let records: Vec<_> =
+            call!(self.rpc, ReadOnly, read(request))?.records.into_iter().map(decode).collect();
+        if let Some(last) = records.last() {
+            self.rpc.history.record_read(last);
+        }
+        Ok(records)
+    }
+
+    fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
+        Ok(self.get_collection(id, false)?.status())
+    }
+
+    fn watch(&self, id: StreamId) -> Result<()> {
+        self.rpc.history.check()?;
+        let is_new = self.watcher.add(id)?;
+        // The watch stream may lag behind writes that other clients have just completed.
+        let offsets = self.collection(id)?.log_offsets;
+        if is_new && !offsets.is_empty() {
+            // A consumer that starts at the end reads nothing, but detecting a rollback requires a record's
+            // timestamp. An unreadable record must not prevent subscribing after it.
+            let _ = self.read(id, ReadFrom::Offset(offsets.end.previous()), 1, 1);
+        }
+        Ok(())
+    }
+
+    fn check_history(&self, _id: StreamId) -> Result<()> {
+        self.rpc.history.check()
+    }
+
+    fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset> {
+        Ok(LogOffset(self.locate(id, At::SeqId(seq_id.0))?.map_or(0, |position| position.log_offset)))
+    }
+
+    fn seq_id_at(&self, id: StreamId, offset: LogOffset) -> Result<Option<SeqId>> {
+        Ok(self.locate(id, At::LogOffset(offset.0))?.map(|position| SeqId(position.seq_id)))
+    }
+
+    fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {
+        self.get_collection(id, true)?.cursors.into_iter().map(Cursor::try_from).collect()
+    }
+
+    fn advance_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
+        call!(self.rpc, Idempotent, advance_cursor(cursor_request(id, name, seq_id)))?.try_into()
+    }
+
+    fn rollback_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
+        call!(self.rpc, NonIdempotent, rollback_cursor(cursor_request(id, name, seq_id)))?.try_into()
+    }
+
+    fn drop_cursor(&self, id: StreamId, name: &str) -> Result<bool> {
+        let request = v1::DropCursorRequest { collection: id.to_string(), name: name.to_owned() };
+        Ok(call!(self.rpc, NonIdempotent, drop_cursor(request))?.existed)
+    }
+
+    fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {
+        Ok(self.list_backlogs(name, 1, id.to_string())?.first().map_or(0, |backlog| backlog.records))
+    }
+
+    fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
+        self.list_backlogs(name, min_records, String::new())
+    }
+
+    fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {
+        // On the wire, 0 means "up to the slowest cursor", so an explicit 0 must not be sent.
+        if upto == Some(SeqId(0)) {
+            return Ok(self.collection(id)?.purged);
+        }
+        let request =
+            v1::PurgeRequest { collection: id.to_string(), upto_seq_id: upto.map_or(0, |upto| upto.0) };
+        Ok(call!(self.rpc, Idempotent, purge(request))?.purged.map(Into::into))
+    }
+
+    fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
+        let (source, target) = (source.to_string(), target.to_string());
+        let request = v1::ForkRequest { source, target, from_log_offset: from.0 };
+        Ok(LogOffset(call!(self.rpc, NonIdempotent, fork(request))?.log_offset))
+    }
+
+    fn continue_at(&self, id: StreamId, next: LogOffset) -> Result<()> {
+        let request = v1::ContinueRequest { collection: id.to_string(), next_log_offset: next.0 };
+        call!(self.rpc, Idempotent, r#continue(request)).map(drop)
+    }
+
+    fn delete(&self, id: StreamId) -> Result<()> {
+        call!(self.rpc, NonIdempotent, delete(v1::DeleteRequest { collection: id.to_string() })).map(drop)
+    }
+
+    fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {
+        call!(self.rpc, NonIdempotent, reset(v1::ResetRequest {}))?;
+        on_accept();
+        Ok(())
+    }
+
+    fn status(&self) -> Result<IngestStatus> {
+        let response = call!(self.rpc, ReadOnly, get_status(v1::GetStatusRequest {}))?;
+        self.rpc.history.record_status(&response);
+        let mut status = IngestStatus::default();
+        status.newest_seq_id = SeqId(response.newest_seq_id);
+        status.cursors = response.cursors.into_iter().map(Cursor::try_from).collect::<Result<_>>()?;
+        status.log_id = response.log_id;
+        if !response.copy_of.is_empty() {
+            status.copy_of = Some((response.copy_of, SeqId(response.copied_upto_seq_id)));
+        }
+        Ok(status)
+    }
+
+    fn snapshot(&self, target: &Path) -> Result<SnapshotReport> {
+        // The download is not retried, so verify a restarted service first.
+        self.status()?;
+        snapshot::fetch(&self.rpc, target)
+    }
+
+    fn close(&self) -> Result<()> {
+        let result = self.in_flight.close(&self.rpc.runtime);
+        self.watcher.stop();
+        self.rpc.runtime.close();
+        result
+    }
+}
+
+impl Drop for RemoteBackend {
+    fn drop(&mut self) {
+        // The submit stream keeps the runtime alive until the batches in flight have completed.
+        self.watcher.stop();
+    }
+}
+
+/// Copies the records of a batch into a single allocation.
+fn copy_records(batch: &Batch) -> Vec<Bytes> {
+    let mut buffer = BytesMut::with_capacity(batch.iter().map(<[u8]>::len).sum());
+    let copy = |record: &[u8]| {
+        buffer.extend_from_slice(record);
+        buffer.split().freeze()
+    };
+    batch.iter().map(copy).collect()
+}
+
+fn cursor_request(id: StreamId, name: &str, seq_id: SeqId) -> v1::MoveCursorRequest {
+    v1::MoveCursorRequest { collection: id.to_string(), name: name.to_owned(), seq_id: seq_id.0 }
+}
+
+fn decode_backlog(backlog: &v1::Backlog) -> Result<Backlog> {
+    let id = backlog.collection.parse().map_err(|error| Error::Remote {
+        kind: ErrorKind::InvalidArgument,
+        message: format!("the service returned a malformed collection ID: {error}"),
+    })?;
+    Ok(Backlog::new(id, backlog.records, LogOffset(backlog.first_log_offset), backlog.first_unix_micros))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn malformed_collection_id_is_reported() {
+        let backlog = v1::Backlog { collection: "not a UUID".to_owned(), ..Default::default() };
+        assert!(matches!(decode_backlog(&backlog), Err(Error::Remote { .. })));
+    }
+}

@@ -1,0 +1,284 @@
+//! RPCs with deadlines, retries and verification of the service instance.
+
+use std::error::Error as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use backon::{BackoffBuilder as _, ExponentialBuilder};
+use stratalog::ErrorKind;
+use stratalog::backend::Runtime;
+use stratalog::ingest::{Error, Result};
+use tokio::time::{self, Instant};
+use tonic::metadata::{Ascii, MetadataValue};
+use tonic::transport::Channel;
+use tonic::{Code, ConnectError, Request, Response, Status};
+
+use crate::ClientOptions;
+use crate::history::{History, MAX_INSTANCES};
+use stratalog_proto::idempotency::RequestId;
+use stratalog_proto::v1::ingest_client::IngestClient;
+use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, status};
+
+const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns the endless sequence of delays between attempts.
+pub(crate) fn backoff() -> impl Iterator<Item = Duration> {
+    ExponentialBuilder::new()
+        .with_min_delay(INITIAL_BACKOFF)
+        .with_max_delay(MAX_BACKOFF)
+        .without_max_times()
+        .build()
+}
+
+/// The effect of an RPC, which determines how it is retried after a lost response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// Writes nothing, so its outcome is never unknown.
+    ReadOnly,
+    /// Can safely be executed twice.
+    Idempotent,
+    /// Could undo later writes if executed twice, so the service deduplicates it by request ID.
+    NonIdempotent,
+}
+
+/// A connection to the service.
+#[derive(Debug)]
+pub(crate) struct RpcClient {
+    pub(crate) runtime: Runtime,
+    client: IngestClient<Channel>,
+    authorization: Option<MetadataValue<Ascii>>,
+    pub(crate) address: String,
+    pub(crate) history: History,
+    /// Held while a service instance is being verified.
+    verifying: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) deadline: Duration,
+}
+
+impl RpcClient {
+    /// Creates a client, which connects on its first request.
+    pub(crate) fn new(address: &str, options: &ClientOptions) -> Result<Self> {
+        let (endpoint, authorization) = (options.endpoint(address)?, options.authorization()?);
+        let runtime = Runtime::new("stratalog-client")?;
+        let client = IngestClient::new(runtime.run(async move { endpoint.connect_lazy() })?)
+            .max_decoding_message_size(usize::MAX)
+            .max_encoding_message_size(usize::MAX);
+        Ok(RpcClient {
+            runtime,
+            client,
+            authorization,
+            address: address.to_owned(),
+            history: History::default(),
+            verifying: Arc::default(),
+            deadline: options.deadline,
+        })
+    }
+
+    fn request<T>(&self, message: T, timeout: Duration) -> Request<T> {
+        let mut request = self.streaming_request(message);
+        request.set_timeout(timeout);
+        request
+    }
+
+    /// Builds a request without a timeout, for a streaming RPC.
+    pub(crate) fn streaming_request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(instances) = self.history.instances().and_then(|names| names.parse().ok()) {
+            request.metadata_mut().insert(INSTANCES_HEADER, instances);
+        }
+        if let Some(authorization) = &self.authorization {
+            request.metadata_mut().insert("authorization", authorization.clone());
+        }
+        request
+    }
+
+    pub(crate) fn client(&self) -> IngestClient<Channel> {
+        self.client.clone()
+    }
+
+    /// Makes a unary RPC and blocks until it completes or the deadline expires.
+    pub(crate) fn call<Req, Resp, F>(
+        self: &Arc<Self>,
+        effect: Effect,
+        message: Req,
+        call: impl Fn(IngestClient<Channel>, Request<Req>) -> F + Send + Sync + 'static,
+    ) -> Result<Resp>
+    where
+        Req: Clone + Send + Sync + 'static,
+        Resp: Send + 'static,
+        F: Future<Output = Result<Response<Resp>, Status>> + Send,
+    {
+        let rpc = Arc::clone(self);
+        self.runtime.run(async move { rpc.retry(effect, message, call).await })?
+    }
+
+    async fn retry<Req, Resp, F>(
+        self: &Arc<Self>,
+        effect: Effect,
+        message: Req,
+        call: impl Fn(IngestClient<Channel>, Request<Req>) -> F,
+    ) -> Result<Resp>
+    where
+        Req: Clone,
+        F: Future<Output = Result<Response<Resp>, Status>>,
+    {
+        let deadline = Instant::now() + self.deadline;
+        let (mut delays, mut may_have_arrived) = (backoff(), false);
+        let id = (effect == Effect::NonIdempotent).then(RequestId::random);
+        // The instances that may have executed the call, as of the first attempt with an unknown outcome.
+        let mut recipients = String::new();
+        loop {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let mut request = self.request(message.clone(), remaining);
+            if let Some(id) = id {
+                if !may_have_arrived {
+                    let instances =
+                        request.metadata().get(INSTANCES_HEADER).and_then(|names| names.to_str().ok());
+                    instances.unwrap_or_default().clone_into(&mut recipients);
+                }
+                id.insert_into(request.metadata_mut(), may_have_arrived.then_some(&recipients));
+            }
+            let response = self.with_verification(call(self.client(), request));
+            let status = match time::timeout(remaining, response).await {
+                Ok(Ok(response)) => return Ok(response.into_inner()),
+                Ok(Err(status)) => status,
+                Err(_) => Status::deadline_exceeded(format!("no response within {:?}", self.deadline)),
+            };
+            match status::from_status(&status) {
+                // The log has failed, and the service is expected to restart.
+                Some(error) if error.kind() == ErrorKind::Reopen && id.is_none() => {}
+                Some(Error::OutcomeUnknown { address, reason }) if effect == Effect::ReadOnly => {
+                    return Err(Error::Unreachable { address, reason });
+                }
+                Some(error) => return Err(error),
+                None if self.is_now_verified(&status) => delays = backoff(),
+                None if is_transport_error(status.code()) => {}
+                None if id.is_some() && status.code() == Code::Aborted => {
+                    return Err(self.no_response(effect, &status, true));
+                }
+                None if may_have_arrived => return Err(self.no_response(effect, &status, true)),
+                None => return Err(self.rejection(&status)),
+            }
+            may_have_arrived |= !is_connect_error(&status) && rejecting_instance(&status).is_none();
+            let delay = delays.next().unwrap_or(MAX_BACKOFF);
+            if Instant::now() + delay >= deadline {
+                return Err(self.no_response(effect, &status, may_have_arrived));
+            }
+            time::sleep(delay).await;
+            // On a loaded machine the sleep can overrun the deadline.
+            if Instant::now() >= deadline {
+                return Err(self.no_response(effect, &status, may_have_arrived));
+            }
+        }
+    }
+
+    /// Converts a status with which the service rejected a request.
+    pub(crate) fn rejection(&self, status: &Status) -> Error {
+        let text = match status.code() {
+            Code::Unimplemented => format!(
+                "{} does not implement stratalog.v1.Ingest; Chroma's own log service provides only chroma.LogService",
+                self.address
+            ),
+            _ => format!("{}: {}", self.address, status.message()),
+        };
+        Error::Remote { kind: ErrorKind::InvalidArgument, message: text }
+    }
+
+    /// Awaits a call. If a service instance rejects it as unverified, verifies that instance so that a retry can succeed.
+    pub(crate) async fn with_verification<T>(
+        self: &Arc<Self>,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let check = || self.history.check().map_err(|error| status::to_status(&error));
+        check()?;
+        let status = match call.await {
+            Ok(response) => return Ok(response),
+            Err(status) => status,
+        };
+        if let Some(instance) = rejecting_instance(&status).map(str::to_owned) {
+            let (guard, rpc) = (Arc::clone(&self.verifying).lock_owned().await, Arc::clone(self));
+            // A separate task, so that a verification that outlasts the caller's deadline still completes.
+            let _ = tokio::spawn(async move {
+                rpc.verify(&instance).await;
+                drop(guard);
+            })
+            .await;
+            check()?;
+        }
+        Err(status)
+    }
+
+    async fn verify(&self, instance: &str) {
+        // A load balancer may route the verification to a different instance.
+        for _ in 0..MAX_INSTANCES {
+            if self.history.is_verified(instance) || self.history.check().is_err() {
+                return;
+            }
+            let mut request = self.request(self.history.verification_request(), VERIFY_TIMEOUT);
+            request.metadata_mut().remove(INSTANCES_HEADER);
+            match self.client().verify_history(request).await {
+                Ok(response) => self.history.add_instance(response.into_inner()),
+                Err(status) if status.code() == Code::DataLoss => {
+                    self.history.fail(&self.address, status.message())
+                }
+                // The next rejected call tries again.
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Whether the instance that rejected a call has been verified since, so that a retry need not back off.
+    pub(crate) fn is_now_verified(&self, status: &Status) -> bool {
+        rejecting_instance(status).is_some_and(|instance| self.history.is_verified(instance))
+    }
+
+    fn no_response(&self, effect: Effect, status: &Status, may_have_arrived: bool) -> Error {
+        let (address, reason) = (self.address.clone(), describe(status));
+        if may_have_arrived && effect != Effect::ReadOnly {
+            Error::OutcomeUnknown { address, reason }
+        } else {
+            Error::Unreachable { address, reason }
+        }
+    }
+}
+
+/// Returns whether `code` indicates a broken or slow connection, or a service that is shutting down.
+pub(crate) fn is_transport_error(code: Code) -> bool {
+    matches!(
+        code,
+        Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal
+    )
+}
+
+/// The service instance that rejected a call without executing it, because the client had not verified it.
+pub(crate) fn rejecting_instance(status: &Status) -> Option<&str> {
+    status.metadata().get(INSTANCE_HEADER)?.to_str().ok()
+}
+
+/// Returns whether the request failed before a connection was established.
+fn is_connect_error(status: &Status) -> bool {
+    let mut cause = status.source();
+    while let Some(error) = cause {
+        if error.is::<ConnectError>() {
+            return true;
+        }
+        cause = error.source();
+    }
+    false
+}
+
+/// Formats a status with its chain of causes.
+pub(crate) fn describe(status: &Status) -> String {
+    let mut text = status.message().to_owned();
+    let mut cause = status.source();
+    while let Some(error) = cause {
+        let detail = error.to_string();
+        if !text.contains(&detail) {
+            text = format!("{text}: {detail}");
+        }
+        cause = error.source();
+    }
+    text
+}

@@ -1,0 +1,310 @@
+//! The state shared by requests and background tasks, and the read path that keeps it current.
+//!
+//! The status cache holds only replicated state, so a failover never invalidates it.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use stratalog::backend::{Runtime, StatusCache};
+use stratalog::ingest::{Cancellation, CollectionStatus, Error, Result};
+use stratalog::{Cursor, Error as LogError, ErrorKind, LogOffset, PurgePoint, Record, SeqId, StreamId};
+use tokio::time::Instant;
+use tokio_postgres::Row;
+
+use crate::database::{CANCELLATION, Database};
+use crate::query::{Query, get_cursor_name, get_id, get_u64, params, to_bigint, uuid};
+use crate::session::unexpected;
+use crate::{payload, shards};
+
+const CURSORS: &str = "select collection, name, applied from cursors where $1::uuid is null or collection = $1 \
+     order by collection, name";
+const COLLECTION: &str = "select next, purged, is_fork from collections where id = $1";
+
+/// Selects a collection and up to 1,000 of its rows from one snapshot. The rows start with the one that contains
+/// log offset $2, and end before log offset $3 or after $4 bytes.
+const RECORDS: &str = "
+    select next, purged, is_fork, first, count, found.micros, records
+    from collections left join lateral (
+        select * from (
+            select first, count, batches.micros, records,
+                sum(octet_length(records)) over (order by first) - octet_length(records) as before
+            from batches
+            where collection = id and $2 < next and $2 > purged and first < $3
+                and first >= (select max(first) from batches where collection = id and first <= $2)
+            order by first limit 1000
+        ) sized where before < $4
+    ) found on true
+    where id = $1 order by first";
+
+/// Finds fully purged rows that were left behind, for example because the purging process exited.
+const RECLAIMABLE: &str = "select id from collections where purged > 0 and exists (
+    select from batches where collection = id and first <= purged and first + count - 1 <= purged)";
+/// Expires deduplication entries: after one day for requests, and after 30 days for producers.
+const EXPIRE_CALLS: &str = "delete from calls
+    where micros < micros_now() - case when collection is null then 86400000000 else 2592000000000 end";
+/// The maximum number of rows deleted in one transaction.
+const MAX_RECLAIM_ROWS: i32 = 1_000;
+
+/// A row of the `collections` table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Collection {
+    /// The next log offset to assign.
+    pub(crate) next: u64,
+    /// The last purged log offset.
+    pub(crate) purged: u64,
+    pub(crate) is_fork: bool,
+}
+
+impl Default for Collection {
+    fn default() -> Self {
+        Collection { next: 1, purged: 0, is_fork: false }
+    }
+}
+
+impl Collection {
+    /// Decodes the first three columns of `row`.
+    pub(crate) fn from_row(row: &Row) -> Result<Self> {
+        match (get_u64(row, 0)?, get_u64(row, 1)?, row.try_get(2)) {
+            (next, purged, Ok(is_fork)) if next > purged => Ok(Collection { next, purged, is_fork }),
+            _ => Err(unexpected("the state of a collection")),
+        }
+    }
+
+    pub(crate) fn status(&self) -> CollectionStatus {
+        let mut status = CollectionStatus::new(SeqId(self.next - 1));
+        status.newest_seq_id = status.committed;
+        status.log_offsets = LogOffset(self.purged + 1)..LogOffset(self.next);
+        status.purged =
+            (self.purged > 0).then(|| PurgePoint::new(SeqId(self.purged), LogOffset(self.purged)));
+        status.is_fork = self.is_fork;
+        status
+    }
+}
+
+/// The shards of a log and the cached state of its collections.
+pub(crate) struct Store {
+    pub(crate) runtime: Runtime,
+    /// Sorted by name.
+    pub(crate) shards: Vec<Arc<Database>>,
+    pub(crate) cache: Arc<StatusCache>,
+    /// The collections that have lost acknowledged records.
+    losses: Mutex<HashMap<StreamId, Error>>,
+    timeout: Duration,
+}
+
+impl Store {
+    pub(crate) fn new(runtime: Runtime, shards: Vec<Database>, timeout: Duration) -> Self {
+        let shards = shards.into_iter().map(Arc::new).collect();
+        Store { runtime, shards, cache: Arc::default(), losses: Mutex::default(), timeout }
+    }
+
+    /// Returns the shard that stores a collection.
+    pub(crate) fn shard(&self, id: StreamId) -> &Arc<Database> {
+        &self.shards[shards::shard_index(self.shards.iter().map(|shard| shard.name.as_str()), id)]
+    }
+
+    /// Returns the deadline of a request that starts now.
+    pub(crate) fn deadline(&self) -> Instant {
+        Instant::now() + self.timeout
+    }
+
+    /// Runs a task under the calling thread's cancellation token and blocks until it completes.
+    pub(crate) fn run<T, F>(self: &Arc<Self>, task: impl FnOnce(Arc<Self>) -> F) -> Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        self.runtime.run(CANCELLATION.scope(Cancellation::current(), task(Arc::clone(self))))?
+    }
+
+    /// Returns the cached state of a collection, treating an unknown one as empty.
+    pub(crate) fn cached(&self, id: StreamId) -> Collection {
+        self.cache.get(id).map_or_else(Collection::default, |status| Collection {
+            next: status.log_offsets.end.0,
+            purged: status.log_offsets.start.previous().0,
+            is_fork: status.is_fork,
+        })
+    }
+
+    /// Caches replicated state, and wakes consumers if it adds records.
+    pub(crate) fn publish(&self, id: StreamId, collection: Collection) {
+        if self.cache.insert(id, &collection.status()) {
+            self.cache.notify(id);
+        }
+    }
+
+    /// Permanently fails a collection whose next log offset has moved backwards, and returns the error.
+    pub(crate) fn record_loss(&self, id: StreamId, expected_next: u64, actual_next: u64) -> Error {
+        let message = format!(
+            "collection {id}: expected records up to log offset {}, found them up to {}; the database has lost \
+             acknowledged writes and may have been restored from an older copy",
+            expected_next - 1,
+            actual_next.saturating_sub(1)
+        );
+        let error = Error::Remote { kind: ErrorKind::Repair, message };
+        self.losses.lock().insert(id, error.clone());
+        self.cache.notify(id);
+        error
+    }
+
+    /// Fails if the collection has ever lost records, even if other writers have refilled it since.
+    pub(crate) fn check_history(&self, id: StreamId) -> Result<()> {
+        self.losses.lock().get(&id).cloned().map_or(Ok(()), Err)
+    }
+
+    /// Fetches the state of a collection, which includes every acknowledged append.
+    pub(crate) async fn collection(&self, id: StreamId) -> Result<Collection> {
+        Ok(self.query_collection(id, Query::read(COLLECTION, params![uuid(id)])).await?.0)
+    }
+
+    /// Runs a query whose first columns are a [`Collection`], and waits until its result is replicated.
+    async fn query_collection(&self, id: StreamId, query: Query) -> Result<(Collection, Vec<Row>)> {
+        let (shard, deadline) = (self.shard(id), self.deadline());
+        loop {
+            self.check_history(id)?;
+            let before = self.cached(id);
+            let response = shard.call(&query, deadline).await?;
+            let current = response.rows.first().map(Collection::from_row).transpose()?.unwrap_or_default();
+            if current.next < before.next {
+                return Err(self.record_loss(id, before.next, current.next));
+            }
+            let is_replicated = current == self.cached(id) && shard.is_recently_confirmed(&response);
+            // A barrier on a newer primary proves nothing about rows read from the old one.
+            if is_replicated || shard.barrier(deadline).await? == response.timeline {
+                self.publish(id, current);
+                return Ok((current, response.rows));
+            }
+        }
+    }
+
+    /// Reads records up to both limits. The first record is returned even if it exceeds `max_bytes`.
+    pub(crate) async fn read(
+        &self,
+        id: StreamId,
+        from: u64,
+        max_records: usize,
+        max_bytes: u64,
+    ) -> Result<Vec<Record>> {
+        let (mut records, mut bytes, mut next) = (Vec::new(), 0, from);
+        loop {
+            let page = match self.read_rows(id, next, max_records - records.len(), max_bytes - bytes).await {
+                Ok(page) if page.is_empty() => return Ok(records),
+                Ok(page) => page,
+                // Return the records that precede the corruption. The next call reports it.
+                Err(error) if error.kind() == ErrorKind::Repair && !records.is_empty() => return Ok(records),
+                Err(error) => return Err(error),
+            };
+            for record in page.into_iter().take(max_records - records.len()) {
+                bytes += record.payload.len() as u64;
+                if bytes > max_bytes && !records.is_empty() {
+                    return Ok(records);
+                }
+                next = record.log_offset.0 + 1;
+                records.push(record);
+            }
+            if records.len() == max_records || bytes >= max_bytes || next == self.cached(id).next {
+                return Ok(records);
+            }
+        }
+    }
+
+    /// Reads one page of whole rows, starting at `from`. The limits are approximate in both directions.
+    pub(crate) async fn read_rows(
+        &self,
+        id: StreamId,
+        from: u64,
+        max_records: usize,
+        max_bytes: u64,
+    ) -> Result<Vec<Record>> {
+        let from = from.max(1);
+        let end = from.saturating_add(max_records.max(1) as u64);
+        let params = params![uuid(id), to_bigint(from), to_bigint(end), to_bigint(max_bytes.max(1))];
+        let (collection, rows) = self.query_collection(id, Query::read(RECORDS, params)).await?;
+        if from <= collection.purged {
+            return Err(purged_error(id, collection.purged).into());
+        }
+        if from >= collection.next {
+            return Ok(Vec::new());
+        }
+        let (mut records, mut next) = (Vec::new(), from);
+        for batch in rows.iter().map(decode_batch) {
+            // Records before a gap are valid. If two rows overlap, either may be wrong, so the whole page fails.
+            let is_gap = batch.as_ref().is_none_or(|(first, ..)| *first > next);
+            if is_gap && !records.is_empty() {
+                break;
+            }
+            let corrupt = |reason: String| Error::Remote {
+                kind: ErrorKind::Repair,
+                message: format!(
+                    "collection {id} is corrupt at log offset {next}: {reason}; restore it from a backup"
+                ),
+            };
+            let (first, count, micros, bytes) =
+                batch.ok_or_else(|| corrupt("the row is missing".to_owned()))?;
+            if first > next || first < next && !records.is_empty() || first + count <= next {
+                return Err(corrupt(format!("the nearest row holds {count} records starting at {first}")));
+            }
+            let payloads = payload::decode(bytes, count as usize).map_err(corrupt)?;
+            for payload in payloads.into_iter().skip((next - first) as usize) {
+                records.push(Record::new(SeqId(next), id, LogOffset(next), micros, payload));
+                next += 1;
+            }
+        }
+        Ok(records)
+    }
+
+    /// Runs a query on each of `shards` and returns the rows once they have been replicated.
+    pub(crate) async fn read_durable(&self, shards: &[Arc<Database>], query: Query) -> Result<Vec<Row>> {
+        let mut rows = Vec::new();
+        for shard in shards {
+            rows.extend(shard.read_durable(&query, self.deadline()).await?.rows);
+        }
+        Ok(rows)
+    }
+
+    /// Returns the cursors of one collection, or of all collections if `id` is `None`.
+    pub(crate) async fn cursors(&self, id: Option<StreamId>) -> Result<Vec<Cursor>> {
+        let shards = id.map_or(&self.shards[..], |id| std::slice::from_ref(self.shard(id)));
+        let rows = self.read_durable(shards, Query::read(CURSORS, params![id.map(uuid)])).await?;
+        let decode = |row| {
+            let offset = get_u64(row, 2)?;
+            Ok(Cursor::new(get_id(row, 0)?, get_cursor_name(row, 1)?, SeqId(offset), LogOffset(offset)))
+        };
+        rows.iter().map(decode).collect()
+    }
+
+    /// Deletes the rows of a collection whose records have all been purged.
+    pub(crate) async fn reclaim(&self, id: StreamId) -> Result<()> {
+        let query = Query::write("select free($1, $2)", params![uuid(id), MAX_RECLAIM_ROWS]);
+        while self.shard(id).call(&query, self.deadline()).await?.scalar()? >= MAX_RECLAIM_ROWS as u64 {}
+        Ok(())
+    }
+
+    /// Deletes purged rows and expired deduplication entries on every shard.
+    pub(crate) async fn reclaim_all(&self) {
+        for shard in &self.shards {
+            // An unreachable shard is retried by the periodic cleanup.
+            let _ = self.reclaim_shard(shard).await;
+        }
+    }
+
+    async fn reclaim_shard(&self, shard: &Database) -> Result<()> {
+        for row in shard.call(&Query::read(RECLAIMABLE, params![]), self.deadline()).await?.rows {
+            self.reclaim(get_id(&row, 0)?).await?;
+        }
+        shard.call(&Query::write(EXPIRE_CALLS, params![]), self.deadline()).await.map(drop)
+    }
+}
+
+pub(crate) fn purged_error(stream: StreamId, upto: u64) -> LogError {
+    LogError::Purged { stream, seq_id: SeqId(upto), log_offset: LogOffset(upto), past_cursor: false }
+}
+
+/// Decodes the first log offset, record count, timestamp and payload from a row of [`RECORDS`].
+fn decode_batch(row: &Row) -> Option<(u64, u64, i64, Bytes)> {
+    let count = u64::try_from(row.try_get::<_, i32>(4).ok()?).ok()?;
+    Some((get_u64(row, 3).ok()?, count, row.try_get(5).ok()?, Bytes::copy_from_slice(row.try_get(6).ok()?)))
+}

@@ -1,0 +1,133 @@
+//! The in-memory view of a remote backend's collections.
+
+use std::collections::{HashMap, HashSet};
+
+use crate::ingest::CollectionStatus;
+use crate::log::Observers;
+use crate::sync::Mutex;
+use crate::{SeqId, StreamId};
+
+/// The latest known status of each collection, written by a backend and read by subscriptions.
+///
+/// Subscriptions skip the SeqIds that a cached status reports as empty. A backend must therefore cache only
+/// durable state, and must not infer one collection's status from another's.
+#[derive(Debug, Default)]
+pub struct StatusCache {
+    state: Mutex<State>,
+    pub(super) observers: Observers,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    entries: HashMap<StreamId, Entry>,
+    /// The committed SeqId of the whole log, or 0 if collections are numbered independently.
+    committed: SeqId,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    status: Option<CollectionStatus>,
+    pins: usize,
+}
+
+impl Entry {
+    /// Updates can arrive out of order, so each field only moves forward. Returns whether records were added.
+    fn merge(&mut self, update: &CollectionStatus) -> bool {
+        let status = self.status.get_or_insert_with(|| CollectionStatus::new(SeqId(0)));
+        let has_grown = update.log_offsets.end > status.log_offsets.end;
+        status.committed = status.committed.max(update.committed);
+        status.newest_seq_id = status.newest_seq_id.max(update.newest_seq_id);
+        status.log_offsets.start = status.log_offsets.start.max(update.log_offsets.start);
+        status.log_offsets.end = status.log_offsets.end.max(update.log_offsets.end);
+        status.is_fork |= update.is_fork;
+        if update.purged.map(|point| point.log_offset) > status.purged.map(|point| point.log_offset) {
+            status.purged = update.purged;
+        }
+        has_grown
+    }
+}
+
+impl StatusCache {
+    /// Returns the cached status of a collection.
+    #[must_use]
+    pub fn get(&self, id: StreamId) -> Option<CollectionStatus> {
+        self.state.lock().entries.get(&id)?.status.clone()
+    }
+
+    /// Merges `status` into the cache. Returns whether the collection has grown.
+    pub fn insert(&self, id: StreamId, status: &CollectionStatus) -> bool {
+        self.state.lock().entries.entry(id).or_default().merge(status)
+    }
+
+    /// Merges `status` only if the collection already has an entry. Returns whether it has one.
+    pub fn update(&self, id: StreamId, status: &CollectionStatus) -> bool {
+        self.state.lock().entries.get_mut(&id).map(|entry| entry.merge(status)).is_some()
+    }
+
+    /// Wakes the consumers of a collection that has grown or failed. The caller must not hold a lock.
+    pub fn notify(&self, id: StreamId) {
+        self.observers.committed(std::iter::once(id));
+    }
+
+    /// Records that the log has reached `committed` without adding records to the `idle` collections, and
+    /// wakes the consumers that end there. The caller must not hold a lock.
+    pub fn advance(&self, committed: SeqId, idle: &[StreamId]) {
+        let mut state = self.state.lock();
+        for id in idle {
+            if let Some(Entry { status: Some(status), .. }) = state.entries.get_mut(id) {
+                status.committed = status.committed.max(committed);
+            }
+        }
+        state.committed = state.committed.max(committed);
+        drop(state);
+        self.observers.committed(std::iter::empty());
+    }
+
+    /// Returns the collections that have a subscription, a pull or an observer.
+    #[must_use]
+    pub fn in_use(&self) -> HashSet<StreamId> {
+        self.observers.watched_streams().into_iter().collect()
+    }
+
+    /// Evicts all unused collections if more than `capacity` are cached, and returns their IDs.
+    pub fn evict(&self, capacity: usize) -> Vec<StreamId> {
+        let mut state = self.state.lock();
+        if state.entries.len() <= capacity {
+            return Vec::new();
+        }
+        // Queried under the lock, so that a new subscription is either still pinned or already listed.
+        let in_use = self.in_use();
+        state
+            .entries
+            .extract_if(|id, entry| entry.pins == 0 && !in_use.contains(id))
+            .map(|(id, _)| id)
+            .collect()
+    }
+
+    pub(super) fn committed(&self) -> SeqId {
+        self.state.lock().committed
+    }
+
+    /// Protects a collection from eviction while a subscription to it is being created.
+    pub(crate) fn pin(&self, id: StreamId) -> impl Sized {
+        self.state.lock().entries.entry(id).or_default().pins += 1;
+        PinGuard { cache: self, id }
+    }
+
+    pub(crate) fn close(&self) {
+        self.observers.closed();
+    }
+}
+
+struct PinGuard<'a> {
+    cache: &'a StatusCache,
+    id: StreamId,
+}
+
+impl Drop for PinGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(entry) = self.cache.state.lock().entries.get_mut(&self.id) {
+            entry.pins -= 1;
+        }
+    }
+}

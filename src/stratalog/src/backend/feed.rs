@@ -1,0 +1,145 @@
+//! Connects a remote [`Backend`] to the hub.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::{Arc, Weak};
+
+use super::{Backend, ReadFrom, StatusCache};
+use crate::hub::{Feed, FeedReader};
+use crate::ingest::{self, CollectionStatus};
+use crate::{CommitObserver, Cursor, ErrorKind, LogOffset, PurgePoint, Record, Result, SeqId, StreamId};
+
+/// A feed that serves the hub's non-blocking queries from a [`StatusCache`].
+#[derive(Clone)]
+pub(crate) struct CachedFeed {
+    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) cache: Arc<StatusCache>,
+}
+
+impl CachedFeed {
+    /// Runs a request for a subscription.
+    ///
+    /// A server that also rejects a status query no longer accepts our credentials. That can be fixed, so it is
+    /// reported as an outage and the subscription keeps retrying.
+    fn request<T>(&self, id: StreamId, request: impl Fn() -> ingest::Result<T>) -> ingest::Result<T> {
+        match request() {
+            Err(error) if error.kind() == ErrorKind::InvalidArgument => {
+                self.backend.check_open()?;
+                self.backend.collection(id).map_err(|error| ingest::Error::Unreachable {
+                    address: self.backend.info().address.clone(),
+                    reason: error.to_string(),
+                })?;
+                // The credentials may have become valid between the two requests.
+                request()
+            }
+            result => result,
+        }
+    }
+}
+
+impl Feed for CachedFeed {
+    fn committed(&self, stream: StreamId) -> SeqId {
+        self.cache.get(stream).map_or(SeqId(0), |status| status.committed)
+    }
+
+    fn log_committed(&self) -> SeqId {
+        self.cache.committed()
+    }
+
+    fn newest(&self, stream: StreamId) -> Option<(SeqId, LogOffset)> {
+        newest(&self.cache.get(stream)?)
+    }
+
+    fn fetch_newest(&self, stream: StreamId) -> Result<Option<(SeqId, LogOffset)>> {
+        Ok(newest(&self.backend.collection(stream)?))
+    }
+
+    fn read(&self, stream: StreamId, after: SeqId, end: Option<SeqId>) -> Result<Box<dyn FeedReader>> {
+        let (next, end) = (ReadFrom::After(after), end.unwrap_or(SeqId::MAX));
+        Ok(Box::new(PagedReader {
+            feed: self.clone(),
+            stream,
+            next,
+            position: after,
+            end,
+            page: VecDeque::new(),
+        }))
+    }
+
+    fn is_fork(&self, stream: StreamId) -> bool {
+        self.cache.get(stream).is_some_and(|status| status.is_fork)
+    }
+
+    fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
+        Ok(self.backend.collection(stream)?.purged)
+    }
+
+    fn cursor(&self, stream: StreamId, name: &str) -> Result<Option<Cursor>> {
+        Ok(self.backend.cursors(stream)?.into_iter().find(|cursor| cursor.name == name))
+    }
+
+    fn advance_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
+        Ok(self.request(stream, || self.backend.advance_cursor(stream, name, seq_id))?)
+    }
+
+    fn purge_consumed(&self, stream: StreamId) -> Result<()> {
+        Ok(self.backend.purge(stream, None).map(drop)?)
+    }
+
+    fn check_history(&self, stream: StreamId) -> Result<()> {
+        Ok(self.backend.check_history(stream)?)
+    }
+
+    fn observe(&self, observer: Weak<dyn CommitObserver>) {
+        self.cache.observers.add(observer);
+    }
+
+    fn random(&self) -> u64 {
+        uuid::Uuid::new_v4().as_u64_pair().1
+    }
+}
+
+impl fmt::Debug for CachedFeed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.backend.info().fmt(f)
+    }
+}
+
+fn newest(status: &CollectionStatus) -> Option<(SeqId, LogOffset)> {
+    (status.newest_seq_id > SeqId(0)).then(|| (status.newest_seq_id, status.log_offsets.end.previous()))
+}
+
+/// Reads a collection one page at a time. It keeps no state on the server, so it survives reconnects.
+#[derive(Debug)]
+struct PagedReader {
+    feed: CachedFeed,
+    stream: StreamId,
+    next: ReadFrom,
+    /// All records up to this SeqId have been fetched.
+    position: SeqId,
+    end: SeqId,
+    page: VecDeque<Record>,
+}
+
+impl PagedReader {
+    fn is_caught_up(&self) -> bool {
+        self.position >= self.end
+            || self.feed.cache.get(self.stream).is_some_and(|status| match self.next {
+                ReadFrom::Offset(next) => status.log_offsets.end <= next,
+                ReadFrom::After(seq_id) => status.newest_seq_id <= seq_id,
+            })
+    }
+}
+
+impl FeedReader for PagedReader {
+    fn next_record(&mut self) -> Result<Option<Record>> {
+        if self.page.is_empty() && !self.is_caught_up() {
+            let read = || self.feed.backend.read_page(self.stream, self.next);
+            self.page = self.feed.request(self.stream, read)?.into();
+            if let Some(last) = self.page.back() {
+                (self.next, self.position) = (ReadFrom::Offset(last.log_offset.next()), last.seq_id);
+            }
+        }
+        Ok(self.page.pop_front_if(|record| record.seq_id <= self.end))
+    }
+}

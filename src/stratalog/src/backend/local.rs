@@ -1,0 +1,200 @@
+//! The backend for a [`Log`] in this process.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+use std::path::Path;
+use std::time::Duration;
+
+use super::{Backend, BackendInfo, ConditionSupport, ReadFrom};
+use crate::ingest::{
+    Cancellation, CollectionStatus, Condition, IngestStatus, PendingSubmit, Result, SubmitOptions,
+};
+use crate::log::SnapshotReport;
+use crate::{
+    AppendOptions, Appended, Backlog, Batch, Cursor, Error as LogError, Log, LogOffset, PurgePoint, Record,
+    SeqId, StreamId,
+};
+
+/// How long a conditional submit competes with other writers before it reports a conflict.
+const CONTENTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for another writer's batch. The wait is bounded because that batch may fail.
+const COMMIT_WAIT: Duration = Duration::from_millis(10);
+
+pub(crate) struct LocalBackend {
+    log: Log,
+    info: BackendInfo,
+}
+
+impl LocalBackend {
+    pub(crate) fn new(log: Log) -> Self {
+        let info = BackendInfo {
+            address: String::new(),
+            max_batch_records: log.options().max_batch_records as usize,
+            max_batch_bytes: log.options().max_batch_bytes,
+            timeout: CONTENTION_TIMEOUT,
+            conditions: ConditionSupport::OffsetOnSubmit,
+        };
+        LocalBackend { log, info }
+    }
+}
+
+impl Backend for LocalBackend {
+    fn info(&self) -> &BackendInfo {
+        &self.info
+    }
+
+    fn check_open(&self) -> Result<()> {
+        // A poisoned log can still be read, so it counts as open.
+        Ok(self.log.reader(SeqId(1)..SeqId(1)).map(drop)?)
+    }
+
+    fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
+        Cancellation::check_current()?;
+        let pending = self.log.submit_with(id, batch, &append_options(options))?;
+        Ok(PendingSubmit::new(async move { Ok(pending.await?) }))
+    }
+
+    fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
+        Cancellation::check_current()?;
+        Ok(self.log.append_with(id, batch, &append_options(options))?)
+    }
+
+    fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>> {
+        let mut reader = match from {
+            ReadFrom::Offset(offset) => self.log.stream_reader(id, offset..)?,
+            ReadFrom::After(seq_id) => {
+                self.log.stream_reader_by_seq_id(id, (Bound::Excluded(seq_id), Bound::Unbounded))?
+            }
+        };
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        while records.len() < max_records
+            && let Some(record) = reader.next_record()?
+        {
+            bytes += record.payload.len() as u64;
+            if bytes > max_bytes && !records.is_empty() {
+                break;
+            }
+            records.push(record);
+        }
+        Ok(records)
+    }
+
+    fn wait_for_commit(&self, id: StreamId, offset: LogOffset) -> Result<()> {
+        Ok(self.log.stream_reader(id, offset..)?.wait_record(Some(COMMIT_WAIT)).map(drop)?)
+    }
+
+    fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
+        // The stream's end is read last, so that it covers both `committed` and a concurrent purge.
+        let committed = self.log.committed();
+        let purged = self.log.purge_point(id);
+        let stats = self.log.stream(id)?;
+        let start = purged.map_or(LogOffset(1), |point| point.log_offset.next());
+        Ok(CollectionStatus {
+            committed,
+            newest_seq_id: stats.map_or(SeqId(0), |stats| stats.last_seq_id),
+            log_offsets: start..stats.map_or(start, |stats| stats.last_log_offset.next().max(start)),
+            purged,
+            is_fork: self.log.is_fork(id),
+        })
+    }
+
+    fn collections(&self) -> Result<Vec<StreamId>> {
+        Ok(self.log.streams()?.into_iter().map(|stats| stats.stream).collect())
+    }
+
+    fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset> {
+        Ok(self.log.log_offset_at(id, seq_id)?)
+    }
+
+    fn seq_id_at(&self, id: StreamId, offset: LogOffset) -> Result<Option<SeqId>> {
+        Ok(self.log.seq_id_at(id, offset))
+    }
+
+    fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {
+        Ok(self.log.stream_cursors(id))
+    }
+
+    fn advance_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
+        Ok(self.log.advance_cursor(id, name, seq_id)?)
+    }
+
+    fn rollback_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
+        Ok(self.log.rollback_cursor(id, name, seq_id)?)
+    }
+
+    fn drop_cursor(&self, id: StreamId, name: &str) -> Result<bool> {
+        Ok(self.log.drop_cursor(id, name)?)
+    }
+
+    fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {
+        Ok(self.log.backlog(id, name))
+    }
+
+    fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
+        Ok(self.log.backlogs(name, min_records)?)
+    }
+
+    fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {
+        Ok(match upto {
+            Some(upto) => Some(self.log.purge(id, upto)?),
+            None => self.log.purge_consumed(id)?,
+        })
+    }
+
+    fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
+        Ok(self.log.fork(source, target, from)?)
+    }
+
+    fn continue_at(&self, id: StreamId, next: LogOffset) -> Result<()> {
+        Ok(self.log.continue_stream_at(id, next)?)
+    }
+
+    fn delete(&self, id: StreamId) -> Result<()> {
+        Ok(self.log.delete_stream(id)?)
+    }
+
+    fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {
+        if self.log.is_read_only() {
+            return Err(LogError::ReadOnly.into());
+        }
+        on_accept();
+        let mut ids = BTreeSet::from_iter(self.collections()?);
+        // A collection can have a cursor without ever having held a record.
+        ids.extend(self.log.cursors().iter().map(|cursor| cursor.stream));
+        ids.into_iter().try_for_each(|id| self.delete(id))
+    }
+
+    fn status(&self) -> Result<IngestStatus> {
+        Ok(IngestStatus {
+            cursors: self.log.cursors(),
+            // Read after the cursors, so that none of them is ahead of it.
+            newest_seq_id: self.log.committed(),
+            log_id: self.log.id().map_or(String::new(), |id| id.to_string()),
+            copy_of: self.log.origin().map(|origin| (origin.log_id.to_string(), origin.seq_id)),
+            ..IngestStatus::default()
+        })
+    }
+
+    fn forget_producers(&self, upto: SeqId) -> Result<u64> {
+        Ok(self.log.forget_producers(upto)?)
+    }
+
+    fn snapshot(&self, target: &Path) -> Result<SnapshotReport> {
+        Ok(self.log.snapshot(target)?)
+    }
+
+    fn close(&self) -> Result<()> {
+        Ok(self.log.close()?)
+    }
+}
+
+fn append_options(submit: &SubmitOptions) -> AppendOptions {
+    let mut options = AppendOptions::new();
+    if let Some((producer, sequence)) = submit.producer {
+        options = options.producer(producer, sequence);
+    }
+    if let Some(Condition::NextOffset(next)) = submit.condition {
+        options = options.first_log_offset(next);
+    }
+    if submit.fail_if_full { options.fail_if_full() } else { options }
+}

@@ -1,0 +1,197 @@
+//! The storage interface behind [`Ingest`](crate::ingest::Ingest), and building blocks for implementing it.
+//!
+//! Applications do not need this module. To add a storage system, implement [`Backend`] and pass it to
+//! [`Ingest::new`](crate::ingest::Ingest::new), which provides subscriptions, pulls, batch limits, conditions
+//! and decoding. The `tokio` feature adds a private runtime and an in-flight limit for network backends.
+
+mod cache;
+mod failed_batches;
+mod feed;
+mod local;
+#[cfg(feature = "tokio")]
+mod runtime;
+
+use std::path::Path;
+use std::time::Duration;
+
+pub use cache::StatusCache;
+pub use failed_batches::FailedBatches;
+pub(crate) use feed::CachedFeed;
+pub(crate) use local::LocalBackend;
+#[cfg(feature = "tokio")]
+pub use runtime::{InFlightLimit, Permit, Runtime};
+
+use crate::ingest::{CollectionStatus, IngestStatus, PendingSubmit, Result, SubmitOptions};
+use crate::log::SnapshotReport;
+use crate::{
+    Appended, Backlog, Batch, Cursor, Error as LogError, LogOffset, PurgePoint, Record, SeqId, StreamId,
+};
+
+/// The target number of records in one [page](Backend::read_page).
+pub const PAGE_RECORDS: usize = 10_000;
+/// The target number of payload bytes in one [page](Backend::read_page).
+pub const PAGE_BYTES: u64 = 4 << 20;
+
+/// The properties of a backend that are fixed while it is open.
+#[derive(Debug, Clone)]
+pub struct BackendInfo {
+    /// The address of the server, without credentials. Empty for a local log.
+    pub address: String,
+    /// The maximum number of records in a batch.
+    pub max_batch_records: usize,
+    /// The maximum encoded size of a batch, in bytes.
+    pub max_batch_bytes: u64,
+    /// How long an operation may wait or retry before it fails.
+    pub timeout: Duration,
+    /// The conditions that the backend evaluates itself.
+    pub conditions: ConditionSupport,
+}
+
+/// The kinds of [`Condition`](crate::ingest::Condition) that a backend evaluates.
+///
+/// If it supports only `NextOffset`, `NoneWritten` is evaluated by reading the collection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConditionSupport {
+    /// Only `NextOffset`, checked before [`Backend::submit`] returns.
+    OffsetOnSubmit,
+    /// Only `NextOffset`, checked when the batch is committed.
+    OffsetOnCommit,
+    /// Every condition.
+    All,
+}
+
+/// The position at which a read starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadFrom {
+    /// The record at this log offset.
+    Offset(LogOffset),
+    /// The first record after this SeqId.
+    After(SeqId),
+}
+
+/// Storage for collections and their cursors.
+///
+/// Methods may block and may be called from any thread, including from wakers. They must provide the
+/// guarantees and return the errors documented on the corresponding [`Ingest`](crate::ingest::Ingest) methods.
+#[allow(clippy::missing_errors_doc, reason = "the errors are documented on `Ingest`")]
+pub trait Backend: Send + Sync {
+    /// Returns the backend's limits and capabilities.
+    fn info(&self) -> &BackendInfo;
+
+    /// Fails if the backend has been closed. Must not block.
+    fn check_open(&self) -> Result<()>;
+
+    /// Enqueues a batch behind earlier ones for the collection. The batch is non-empty and within the limits.
+    ///
+    /// The [`StatusCache`] must include the batch by the time the returned future succeeds.
+    fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit>;
+
+    /// Submits a batch and blocks until it is committed.
+    fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended>;
+
+    /// Reads committed records up to both limits. The first record is returned even if it exceeds `max_bytes`.
+    fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>>;
+
+    /// Reads as many records as is efficient for a scan. The page is empty only at the end of the collection.
+    fn read_page(&self, id: StreamId, from: ReadFrom) -> Result<Vec<Record>> {
+        self.read(id, from, PAGE_RECORDS, PAGE_BYTES)
+    }
+
+    /// Waits briefly for the record at `offset`. Needed only if an uncommitted batch can cause a conflict.
+    fn wait_for_commit(&self, _id: StreamId, _offset: LogOffset) -> Result<()> {
+        Ok(())
+    }
+
+    /// Fetches the status of a collection and refreshes its entry in the [`StatusCache`].
+    fn collection(&self, id: StreamId) -> Result<CollectionStatus>;
+
+    /// Loads a collection into the [`StatusCache`] and keeps the entry up to date while it is in use.
+    fn watch(&self, id: StreamId) -> Result<()> {
+        self.collection(id).map(drop)
+    }
+
+    /// Fails if the collection is known to have lost records, for example in a restore. Must not block.
+    fn check_history(&self, _id: StreamId) -> Result<()> {
+        Ok(())
+    }
+
+    /// Lists the collections that have ever held a record. Unsupported by default.
+    fn collections(&self) -> Result<Vec<StreamId>> {
+        Err(LogError::Invalid(format!("{} does not support listing collections", self.info().address)).into())
+    }
+
+    /// Returns the log offset of the last record at or before `seq_id`.
+    fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset>;
+
+    /// Returns the SeqId of the record at `offset`.
+    fn seq_id_at(&self, id: StreamId, offset: LogOffset) -> Result<Option<SeqId>>;
+
+    /// Returns the cursors of a collection.
+    fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>>;
+
+    /// Returns the names of a collection's cursors, without waiting for replication.
+    fn cursor_names(&self, id: StreamId) -> Result<Vec<String>> {
+        Ok(self.cursors(id)?.into_iter().map(|cursor| cursor.name).collect())
+    }
+
+    /// Durably moves a cursor forward, creating it if necessary.
+    fn advance_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor>;
+
+    /// Durably moves a cursor back.
+    fn rollback_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor>;
+
+    /// Removes a cursor and returns whether it existed.
+    fn drop_cursor(&self, id: StreamId, name: &str) -> Result<bool>;
+
+    /// Counts the records after a cursor.
+    fn backlog(&self, id: StreamId, name: &str) -> Result<u64>;
+
+    /// Lists the collections with at least `min_records` records after the named cursor.
+    fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>>;
+
+    /// Purges through `upto`, or through the slowest cursor if it is `None`. Returns the purge point.
+    fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>>;
+
+    /// Completes any deferred removal of purged records.
+    fn reclaim(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Creates `target` from the records of `source` starting at `from`. Returns the last shared log offset.
+    fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset>;
+
+    /// Sets the next log offset of an empty collection.
+    fn continue_at(&self, id: StreamId, next: LogOffset) -> Result<()>;
+
+    /// Deletes a collection and its cursors.
+    fn delete(&self, id: StreamId) -> Result<()>;
+
+    /// Deletes all collections and cursors.
+    ///
+    /// Calls `on_accept` as soon as the reset is known to be permitted. It ends the caller's subscriptions,
+    /// which could otherwise recreate their cursors.
+    fn reset(&self, on_accept: &dyn Fn()) -> Result<()>;
+
+    /// Returns the status of the log. The caller fills in the subscriptions.
+    fn status(&self) -> Result<IngestStatus>;
+
+    /// Checks that the backend can currently commit.
+    fn check_ready(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Discards old producer state. The default suits backends that expire it themselves.
+    fn forget_producers(&self, _upto: SeqId) -> Result<u64> {
+        Ok(0)
+    }
+
+    /// Copies the log to the directory `target`. Unsupported by default.
+    fn snapshot(&self, _target: &Path) -> Result<SnapshotReport> {
+        let address = &self.info().address;
+        Err(LogError::Invalid(format!("{address} does not support snapshots; use its own backup tools"))
+            .into())
+    }
+
+    /// Waits for batches in flight and releases all resources. Must be idempotent.
+    fn close(&self) -> Result<()>;
+}

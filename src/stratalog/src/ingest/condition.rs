@@ -1,0 +1,100 @@
+//! Conditional submits.
+
+use std::collections::HashSet;
+
+use super::{Error, RecordView, Result, SubmitOptions};
+use crate::backend::{Backend, ConditionSupport, ReadFrom};
+use crate::sync::Instant;
+use crate::{Error as LogError, LogOffset, StreamId};
+
+/// A precondition that is checked atomically with a write. If it does not hold, nothing is written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Condition {
+    /// The batch must start at this log offset. Otherwise the submit fails with [`LogError::Conflict`].
+    NextOffset(LogOffset),
+    /// None of `ids` may have been written after `since`. Otherwise the submit fails with
+    /// [`Error::IdConflict`].
+    ///
+    /// If other writers keep overtaking the batch until the backend's timeout (30 seconds by default), it fails
+    /// with [`LogError::Conflict`].
+    NoneWritten {
+        /// The record IDs that the batch depends on.
+        ids: Vec<String>,
+        /// The last log offset that the caller has read, or 0. It must lie between the purge point and the
+        /// newest record.
+        since: LogOffset,
+    },
+}
+
+/// Calls `write`, reducing [`Condition::NoneWritten`] to a scan and an offset condition if the backend needs it.
+pub(super) fn enforce<T>(
+    backend: &dyn Backend,
+    id: StreamId,
+    options: &SubmitOptions,
+    write: impl Fn(&SubmitOptions) -> Result<T>,
+) -> Result<T> {
+    let Some(Condition::NoneWritten { ids, since }) = &options.condition else { return write(options) };
+    if backend.info().conditions == ConditionSupport::All {
+        return write(options);
+    }
+    let write_at =
+        |offset| write(&SubmitOptions { condition: Some(Condition::NextOffset(offset)), ..*options });
+    let deadline = Instant::now() + backend.info().timeout;
+    let newest = backend.collection(id)?.log_offsets.end.previous();
+    let ids = ids.iter().map(String::as_str).collect();
+    let mut scan_result = if *since <= newest {
+        scan(backend, id, &ids, since.next())
+    } else {
+        let expected = format_args!("a log offset up to {newest}, the newest in collection {id}");
+        Err(LogError::out_of_range("since", expected, since).into())
+    };
+    let error = loop {
+        let next = match scan_result {
+            Ok(next) => next,
+            Err(error) => break error,
+        };
+        match write_at(next) {
+            Err(Error::Log(LogError::Conflict { .. })) if Instant::now() < deadline => {}
+            result => return result,
+        }
+        scan_result = backend.wait_for_commit(id, next).and_then(|()| scan(backend, id, &ids, next));
+    };
+    if options.producer.is_none() || matches!(error, Error::Unreachable { .. }) {
+        return Err(error);
+    }
+    // The conflicting record may come from an earlier attempt of this batch. No record has log offset 0, so this
+    // write either returns that attempt's result or fails.
+    match write_at(LogOffset(0)) {
+        Err(Error::Log(LogError::Conflict { .. })) => Err(error),
+        result => result,
+    }
+}
+
+/// Reads from `next` to the end of the collection and returns the end, or the newest conflict with `ids`.
+fn scan(
+    backend: &dyn Backend,
+    stream: StreamId,
+    ids: &HashSet<&str>,
+    mut next: LogOffset,
+) -> Result<LogOffset> {
+    let mut conflict = None;
+    loop {
+        let page = backend.read_page(stream, ReadFrom::Offset(next))?;
+        if page.is_empty() {
+            return conflict.map_or(Ok(next), Err);
+        }
+        for record in page {
+            let (log_offset, seq_id) = (record.log_offset, record.seq_id);
+            let view = RecordView::decode(record.payload).map_err(|error| {
+                LogError::Invalid(format!(
+                    "cannot evaluate the condition: log offset {log_offset} (SeqId {seq_id}) of collection \
+                     {stream} is not an operation record: {error}"
+                ))
+            })?;
+            if ids.contains(view.id()) {
+                conflict = Some(Error::IdConflict { stream, id: view.id().to_owned(), log_offset, seq_id });
+            }
+            next = log_offset.next();
+        }
+    }
+}

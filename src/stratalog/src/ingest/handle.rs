@@ -1,0 +1,561 @@
+//! [`Ingest`], which implements the ingest API once for every backend.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::{fmt, future, slice};
+
+use super::log_record::decode_prefix;
+use super::{
+    CollectionStatus, Condition, Consume, Consumer, ConsumerOptions, Error, IngestOptions, IngestStatus,
+    LogRecord, OperationRecord, PendingSubmit, Producer, Result, SubmitOptions, condition,
+};
+use crate::backend::{Backend, CachedFeed, ConditionSupport, LocalBackend, ReadFrom, StatusCache};
+use crate::hub::{Feed, Subscriptions};
+use crate::log::SnapshotReport;
+use crate::{
+    Appended, Backlog, Batch, CommitObserver, Cursor, Error as LogError, Log, LogOffset, PermanentError,
+    Pull, PullOptions, PurgePoint, Record, Resource, SeqId, StreamId, SubscribeOptions, SubscriptionId,
+    SubscriptionStatus,
+};
+
+/// A handle to a log of operation records, stored locally, in the log service or in PostgreSQL.
+///
+/// It implements Chroma's [`Producer`] and [`Consumer`], and adds conditional writes, reads, cursors and
+/// administration. Methods block unless documented otherwise, and may be called from any thread.
+///
+/// Clones share one backend, which closes on [`close`](Self::close) or when the last clone is dropped. A
+/// callback that owns a clone keeps it open until the subscription ends.
+///
+/// # Errors
+///
+/// Any fallible method can return a storage error, or [`LogError::Closed`] after `close`. Remote backends retry
+/// until their deadline, then return [`Error::Unreachable`] if nothing was written and
+/// [`Error::OutcomeUnknown`] otherwise. Methods list only their additional errors.
+///
+/// # Examples
+///
+/// ```
+/// use stratalog::ingest::{Consumer, Ingest, OperationRecord, Producer};
+/// use stratalog::{Delivery, SeqId, StreamId, SubscribeOptions};
+///
+/// let ingest = Ingest::ephemeral()?;
+/// let collection = StreamId::named("packages");
+/// let options = SubscribeOptions::new().delivery(Delivery::Inline);
+/// ingest.subscribe(collection, options, Box::new(|entries| {
+///     for entry in entries {
+///         println!("{} {}", entry.seq_id, entry.record.id());
+///     }
+///     Ok(())
+/// }))?;
+///
+/// let seq_id = ingest.submit_embedding(collection, &OperationRecord::add("libc6").embedding([0.5]))?;
+/// assert_eq!(seq_id, SeqId(1));
+/// ingest.close()?;
+/// # Ok::<(), stratalog::ingest::Error>(())
+/// ```
+#[derive(Clone)]
+pub struct Ingest(Arc<Inner>);
+
+struct Inner {
+    subscriptions: Subscriptions,
+    backend: Arc<dyn Backend>,
+    source: Source,
+    options: ConsumerOptions,
+}
+
+/// The source of records for subscriptions.
+enum Source {
+    Local(Log),
+    Remote(CachedFeed),
+}
+
+#[allow(clippy::missing_errors_doc, reason = "common errors are documented on the type")]
+impl Ingest {
+    /// Opens or creates a log in `directory`. Use [`IngestOptions`] to configure it.
+    ///
+    /// # Errors
+    /// See [`Log::open`].
+    pub fn open(directory: impl AsRef<Path>) -> crate::Result<Self> {
+        IngestOptions::new().open(directory)
+    }
+
+    /// Creates an in-memory log, whose contents are lost when it is closed.
+    pub fn ephemeral() -> crate::Result<Self> {
+        IngestOptions::new().ephemeral()
+    }
+
+    /// Creates a handle for a custom backend, which must publish commits to `cache`.
+    ///
+    /// # Errors
+    /// Returns [`LogError::OutOfRange`] if an option is invalid.
+    pub fn new(backend: Arc<dyn Backend>, cache: Arc<StatusCache>, options: ConsumerOptions) -> Result<Self> {
+        let feed = CachedFeed { backend: Arc::clone(&backend), cache };
+        let subscriptions = Subscriptions::new(Arc::new(feed.clone()), &options.hub)?;
+        Ok(Ingest(Arc::new(Inner { subscriptions, backend, source: Source::Remote(feed), options })))
+    }
+
+    pub(super) fn local(log: Log, options: ConsumerOptions) -> crate::Result<Self> {
+        let backend = Arc::new(LocalBackend::new(log.clone()));
+        let subscriptions = Subscriptions::new(Arc::new(log.clone()), &options.hub)?;
+        Ok(Ingest(Arc::new(Inner { subscriptions, backend, source: Source::Local(log), options })))
+    }
+
+    /// Returns the underlying log if it is local. Records appended directly to it also reach subscribers.
+    #[must_use]
+    pub fn log(&self) -> Option<&Log> {
+        match &self.0.source {
+            Source::Local(log) => Some(log),
+            Source::Remote(_) => None,
+        }
+    }
+
+    /// Returns the server's address without credentials, or an empty string for a local log.
+    #[must_use]
+    pub fn address(&self) -> &str {
+        &self.0.backend.info().address
+    }
+
+    /// Returns whether status and cursor queries are served from memory, so that async code can call them.
+    ///
+    /// If so, [`submit_async`](Self::submit_async) does not block either, provided that it uses
+    /// [`SubmitOptions::fail_if_full()`] and no [`Condition::NoneWritten`].
+    #[must_use]
+    pub fn is_nonblocking(&self) -> bool {
+        // A read-only log has to read its newest records to count them.
+        self.log().is_some_and(|log| !log.is_read_only())
+    }
+
+    /// Returns the maximum encoded size of a batch, in bytes.
+    #[must_use]
+    pub fn max_batch_bytes(&self) -> u64 {
+        self.0.backend.info().max_batch_bytes
+    }
+
+    /// Appends a batch idempotently or conditionally. An empty batch succeeds regardless of `options`.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Producer::submit_embeddings`], [`SubmitOptions`] and [`Condition`].
+    pub fn submit_with(
+        &self,
+        collection: StreamId,
+        records: &[OperationRecord],
+        options: &SubmitOptions,
+    ) -> Result<Appended> {
+        self.submit_batch(collection, &self.encode(records)?, options)
+    }
+
+    /// Enqueues a batch and returns a future for its result.
+    ///
+    /// This blocks only while the queue is full or to evaluate [`Condition::NoneWritten`], which on some
+    /// backends takes until the batch is committed.
+    ///
+    /// # Errors
+    /// The errors of [`submit_with`](Self::submit_with) are returned either here or by the future.
+    pub fn submit_async(
+        &self,
+        collection: StreamId,
+        records: &[OperationRecord],
+        options: &SubmitOptions,
+    ) -> Result<PendingSubmit> {
+        self.submit_batch_async(collection, &self.encode(records)?, options)
+    }
+
+    /// Like [`submit_with`](Self::submit_with), for records encoded with [`OperationRecord::encode_into`].
+    pub fn submit_batch(
+        &self,
+        collection: StreamId,
+        batch: &Batch,
+        options: &SubmitOptions,
+    ) -> Result<Appended> {
+        let backend = self.backend()?;
+        if batch.is_empty() {
+            return Ok(Appended::default());
+        }
+        self.check_limits(batch)?;
+        let appended = condition::enforce(backend, collection, options, |options| {
+            self.0.subscriptions.append(collection, || backend.append(collection, batch, options))
+        })?;
+        check_retry(appended, batch.len())
+    }
+
+    /// Like [`submit_async`](Self::submit_async), for records encoded with [`OperationRecord::encode_into`].
+    pub fn submit_batch_async(
+        &self,
+        collection: StreamId,
+        batch: &Batch,
+        options: &SubmitOptions,
+    ) -> Result<PendingSubmit> {
+        let backend = self.backend()?;
+        if batch.is_empty() {
+            return Ok(PendingSubmit::new(future::ready(Ok(Appended::default()))));
+        }
+        self.check_limits(batch)?;
+        // A conflict must be detected and retried before returning, or later batches could overtake this one.
+        let must_wait = backend.info().conditions == ConditionSupport::OffsetOnCommit
+            && matches!(options.condition, Some(Condition::NoneWritten { .. }));
+        let pending = condition::enforce(backend, collection, options, |options| {
+            if must_wait {
+                Ok(PendingSubmit::new(future::ready(Ok(backend.append(collection, batch, options)?))))
+            } else {
+                backend.submit(collection, batch, options)
+            }
+        })?;
+        let (ingest, count) = (self.clone(), batch.len());
+        Ok(PendingSubmit::new(async move {
+            let appended = pending.await?;
+            if let Some(last) = appended.last_seq_id() {
+                ingest.0.subscriptions.deliver(collection, last);
+            }
+            check_retry(appended, count)
+        }))
+    }
+
+    /// Reads up to `max_records` committed records with up to `max_bytes` of payload, starting at `from`.
+    ///
+    /// The first record is returned even if it exceeds `max_bytes`. The result is empty at the end of the
+    /// collection, and stops before a record that cannot be decoded.
+    ///
+    /// # Errors
+    /// Returns [`LogError::Purged`] if `from` was purged, and [`Error::NotARecord`] if the first record cannot
+    /// be decoded.
+    pub fn read_log(
+        &self,
+        collection: StreamId,
+        from: LogOffset,
+        max_records: usize,
+        max_bytes: u64,
+    ) -> Result<Vec<LogRecord>> {
+        let records = self.backend()?.read(collection, ReadFrom::Offset(from), max_records, max_bytes)?;
+        let mut decoded = Vec::with_capacity(records.len());
+        decode_prefix(records, &mut decoded).map_err(Error::NotARecord)?;
+        Ok(decoded)
+    }
+
+    /// Creates a pull-based consumer. Decode its records with [`LogRecord::decode`].
+    ///
+    /// # Errors
+    /// Rejects the same ranges as [`Consumer::subscribe`].
+    pub fn pull(&self, collection: StreamId, options: PullOptions) -> Result<Pull> {
+        let _guard = self.watch(collection)?;
+        Ok(self.0.subscriptions.pull(collection, &options)?)
+    }
+
+    /// Delivers all committed records to the collection's inline subscriptions before returning.
+    pub fn deliver(&self, collection: StreamId) -> Result<()> {
+        let _guard = self.watch(collection)?;
+        self.0.subscriptions.deliver(collection, SeqId::MAX);
+        Ok(())
+    }
+
+    /// Notifies `observer` of commits until it is dropped.
+    pub fn observe(&self, observer: Weak<dyn CommitObserver>) -> Result<()> {
+        self.0.backend.check_open()?;
+        self.feed().observe(observer);
+        Ok(())
+    }
+
+    /// Returns the status of a subscription, or `None` if the ID is unknown.
+    pub fn subscription(&self, id: &SubscriptionId) -> Result<Option<SubscriptionStatus>> {
+        self.0.backend.check_open()?;
+        Ok(self.0.subscriptions.status(id))
+    }
+
+    /// Returns the status of a collection, which reflects every submit that has completed.
+    pub fn collection(&self, collection: StreamId) -> Result<CollectionStatus> {
+        self.backend()?.collection(collection)
+    }
+
+    /// Lists the collections that have ever held a record.
+    ///
+    /// # Errors
+    /// Returns [`LogError::Invalid`] for the log service, which cannot list collections.
+    pub fn collections(&self) -> Result<Vec<StreamId>> {
+        self.backend()?.collections()
+    }
+
+    /// Returns the log offsets of a collection's committed, unpurged records.
+    pub fn log_offsets(&self, collection: StreamId) -> Result<Range<LogOffset>> {
+        Ok(self.collection(collection)?.log_offsets)
+    }
+
+    /// Returns the log offset of the last record at or before `seq_id`, or 0 if there is none.
+    ///
+    /// # Errors
+    /// Returns [`LogError::NotCommitted`] if `seq_id` is after the newest SeqId.
+    pub fn log_offset_at(&self, collection: StreamId, seq_id: SeqId) -> Result<LogOffset> {
+        self.backend()?.log_offset_at(collection, seq_id)
+    }
+
+    /// Returns the SeqId at `log_offset`, the purge point if it was purged, or `None` if it is not committed.
+    pub fn seq_id_at(&self, collection: StreamId, log_offset: LogOffset) -> Result<Option<SeqId>> {
+        self.backend()?.seq_id_at(collection, log_offset)
+    }
+
+    /// Durably moves a cursor forward, creating it if necessary. Purges never pass a cursor.
+    ///
+    /// # Errors
+    /// Returns [`LogError::NotCommitted`] if `seq_id` is after the newest SeqId, and
+    /// [`LogError::CursorDirection`] if it is before the cursor.
+    pub fn advance_cursor(&self, collection: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
+        let cursor = self.backend()?.advance_cursor(collection, name, seq_id)?;
+        if self.0.options.purge_on_advance {
+            // The advance itself succeeded, and the next one retries the purge.
+            let _ = self.feed().purge_consumed(collection);
+        }
+        Ok(cursor)
+    }
+
+    /// Durably moves a cursor back.
+    ///
+    /// # Errors
+    /// Returns [`LogError::CursorNotFound`] if it does not exist, [`LogError::Purged`] if `seq_id` is before the
+    /// purge point, and [`LogError::CursorDirection`] if `seq_id` is after the cursor.
+    pub fn rollback_cursor(&self, collection: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
+        self.backend()?.rollback_cursor(collection, name, seq_id)
+    }
+
+    /// Removes a cursor and returns whether it existed.
+    pub fn drop_cursor(&self, collection: StreamId, name: &str) -> Result<bool> {
+        self.backend()?.drop_cursor(collection, name)
+    }
+
+    /// Returns the cursors of a collection.
+    pub fn cursors(&self, collection: StreamId) -> Result<Vec<Cursor>> {
+        self.backend()?.cursors(collection)
+    }
+
+    /// Returns the names of a collection's cursors.
+    ///
+    /// Unlike [`cursors`](Self::cursors), this does not wait for replication, so it is cheap enough to call
+    /// before each submit.
+    pub fn cursor_names(&self, collection: StreamId) -> Result<Vec<String>> {
+        self.backend()?.cursor_names(collection)
+    }
+
+    /// Counts the records after a cursor, or all unpurged records if the cursor does not exist.
+    pub fn backlog(&self, collection: StreamId, name: &str) -> Result<u64> {
+        self.backend()?.backlog(collection, name)
+    }
+
+    /// Lists the collections whose [backlog](Self::backlog) is non-zero and at least `min_records`.
+    pub fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
+        self.backend()?.backlogs(name, min_records)
+    }
+
+    /// Purges the records up to and including `seq_id`, and returns the purge point.
+    ///
+    /// # Errors
+    /// Returns [`LogError::BlockedByCursor`] and purges nothing if a cursor is before `seq_id`.
+    pub fn purge_upto(&self, collection: StreamId, seq_id: SeqId) -> Result<PurgePoint> {
+        let point = self.backend()?.purge(collection, Some(seq_id))?;
+        Ok(point.unwrap_or(PurgePoint::new(seq_id, LogOffset(0))))
+    }
+
+    /// Deletes the rows of purged records now, on backends that otherwise do so in the background.
+    pub fn reclaim(&self) -> Result<()> {
+        self.backend()?.reclaim()
+    }
+
+    /// Creates `target` from the records of `source` starting at `from`, with the same log offsets and cursors.
+    ///
+    /// The collections are independent afterwards. Returns the last log offset they share.
+    ///
+    /// # Errors
+    /// Returns [`LogError::StreamExists`] if `target` has ever had a record or a cursor, and
+    /// [`LogError::OutOfRange`] if `from` is past the end of `source`.
+    pub fn fork_log(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
+        self.backend()?.fork(source, target, from)
+    }
+
+    /// Sets the next log offset of an empty collection that is being migrated from another system.
+    ///
+    /// Does nothing if `next` is already the next offset.
+    ///
+    /// # Errors
+    /// Returns [`LogError::OutOfRange`] if `next` was already assigned or exceeds [`LogOffset::MAX_START`]
+    /// (2^48 + 1 through the log service), and [`LogError::Invalid`] if the collection holds records.
+    pub fn continue_log(&self, collection: StreamId, next: LogOffset) -> Result<()> {
+        self.backend()?.continue_at(collection, next)
+    }
+
+    /// Checks, without writing a record, that the backend can currently commit.
+    pub fn check_ready(&self) -> Result<()> {
+        self.0.backend.check_ready()
+    }
+
+    /// Returns the status of the log and of this handle's subscriptions.
+    pub fn status(&self) -> Result<IngestStatus> {
+        let backend = self.backend()?;
+        // Subscriptions are read first, so that none of them is ahead of the newest SeqId.
+        let subscriptions = self.0.subscriptions.statuses();
+        let evicted_subscriptions = self.0.subscriptions.evicted_statuses();
+        Ok(IngestStatus { subscriptions, evicted_subscriptions, ..backend.status()? })
+    }
+
+    /// Forgets the producers whose last batch starts at or before `upto`, and returns their number.
+    ///
+    /// A retry of such a batch is written again. Remote backends expire producers themselves and return 0.
+    pub fn forget_producers(&self, upto: SeqId) -> Result<u64> {
+        self.backend()?.forget_producers(upto)
+    }
+
+    /// Writes a consistent copy of the log to the directory `target`. See [`Log::snapshot`].
+    ///
+    /// # Errors
+    /// Returns [`LogError::Invalid`] if the log is stored in a database.
+    pub fn snapshot(&self, target: &Path) -> Result<SnapshotReport> {
+        self.backend()?.snapshot(target)
+    }
+
+    /// Ends this handle's subscriptions and deletes all collections and cursors.
+    ///
+    /// SeqIds and log offsets are not reused. Records submitted concurrently may survive.
+    ///
+    /// # Errors
+    /// The log service rejects resets unless configured to allow them. After any other error, some collections
+    /// may already be deleted; call this again to delete the rest.
+    pub fn reset(&self) -> Result<()> {
+        self.backend()?.reset(&|| {
+            for status in self.0.subscriptions.statuses() {
+                self.0.subscriptions.unsubscribe(&status.id);
+            }
+        })
+    }
+
+    /// Ends all subscriptions, waits for batches in flight and closes the backend.
+    ///
+    /// This is idempotent. The backend is closed even if an error is returned.
+    pub fn close(&self) -> Result<()> {
+        self.0.subscriptions.close();
+        let result = self.0.backend.close();
+        if let Source::Remote(feed) = &self.0.source {
+            feed.cache.close();
+        }
+        result
+    }
+
+    /// Returns the backend if it is still open.
+    fn backend(&self) -> Result<&dyn Backend> {
+        self.0.backend.check_open()?;
+        Ok(&*self.0.backend)
+    }
+
+    fn feed(&self) -> &dyn Feed {
+        match &self.0.source {
+            Source::Local(log) => log,
+            Source::Remote(feed) => feed,
+        }
+    }
+
+    /// Refreshes the status of a remote collection and keeps it cached until the returned guard is dropped.
+    fn watch(&self, collection: StreamId) -> Result<Option<impl Sized>> {
+        let backend = self.backend()?;
+        let Source::Remote(feed) = &self.0.source else { return Ok(None) };
+        let guard = feed.cache.pin(collection);
+        backend.watch(collection)?;
+        Ok(Some(guard))
+    }
+
+    fn encode(&self, records: &[OperationRecord]) -> Result<Batch> {
+        let encode =
+            || {
+                self.check_count(records.len())?;
+                let mut batch = Batch::new();
+                for (index, record) in records.iter().enumerate() {
+                    batch.try_push_with(|buffer| record.encode_into(buffer)).map_err(|error| {
+                        Error::Record { index, id: record.id.chars().take(64).collect(), error }
+                    })?;
+                }
+                Ok(batch)
+            };
+        // `Closed` takes precedence over errors in the batch.
+        encode().or_else(|error| self.0.backend.check_open().and(Err(error)))
+    }
+
+    fn check_count(&self, count: usize) -> Result<()> {
+        let (size, limit) = (count as u64, self.max_batch_size() as u64);
+        if size > limit { Err(Error::BatchSize { size, limit }) } else { Ok(()) }
+    }
+
+    fn check_limits(&self, batch: &Batch) -> Result<()> {
+        self.check_count(batch.len())?;
+        let (size, limit) = (batch.frame_bytes() as u64, self.max_batch_bytes());
+        if size > limit {
+            return Err(LogError::Limit { resource: Resource::BatchBytes, size, limit }.into());
+        }
+        Ok(())
+    }
+}
+
+/// Rejects a retry whose length differs from the original batch, since the original SeqIds cannot apply to it.
+fn check_retry(appended: Appended, count: usize) -> Result<Appended> {
+    if appended.count as usize == count {
+        return Ok(appended);
+    }
+    let message = format!(
+        "the retry differs from the original batch: expected {} records, found {count}; nothing was written",
+        appended.count
+    );
+    Err(LogError::Invalid(message).into())
+}
+
+impl Producer for Ingest {
+    fn submit_embeddings(&self, collection: StreamId, records: &[OperationRecord]) -> Result<Vec<SeqId>> {
+        Ok(self.submit_with(collection, records, &SubmitOptions::new())?.seq_ids().collect())
+    }
+
+    fn submit_embedding(&self, collection: StreamId, record: &OperationRecord) -> Result<SeqId> {
+        Ok(self.submit_with(collection, slice::from_ref(record), &SubmitOptions::new())?.first_seq_id)
+    }
+
+    fn max_batch_size(&self) -> usize {
+        self.0.backend.info().max_batch_records
+    }
+
+    fn purge_log(&self, collection: StreamId) -> Result<Option<PurgePoint>> {
+        self.backend()?.purge(collection, None)
+    }
+
+    fn delete_log(&self, collection: StreamId) -> Result<()> {
+        self.backend()?.delete(collection)
+    }
+}
+
+impl Consumer for Ingest {
+    fn subscribe(
+        &self,
+        collection: StreamId,
+        mut options: SubscribeOptions,
+        mut consume: Consume,
+    ) -> Result<SubscriptionId> {
+        if options.get_delivery().is_none() {
+            options = options.delivery(self.0.options.delivery);
+        }
+        if options.get_advance_cursor() && self.0.options.purge_on_advance {
+            options = options.purge(true);
+        }
+        let mut buffer = Vec::new();
+        let callback = move |records: &[Record]| {
+            decode_prefix(records.iter().cloned(), &mut buffer).map_err(PermanentError::new)?;
+            let result = consume(&buffer).map(|()| buffer.len());
+            // An idle subscription must not keep segments mapped.
+            buffer.clear();
+            result
+        };
+        let _guard = self.watch(collection)?;
+        Ok(self.0.subscriptions.subscribe_partial(collection, &options, Box::new(callback))?)
+    }
+
+    fn unsubscribe(&self, id: &SubscriptionId) -> Result<()> {
+        self.0.backend.check_open()?;
+        self.0.subscriptions.unsubscribe(id);
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Ingest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Ingest").field(&self.feed()).finish()
+    }
+}

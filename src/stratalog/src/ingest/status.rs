@@ -1,0 +1,50 @@
+//! Point-in-time status of collections and logs.
+
+use std::ops::Range;
+
+use crate::{Cursor, LogOffset, PurgePoint, SeqId, SubscriptionStatus};
+
+/// The status of a collection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CollectionStatus {
+    /// The status includes every record up to this SeqId, which may belong to another collection.
+    pub committed: SeqId,
+    /// The SeqId of the newest record, even if it was purged, or 0 if there has never been one.
+    pub newest_seq_id: SeqId,
+    /// The log offsets of the unpurged records. The end is the next offset to be assigned.
+    pub log_offsets: Range<LogOffset>,
+    /// The purge point, if the collection has ever been purged.
+    pub purged: Option<PurgePoint>,
+    /// Whether the collection is a fork. Inherited records keep SeqIds from before the fork was created.
+    pub is_fork: bool,
+}
+
+impl CollectionStatus {
+    /// Creates the status of a collection that has never held a record.
+    #[must_use]
+    pub fn new(committed: SeqId) -> Self {
+        let log_offsets = LogOffset(1)..LogOffset(1);
+        CollectionStatus { committed, newest_seq_id: SeqId(0), log_offsets, purged: None, is_fork: false }
+    }
+}
+
+/// The status of an [`Ingest`](super::Ingest) and its log.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct IngestStatus {
+    /// The highest committed SeqId in any collection, or 0 if there is none.
+    pub newest_seq_id: SeqId,
+    /// The active and recently terminated subscriptions, excluding those that were unsubscribed.
+    pub subscriptions: Vec<SubscriptionStatus>,
+    /// The number of terminated subscriptions that are no longer listed.
+    pub evicted_subscriptions: u64,
+    /// The cursors of all collections.
+    pub cursors: Vec<Cursor>,
+    /// The log's unique ID, or an empty string if it has none.
+    pub log_id: String,
+    /// If the log is a copy, the ID of the original and the last SeqId they share.
+    pub copy_of: Option<(String, SeqId)>,
+    /// Backend-specific metrics, as names and values.
+    pub metrics: Vec<(String, f64)>,
+}

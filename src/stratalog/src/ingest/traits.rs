@@ -1,0 +1,84 @@
+//! The `Producer` and `Consumer` interfaces of Chroma's `chromadb.ingest` module.
+
+use super::{LogRecord, OperationRecord, Result};
+use crate::{ConsumeError, PurgePoint, SeqId, StreamId, SubscribeOptions, SubscriptionId};
+
+/// A subscription callback.
+///
+/// Returning `Ok` acknowledges the records. After an error or a panic, they are redelivered with backoff.
+pub type Consume = Box<dyn FnMut(&[LogRecord]) -> Result<(), ConsumeError> + Send>;
+
+/// Writes records to collections.
+pub trait Producer: Send + Sync {
+    /// Atomically appends a batch and returns one SeqId per record, in order, once it is committed.
+    ///
+    /// Record IDs may repeat within a batch. An empty batch writes nothing.
+    ///
+    /// # Errors
+    /// Returns [`BatchSize`](super::Error::BatchSize) or [`Limit`](crate::Error::Limit) if the batch is too
+    /// large, and [`Record`](super::Error::Record) if a record cannot be encoded. Nothing is written in these
+    /// cases. See [`Log::append`](crate::Log::append) for storage errors.
+    fn submit_embeddings(&self, collection: StreamId, records: &[OperationRecord]) -> Result<Vec<SeqId>>;
+
+    /// Appends a single record and returns its SeqId.
+    ///
+    /// # Errors
+    /// See [`submit_embeddings`](Self::submit_embeddings).
+    fn submit_embedding(&self, collection: StreamId, record: &OperationRecord) -> Result<SeqId>;
+
+    /// Returns the maximum number of records in a batch, which is at least 100,000 by default.
+    fn max_batch_size(&self) -> usize;
+
+    /// Purges the records that every cursor of the collection has passed, and returns the purge point.
+    ///
+    /// If the collection has no cursor, this purges nothing and returns `None`.
+    ///
+    /// # Errors
+    /// Fails if the purge cannot be committed.
+    fn purge_log(&self, collection: StreamId) -> Result<Option<PurgePoint>>;
+
+    /// Deletes a collection and its cursors. Its SeqIds and log offsets are never reused.
+    ///
+    /// # Errors
+    /// Fails if the deletion cannot be committed.
+    fn delete_log(&self, collection: StreamId) -> Result<()>;
+}
+
+/// Delivers the records of collections to callbacks.
+pub trait Consumer: Send + Sync {
+    /// Calls `consume` with the committed records for which `start < SeqId <= end`.
+    ///
+    /// Records arrive in order, at least once, and one batch at a time, with no gap between existing and new
+    /// records. A subscription never skips a record: it stops, with the error in its status, if the callback
+    /// keeps failing or a record cannot be decoded. A rejected subscription does not create its cursor.
+    ///
+    /// # Errors
+    /// * [`OutOfRange`](crate::Error::OutOfRange) if `start >= end`.
+    /// * [`NotCommitted`](crate::Error::NotCommitted) if `start` is after the newest SeqId.
+    /// * [`Purged`](crate::Error::Purged) if `start` is before the purge point.
+    /// * [`SubscriptionConflict`](crate::Error::SubscriptionConflict) if the ID or cursor is in use.
+    fn subscribe(
+        &self,
+        collection: StreamId,
+        options: SubscribeOptions,
+        consume: Consume,
+    ) -> Result<SubscriptionId>;
+
+    /// Ends a subscription and waits for a running callback to return. Unknown IDs are ignored.
+    ///
+    /// When called from the callback itself, this returns immediately and no further call follows.
+    ///
+    /// # Errors
+    /// Returns [`Closed`](crate::Error::Closed) if the consumer has been closed.
+    fn unsubscribe(&self, id: &SubscriptionId) -> Result<()>;
+
+    /// Returns 0, the SeqId that precedes every record.
+    fn min_seqid(&self) -> SeqId {
+        SeqId(0)
+    }
+
+    /// Returns the largest possible SeqId, `i64::MAX`.
+    fn max_seqid(&self) -> SeqId {
+        SeqId::MAX
+    }
+}
