@@ -72,9 +72,9 @@ pub struct RepairAction {
 ///
 /// # Examples
 /// ```no_run
-/// # use std::sync::Arc;
+/// # use std::{path::Path, sync::Arc};
 /// # use stratalog::{check, storage::DiskStorage};
-/// let report = check::repair(Arc::new(DiskStorage::existing("events")?))?;
+/// let report = check::repair(Arc::new(DiskStorage::existing(Path::new("events"))?))?;
 /// println!("lost {} records", report.lost_records);
 /// # Ok::<(), stratalog::Error>(())
 /// ```
