@@ -93,7 +93,7 @@ fn none_gets_the_name_of_a_file_of_the_log() {
     let (dir, log, _) = begun();
     let own = dir.path().join("log");
     for name in ["spare", "00000000000000001001.segment", "checkpoint-0"] {
-        assert_eq!(found(log.snapshot(own.join(name))), "that of one of them");
+        assert_eq!(found(log.snapshot(own.join(name))), "a name reserved for log files");
     }
     log.snapshot(own.join("copy")).unwrap();
     log.close().unwrap();

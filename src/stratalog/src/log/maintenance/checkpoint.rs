@@ -1,4 +1,8 @@
-//! Two checkpoint files, written in turn: one of them is always whole.
+//! Loading, writing and scheduling of checkpoints.
+//!
+//! A checkpoint stores the log's metadata and the position at which recovery starts scanning. It is written
+//! only after the records it covers are durable. Successive checkpoints alternate between two files, so
+//! recovery can fall back to the older one if the newer one is corrupt.
 
 use std::io;
 use std::sync::Arc;
@@ -22,68 +26,76 @@ use crate::storage::{Storage, atomic_file, file_ops};
 use crate::sync::OrderedMutex;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// How often a checkpoint is begun again whose content is overtaken.
+/// Maximum number of attempts to write a checkpoint that concurrent changes keep invalidating.
 const MAX_ATTEMPTS: usize = 16;
 
-/// A checkpoint is due after this many times its own size, so that it never costs more than that share of what
-/// is appended.
+/// Minimum number of bytes appended between checkpoints, as a multiple of the checkpoint's size. This bounds
+/// write amplification.
 const INTERVAL_SIZE_FACTOR: u64 = 8;
 
-/// What the two files say.
+/// The result of reading both checkpoint files.
 #[derive(Debug, Default)]
 pub(crate) struct LoadedCheckpoints {
     pub(crate) newest: Option<Checkpoint>,
-    /// Files that are there and can't be used, and why.
+    /// One error for each corrupt file.
     pub(crate) corrupt: Vec<Error>,
-    /// Where a scan from each file would begin; 0 if it is of no use.
+    /// The base of the segment in which each checkpoint's scan starts, or 0 if it is missing or corrupt.
     pub(crate) scan_bases: [u64; 2],
 }
 
-/// Reads those files that are there; damage costs a longer scan, a newer version or a failing disk is an error.
+/// Loads the checkpoints in `listing`.
+///
+/// A corrupt file is skipped, which only lengthens the scan. An I/O error or unsupported version is fatal.
 pub(crate) fn load(
     storage: &dyn Storage,
     mode: ReadMode,
     listing: &DirectoryListing,
 ) -> Result<LoadedCheckpoints> {
-    let mut found = LoadedCheckpoints::default();
-    for (name, scan_base) in names::CHECKPOINTS.into_iter().zip(&mut found.scan_bases) {
-        if !listing.checkpoints.iter().any(|held| held == name) {
+    let mut loaded = LoadedCheckpoints::default();
+    for (name, scan_base) in names::CHECKPOINTS.into_iter().zip(&mut loaded.scan_bases) {
+        if !listing.checkpoints.iter().any(|listed| listed == name) {
             continue;
         }
         let bytes = read_file(storage, mode, name)?;
         match Checkpoint::decode(&bytes).map_err(|e| e.in_file(name)) {
-            Ok(read) => {
-                *scan_base = read.head.scan_base;
-                let newer = |held: &Checkpoint| held.head.generation < read.head.generation;
-                if found.newest.as_ref().is_none_or(newer) {
-                    found.newest = Some(read);
+            Ok(checkpoint) => {
+                *scan_base = checkpoint.head.scan_base;
+                let is_older = |other: &Checkpoint| other.head.generation < checkpoint.head.generation;
+                if loaded.newest.as_ref().is_none_or(is_older) {
+                    loaded.newest = Some(checkpoint);
                 }
             }
-            Err(error) if error.is_corruption() => found.corrupt.push(error),
+            Err(error) if error.is_corruption() => loaded.corrupt.push(error),
             Err(error) => return Err(error),
         }
     }
-    Ok(found)
+    Ok(loaded)
 }
 
-/// Up to where checkpoints say that everything is durable, if that is after `known`. They are read whole only then.
-pub(crate) fn durable_after(storage: &dyn Storage, mode: ReadMode, known: u64) -> Result<Option<u64>> {
+/// Returns the highest SeqId that a checkpoint proves durable, if it is greater than `known_durable`.
+///
+/// Only the headers are read unless a checkpoint is that recent.
+pub(crate) fn durable_after(
+    storage: &dyn Storage,
+    mode: ReadMode,
+    known_durable: u64,
+) -> Result<Option<u64>> {
     let mut durable = None;
     for name in names::CHECKPOINTS {
         let Some(file) = file_ops::find(storage, name)? else { continue };
         let mut header = [0; checkpoint::HEADER_BYTES];
         file_ops::read(file.as_ref(), name, &mut header, 0)?;
-        if checkpoint::unchecked_next_seq(&header).saturating_sub(1) <= known {
+        if checkpoint::unchecked_next_seq(&header).saturating_sub(1) <= known_durable {
             continue;
         }
-        // One that is damaged, or of a newer version, says nothing here.
-        let read = Checkpoint::decode(&read_table(file.as_ref(), name, mode)?);
-        durable = durable.max(read.ok().map(|read| read.head.next_seq - 1));
+        // A checkpoint that cannot be decoded proves nothing.
+        let decoded = Checkpoint::decode(&read_table(file.as_ref(), name, mode)?);
+        durable = durable.max(decoded.ok().map(|checkpoint| checkpoint.head.next_seq - 1));
     }
     Ok(durable)
 }
 
-/// A whole file, mapped where that is possible and wanted.
+/// Reads an entire file, memory-mapping it if `mode` and the storage allow.
 fn read_file(storage: &dyn Storage, mode: ReadMode, name: &str) -> Result<Bytes> {
     read_table(file_ops::open(storage, name)?.as_ref(), name, mode)
 }
@@ -91,130 +103,140 @@ fn read_file(storage: &dyn Storage, mode: ReadMode, name: &str) -> Result<Bytes>
 /// Writes checkpoints, one at a time.
 #[derive(Debug)]
 pub(crate) struct Checkpointer {
-    writing: OrderedMutex<()>,
+    write_lock: OrderedMutex<()>,
     files: OrderedMutex<CheckpointFiles>,
 }
 
-/// What the two checkpoint files hold.
+/// The state of the two checkpoint files.
 #[derive(Debug, Default)]
 pub(crate) struct CheckpointFiles {
     pub(crate) generation: u64,
-    /// Where a scan from each would begin; 0 while it does not exist or is of no use.
+    /// See [`LoadedCheckpoints::scan_bases`].
     pub(crate) scan_bases: [u64; 2],
 }
 
-/// What a checkpoint is about, taken under the lock of the write state.
+/// The state to be checkpointed, captured under the write state lock.
 struct PendingCheckpoint {
     head: CheckpointHeader,
     rollbacks: u64,
-    changed: Arc<StreamStates>,
+    dirty_streams: Arc<StreamStates>,
     table: StreamTable,
     producers: FrozenProducers,
-    /// Told when all of it is committed.
+    /// Completes once all the captured appends are committed.
     barrier: Ticket,
-    covered: TriggerState,
+    trigger_state: TriggerState,
 }
 
 impl Checkpointer {
     pub(crate) fn new(files: CheckpointFiles) -> Self {
         Checkpointer {
-            writing: OrderedMutex::new(lock_order::CHECKPOINT, ()),
+            write_lock: OrderedMutex::new(lock_order::CHECKPOINT, ()),
             files: OrderedMutex::new(lock_order::CHECKPOINT_FILES, files),
         }
     }
 
-    /// Generation of the newest checkpoint; 0 before the first.
+    /// Returns the generation of the newest checkpoint, or 0 if there is none.
     pub(crate) fn generation(&self) -> u64 {
         self.files.lock().generation
     }
 
-    /// Both checkpoints begin their scan here or after.
+    /// Returns the base of the oldest segment that recovery may have to scan, whichever checkpoint it uses.
     pub(crate) fn min_scan_base(&self) -> u64 {
         self.files.lock().scan_bases.into_iter().min().unwrap_or(0)
     }
 
-    /// Until the guard goes, no checkpoint is being written; one that was begun is complete.
+    /// Waits for any checkpoint in progress and blocks new ones until the guard is dropped.
     pub(crate) fn lock(&self) -> DeferMutexGuard<'_, ()> {
-        deferred::lock(&self.writing)
+        deferred::lock(&self.write_lock)
+    }
+
+    /// Writes up to two checkpoints so that recovery never has to scan the segment at `base`.
+    pub(crate) fn advance_past(&self, log: &LogInner, base: u64) -> Result<()> {
+        for _ in names::CHECKPOINTS {
+            if self.min_scan_base() <= base {
+                self.write(log, false)?;
+            }
+        }
+        Ok(())
     }
 
     /// Writes a checkpoint of everything appended so far, once it is committed and synced.
-    /// `clean` says that nothing will ever be written after it in the same segment.
     ///
-    /// # Errors
-    /// The I/O error reported by the operating system; the older checkpoints stay as they are.
+    /// `clean` marks a clean shutdown, after which nothing more is written to the active segment. A failure
+    /// leaves the existing checkpoints intact.
     pub(crate) fn write(&self, log: &LogInner, clean: bool) -> Result<()> {
-        let _one_at_a_time = deferred::lock(&self.writing);
+        let _guard = deferred::lock(&self.write_lock);
         for _ in 0..MAX_ATTEMPTS {
-            let Some(taken) = take(log, clean)? else { return Ok(()) };
-            let (next_seq, covered, setbacks) = (taken.head.next_seq, taken.covered, taken.rollbacks);
-            let written = self.write_pending(log, taken);
+            let Some(pending) = capture(log, clean)? else { return Ok(()) };
+            let (next_seq, trigger_state, rollbacks) =
+                (pending.head.next_seq, pending.trigger_state, pending.rollbacks);
+            let result = self.write_pending(log, pending);
             let mut state = log.appender.lock();
-            if let Ok(Some(written)) = written {
-                log.checkpoint_trigger.finish(written.file_bytes);
-                log.metadata.set_hints(written.streams.clone(), next_seq);
-                state.sequencer.streams.install(written.streams);
-                state.sequencer.producers.install(written.producers);
+            if let Ok(Some(checkpoint)) = result {
+                log.checkpoint_trigger.finish(checkpoint.file_bytes);
+                log.metadata.set_hints(checkpoint.streams.clone(), next_seq);
+                state.sequencer.streams.install(checkpoint.streams);
+                state.sequencer.producers.install(checkpoint.producers);
                 return Ok(());
             }
             state.sequencer.streams.thaw();
             state.sequencer.producers.thaw();
-            log.checkpoint_trigger.abort(covered);
-            match written {
-                // The error belongs to an append that this checkpoint waited for.
+            log.checkpoint_trigger.abort(trigger_state);
+            match result {
+                // An append that this checkpoint waited for was rolled back, so retry without it.
                 Err(error)
-                    if log.reserve.can_recover_from(&error) && state.sequencer.rollbacks != setbacks => {}
-                written => drop(written?),
+                    if log.reserve.can_recover_from(&error) && state.sequencer.rollbacks != rollbacks => {}
+                result => drop(result?),
             }
         }
-        let found = format!(
-            "expected a moment without failed appends, forks and purges, found none in {MAX_ATTEMPTS}; try again"
+        let message = format!(
+            "all {MAX_ATTEMPTS} attempts were invalidated by failed appends, forks or purges; try again"
         );
-        Err(Error::io("write", names::CHECKPOINTS[0], io::Error::other(found)))
+        Err(Error::io("write", names::CHECKPOINTS[0], io::Error::other(message)))
     }
 
-    /// `None` if what was taken is not true any more: uncommitted numbers were taken back meanwhile, or a stream was
-    /// forked and purged.
-    fn write_pending(&self, log: &LogInner, taken: PendingCheckpoint) -> Result<Option<Checkpoint>> {
-        let PendingCheckpoint { mut head, rollbacks: setbacks, changed, table, producers, barrier, .. } =
-            taken;
+    /// Writes `pending` to the older file. Returns `None` if it has become stale, either because appends were
+    /// rolled back or because a stream was forked and then purged.
+    fn write_pending(&self, log: &LogInner, pending: PendingCheckpoint) -> Result<Option<Checkpoint>> {
+        let PendingCheckpoint { mut head, rollbacks, dirty_streams, table, producers, barrier, .. } = pending;
         commit(log, &barrier, head.clean)?;
-        // Before the sync: nothing of it may be on the disk before the records it is about.
+        // Encode before syncing, so that the checkpoint never refers to records that are not yet durable.
         let mut controls = log.metadata.read().encode();
         producers.encode_into(&mut controls);
         if !log.syncs_each_group() {
-            // A fork is known a moment before its own group is there to be synced.
-            let barrier = lock(log, head.clean)?.stage_barrier();
+            // A fork appears in the metadata just before its group can be synced, so wait for that group.
+            let barrier = lock_for_barrier(log, head.clean)?.stage_barrier();
             commit(log, &barrier, head.clean)?;
         }
         log.sync_all()?;
-        // Bases of all segments up to the one in which the scan begins.
         let segments = log.segments();
         let bases = segments.iter().map(|segment| segment.base()).filter(|base| *base <= head.scan_base);
         let bases: Vec<u64> = bases.collect();
         let mut files = self.files.lock();
         head.generation = files.generation + 1;
-        let streams = merge(&changed, &table).into_iter();
+        let streams = merge(&dirty_streams, &table).into_iter();
         let bytes = checkpoint::encode(&head, &bases, streams, &controls);
         let slot = (head.generation % 2) as usize;
         let name = names::CHECKPOINTS[slot];
         let bytes = Bytes::from(bytes);
-        if log.appender.lock().sequencer.rollbacks != setbacks || Checkpoint::decode(&bytes).is_err() {
+        if log.appender.lock().sequencer.rollbacks != rollbacks || Checkpoint::decode(&bytes).is_err() {
             return Ok(None);
         }
         log.reserve.set_checkpoint_bytes(bytes.len() as u64);
         log.reserve.with_fallback(|| atomic_file::write(log.storage(), name, &bytes))?;
-        // The next sync of the directory would succeed and prove nothing, for a new segment too.
+        // Poison the log on failure, because later directory syncs could succeed without persisting anything.
         file_ops::sync_directory(log.storage()).map_err(|e| log.appender.poison(log, e))?;
         files.generation = head.generation;
         files.scan_bases[slot] = head.scan_base;
-        let written = read_file(log.storage(), log.context.read_mode, name)?;
-        Ok(Some(Checkpoint::decode(&written).map_err(|e| e.in_file(name))?))
+        let contents = read_file(log.storage(), log.context.read_mode, name)?;
+        Ok(Some(Checkpoint::decode(&contents).map_err(|e| e.in_file(name))?))
     }
 }
 
-/// For a barrier. Once the log is stopped, no thread may be left to commit it, but for the one that closes the log.
-fn lock(log: &LogInner, clean: bool) -> Result<WriteGuard<'_>> {
+/// Locks the write state in order to stage a barrier.
+///
+/// Once the log has stopped, only the closing thread (`clean`) can commit a barrier, so others get an error.
+fn lock_for_barrier(log: &LogInner, clean: bool) -> Result<WriteGuard<'_>> {
     let state = log.appender.lock_owned()?;
     if !clean {
         state.check_running()?;
@@ -228,12 +250,12 @@ fn commit(log: &LogInner, barrier: &Ticket, clean: bool) -> Result<()> {
     barrier.wait()
 }
 
-/// `None` if there is nothing to do: another checkpoint is being written.
-fn take(log: &LogInner, clean: bool) -> Result<Option<PendingCheckpoint>> {
-    let mut state = lock(log, clean)?;
-    let Some((changed, table)) = state.sequencer.streams.freeze() else { return Ok(None) };
-    let spot = state.target.position.map(|spot| (spot.base, spot.position));
-    let (scan_base, scan_position) = spot.unwrap_or_else(|| log.segments.end());
+/// Captures the current state. Returns `None` if another checkpoint is in progress.
+fn capture(log: &LogInner, clean: bool) -> Result<Option<PendingCheckpoint>> {
+    let mut state = lock_for_barrier(log, clean)?;
+    let Some((dirty_streams, table)) = state.sequencer.streams.freeze() else { return Ok(None) };
+    let next = state.target.position.map(|next| (next.base, next.position));
+    let (scan_base, scan_position) = next.unwrap_or_else(|| log.segments.end());
     let head = CheckpointHeader {
         log_id: log.context.writer_log_id(),
         generation: 0,
@@ -243,83 +265,86 @@ fn take(log: &LogInner, clean: bool) -> Result<Option<PendingCheckpoint>> {
         last_micros: state.sequencer.last_micros,
         clean,
     };
-    let covered = log.checkpoint_trigger.begin();
+    let trigger_state = log.checkpoint_trigger.begin();
     let producers = state.sequencer.producers.freeze();
-    let (setbacks, barrier) = (state.sequencer.rollbacks, state.stage_barrier());
-    Ok(Some(PendingCheckpoint { head, rollbacks: setbacks, changed, table, producers, barrier, covered }))
+    let (rollbacks, barrier) = (state.sequencer.rollbacks, state.stage_barrier());
+    Ok(Some(PendingCheckpoint { head, rollbacks, dirty_streams, table, producers, barrier, trigger_state }))
 }
 
-/// Counts the bytes since the last checkpoint: what recovery would scan.
+/// Decides when to write a checkpoint, based on the number of bytes that recovery would have to scan.
 #[derive(Debug)]
 pub(crate) struct CheckpointTrigger {
-    least: u64,
-    since: AtomicU64,
-    due: AtomicU64,
-    /// Something is to be stored that no frame says.
+    min_interval: u64,
+    bytes: AtomicU64,
+    interval: AtomicU64,
+    /// Set after a metadata change that is not recorded in any frame.
     requested: AtomicBool,
 }
 
-/// What a checkpoint that was begun will cover.
+/// The trigger's state when a checkpoint began, saved so that it can be restored on failure.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TriggerState {
     bytes: u64,
-    asked: bool,
+    requested: bool,
 }
 
 impl CheckpointTrigger {
-    /// `scanned` bytes count: a log that crashes again and again still moves its checkpoint.
-    pub(crate) fn new(checkpoint_bytes: u64, scanned: u64) -> Self {
+    /// Creates a trigger. Counting the bytes that recovery scanned ensures that a log in a crash loop still
+    /// gets checkpointed.
+    pub(crate) fn new(checkpoint_bytes: u64, scanned_bytes: u64) -> Self {
         CheckpointTrigger {
-            least: checkpoint_bytes,
-            since: AtomicU64::new(scanned),
-            due: AtomicU64::new(checkpoint_bytes),
+            min_interval: checkpoint_bytes,
+            bytes: AtomicU64::new(scanned_bytes),
+            interval: AtomicU64::new(checkpoint_bytes),
             requested: AtomicBool::new(false),
         }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.since.load(Ordering::Relaxed)
+        self.bytes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn is_due(&self) -> bool {
-        self.bytes() >= self.due.load(Ordering::Relaxed) || self.is_requested() && self.is_worthwhile(0)
+        self.bytes() >= self.interval.load(Ordering::Relaxed) || self.is_requested() && self.is_worthwhile(0)
     }
 
-    /// Whether only a checkpoint can store what was changed.
+    /// Returns `true` if there are changes that only a checkpoint can persist.
     pub(crate) fn is_requested(&self) -> bool {
         self.requested.load(Ordering::Relaxed)
     }
 
-    /// Whether two checkpoints that free so many bytes are worth it before they are due.
-    pub(crate) fn is_worthwhile(&self, freed: u64) -> bool {
-        let due = self.due.load(Ordering::Relaxed);
-        due == self.least || freed / 4 >= due
+    /// Returns `true` if reclaiming `freed_bytes` bytes justifies two early checkpoints. Small checkpoints
+    /// are always worthwhile.
+    pub(crate) fn is_worthwhile(&self, freed_bytes: u64) -> bool {
+        let interval = self.interval.load(Ordering::Relaxed);
+        interval == self.min_interval || freed_bytes / 4 >= interval
     }
 
-    /// What was changed just now needs a checkpoint: soon, unless it is a large one.
+    /// Requests an early checkpoint. A large checkpoint still waits for the regular interval.
     pub(crate) fn request(&self) {
         self.requested.store(true, Ordering::Relaxed);
     }
 
-    /// Bytes were written. True if the checkpoint is due.
+    /// Counts appended bytes and returns `true` if a checkpoint is due.
     pub(crate) fn add(&self, bytes: u64) -> bool {
-        self.since.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.due.load(Ordering::Relaxed)
+        self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.interval.load(Ordering::Relaxed)
     }
 
-    /// A checkpoint is begun.
+    /// Resets the trigger at the start of a checkpoint.
     pub(crate) fn begin(&self) -> TriggerState {
-        let asked = self.requested.swap(false, Ordering::Relaxed);
-        TriggerState { bytes: self.since.swap(0, Ordering::Relaxed), asked }
+        let requested = self.requested.swap(false, Ordering::Relaxed);
+        TriggerState { bytes: self.bytes.swap(0, Ordering::Relaxed), requested }
     }
 
-    /// It was written, and has so many bytes.
+    /// Adjusts the interval after a checkpoint of `size` bytes has been written.
     pub(crate) fn finish(&self, size: u64) {
-        self.due.store(self.least.max(size.saturating_mul(INTERVAL_SIZE_FACTOR)), Ordering::Relaxed);
+        self.interval
+            .store(self.min_interval.max(size.saturating_mul(INTERVAL_SIZE_FACTOR)), Ordering::Relaxed);
     }
 
-    /// It was not written: it is due again.
-    pub(crate) fn abort(&self, covered: TriggerState) {
-        self.since.fetch_add(covered.bytes, Ordering::Relaxed);
-        self.requested.fetch_or(covered.asked, Ordering::Relaxed);
+    /// Undoes [`begin`](Self::begin) after a failed checkpoint.
+    pub(crate) fn abort(&self, trigger_state: TriggerState) {
+        self.bytes.fetch_add(trigger_state.bytes, Ordering::Relaxed);
+        self.requested.fetch_or(trigger_state.requested, Ordering::Relaxed);
     }
 }

@@ -1,11 +1,13 @@
-//! Work in the background: nothing here holds up a commit.
+//! Background work that is kept off the commit path.
 //!
-//! Two threads per log that is open for writing, or the caller of `run_maintenance` in their place. A third one is
-//! there while the log [compacts](compaction::background).
+//! A writable log has two threads, unless the application calls [`Log::run_maintenance`] instead:
 //!
-//! The *committer* commits what was submitted by callers that don't wait in a thread of their own, and leaves a
-//! witness when the log falls idle. The *maintenance thread* does what must not hold up a commit: the next
-//! segment, indexes of sealed ones, checkpoints, timed syncs.
+//! * The *committer* commits batches whose callers are not blocked waiting for them. When the log becomes
+//!   idle it writes a witness, an empty frame which records that the preceding frames are durable.
+//! * The *maintenance thread* preallocates segments, writes indexes and checkpoints, performs periodic syncs
+//!   and enforces retention.
+//!
+//! A third thread runs during [background compaction](compaction::background).
 
 pub(crate) mod checkpoint;
 pub(crate) mod compaction;
@@ -23,25 +25,27 @@ use crate::log::write::group_commit::{run_committer, write_witness};
 use crate::options::Durability;
 use crate::sync::thread::{Builder, JoinHandle};
 
-/// After a failure in the background, the same is tried again after this.
+/// Delay before failed maintenance is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Starts the committer and the maintenance thread, if the log is configured to use threads.
 pub(crate) fn spawn_threads(log: &Arc<LogInner>) -> Result<Vec<JoinHandle<()>>> {
     if !log.has_threads() {
         return Ok(Vec::new());
     }
-    let spawn = |name: &str, work: fn(&Arc<LogInner>)| {
+    let spawn = |name: &str, run: fn(&Arc<LogInner>)| {
         let log = Arc::clone(log);
         Builder::new()
             .name(name.to_owned())
-            .spawn(move || work(&log))
+            .spawn(move || run(&log))
             .map_err(|e| Error::io("start thread", name, e))
     };
     let committer = spawn("stratalog-commit", |log| run_committer(log))?;
     match spawn("stratalog-maint", run_maintenance_thread) {
         Ok(maintenance) => Ok(vec![committer, maintenance]),
         Err(error) => {
-            // The first would hold the log, and its lock, for as long as the process runs.
+            // Otherwise the committer would keep the log and its directory lock alive until the process
+            // exits.
             log.maintenance.stop();
             log.appender.stop_committer();
             let _ = committer.join();
@@ -54,80 +58,81 @@ pub(crate) fn spawn_threads(log: &Arc<LogInner>) -> Result<Vec<JoinHandle<()>>> 
 pub(crate) fn run_maintenance(log: &Log) -> Result<()> {
     let inner = log.inner();
     inner.appender.flush(inner)?;
-    let maintained = maintain(inner, matches!(inner.options.durability, Durability::SyncEvery(_)));
-    // Also on a full disk: both may give back room.
-    let retained = inner.retention.run(inner, false);
-    let compacted = background::run(inner, false);
-    maintained.and(retained).and(compacted)?;
+    let maintenance_result = maintain(inner, matches!(inner.options.durability, Durability::SyncEvery(_)));
+    // Run these even if `maintain` failed, because they can free space on a full disk.
+    let retention_result = inner.retention.run(inner, false);
+    let compaction_result = background::run(inner, false);
+    maintenance_result.and(retention_result).and(compaction_result)?;
     write_witness(inner);
     inner.appender.check_running()
 }
 
 fn run_maintenance_thread(log: &Arc<LogInner>) {
-    let pause = match log.options.durability {
+    let sync_interval = match log.options.durability {
         Durability::SyncEvery(interval) => Some(interval),
         _ => None,
     };
-    let (mut retry, mut ended, mut compaction) = (false, false, CompactionThread::default());
+    let (mut retry, mut stopped, mut compaction) = (false, false, CompactionThread::default());
     let signal = &log.maintenance;
     while !signal.is_stopped() {
-        let due = [log.retention.next_run_in(&log.options), log.compactor.schedule.thread_start_in(log)];
-        let due = due.into_iter().flatten().filter(|_| !ended).chain(pause).min();
-        signal.wait(if retry {
-            Some(due.map_or(RETRY_INTERVAL, |due| due.min(RETRY_INTERVAL)))
-        } else {
-            due
-        });
+        let delays = [log.retention.next_run_in(&log.options), log.compactor.schedule.thread_start_in(log)];
+        let delays = delays.into_iter().flatten().filter(|_| !stopped);
+        signal.wait(delays.chain(sync_interval).chain(retry.then_some(RETRY_INTERVAL)).min());
         if signal.is_stopped() || log.appender.check_running().is_err() {
-            // A poisoned log has no work left; the stop ends the wait.
-            (retry, ended) = (false, true);
+            // A poisoned log needs no maintenance, so just wait for the stop signal.
+            (retry, stopped) = (false, true);
             continue;
         }
-        // Also on a full disk: both may give back room. And first, as a sync of all that a fast writer wrote takes long.
-        let started = compaction.start_if_due(log);
-        let retained = log.retention.run(log, true);
-        let outcome = maintain(log, pause.is_some()).and(retained).and(started);
-        retry = outcome.is_err();
-        *log.background_error.lock() = outcome.err();
+        // These run first because they can free space on a full disk, and `maintain` may block in a long
+        // sync.
+        let spawn_result = compaction.start_if_due(log);
+        let retention_result = log.retention.run(log, true);
+        let result = maintain(log, sync_interval.is_some()).and(retention_result).and(spawn_result);
+        retry = result.is_err();
+        *log.background_error.lock() = result.err();
     }
     compaction.stop(log);
 }
 
-fn maintain(log: &LogInner, timed_sync: bool) -> Result<()> {
+/// Syncs, preallocates, checkpoints, indexes and reclaims as needed.
+fn maintain(log: &LogInner, periodic_sync: bool) -> Result<()> {
     let checkpoint_is_due = log.checkpoint_trigger.is_due();
     // A checkpoint syncs everything, too.
-    if timed_sync || log.unsynced.should_sync() && !checkpoint_is_due {
+    if periodic_sync || log.unsynced.should_sync() && !checkpoint_is_due {
         log.sync_all()?;
     }
-    let prepared = prepare_spare(log);
+    let spare_result = prepare_spare(log);
     if checkpoint_is_due {
         log.checkpoint(false)?;
     }
-    prepared?;
-    let sealed = log.segments.has_unindexed() || log.reclaimer.has_pending_removals();
+    spare_result?;
+    let needs_reclaim = log.segments.has_unindexed() || log.reclaimer.has_pending_removals();
     log.segments.store_indexes()?;
-    // What was purged while the segment was the last one could not be given back then.
-    if log.reserve.take_reclaim_request() || sealed {
+    // The active segment cannot be freed, so earlier purges may only take effect now that it is sealed.
+    if log.reserve.take_reclaim_request() || needs_reclaim {
         reclaim::reclaim_space(log)?;
         log.compactor.merge_small_segments(log, true)?;
     }
     Ok(())
 }
 
-/// Makes the file of the next segment ready, once there is a segment.
+/// Preallocates the file for the next segment, provided that there is an active segment.
 fn prepare_spare(log: &LogInner) -> Result<()> {
-    let wanted = {
-        let place = &log.appender.lock().target;
-        place.position.filter(|_| !place.volume_full).map(|spot| place.capacity.spare_capacity(spot.capacity))
+    let desired_bytes = {
+        let target = &log.appender.lock().target;
+        target
+            .position
+            .filter(|_| !target.volume_full)
+            .map(|position| target.capacity.spare_capacity(position.capacity))
     };
-    let Some(wanted) = wanted else { return Ok(()) };
+    let Some(desired_bytes) = desired_bytes else { return Ok(()) };
     if log.allocator.lock_spare().is_some() {
         return Ok(());
     }
     // If nothing fits, the append that needs the segment reports it.
-    let Some(allowed) = log.reserve.fit_segment(wanted, &log.segments()) else { return Ok(()) };
-    if let Some(capacity) = log.allocator.preallocate(log.storage(), allowed)? {
-        log.appender.lock().target.capacity.record_allocation(capacity, wanted);
+    let Some(allowed_bytes) = log.reserve.fit_segment(desired_bytes, &log.segments()) else { return Ok(()) };
+    if let Some(capacity) = log.allocator.preallocate(log.storage(), allowed_bytes)? {
+        log.appender.lock().target.capacity.record_allocation(capacity, desired_bytes);
     }
     Ok(())
 }

@@ -1,8 +1,16 @@
-//! Removing the segments in which nothing is left.
+//! Frees segments that have no live records.
 //!
-//! Crash order: the purge is committed; both checkpoints lie after the segment, so that no scan ever
-//! needs it; a control record says that it is freed, and is durable; the file is removed. Cut off before the record:
-//! the segment stays until the next purge or segment. Cut off after it: closing or opening the log removes the file.
+//! # Crash safety
+//!
+//! Recovery treats an unexplained missing segment as corruption, so a segment is freed in this order:
+//!
+//! 1. Commit the purge of its last live record.
+//! 2. Move both checkpoints past the segment, so that recovery never has to scan it.
+//! 3. Commit and sync a `Freed` control record for its SeqIds.
+//! 4. Delete or recycle the file.
+//!
+//! After a crash before step 3, the segment remains in the log until the next purge or segment roll. After a
+//! later crash, recovery sees the `Freed` record and deletes the file.
 
 use std::sync::Arc;
 
@@ -45,7 +53,7 @@ fn is_urgent(log: &LogInner) -> bool {
 /// Frees segments that have no live records and removes their files.
 #[derive(Debug)]
 pub(crate) struct Reclaimer {
-    /// Freed segments whose files could not be removed yet. Held by the thread that frees.
+    /// Freed segments whose files have yet to be removed. The lock also serializes reclamation.
     pending_removals: OrderedMutex<Vec<Arc<Segment>>>,
 }
 
@@ -56,49 +64,48 @@ impl Default for Reclaimer {
 }
 
 impl Reclaimer {
-    /// Until the guard goes, no segment is freed, and none gets another file.
+    /// Prevents other threads from freeing or replacing segments until the guard is dropped.
     pub(crate) fn lock(&self) -> DeferMutexGuard<'_, Vec<Arc<Segment>>> {
         deferred::lock(&self.pending_removals)
     }
 
-    /// Whether files are left to be removed, as far as can be told without a wait.
+    /// Returns `true` if files are waiting to be removed. Returns `false` rather than waiting for the lock.
     pub(crate) fn has_pending_removals(&self) -> bool {
-        self.pending_removals.try_lock().is_some_and(|unremoved| !unremoved.is_empty())
+        self.pending_removals.try_lock().is_some_and(|pending| !pending.is_empty())
     }
 
-    /// Removes what was called freed, durably so, when the log was closed in the midst of it.
+    /// Completes a reclamation that was interrupted by closing the log. The log must already be synced.
     pub(crate) fn finish(&self, log: &LogInner) -> Result<()> {
-        let mut unremoved = deferred::lock(&self.pending_removals);
+        let mut pending = deferred::lock(&self.pending_removals);
         let mut freed = log.segments().to_vec();
         freed.retain(|segment| {
-            let hole = log.metadata.read().freed_range_at(segment.base());
-            hole.is_some_and(|(_, end)| segment.end_seq() <= end)
+            let freed_range = log.metadata.read().freed_range_at(segment.base());
+            freed_range.is_some_and(|(_, end)| segment.end_seq() <= end)
         });
         log.segments.remove(&freed);
-        unremoved.append(&mut freed);
-        remove_files(log, &mut unremoved)
+        pending.append(&mut freed);
+        remove_files(log, &mut pending)
     }
 
-    /// Removes the segments in which nothing is left, but for the last one.
+    /// Frees every sealed segment that has no live records.
     pub(crate) fn free_dead_segments(&self, log: &LogInner) -> Result<()> {
         // Cursor updates leave dead segments even if nothing was ever purged.
         let is_urgent = is_urgent(log);
         if !is_urgent && !log.metadata.read().any_purged() {
             return Ok(());
         }
-        let mut unremoved = deferred::lock(&self.pending_removals);
+        let mut pending = deferred::lock(&self.pending_removals);
         let mut dead = dead_segments(log)?;
-        // A large one waits until it is due, unless much is freed.
+        // Large checkpoints are only written early if that frees enough space.
         let bytes =
             |segment: &Arc<Segment>| segment.end().map_or(log.options.segment_bytes, |end| end.position);
-        let is_worth = is_urgent || log.checkpoint_trigger.is_worthwhile(dead.iter().map(bytes).sum());
-        for _ in 0..2 {
-            if is_worth && dead.last().is_some_and(|last| log.checkpointer.min_scan_base() <= last.base()) {
-                log.checkpoint(false)?;
-            }
+        let should_checkpoint =
+            is_urgent || log.checkpoint_trigger.is_worthwhile(dead.iter().map(bytes).sum());
+        if should_checkpoint && let Some(last) = dead.last() {
+            log.checkpointer.advance_past(log, last.base())?;
         }
-        let passed = log.checkpointer.min_scan_base();
-        dead.retain(|segment| segment.base() < passed);
+        let scan_base = log.checkpointer.min_scan_base();
+        dead.retain(|segment| segment.base() < scan_base);
         for run in dead.chunk_by(|a, b| a.end_seq() == b.base()) {
             if let (Some(first), Some(last)) = (run.first(), run.last()) {
                 log.appender
@@ -107,28 +114,28 @@ impl Reclaimer {
         }
         if let Some(last) = dead.last() {
             if log.syncs_each_group() {
-                // Said again: only a later frame shows a reader in another process that what is said is
-                // durable, and the files must not go before that.
+                // Followers only apply a control record once a later frame proves that it is durable.
+                // Repeat the record so that they see it before the files disappear.
                 log.appender
                     .commit_control(log, Control::Freed { first: last.base(), end: last.end_seq() })?;
             }
             log.sync_all()?;
-            // Closed or poisoned meanwhile, a sync proves nothing; opening the log removes the files.
+            // If the log was closed or poisoned, the sync guarantees nothing. Leave the files to recovery.
             log.appender.check_running()?;
             log.segments.remove(&dead);
             log.metadata.bump_purge_epoch();
-            unremoved.append(&mut dead);
+            pending.append(&mut dead);
         }
-        remove_files(log, &mut unremoved)
+        remove_files(log, &mut pending)
     }
 }
 
-/// Segments in which everything is purged, but for the last one.
+/// Returns the sealed segments that have no live records.
 fn dead_segments(log: &LogInner) -> Result<Vec<Arc<Segment>>> {
     let segments = log.segments();
     let mut dead = Vec::new();
     for (segment, next) in segments.iter().zip(segments.iter().skip(1)) {
-        // Nothing more is appended to a segment that has a successor; the scan may need the last one.
+        // The last segment is excluded, because it receives appends and recovery has to scan it.
         if is_dead(log, segment)? && segment.end_seq() <= next.base() {
             dead.push(Arc::clone(segment));
         }
@@ -138,28 +145,30 @@ fn dead_segments(log: &LogInner) -> Result<Vec<Arc<Segment>>> {
 
 fn is_dead(log: &LogInner, segment: &Segment) -> Result<bool> {
     match segment.is_dead(|stream| log.metadata.read().live_ranges(stream)) {
-        // Nothing says whose the records were.
+        // The unreadable records may belong to a live stream.
         Err(Error::Corrupt(_)) => Ok(false),
         other => other,
     }
 }
 
-/// Removes or keeps the files. A file that a power cut brings back is known to be freed, so the directory need
-/// not be synced.
-fn remove_files(log: &LogInner, unremoved: &mut Vec<Arc<Segment>>) -> Result<()> {
-    let mut outcome = Ok(());
-    let most = if log.options.recycles() { recycle_limit(log.segments().len()) } else { 0 };
+/// Deletes or recycles the files of freed segments. Segments that fail stay in `pending`.
+///
+/// No directory sync is needed, because recovery deletes a freed file that reappears after a power failure.
+fn remove_files(log: &LogInner, pending: &mut Vec<Arc<Segment>>) -> Result<()> {
+    let mut result = Ok(());
+    let max_recycled = if log.options.recycles() { recycle_limit(log.segments().len()) } else { 0 };
     let recycled = &log.allocator.recycled;
-    unremoved.retain_mut(|segment| {
-        let gone = match recycled.try_recycle(log.storage(), segment, log.options.segment_bytes, most) {
-            Ok(false) => segment.remove_files(),
-            other => other.map(drop),
-        };
-        outcome = std::mem::replace(&mut outcome, Ok(())).and(gone.clone());
-        gone.is_err()
+    pending.retain_mut(|segment| {
+        let removal =
+            match recycled.try_recycle(log.storage(), segment, log.options.segment_bytes, max_recycled) {
+                Ok(false) => segment.remove_files(),
+                other => other.map(drop),
+            };
+        result = std::mem::replace(&mut result, Ok(())).and(removal.clone());
+        removal.is_err()
     });
     recycled.truncate(log.storage(), recycle_limit(log.segments().len()));
-    outcome
+    result
 }
 
 #[cfg(test)]
@@ -170,30 +179,31 @@ mod tests {
     use crate::{Batch, Maintenance, Options, StreamId};
 
     #[test]
-    fn a_log_that_is_closed_while_it_frees_a_segment_leaves_nothing_of_it() {
+    fn close_completes_interrupted_reclaim() {
         for recycle in [false, true] {
-            closed_while_it_frees(recycle);
+            close_during_reclaim(recycle);
         }
     }
 
-    fn closed_while_it_frees(recycle: bool) {
+    fn close_during_reclaim(recycle: bool) {
         let storage = Arc::new(MemoryStorage::new());
         let options = Options::new().segment_bytes(64 << 10).maintenance(Maintenance::Caller);
         let log = options.recycle(recycle).open_storage(storage.clone()).unwrap();
         let stream = StreamId::from_u128(1);
         (0..9).for_each(|_| assert!(log.append(stream, &Batch::one(&[1; 20_000])).is_ok()));
         log.run_maintenance().unwrap();
-        let state = log.inner();
-        let first = (state.segments()[0].base(), state.segments()[0].end_seq());
+        let inner = log.inner();
+        let first = (inner.segments()[0].base(), inner.segments()[0].end_seq());
         let upto = crate::format::control::Point { seq: 9, log_offset: 9 };
-        state.appender.commit_control(state, Control::Purge { stream, upto }).unwrap();
+        inner.appender.commit_control(inner, Control::Purge { stream, upto }).unwrap();
         (0..2).for_each(|_| assert!(log.checkpoint().is_ok()));
         let freed = Control::Freed { first: first.0, end: first.1 };
-        state.appender.commit_control(state, freed).unwrap();
+        inner.appender.commit_control(inner, freed).unwrap();
 
         log.close().unwrap();
         let names: Vec<String> = storage.list().unwrap().into_iter().map(|entry| entry.name).collect();
-        let is_left = |name: &String| name.starts_with("00000000000000000001.") || name.ends_with(".free");
-        assert!(!names.iter().any(is_left), "{names:?}");
+        let is_leftover =
+            |name: &String| name.starts_with("00000000000000000001.") || name.ends_with(".free");
+        assert!(!names.iter().any(is_leftover), "{names:?}");
     }
 }

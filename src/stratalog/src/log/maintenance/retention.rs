@@ -1,17 +1,8 @@
-//! What the log drops by itself: records that are too old, or too many.
+//! Purges records that exceed the age or size limits of a [`Retention`] policy.
 //!
-//! A round finds them by the indexes of segments and purges them as any caller would, in small groups. Rounds are
-//! short, with pauses of twenty times their length: appends don't feel them. What a round leaves is the next one's.
-//!
-//! Size accounting for [`Retention::max_log_bytes`](crate::Retention::max_log_bytes).
-//!
-//! A scan adds up live batches from the newest to the oldest until it reaches the limit. In this direction, data
-//! that is deleted or unreadable during the scan can only make retention keep more, never less.
-//!
-//! Size accounting for [`Retention::max_stream_bytes`].
-//!
-//! Each batch is counted once, from its segment's index. Consecutive batches of a stream are grouped into chunks
-//! of at most 1/32 of the limit, which bounds the memory needed per stream.
+//! Each round uses the segment indexes to find expired records, and then commits ordinary purge records in
+//! small groups. Background rounds have a time budget and are followed by a much longer pause, which limits
+//! their impact on appends. Unfinished work carries over to the next round.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -31,54 +22,56 @@ use crate::segment::{OpenSegment, Segment};
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{Instant, OrderedMutex};
 
-/// A round that takes longer is continued by the next one.
+/// The time after which a background round yields.
 const ROUND_TIME_BUDGET: Duration = Duration::from_millis(20);
 
-/// The pause after a round, by its length.
+/// The minimum interval between rounds, as a multiple of the previous round's duration.
 const PAUSE_FACTOR: u32 = 20;
 
-/// Between two rounds, at least: limits in bytes are checked this often, and an age so many times in its length.
+/// The interval at which size limits are checked.
 const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// An age limit is checked at intervals of `max_age` divided by this number.
 const CHECKS_PER_MAX_AGE: u32 = 64;
 
-/// Purges that are committed together, by one sync. No cursor is made meanwhile.
+/// The maximum number of purges that share a sync. Cursors cannot be created during such a commit.
 const PURGES_PER_COMMIT: usize = 256;
+/// The granularity of [`StreamSizes`], in chunks per `max_stream_bytes`.
 const CHUNKS_PER_LIMIT: u64 = 32;
 
-/// What retention dropped since the log was opened.
+/// Retention statistics since the log was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct RetentionStats {
-    /// Records.
+    /// Number of records purged by retention.
     pub dropped_records: u64,
-    /// Of them, records that a cursor had not passed: its consumer lost them.
+    /// Number of those records that were purged before every cursor had consumed them.
     pub unconsumed_records: u64,
 }
 
+/// Enforces the retention policies in the log's options.
 #[derive(Debug)]
 pub(crate) struct RetentionEnforcer {
-    state: OrderedMutex<State>,
+    state: OrderedMutex<RetentionState>,
     dropped: AtomicU64,
-    unapplied: AtomicU64,
+    unconsumed: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    live: Option<StreamSizes>,
+struct RetentionState {
+    stream_sizes: Option<StreamSizes>,
     up_to_cursors: ExpiredRecords,
     past_cursors: ExpiredRecords,
-    /// Up to here was committed when a round last left nothing to be done.
+    /// The committed watermark at the start of the previous round, if that round finished its work.
     committed: Option<u64>,
-    /// When the next round is due.
-    next: Option<Instant>,
+    next_round: Option<Instant>,
 }
 
 impl Default for RetentionEnforcer {
     fn default() -> Self {
         RetentionEnforcer {
-            state: OrderedMutex::new(lock_order::RETENTION, State::default()),
+            state: OrderedMutex::new(lock_order::RETENTION, RetentionState::default()),
             dropped: AtomicU64::new(0),
-            unapplied: AtomicU64::new(0),
+            unconsumed: AtomicU64::new(0),
         }
     }
 }
@@ -87,94 +80,97 @@ impl RetentionEnforcer {
     pub(crate) fn stats(&self) -> RetentionStats {
         RetentionStats {
             dropped_records: self.dropped.load(Ordering::Relaxed),
-            unconsumed_records: self.unapplied.load(Ordering::Relaxed),
+            unconsumed_records: self.unconsumed.load(Ordering::Relaxed),
         }
     }
 
-    /// How long until a round is due; `None` if everything stays.
+    /// Returns the time until the next round, or `None` if no limits are configured.
     pub(crate) fn next_run_in(&self, options: &Options) -> Option<Duration> {
-        pause(options)?;
-        let next = self.state.lock().next;
+        check_interval(options)?;
+        let next = self.state.lock().next_round;
         Some(next.map_or(Duration::ZERO, |next| next.saturating_duration_since(Instant::now())))
     }
 
-    /// Drops what is beyond the limits; `time_sliced`: if a round is due, and as much as fits in one.
+    /// Runs a round. With `time_sliced`, it runs only if it is due and yields after [`ROUND_TIME_BUDGET`].
     pub(crate) fn run(&self, log: &LogInner, time_sliced: bool) -> Result<()> {
         let options = &log.options;
-        let Some(pause) = pause(options) else { return Ok(()) };
+        let Some(interval) = check_interval(options) else { return Ok(()) };
         let mut state = deferred::lock(&self.state);
-        let begun = Instant::now();
-        if time_sliced && state.next.is_some_and(|next| begun < next) {
+        let start = Instant::now();
+        if time_sliced && state.next_round.is_some_and(|next| start < next) {
             return Ok(());
         }
         let should_yield =
-            || time_sliced && (begun.elapsed() >= ROUND_TIME_BUDGET || log.maintenance.is_stopped());
+            || time_sliced && (start.elapsed() >= ROUND_TIME_BUDGET || log.maintenance.is_stopped());
         let committed = log.watermarks.committed();
-        // Without a commit no more bytes are there, and no cursor has moved.
-        let is_new = state.committed != Some(committed);
-        let State { live, up_to_cursors, past_cursors, .. } = &mut *state;
-        let kinds = [
+        // Sizes and cursors only change with a commit.
+        let has_new_commits = state.committed != Some(committed);
+        let RetentionState { stream_sizes, up_to_cursors, past_cursors, .. } = &mut *state;
+        let policies = [
             (&options.retention_up_to_cursors, up_to_cursors, false),
             (&options.retention_past_cursors, past_cursors, true),
         ];
-        let live = live.get_or_insert_with(|| {
+        let stream_sizes = stream_sizes.get_or_insert_with(|| {
             StreamSizes::new(&[options.retention_up_to_cursors, options.retention_past_cursors])
         });
-        let (mut whole, mut any) = (Ok(true), false);
-        for (retention, beyond, past_cursors) in kinds {
+        let (mut complete, mut any_purged) = (Ok(true), false);
+        for (retention, expired, past_cursors) in policies {
             let dropped = PurgeCounts::default();
-            let mut oldest = RetentionRound {
+            let mut round = RetentionRound {
                 log,
                 past_cursors,
-                only: None,
-                beyond,
+                only_stream: None,
+                expired,
                 should_yield: &should_yield,
                 dropped,
             };
-            let applied = oldest.apply(retention, is_new.then_some(&mut *live));
-            self.dropped.fetch_add(oldest.dropped.records, Ordering::Relaxed);
-            self.unapplied.fetch_add(oldest.dropped.unapplied, Ordering::Relaxed);
-            any |= oldest.dropped.records > 0;
-            whole = whole.and_then(|whole| Ok(applied? && whole));
+            let result = round.apply(retention, has_new_commits.then_some(&mut *stream_sizes));
+            self.dropped.fetch_add(round.dropped.records, Ordering::Relaxed);
+            self.unconsumed.fetch_add(round.dropped.unconsumed, Ordering::Relaxed);
+            any_purged |= round.dropped.records > 0;
+            complete = complete.and_then(|complete| Ok(result? && complete));
         }
-        state.committed = matches!(whole, Ok(true)).then_some(committed);
-        let taken = begun.elapsed() * PAUSE_FACTOR;
-        state.next = begun.checked_add(if matches!(whole, Ok(false)) { taken } else { taken.max(pause) });
+        state.committed = matches!(complete, Ok(true)).then_some(committed);
+        let backoff = start.elapsed() * PAUSE_FACTOR;
+        state.next_round =
+            start.checked_add(if matches!(complete, Ok(false)) { backoff } else { backoff.max(interval) });
         drop(state);
-        // This waits for the disk. Were that a part of the round, a slow disk would put off the next one, and fill up.
-        let freed = if any { reclaim::reclaim_space(log) } else { Ok(()) };
-        whole.and(freed)
+        // Reclaiming waits for the disk. If that counted towards the round's duration, a slow disk would
+        // delay the next round and fill up.
+        let reclaim_result = if any_purged { reclaim::reclaim_space(log) } else { Ok(()) };
+        complete.and(reclaim_result)
     }
 }
 
-/// How often it is looked whether anything is beyond the limits; `None` if there are none.
-fn pause(options: &Options) -> Option<Duration> {
-    let kinds = [options.retention_up_to_cursors, options.retention_past_cursors];
-    let of_age = kinds.iter().filter_map(|kind| kind.max_age).map(|age| age / CHECKS_PER_MAX_AGE);
-    let of_bytes = kinds.iter().filter_map(|kind| kind.max_bytes()).map(|_| SIZE_CHECK_INTERVAL);
-    of_age.chain(of_bytes).min()
+/// Returns the interval between rounds, or `None` if no limits are configured.
+fn check_interval(options: &Options) -> Option<Duration> {
+    let policies = [options.retention_up_to_cursors, options.retention_past_cursors];
+    let age_intervals =
+        policies.iter().filter_map(|policy| policy.max_age).map(|age| age / CHECKS_PER_MAX_AGE);
+    let size_intervals = policies.iter().filter_map(|policy| policy.max_bytes()).map(|_| SIZE_CHECK_INTERVAL);
+    age_intervals.chain(size_intervals).min()
 }
 
-/// A cursor that retention passed: its consumer lost records. See [`Log::overrun_cursors`].
+/// A cursor whose unconsumed records were purged by retention. See [`Log::overrun_cursors`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OverrunCursor {
-    /// The cursor, where its consumer left it.
+    /// The cursor, at the position last stored by its consumer.
     pub cursor: Cursor,
-    /// Up to here its stream is purged.
+    /// The point up to which the stream has been purged.
     pub purged: PurgePoint,
-    /// Records between the two.
+    /// Number of records between the cursor and the purge point.
     pub lost_records: u64,
 }
 
 /// Implements [`Log::overrun_cursors`].
 pub(crate) fn overrun_cursors(log: &Log) -> Vec<OverrunCursor> {
-    let passed = |cursor: Cursor| {
+    let overrun = |cursor: Cursor| {
         let purged = log.purge_point(cursor.stream).filter(|purged| cursor.seq_id < purged.seq_id)?;
         let lost_records = purged.log_offset.0.saturating_sub(cursor.log_offset.0);
         Some(OverrunCursor { cursor, purged, lost_records })
     };
-    log.cursors().into_iter().filter_map(passed).collect()
+    log.cursors().into_iter().filter_map(overrun).collect()
 }
 
 /// Implements [`Log::apply_retention`].
@@ -184,19 +180,19 @@ pub(crate) fn apply_retention(log: &Log, retention: &Retention, stream: Option<S
     retention.validate()?;
     if stream.is_some() && retention.max_log_bytes.is_some() {
         return Err(Error::Invalid(
-            "max_log_bytes: expected no stream, found one; use max_stream_bytes".to_owned(),
+            "max_log_bytes cannot be applied to a single stream; use max_stream_bytes".to_owned(),
         ));
     }
-    let mut oldest = RetentionRound {
+    let mut round = RetentionRound {
         log: inner,
         past_cursors: false,
-        only: stream,
-        beyond: &mut ExpiredRecords::default(),
+        only_stream: stream,
+        expired: &mut ExpiredRecords::default(),
         should_yield: &|| false,
         dropped: PurgeCounts::default(),
     };
-    oldest.apply(retention, Some(&mut StreamSizes::new(&[*retention])))?;
-    let dropped = oldest.dropped.records;
+    round.apply(retention, Some(&mut StreamSizes::new(&[*retention])))?;
+    let dropped = round.dropped.records;
     // An earlier purge may have been interrupted before it freed its space.
     if dropped > 0 || inner.reserve.is_low() {
         reclaim::reclaim_space(inner)?;
@@ -204,179 +200,186 @@ pub(crate) fn apply_retention(log: &Log, retention: &Retention, stream: Option<S
     Ok(dropped)
 }
 
-/// What is to go.
+/// Records that are marked for purging. This state carries over between rounds.
 #[derive(Debug, Default)]
 struct ExpiredRecords {
-    /// Everything before this SeqId, up to the places below.
-    before: u64,
-    /// Each stream up to here, once there is time and no cursor before it.
-    places: HashMap<StreamId, Point>,
+    /// All records before this SeqId have been marked.
+    marked_end: u64,
+    /// The last expired record of each stream. A cursor or the time budget may delay its purge.
+    purge_points: HashMap<StreamId, Point>,
     log_size: LogSize,
 }
 
-/// What became of records.
+/// The number of records purged in a round.
 #[derive(Debug, Default, Clone, Copy)]
 struct PurgeCounts {
     records: u64,
-    /// Of them, those that a cursor had not passed.
-    unapplied: u64,
+    /// The records that at least one cursor had not consumed.
+    unconsumed: u64,
 }
 
-/// One look for what is to go.
+/// One round of enforcing a single policy.
 struct RetentionRound<'a> {
     log: &'a LogInner,
-    /// Whatever cursors say. Otherwise no purge passes one.
+    /// Whether to purge records that a cursor has not consumed.
     past_cursors: bool,
-    /// No other stream.
-    only: Option<StreamId>,
-    beyond: &'a mut ExpiredRecords,
-    /// Then the rest is left to the next look.
+    /// Restricts the round to one stream.
+    only_stream: Option<StreamId>,
+    expired: &'a mut ExpiredRecords,
+    /// Returns `true` when the remaining work should be left to the next round.
     should_yield: &'a dyn Fn() -> bool,
     dropped: PurgeCounts,
 }
 
 impl RetentionRound<'_> {
-    /// Marks everything but the newest `limit` live bytes for purging. Returns `false` if another round is needed.
-    fn find_bytes(&mut self, limit: u64) -> Result<bool> {
-        let ExpiredRecords { places, log_size, .. } = &mut *self.beyond;
-        let is_current = log_size.update(self.log, limit, places, self.should_yield)?;
-        let cutoff = log_size.cutoff();
-        Ok((cutoff <= self.beyond.before || self.find_before(cutoff)?) && is_current)
+    /// Marks everything but the newest `limit` live bytes for purging. Returns `false` if another round is
+    /// needed.
+    fn mark_by_log_size(&mut self, limit: u64) -> Result<bool> {
+        let ExpiredRecords { purge_points, log_size, .. } = &mut *self.expired;
+        let is_current = log_size.update(self.log, limit, purge_points, self.should_yield)?;
+        let cutoff = log_size.cutoff;
+        Ok((cutoff <= self.expired.marked_end || self.mark_before(cutoff)?) && is_current)
     }
 
-    fn looked_at(&self, segment: &Segment) -> bool {
-        segment.end_seq() <= self.beyond.before
-    }
-
-    /// The stream goes up to a place.
-    fn add(&mut self, stream: StreamId, upto: Point) {
-        if self.only.is_none_or(|only| only == stream) {
-            let place = self.beyond.places.entry(stream).or_default();
-            *place = (*place).max(upto);
+    /// Marks the records of `stream` up to and including `upto`.
+    fn mark(&mut self, stream: StreamId, upto: Point) {
+        if self.only_stream.is_none_or(|only_stream| only_stream == stream) {
+            let point = self.expired.purge_points.entry(stream).or_default();
+            *point = (*point).max(upto);
         }
     }
 
-    /// Everything before SeqId `end` goes. False if a segment is left.
-    fn find_before(&mut self, end: u64) -> Result<bool> {
+    /// Marks all records before SeqId `end`. Returns `false` if another round is needed.
+    fn mark_before(&mut self, end: u64) -> Result<bool> {
         let segments = self.log.segments();
         for segment in segments.iter().take_while(|segment| segment.base() < end) {
-            if self.looked_at(segment) {
+            if segment.end_seq() <= self.expired.marked_end {
                 continue;
             }
-            self.find_in(segment, end)?;
+            self.mark_in_segment(segment, end)?;
             if (self.should_yield)() {
-                return Ok(self.beyond.before >= end);
+                return Ok(self.expired.marked_end >= end);
             }
         }
         Ok(true)
     }
 
-    /// Everything in a segment before SeqId `end` goes.
-    fn find_in(&mut self, segment: &Segment, end: u64) -> Result<()> {
+    /// Marks the records of `segment` before SeqId `end`, including in the forks that inherited them.
+    fn mark_in_segment(&mut self, segment: &Segment, end: u64) -> Result<()> {
         let end = end.min(segment.end_seq());
-        let found = segment.open_uncached().and_then(|open| {
-            open.last_before(end, |stream, place| {
-                self.add(stream, place);
+        let result = segment.open_uncached().and_then(|open| {
+            open.last_before(end, |stream, point| {
+                self.mark(stream, point);
                 let forks = self.log.metadata.read().forks().descendants(&stream);
-                forks.into_iter().for_each(|(fork, last)| self.add(fork, place.min(last)));
+                forks.into_iter().for_each(|(fork, last)| self.mark(fork, point.min(last)));
             })
         });
-        skip_unreadable(self.log, segment, found.map(Some))?;
-        self.beyond.before = self.beyond.before.max(end);
+        skip_unreadable(self.log, segment, result.map(Some))?;
+        self.expired.marked_end = self.expired.marked_end.max(end);
         Ok(())
     }
 
-    /// Purges what was found, the oldest first. False if anything is left that could be purged.
+    /// Purges the marked records, oldest first. Returns `false` if another round is needed.
     fn purge(&mut self) -> Result<bool> {
         let metadata = &self.log.metadata;
-        self.beyond.places.retain(|stream, upto| upto.log_offset > metadata.purge_point(*stream).log_offset);
-        let may_go = |stream: &StreamId| {
+        self.expired
+            .purge_points
+            .retain(|stream, upto| upto.log_offset > metadata.purge_point(*stream).log_offset);
+        let can_purge = |stream: &StreamId| {
             let control_state = metadata.read();
-            let least = control_state.slowest_cursor(stream).map(|(_, least)| least);
+            let slowest = control_state.slowest_cursor(stream).map(|(_, slowest)| slowest);
             self.past_cursors
-                || least.is_none_or(|least| least > control_state.purge_point(stream).unwrap_or_default())
+                || slowest
+                    .is_none_or(|slowest| slowest > control_state.purge_point(stream).unwrap_or_default())
         };
-        let places = self.beyond.places.iter().filter(|(stream, _)| may_go(stream));
-        let mut places: Vec<(StreamId, Point)> = places.map(|(stream, upto)| (*stream, *upto)).collect();
-        places.sort_unstable_by_key(|(stream, upto)| (upto.seq, *stream));
-        for (k, together) in places.chunks(PURGES_PER_COMMIT).enumerate() {
-            if k > 0 && (self.should_yield)() {
+        let purge_points = self.expired.purge_points.iter().filter(|(stream, _)| can_purge(stream));
+        let mut purge_points: Vec<(StreamId, Point)> =
+            purge_points.map(|(stream, upto)| (*stream, *upto)).collect();
+        purge_points.sort_unstable_by_key(|(stream, upto)| (upto.seq, *stream));
+        for (i, group) in purge_points.chunks(PURGES_PER_COMMIT).enumerate() {
+            if i > 0 && (self.should_yield)() {
                 return Ok(false);
             }
-            let excluded = metadata.lock_purges();
+            let guard = metadata.lock_purges();
             let mut dropped = self.dropped;
-            let mut controls = Vec::with_capacity(together.len());
-            for (stream, upto) in together {
-                controls.extend(self.one(*stream, *upto, &mut dropped)?);
+            let mut controls = Vec::with_capacity(group.len());
+            for (stream, upto) in group {
+                controls.extend(self.prepare_purge(*stream, *upto, &mut dropped)?);
             }
             self.log.appender.commit_controls(self.log, &controls, false)?;
             self.dropped = dropped;
-            drop(excluded);
+            drop(guard);
         }
         Ok(true)
     }
 
-    fn one(&self, stream: StreamId, upto: Point, dropped: &mut PurgeCounts) -> Result<Option<Control>> {
+    /// Returns the purge record for `stream`, if anything can be purged, and updates `dropped`.
+    fn prepare_purge(
+        &self,
+        stream: StreamId,
+        upto: Point,
+        dropped: &mut PurgeCounts,
+    ) -> Result<Option<Control>> {
         let metadata = &self.log.metadata;
-        let least = metadata.read().slowest_cursor(&stream).map(|(_, at)| at);
-        let passed = least.filter(|least| least.seq < upto.seq);
-        let control = match passed {
-            Some(least) if !self.past_cursors => purge_record(self.log, stream, least)?,
+        let slowest = metadata.read().slowest_cursor(&stream).map(|(_, point)| point);
+        let lagging_cursor = slowest.filter(|slowest| slowest.seq < upto.seq);
+        let control = match lagging_cursor {
+            Some(slowest) if !self.past_cursors => purge_record(self.log, stream, slowest)?,
             _ => Some(Control::Purge { stream, upto }),
         };
-        let before = metadata.purge_point(stream).log_offset;
-        let end = control.as_ref().map_or(before, |control| control.point().log_offset);
-        dropped.records += end.saturating_sub(before);
-        let applied = passed.map_or(end, |least| least.log_offset);
-        dropped.unapplied += end.saturating_sub(applied.max(before));
-        Ok(control.filter(|_| end > before))
+        let start = metadata.purge_point(stream).log_offset;
+        let end = control.as_ref().map_or(start, |control| control.point().log_offset);
+        dropped.records += end.saturating_sub(start);
+        let consumed = lagging_cursor.map_or(end, |slowest| slowest.log_offset);
+        dropped.unconsumed += end.saturating_sub(consumed.max(start));
+        Ok(control.filter(|_| end > start))
     }
 
-    /// Purges what a retention does not keep. Without `live`, only what is too old. False if something is left to be
-    /// done.
-    fn apply(&mut self, retention: &Retention, live: Option<&mut StreamSizes>) -> Result<bool> {
-        let mut whole = true;
+    /// Enforces `retention`, or only its age limit if `sizes` is `None`. Returns `false` if another
+    /// round is needed.
+    fn apply(&mut self, retention: &Retention, sizes: Option<&mut StreamSizes>) -> Result<bool> {
+        let mut complete = true;
         if let Some(age) = retention.max_age {
             let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
-            let oldest = self.log.storage().unix_micros().saturating_sub(age);
-            let newest = self.log.watermarks.committed();
-            let end = first_batch_since(self.log, oldest)?.unwrap_or(newest + 1);
-            whole = self.find_before(end)?;
+            let cutoff_micros = self.log.storage().unix_micros().saturating_sub(age);
+            let committed = self.log.watermarks.committed();
+            let end = first_batch_since(self.log, cutoff_micros)?.unwrap_or(committed + 1);
+            complete = self.mark_before(end)?;
         }
-        if let Some(sizes) = live {
+        if let Some(sizes) = sizes {
             if let Some(limit) = retention.max_stream_bytes {
-                whole &= self.count(sizes)?;
-                self.find_streams(sizes, limit)?;
+                complete &= self.update_sizes(sizes)?;
+                self.mark_by_stream_size(sizes, limit)?;
             }
             if let Some(limit) = retention.max_log_bytes {
-                whole &= self.find_bytes(limit)?;
+                complete &= self.mark_by_log_size(limit)?;
             }
         }
-        Ok(self.purge()? && whole)
+        Ok(self.purge()? && complete)
     }
 
     /// Brings `sizes` up to date. Returns `false` if the round ended first, which leaves the sizes too low.
-    fn count(&self, sizes: &mut StreamSizes) -> Result<bool> {
+    fn update_sizes(&self, sizes: &mut StreamSizes) -> Result<bool> {
         let first_live = |stream: &StreamId| self.log.metadata.read().live_ranges(stream).first_live(1);
         let segments = self.log.segments();
-        let mut whole = true;
+        let mut complete = true;
         for segment in segments.iter() {
             if segment.is_empty() || sizes.has_counted(segment) {
                 continue;
             }
-            let counted = segment.open_uncached().and_then(|open| sizes.count(&open, first_live));
-            skip_unreadable(self.log, segment, counted.map(Some))?;
+            let result = segment.open_uncached().and_then(|open| sizes.count(&open, first_live));
+            skip_unreadable(self.log, segment, result.map(Some))?;
             if (self.should_yield)() {
-                whole = false;
+                complete = false;
                 break;
             }
         }
         sizes.prune(first_live);
-        Ok(whole)
+        Ok(complete)
     }
 
     /// Marks the oldest records of each stream that exceeds `limit` bytes, including those it inherited.
-    fn find_streams(&mut self, sizes: &StreamSizes, limit: u64) -> Result<()> {
+    fn mark_by_stream_size(&mut self, sizes: &StreamSizes, limit: u64) -> Result<()> {
         let metadata = &self.log.metadata;
         let forks: Vec<_> = metadata.read().forks().fork_points().map(|(fork, _)| fork).collect();
         for stream in sizes.larger_than(limit).chain(forks) {
@@ -385,7 +388,7 @@ impl RetentionRound<'_> {
             let parts = [state.forks().parts(&stream), &[StreamPart::own(stream)]].concat();
             drop(state);
             if let Some(last) = sizes.cutoff(&parts, purged, limit, |seq| self.tail_bytes(seq, purged + 1))? {
-                self.add(stream, last);
+                self.mark(stream, last);
             }
         }
         Ok(())
@@ -403,7 +406,10 @@ impl RetentionRound<'_> {
     }
 }
 
-/// Finds the SeqId at which the newest records that fit into the limit begin.
+/// Size accounting for [`Retention::max_log_bytes`].
+///
+/// A scan adds up live batches from newest to oldest until it reaches the limit. In this direction, data that
+/// is deleted or unreadable during the scan can only make retention keep more, never less.
 #[derive(Debug, Default)]
 struct LogSize {
     /// Cached sizes of segments, keyed by the SeqId after the segment's last one.
@@ -411,7 +417,7 @@ struct LogSize {
     /// The SeqId up to which each stream was purged when the cache was last validated.
     purged: HashMap<StreamId, u64, foldhash::fast::RandomState>,
     /// A scan that ran out of time and resumes in the next round.
-    scan: Option<Scan>,
+    scan: Option<SizeScan>,
     /// Records before this SeqId exceed the limit.
     cutoff: u64,
 }
@@ -423,7 +429,7 @@ struct SegmentSize {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Scan {
+struct SizeScan {
     /// The committed watermark when the scan began.
     committed: u64,
     /// Segments from this SeqId on have been counted.
@@ -432,14 +438,11 @@ struct Scan {
 }
 
 impl LogSize {
-    fn cutoff(&self) -> u64 {
-        self.cutoff
-    }
-
-    /// Advances the [`cutoff`](Self::cutoff) so that at most `limit` live bytes, or a single batch, follow it.
+    /// Advances the [`cutoff`](Self::cutoff) so that at most `limit` live bytes, or a single batch, follow
+    /// it.
     ///
-    /// Records up to a stream's `expired` point are waiting to be purged and do not count. Returns `false` if the
-    /// cutoff is not up to date yet and another call is needed.
+    /// Records up to a stream's `expired` point are waiting to be purged and do not count. Returns `false` if
+    /// the cutoff is not up to date yet and another call is needed.
     fn update(
         &mut self,
         log: &LogInner,
@@ -451,9 +454,9 @@ impl LogSize {
         // Invalidating only between scans guarantees that a scan finishes, however often streams are purged.
         let mut scan = self.scan.take().unwrap_or_else(|| {
             self.invalidate(log, expired);
-            Scan { committed, base: u64::MAX, live_bytes: 0 }
+            SizeScan { committed, base: u64::MAX, live_bytes: 0 }
         });
-        let wanted = |stream: &StreamId| {
+        let live_ranges = |stream: &StreamId| {
             let expired = |stream: &StreamId| expired.get(stream).copied().unwrap_or_default();
             log.metadata.read().live_ranges_after(stream, expired)
         };
@@ -471,12 +474,13 @@ impl LogSize {
                 continue;
             }
 
-            let found = segment.open_uncached().and_then(|open| Ok(Some((open.live_batches(wanted)?, open))));
+            let result =
+                segment.open_uncached().and_then(|open| Ok(Some((open.live_batches(live_ranges)?, open))));
             // After a compaction, the file may also hold batches that have already been counted.
             if log.is_replaced(segment)? {
                 continue;
             }
-            let Some((batches, open)) = skip_unreadable(log, segment, found)? else { continue };
+            let Some((batches, open)) = skip_unreadable(log, segment, result)? else { continue };
             let live_bytes = batches.iter().map(|batch| batch.bytes).sum();
             self.evict(base, end - 1);
             self.segments.insert(end, SegmentSize { base, live_bytes });
@@ -525,7 +529,10 @@ impl LogSize {
     }
 }
 
-/// The sizes of the batches appended to each stream.
+/// Size accounting for [`Retention::max_stream_bytes`].
+///
+/// Each batch is counted once, from its segment's index. Consecutive batches of a stream are grouped into
+/// chunks, which bounds the memory needed per stream.
 #[derive(Debug)]
 struct StreamSizes {
     /// Only a chunk that consists of a single batch can exceed this size.
@@ -564,20 +571,20 @@ impl StreamSizes {
             // In a log with many streams, most need only one chunk.
             let chunks = self.streams.entry(run.stream).or_insert_with(|| VecDeque::with_capacity(1));
             let offset = |delta: u32| run.first_log_offset.saturating_add(delta.into());
-            let batches_up_to = |last: u64| run.frames.partition_point(|place| offset(place.delta) <= last);
+            let batches_up_to = |last: u64| run.frames.partition_point(|entry| offset(entry.delta) <= last);
             let counted = batches_up_to(chunks.back().map_or(0, |chunk| chunk.last.log_offset));
             let dead = batches_up_to(first_live(&run.stream)).saturating_sub(1);
 
             let batches = run.frames.iter().enumerate().skip(counted.max(dead));
             let batches = batches
-                .map(|(k, place)| Ok((*place, segment.batch_bytes(&sizes, *place, run.frames.get(k + 1))?)));
+                .map(|(i, entry)| Ok((*entry, segment.batch_bytes(&sizes, *entry, run.frames.get(i + 1))?)));
             let mut batches = batches.collect::<Result<Vec<_>>>()?.into_iter().peekable();
             while let Some((first, mut bytes)) = batches.next() {
                 let mut last = first;
-                while let Some((place, size)) =
+                while let Some((entry, size)) =
                     batches.next_if(|(_, size)| bytes + size <= self.max_chunk_bytes)
                 {
-                    (last, bytes) = (place, bytes + size);
+                    (last, bytes) = (entry, bytes + size);
                 }
                 let Some(last) = segment.end_of_batch(&run.stream, last)? else { continue };
                 match chunks.back_mut().filter(|chunk| chunk.bytes + bytes <= self.max_chunk_bytes) {
@@ -607,10 +614,11 @@ impl StreamSizes {
             .map(|(stream, _)| *stream)
     }
 
-    /// Returns the last record to purge so that a stream fits into `limit` bytes. The newest chunk is always kept.
+    /// Returns the last record to purge so that a stream fits into `limit` bytes. The newest chunk is always
+    /// kept.
     ///
-    /// The stream consists of `parts` and is already purged up to log offset `purged`. For a partly purged batch,
-    /// `tail_bytes` receives its last SeqId and returns the size of the records that remain.
+    /// The stream consists of `parts` and is already purged up to log offset `purged`. For a partly purged
+    /// batch, `tail_bytes` receives its last SeqId and returns the size of the records that remain.
     fn cutoff(
         &self,
         parts: &[StreamPart],
@@ -625,19 +633,19 @@ impl StreamSizes {
                 .map(|chunk| (chunk, part.upto))
         });
         let mut total = 0;
-        for (k, (chunk, part_end)) in newest_first.enumerate() {
+        for (i, (chunk, part_end)) in newest_first.enumerate() {
             let last = chunk.last.min(part_end);
             if last.log_offset <= purged {
                 break;
             }
-            // A small chunk that only partly belongs to the stream is ignored, because an estimate that is too
-            // high would delete records from a stream that is within its limit.
+            // A small chunk that only partly belongs to the stream is ignored, because an estimate that is
+            // too high would delete records from a stream that is within its limit.
             if chunk.first_log_offset > purged && last.log_offset == chunk.last.log_offset {
                 total += chunk.bytes;
             } else if chunk.bytes > self.max_chunk_bytes {
                 total += tail_bytes(last.seq)?;
             }
-            if total > limit && k > 0 {
+            if total > limit && i > 0 {
                 return Ok(Some(last));
             }
         }
@@ -654,7 +662,7 @@ mod tests {
     use crate::storage::MemoryStorage;
     use crate::{Batch, Maintenance, SeqId};
 
-    fn filled() -> Log {
+    fn build_log() -> Log {
         let options = Options::new().segment_bytes(64 << 10).maintenance(Maintenance::Caller);
         let log = options.open_storage(Arc::new(MemoryStorage::new())).unwrap();
         for n in 0..400 {
@@ -664,54 +672,57 @@ mod tests {
         log
     }
 
-    /// What is left, and how many rounds it took.
-    fn drop_beyond(retention: &Retention, has_time: bool) -> (usize, u32) {
-        let log = filled();
-        let (mut live, mut beyond, mut rounds) =
+    /// Enforces `retention` and returns the number of remaining records and the number of rounds.
+    fn enforce(retention: &Retention, unlimited_time: bool) -> (usize, u32) {
+        let log = build_log();
+        let (mut stream_sizes, mut expired, mut rounds) =
             (StreamSizes::new(&[*retention]), ExpiredRecords::default(), 1);
-        let mut round = || {
-            let mut oldest = RetentionRound {
+        let mut run_round = || {
+            let mut round = RetentionRound {
                 log: log.inner(),
                 past_cursors: false,
-                only: None,
-                beyond: &mut beyond,
-                should_yield: &|| !has_time,
+                only_stream: None,
+                expired: &mut expired,
+                should_yield: &|| !unlimited_time,
                 dropped: PurgeCounts::default(),
             };
-            oldest.apply(retention, Some(&mut live)).unwrap()
+            round.apply(retention, Some(&mut stream_sizes)).unwrap()
         };
-        while !round() {
+        while !run_round() {
             rounds += 1;
-            assert!(rounds < 1_000, "it never ends");
+            assert!(rounds < 1_000, "retention did not finish");
         }
         (log.reader(..).unwrap().count(), rounds)
     }
 
     #[test]
-    fn rounds_without_time_get_as_far_as_one_that_has_it() {
-        // Stream 3 has 57 records, of which one was applied. 42 of the held ones are older than the newest 98 of all.
-        let of_all = (Retention::new().max_log_bytes(200_000), 42 + 98);
-        let of_each = (Retention::new().max_stream_bytes(40_000), 56 + 6 * 19);
-        for (retention, due) in [of_all, of_each] {
-            for has_time in [true, false] {
-                let (left, rounds) = drop_beyond(&retention, has_time);
-                assert!((due - 8..=due).contains(&left), "{left} of {due}, {retention:?}");
-                assert_eq!(rounds == 1, has_time, "{rounds}");
+    fn time_sliced_rounds_match_single_round() {
+        // The cursor retains 56 of the 57 records in stream 3. Of those, 42 precede the log's newest 98.
+        let log_limit = (Retention::new().max_log_bytes(200_000), 42 + 98);
+        let stream_limit = (Retention::new().max_stream_bytes(40_000), 56 + 6 * 19);
+        for (retention, expected) in [log_limit, stream_limit] {
+            for unlimited_time in [true, false] {
+                let (remaining, rounds) = enforce(&retention, unlimited_time);
+                assert!(
+                    (expected - 8..=expected).contains(&remaining),
+                    "{remaining} records remain, expected {expected}, {retention:?}"
+                );
+                assert_eq!(rounds == 1, unlimited_time, "{rounds}");
             }
         }
     }
 
     const SOURCE: StreamId = StreamId([1; 16]);
-
     const FORK: StreamId = StreamId([2; 16]);
 
-    fn at(log_offset: u64) -> Point {
+    fn point_at(log_offset: u64) -> Point {
         Point { seq: log_offset * 2, log_offset }
     }
 
     /// Returns the cutoff for each limit. Every chunk has 10 records and 100 bytes.
     fn cutoffs<const N: usize>(parts: &[StreamPart], purged: u64, limits: [u64; N]) -> [Option<u64>; N] {
-        let chunk = |first_log_offset| Chunk { first_log_offset, last: at(first_log_offset + 9), bytes: 100 };
+        let chunk =
+            |first_log_offset| Chunk { first_log_offset, last: point_at(first_log_offset + 9), bytes: 100 };
         let mut sizes = StreamSizes::new(&[]);
         sizes.streams.insert(SOURCE, [1, 11, 21, 31].map(chunk).into());
         sizes.streams.insert(FORK, [26, 36].map(chunk).into());
@@ -719,14 +730,14 @@ mod tests {
     }
 
     #[test]
-    fn only_the_excess_is_purged_and_the_newest_chunk_is_kept() {
-        let found = cutoffs(&[StreamPart::own(SOURCE)], 0, [400, 399, 300, 299, 1]);
-        assert_eq!(found, [None, Some(10), Some(10), Some(20), Some(30)]);
+    fn cutoff_purges_only_excess_and_keeps_newest_chunk() {
+        let result = cutoffs(&[StreamPart::own(SOURCE)], 0, [400, 399, 300, 299, 1]);
+        assert_eq!(result, [None, Some(10), Some(10), Some(20), Some(30)]);
     }
 
     #[test]
-    fn a_fork_counts_the_chunks_it_inherited() {
-        let parts = [StreamPart { stream: SOURCE, upto: at(25) }, StreamPart::own(FORK)];
+    fn cutoff_counts_inherited_chunks() {
+        let parts = [StreamPart { stream: SOURCE, upto: point_at(25) }, StreamPart::own(FORK)];
         assert_eq!(cutoffs(&parts, 5, [300, 299, 199]), [None, Some(20), Some(35)]);
     }
 }

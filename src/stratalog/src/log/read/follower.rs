@@ -1,20 +1,11 @@
-//! A log opened for reading only, beside its writer.
+//! Keeps a read-only log up to date with a writer in another process.
 //!
-//! A follower keeps its *place*: the segment, position and SeqId up to which it has read. Each look at the
-//! directory begins there and passes through these states:
+//! A follower remembers its *tail*: the segment, file position and SeqId up to which it has scanned. A
+//! refresh normally resumes there. The follower holds no file lock, however, so the writer may have freed,
+//! compacted or recovered that segment. The [`State`] machine then finds another starting point.
 //!
-//! | state | what holds | next |
-//! |---|---|---|
-//! | `Tailing` | the place's segment is there, and its file is the one that was read | scan from the place: `Shown`, or `StoppedShort`; `Freed` if a file goes meanwhile |
-//! | `Rejoining` | a writer recovered and wrote frames before the place again, in another file | scan from the start of that file: `Shown`, or `StoppedShort` |
-//! | `StoppedShort` | the scan ended, and later segments are there | `Leaping`; without a newer checkpoint `Shown` as far as it came |
-//! | `Freed` | the place's segment is gone, or was compacted, and later ones are there | `Leaping`; without a newer checkpoint `Beginning` |
-//! | `Leaping` | the newest checkpoint lies after all that was reached, or the log was closed before the place | scan from the checkpoint: `Shown` |
-//! | `Beginning` | no checkpoint, and the first segment is there | scan from SeqId 1: `Shown` |
-//! | `Overtaken` | a file went away while this looked at it | look again, at most [`MAX_REFRESH_ATTEMPTS`] times |
-//!
-//! *Closed before the place* happens after a failed write: frames were seen that the writer took back, and
-//! then it closed the log before them.
+//! A frame that the writer could still roll back stays hidden until it has a *witness*: a later frame,
+//! segment header or checkpoint which proves that it is durable.
 
 use std::io;
 use std::sync::Arc;
@@ -25,8 +16,8 @@ use crate::format::checkpoint::Checkpoint;
 use crate::format::segment_header::SegmentHeader;
 use crate::log::inner::LogInner;
 use crate::log::maintenance::checkpoint;
-use crate::log::metadata::control_state::ControlState;
 use crate::log::metadata::streams::Streams;
+use crate::log::recovery::checkpoint_control_state;
 use crate::log::recovery::listing::{CompactedRanges, DirectoryListing};
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Replay, Scan, ScanStart};
@@ -34,141 +25,151 @@ use crate::segment::scan::read_header;
 use crate::segment::{FileEnd, Segment, names};
 use crate::storage::file_ops;
 
-/// How often a writer may overtake one look: each time it has written two checkpoints meanwhile.
+/// Maximum number of attempts per refresh. To cause a retry, the writer has to write two checkpoints and
+/// remove a segment during a single attempt.
 pub(crate) const MAX_REFRESH_ATTEMPTS: u32 = 10;
 
-/// A scan, and where it began.
+/// The starting point and result of a scan.
 type CompletedScan = (ScanStart, Replay);
 
-/// Where a look at the directory stands: see the table of this module. `Overtaken` is the error of a file
-/// that is not there.
+/// The states of a refresh attempt.
 enum State {
+    /// The tail's file is unchanged, so the scan resumes at the tail.
     Tailing,
-    Rejoining { base: u64 },
-    StoppedShort(Result<CompletedScan>),
+    /// Recovery copied frames before the tail to the segment at `base`, which is scanned from its start.
+    Rewritten { base: u64 },
+    /// The scan did not reach the last segment. Its result is used unless there is a newer checkpoint.
+    Incomplete(Result<CompletedScan>),
+    /// The tail's segment was freed or compacted, so the scan must restart, from a checkpoint if possible.
     Freed,
-    Leaping(Box<Checkpoint>),
-    Beginning,
-    Shown(Result<CompletedScan>),
+    /// The follower replaces its metadata with this checkpoint and scans from there.
+    FromCheckpoint(Box<Checkpoint>),
+    /// There is no checkpoint, so the scan starts at SeqId 1.
+    FromStart,
+    /// The attempt has finished.
+    Done(Result<CompletedScan>),
 }
 
-/// A look at what another process writes.
+/// Refreshes the segment list and metadata of a read-only log.
 pub(crate) struct Follower<'a> {
     pub(crate) log: &'a LogInner,
 }
 
 impl Follower<'_> {
-    /// Looks for what was committed since `place`, and moves it. True if anything was.
-    pub(crate) fn refresh(&self, place: &mut ScanStart, mode: ScanMode) -> Result<bool> {
-        let mut looks = 0;
+    /// Publishes the records committed after `tail` and advances it. Returns `true` if there were any.
+    pub(crate) fn refresh(&self, tail: &mut ScanStart, mode: ScanMode) -> Result<bool> {
+        let mut attempts = 0;
         loop {
-            looks += 1;
-            match self.look(place, mode) {
-                // Overtaken: the writer frees segments meanwhile.
-                Err(error) if error.is_not_found() && looks < MAX_REFRESH_ATTEMPTS => {}
-                outcome => return outcome,
+            attempts += 1;
+            match self.try_refresh(tail, mode) {
+                // The writer removed a segment during the attempt.
+                Err(error) if error.is_not_found() && attempts < MAX_REFRESH_ATTEMPTS => {}
+                result => return result,
             }
         }
     }
 
-    fn look(&self, place: &mut ScanStart, mode: ScanMode) -> Result<bool> {
-        let (start, replay) = self.witnessed_from(*place, mode)?;
+    fn try_refresh(&self, tail: &mut ScanStart, mode: ScanMode) -> Result<bool> {
+        let (start, replay) = self.scan_with_witnesses(*tail, mode)?;
         let end = &replay.end;
         let ends = visible_ends(&replay, end.durable.max(end.committed));
         let Some(last) = ends.last() else { return Ok(false) };
-        self.learn(&replay, last.end_seq);
-        self.show(&ends);
-        let more = last.end_seq > self.log.watermarks.committed() + 1;
-        place.clean = start.clean && last.base == start.base && !more;
-        (place.base, place.position, place.next_seq) = (last.base, last.end.position, last.end_seq);
-        (place.durable, place.last_micros) = (end.durable.min(last.end_seq - 1), end.last_micros);
-        self.log.watermarks.set(last.end_seq - 1, place.durable);
+        self.apply_controls(&replay, last.end_seq);
+        self.publish_segments(&ends);
+        let has_new_records = last.end_seq > self.log.watermarks.committed() + 1;
+        tail.clean = start.clean && last.base == start.base && !has_new_records;
+        (tail.base, tail.position, tail.next_seq) = (last.base, last.end.position, last.end_seq);
+        (tail.durable, tail.last_micros) = (end.durable.min(last.end_seq - 1), end.last_micros);
+        self.log.watermarks.set(last.end_seq - 1, tail.durable);
         self.log.appender.lock().sequencer.next_seq = last.end_seq;
-        Ok(more)
+        Ok(has_new_records)
     }
 
-    /// As [`scan_from`](Self::scan_from). Where no frame witnesses the last ones, a checkpoint may: a segment that is
-    /// full has no room for a witness, and a writer may be killed after a checkpoint.
-    fn witnessed_from(&self, place: ScanStart, mode: ScanMode) -> Result<CompletedScan> {
-        let seen = self.scan_from(place, mode)?;
-        let end = &seen.1.end;
-        let known = end.durable.max(end.committed);
-        if known + 1 >= end.next_seq {
-            return Ok(seen);
+    /// Calls [`scan_from`](Self::scan_from), and consults the checkpoints if the last frames have no witness.
+    ///
+    /// A checkpoint can be the only witness if the segment is full or the writer was killed after writing it.
+    fn scan_with_witnesses(&self, tail: ScanStart, mode: ScanMode) -> Result<CompletedScan> {
+        let scanned = self.scan_from(tail, mode)?;
+        let end = &scanned.1.end;
+        let visible = end.durable.max(end.committed);
+        if visible + 1 >= end.next_seq {
+            return Ok(scanned);
         }
         let context = &self.log.context;
-        let Some(durable) = checkpoint::durable_after(self.log.storage(), context.read_mode, known)? else {
-            return Ok(seen);
+        let Some(durable) = checkpoint::durable_after(self.log.storage(), context.read_mode, visible)? else {
+            return Ok(scanned);
         };
-        // Before that checkpoint, a recovery may have written other frames in their place.
-        let (start, mut replay) = self.scan_from(place, mode)?;
+        // Scan again, because recovery may have replaced those frames before the checkpoint was written.
+        let (start, mut replay) = self.scan_from(tail, mode)?;
         replay.end.durable = replay.end.durable.max(durable.min(replay.end.next_seq - 1));
         Ok((start, replay))
     }
 
-    /// Runs the state machine from `place` to a scan that can be shown.
-    fn scan_from(&self, place: ScanStart, mode: ScanMode) -> Result<CompletedScan> {
+    /// Runs the state machine to completion.
+    fn scan_from(&self, tail: ScanStart, mode: ScanMode) -> Result<CompletedScan> {
         let mut listing = DirectoryListing::read(self.log.storage())?;
-        self.pass_superseded(&mut listing, place)?;
-        let mut state = self.first_state(&listing, place)?;
+        self.exclude_superseded(&mut listing, tail)?;
+        let mut state = self.initial_state(&listing, tail)?;
         loop {
             let scan = |listing: &DirectoryListing, start: ScanStart| {
                 let replay = Scan::new(&self.log.context, &listing.segments, None, mode, start).run(start)?;
                 Ok::<_, Error>((start, replay))
             };
             state = match state {
-                State::Tailing => match scan(&listing, place) {
-                    // A segment was freed or compacted since the listing. Checkpoints lie after it.
+                State::Tailing => match scan(&listing, tail) {
+                    // A segment was freed or compacted after the listing, so there is a checkpoint past it.
                     Err(error) if error.is_not_found() => State::Freed,
-                    seen => ended(seen, &listing),
+                    scanned => state_after_scan(scanned, &listing),
                 },
-                State::Rejoining { base } => {
+                State::Rewritten { base } => {
                     let start =
-                        ScanStart { base, position: DATA_START, next_seq: base, clean: false, ..place };
-                    ended(scan(&listing, start), &listing)
+                        ScanStart { base, position: DATA_START, next_seq: base, clean: false, ..tail };
+                    state_after_scan(scan(&listing, start), &listing)
                 }
-                State::StoppedShort(seen) => {
-                    let reached = seen.as_ref().map_or(place.next_seq, |(_, replay)| replay.end.next_seq);
-                    match self.checkpoint_after(&listing, reached, place)? {
-                        Some(newest) => State::Leaping(newest),
-                        None => State::Shown(seen),
+                State::Incomplete(scanned) => {
+                    let reached_seq =
+                        scanned.as_ref().map_or(tail.next_seq, |(_, replay)| replay.end.next_seq);
+                    match self.checkpoint_after(&listing, reached_seq, tail)? {
+                        Some(newest) => State::FromCheckpoint(newest),
+                        None => State::Done(scanned),
                     }
                 }
-                State::Freed => match self.checkpoint_after(&listing, 0, place)? {
-                    Some(newest) => State::Leaping(newest),
-                    None => State::Beginning,
+                State::Freed => match self.checkpoint_after(&listing, 0, tail)? {
+                    Some(newest) => State::FromCheckpoint(newest),
+                    None => State::FromStart,
                 },
-                State::Leaping(newest) => {
+                State::FromCheckpoint(newest) => {
                     listing = DirectoryListing::read(self.log.storage())?;
-                    let start = self.leap(&mut listing, &newest)?;
-                    State::Shown(scan(&listing, start))
+                    let start = self.install_checkpoint(&mut listing, &newest)?;
+                    State::Done(scan(&listing, start))
                 }
-                State::Beginning => State::Shown(scan(&listing, ScanStart::FIRST)),
-                State::Shown(seen) => return seen,
+                State::FromStart => State::Done(scan(&listing, ScanStart::FIRST)),
+                State::Done(scanned) => return scanned,
             };
         }
     }
 
-    fn first_state(&self, listing: &DirectoryListing, place: ScanStart) -> Result<State> {
-        if listing.is_missing(place.base) {
+    fn initial_state(&self, listing: &DirectoryListing, tail: ScanStart) -> Result<State> {
+        if listing.is_missing(tail.base) {
             return Ok(State::Freed);
         }
-        let replaced = self.replaced(place)?;
-        if replaced.is_some_and(|header| header.compacted) {
-            // What stood there before the place is known; what stood after it, checkpoints know.
+        let replacement_header = self.replacement_header(tail)?;
+        if replacement_header.is_some_and(|header| header.compacted) {
+            // Compaction may have dropped control records after the tail, which only checkpoints still have.
             return Ok(State::Freed);
         }
-        let base = self.rewritten_before(listing, place).or(replaced.map(|header| header.base));
-        Ok(base.map_or(State::Tailing, |base| State::Rejoining { base }))
+        let base = self.rewritten_before(listing, tail).or(replacement_header.map(|header| header.base));
+        Ok(base.map_or(State::Tailing, |base| State::Rewritten { base }))
     }
 
-    /// A file that appears before the place was written by a recovery, or left by a compaction that a crash cut off.
-    fn pass_superseded(&self, listing: &mut DirectoryListing, place: ScanStart) -> Result<()> {
-        let known = self.log.segments();
-        let is_known = |base: &u64| known.binary_search_by_key(base, |held| held.base()).is_ok();
+    /// Removes the leftovers of an interrupted compaction from `listing`, so that they are not mistaken for
+    /// segments written by recovery.
+    fn exclude_superseded(&self, listing: &mut DirectoryListing, tail: ScanStart) -> Result<()> {
+        let segments = self.log.segments();
+        let is_known = |base: &u64| segments.binary_search_by_key(base, |segment| segment.base()).is_ok();
         let state = self.log.metadata.read();
-        let before = listing.segments.iter().take_while(|base| **base < place.base);
-        if before.into_iter().all(|base| is_known(base) || state.is_freed(*base)) {
+        let previous = listing.segments.iter().take_while(|base| **base < tail.base);
+        if previous.into_iter().all(|base| is_known(base) || state.is_freed(*base)) {
             return Ok(());
         }
         let compacted = CompactedRanges::read(self.log.context.files(), &listing.segments)?;
@@ -176,83 +177,89 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// The first segment that holds frames written again by a recovery, of which some may be known here from
-    /// another file.
-    fn rewritten_before(&self, listing: &DirectoryListing, place: ScanStart) -> Option<u64> {
+    /// Returns the base of the first new segment that starts before the tail. Recovery creates such a segment
+    /// when it rewrites frames that this follower has already scanned.
+    fn rewritten_before(&self, listing: &DirectoryListing, tail: ScanStart) -> Option<u64> {
         let segments = self.log.segments();
-        let new = |base: &u64| {
-            let known = segments.iter().any(|held| held.base() == *base);
-            *base > place.base || (*base < place.base && !known && !self.log.metadata.read().is_freed(*base))
+        let is_new = |base: &u64| {
+            let is_known = segments.iter().any(|segment| segment.base() == *base);
+            *base > tail.base || (*base < tail.base && !is_known && !self.log.metadata.read().is_freed(*base))
         };
-        listing.segments.iter().copied().find(|base| *base < place.next_seq && new(base))
+        listing.segments.iter().copied().find(|base| *base < tail.next_seq && is_new(base))
     }
 
-    /// The header of the file in which the place is by now, if that is another one than was read.
-    fn replaced(&self, place: ScanStart) -> Result<Option<SegmentHeader>> {
+    /// Returns the new header of the tail's segment if its file has been replaced since the last scan.
+    fn replacement_header(&self, tail: ScanStart) -> Result<Option<SegmentHeader>> {
         let segments = self.log.segments();
-        let Some(held) = segments.iter().find(|held| held.base() == place.base) else { return Ok(None) };
-        let name = names::segment(place.base);
+        let Some(segment) = segments.iter().find(|segment| segment.base() == tail.base) else {
+            return Ok(None);
+        };
+        let name = names::segment(tail.base);
         let file = file_ops::open(self.log.storage(), &name)?;
         let header = read_header(file.as_ref(), &name)?;
-        Ok(held.salt().is_some_and(|held| held != header.salt).then_some(header))
+        Ok(segment.salt().is_some_and(|salt| salt != header.salt).then_some(header))
     }
 
-    /// Lists the directory again: segments before the place may have become a part of others.
+    /// Rebuilds the list of sealed segments from the directory, after the writer has merged some of them.
     pub(crate) fn reload_segments(&self) -> Result<()> {
         let listing = DirectoryListing::read(self.log.storage())?;
-        let before = self.log.segments();
-        let Some((last, sealed)) = before.split_last() else { return Ok(()) };
+        let previous = self.log.segments();
+        let Some((last, sealed)) = previous.split_last() else { return Ok(()) };
         let state = self.log.metadata.read();
-        let there =
+        let bases =
             listing.segments.iter().copied().filter(|base| *base < last.base() && !state.is_freed(*base));
-        let there: Vec<u64> = there.collect();
-        let ends = there.iter().skip(1).copied().chain([last.base()]);
-        let now = there.iter().zip(ends).map(|(base, next)| {
+        let bases: Vec<u64> = bases.collect();
+        let ends = bases.iter().skip(1).copied().chain([last.base()]);
+        let segments = bases.iter().zip(ends).map(|(base, next)| {
             let end = state.segment_end(*base, next);
-            let same = sealed.iter().find(|held| held.base() == *base && held.end_seq() == end);
-            same.cloned().unwrap_or_else(|| Arc::new(Segment::sealed(&self.log.context, *base, end)))
+            let existing = sealed.iter().find(|segment| segment.base() == *base && segment.end_seq() == end);
+            existing.cloned().unwrap_or_else(|| Arc::new(Segment::sealed(&self.log.context, *base, end)))
         });
-        let now = now.chain([Arc::clone(last)]).collect();
+        let segments = segments.chain([Arc::clone(last)]).collect();
         drop(state);
-        self.log.segments.replace(now);
+        self.log.segments.replace(segments);
         Ok(())
     }
 
-    /// The newest checkpoint, if it leads on from what was `reached`. It knows what the freed segments said.
+    /// Returns the newest checkpoint if it is ahead of `reached_seq`, or if the log was closed before the
+    /// tail.
     fn checkpoint_after(
         &self,
         listing: &DirectoryListing,
-        reached: u64,
-        place: ScanStart,
+        reached_seq: u64,
+        tail: ScanStart,
     ) -> Result<Option<Box<Checkpoint>>> {
         let loaded = checkpoint::load(self.log.storage(), self.log.context.read_mode, listing)?;
         let Some(newest) = loaded.newest else {
             return listing.check_present([1].into_iter()).map(|()| None);
         };
         let head = &newest.head;
-        let closed_before_place = head.clean
-            && (place.durable + 1..place.next_seq).contains(&head.next_seq)
+        // After a failed write, the writer may roll back frames that were already scanned and then close.
+        let closed_before_tail = head.clean
+            && (tail.durable + 1..tail.next_seq).contains(&head.next_seq)
             && listing.segments.last() == Some(&head.scan_base);
-        Ok((head.next_seq > reached || closed_before_place).then(|| Box::new(newest)))
+        Ok((head.next_seq > reached_seq || closed_before_tail).then(|| Box::new(newest)))
     }
 
-    /// Takes over all that a checkpoint says, and returns where it says to go on.
-    fn leap(&self, listing: &mut DirectoryListing, newest: &Checkpoint) -> Result<ScanStart> {
+    /// Replaces the metadata and segment list with those of `newest`, and returns the start of its scan.
+    fn install_checkpoint(&self, listing: &mut DirectoryListing, newest: &Checkpoint) -> Result<ScanStart> {
         let start = ScanStart::from_checkpoint(newest);
-        let mut known = ControlState::default();
-        newest.controls.iter().for_each(|control| known.apply(control));
-        listing.exclude_superseded(self.log.context.files(), Some(newest), &known)?;
+        let new_state = checkpoint_control_state(newest);
+        listing.exclude_superseded(self.log.context.files(), Some(newest), &new_state)?;
         if listing.is_missing(start.base) {
-            let overtaken = io::Error::new(io::ErrorKind::NotFound, "freed while a follower looked for it");
-            return Err(Error::io("find", names::segment(start.base), overtaken));
+            let error = io::Error::new(io::ErrorKind::NotFound, "freed concurrently by the writer");
+            return Err(Error::io("find", names::segment(start.base), error));
         }
-        // All of it is replaced: a checkpoint says where a cursor stands, not that it was set back or dropped.
+        // Replace rather than merge, because a checkpoint does not record that a cursor was reset or dropped.
         let log = self.log;
         let mut state = log.metadata.write();
-        *state = known;
+        *state = new_state;
         let list = listing.sealed_before(&log.context, &state, start.base);
-        let before = log.segments.replace(list);
-        before.iter().filter(|held| state.is_freed(held.base())).for_each(|held| held.set_freed());
+        let previous = log.segments.replace(list);
+        previous
+            .iter()
+            .filter(|segment| state.is_freed(segment.base()))
+            .for_each(|segment| segment.set_freed());
         drop(state);
         log.metadata.bump_purge_epoch();
         log.metadata.set_hints(newest.streams.clone(), start.next_seq);
@@ -260,20 +267,21 @@ impl Follower<'_> {
         Ok(start)
     }
 
-    /// Applies the control records that are visible now.
-    fn learn(&self, replay: &Replay, end_seq: u64) {
+    /// Applies the control records before `end_seq`.
+    fn apply_controls(&self, replay: &Replay, end_seq: u64) {
         let visible = replay.controls.partition_point(|(seq, _)| *seq < end_seq);
         self.log.metadata.apply(replay.controls.get(..visible).unwrap_or_default());
     }
 
-    /// Extends the list of segments to what is visible now.
-    fn show(&self, ends: &[VisibleEnd]) {
+    /// Updates the segment list so that readers see the frames up to `ends`.
+    fn publish_segments(&self, ends: &[VisibleEnd]) {
         let mut list: Vec<Arc<Segment>> = self.log.segments().to_vec();
         for end in ends {
-            // One whose file was never looked at gives way too: it is opened by its name, as this one will be.
-            list.retain(|held| held.base() != end.base || held.salt() == Some(end.end.salt));
-            if let Some(held) = list.iter().find(|held| held.base() == end.base) {
-                held.set_end(end.end_seq, Some(end.end));
+            // Drop the entry if its file was replaced. An entry without a salt was never opened, so it is
+            // safe to recreate as well.
+            list.retain(|segment| segment.base() != end.base || segment.salt() == Some(end.end.salt));
+            if let Some(segment) = list.iter().find(|segment| segment.base() == end.base) {
+                segment.set_end(end.end_seq, Some(end.end));
             } else {
                 let segment = Segment::sealed(&self.log.context, end.base, end.end_seq);
                 segment.set_end(end.end_seq, Some(end.end));
@@ -281,15 +289,15 @@ impl Follower<'_> {
             }
         }
         let state = self.log.metadata.read();
-        list.iter().filter(|held| state.is_freed(held.base())).for_each(|freed| freed.set_freed());
-        list.retain(|held| !held.is_freed());
+        list.iter().filter(|segment| state.is_freed(segment.base())).for_each(|freed| freed.set_freed());
+        list.retain(|segment| !segment.is_freed());
         list.sort_by_key(|segment| segment.base());
-        // A segment ends where the next one begins, whatever was seen in it before; also where that one
-        // is known only now to have been there, and freed.
-        for (held, next) in list.iter().zip(list.iter().skip(1)) {
-            let end = state.segment_end(held.base(), next.base());
-            if held.end_seq() > end {
-                held.set_end(end, None);
+        // A segment ends where the next segment or a freed range begins, even if an earlier scan saw more
+        // frames in it.
+        for (segment, next) in list.iter().zip(list.iter().skip(1)) {
+            let end = state.segment_end(segment.base(), next.base());
+            if segment.end_seq() > end {
+                segment.set_end(end, None);
             }
         }
         drop(state);
@@ -297,28 +305,28 @@ impl Follower<'_> {
     }
 }
 
-/// Where a scan from the place leads: it is shown, unless later segments are there that it did not reach.
-fn ended(seen: Result<CompletedScan>, listing: &DirectoryListing) -> State {
-    let short = match &seen {
+/// Returns the next state, depending on whether the scan reached the last segment.
+fn state_after_scan(scanned: Result<CompletedScan>, listing: &DirectoryListing) -> State {
+    let is_incomplete = match &scanned {
         Ok((_, replay)) => listing.segments.last().is_some_and(|last| *last > replay.end.next_seq),
         Err(error) => error.is_corruption(),
     };
-    if short { State::StoppedShort(seen) } else { State::Shown(seen) }
+    if is_incomplete { State::Incomplete(scanned) } else { State::Done(scanned) }
 }
 
-/// How far a scanned segment is visible.
+/// The end of the visible part of a scanned segment.
 struct VisibleEnd {
     base: u64,
     end_seq: u64,
     end: FileEnd,
 }
 
-/// The scanned segments up to what is visible.
+/// Returns the ends of the scanned segments, excluding frames after SeqId `visible`.
 fn visible_ends(replay: &Replay, visible: u64) -> Vec<VisibleEnd> {
-    let hidden = replay.end.unsynced.iter().find(|frame| frame.next_seq - 1 > visible);
+    let first_hidden = replay.end.unsynced.iter().find(|frame| frame.next_seq - 1 > visible);
     let mut ends = Vec::new();
     for scanned in &replay.segments {
-        let (end_seq, end_position) = match hidden {
+        let (end_seq, end_position) = match first_hidden {
             Some(frame) if frame.base < scanned.base => break,
             Some(frame) if frame.base == scanned.base => (frame.first_seq, frame.position),
             _ => (scanned.end_seq, scanned.end_position),

@@ -1,4 +1,4 @@
-//! The read path. This file has the record types and lookups by SeqId or timestamp.
+//! The read path: record types, and lookups by SeqId or timestamp.
 
 pub(crate) mod follower;
 pub(crate) mod reader;
@@ -17,24 +17,25 @@ use crate::log::inner::LogInner;
 use crate::log::recovery::rule::ScanMode;
 use crate::segment::{Frame, OpenSegment, Segment, View, search_first};
 
-/// One committed record.
+/// A committed record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Record {
-    /// Its place in the log.
+    /// The record's position in the log.
     pub seq_id: SeqId,
-    /// Its stream.
+    /// The stream that contains the record.
     pub stream: StreamId,
-    /// Its place in the stream.
+    /// The record's position in its stream.
     pub log_offset: LogOffset,
-    /// When its batch was appended, in microseconds since 1970; never decreases.
+    /// The time of the append, in microseconds since the Unix epoch. Timestamps never decrease, unless
+    /// the log's clock is explicitly reset.
     pub unix_micros: i64,
-    /// What was appended: not copied, the segment stays mapped while this is held.
+    /// The record's data. It is not copied, so holding it keeps the segment mapped.
     pub payload: Bytes,
 }
 
 impl Record {
-    /// A record, for a backend that you write.
+    /// Creates a record. This is intended for custom backends.
     #[must_use]
     pub const fn new(
         seq_id: SeqId,
@@ -47,40 +48,42 @@ impl Record {
     }
 }
 
-/// One committed record, borrowed from the [`Reader`](super::Reader) that stands at it: see
-/// [`next_ref`](super::Reader::next_ref).
+/// A committed record borrowed from a reader.
+///
+/// Returned by [`Reader::next_ref`](super::Reader::next_ref).
 #[derive(Clone, Copy)]
 #[non_exhaustive]
 pub struct RecordRef<'a> {
-    /// Its place in the log.
+    /// The record's position in the log.
     pub seq_id: SeqId,
-    /// Its stream.
+    /// The stream that contains the record.
     pub stream: StreamId,
-    /// Its place in the stream.
+    /// The record's position in its stream.
     pub log_offset: LogOffset,
-    /// When its batch was appended, in microseconds since 1970; never decreases.
+    /// The time of the append, in microseconds since the Unix epoch. Timestamps never decrease, unless
+    /// the log's clock is explicitly reset.
     pub unix_micros: i64,
-    /// What was appended: not copied, and good until the reader moves on.
+    /// The record's data, valid until the reader advances.
     pub payload: &'a [u8],
     view: &'a View,
 }
 
 impl<'a> RecordRef<'a> {
-    /// Record `k` of a frame in `view`.
+    /// Creates a reference to the record at `index` in `frame`.
     #[inline]
-    pub(crate) fn new(view: &'a View, frame: &Frame, k: usize, payload: &'a [u8]) -> Self {
+    pub(crate) fn new(view: &'a View, frame: &Frame, index: usize, payload: &'a [u8]) -> Self {
         let header = &frame.header;
         RecordRef {
-            seq_id: SeqId(header.first_seq + k as u64),
+            seq_id: SeqId(header.first_seq + index as u64),
             stream: header.stream,
-            log_offset: LogOffset(header.first_log_offset + k as u64),
+            log_offset: LogOffset(header.first_log_offset + index as u64),
             unix_micros: header.unix_micros,
             payload,
             view,
         }
     }
 
-    /// The record to keep. Nothing is copied: it shares the map of its segment.
+    /// Returns an owned record, which shares the segment's memory map instead of copying the payload.
     #[must_use]
     pub fn to_record(&self) -> Record {
         Record {
@@ -113,16 +116,17 @@ impl fmt::Debug for RecordRef<'_> {
     }
 }
 
+/// Implements [`Log::record`].
 pub(crate) fn read_record(log: &LogInner, seq_id: SeqId) -> Result<Option<Record>> {
     let segments = log.segments();
-    let k = segments.partition_point(|segment| segment.base() <= seq_id.0);
-    let Some(segment) = k.checked_sub(1).and_then(|k| segments.get(k)) else {
+    let index = segments.partition_point(|segment| segment.base() <= seq_id.0);
+    let Some(segment) = index.checked_sub(1).and_then(|index| segments.get(index)) else {
         let first = segments.first().map_or(1, |segment| segment.base());
         let purged = seq_id.0 > 0 && seq_id.0 < first;
         return if purged { Err(Error::Gone { first: seq_id, next: SeqId(first) }) } else { Ok(None) };
     };
     if !segment.has_records_from(seq_id.0) {
-        let next = segments.get(k).map(|next| SeqId(next.base()));
+        let next = segments.get(index).map(|next| SeqId(next.base()));
         return next.map_or(Ok(None), |next| Err(Error::Gone { first: seq_id, next }));
     }
     if segment.is_freed() {
@@ -132,7 +136,7 @@ pub(crate) fn read_record(log: &LogInner, seq_id: SeqId) -> Result<Option<Record
         Err(error) if error.is_not_found() && is_freed(log, segment)? => {
             return Err(Error::Gone { first: seq_id, next: SeqId(segment.end_seq()) });
         }
-        // It became a part of the one before it.
+        // Compaction merged the segment into its predecessor.
         Err(error) if error.is_not_found() && log.is_replaced(segment)? => return read_record(log, seq_id),
         open => open?,
     };
@@ -148,14 +152,14 @@ pub(crate) fn read_record(log: &LogInner, seq_id: SeqId) -> Result<Option<Record
     if seq_id.0 <= purged.seq {
         return Err(metadata.purged_error(stream, purged));
     }
-    let k = seq_id.0 - header.first_seq;
+    let index = seq_id.0 - header.first_seq;
     let (start, len) = view
-        .nth_record(&frame, k as usize)
-        .map_err(|invalid| invalid.in_file(segment.name(), frame.position))?;
+        .nth_record(&frame, index as usize)
+        .map_err(|error| error.in_file(segment.name(), frame.position))?;
     Ok(Some(Record {
         seq_id,
         stream,
-        log_offset: LogOffset(header.first_log_offset + k),
+        log_offset: LogOffset(header.first_log_offset + index),
         unix_micros: header.unix_micros,
         payload: view.into_slice(&frame, start, len),
     }))
@@ -165,9 +169,9 @@ pub(crate) fn read_record(log: &LogInner, seq_id: SeqId) -> Result<Option<Record
 pub(crate) fn first_seq_id_since(log: &Log, unix_micros: i64) -> Result<SeqId> {
     let inner = log.inner();
     inner.check_open()?;
-    // What is committed after this is later.
-    let due = log.committed().next();
-    let found = search(inner, unix_micros, u64::MAX, |segment| {
+    // Read the watermark first, so that the fallback cannot skip records committed during the search.
+    let next_seq = log.committed().next();
+    let result = search(inner, unix_micros, u64::MAX, |segment| {
         let mut first_live = None;
         segment.batch_since(unix_micros, |header| {
             first_live = inner.metadata.read().live_ranges(&header.stream).first_live_in(header);
@@ -175,43 +179,43 @@ pub(crate) fn first_seq_id_since(log: &Log, unix_micros: i64) -> Result<SeqId> {
         })?;
         Ok(first_live)
     })?;
-    Ok(found.map_or(due, SeqId))
+    Ok(result.map_or(next_seq, SeqId))
 }
 
 /// Implements [`Log::first_log_offset_since`].
 pub(crate) fn first_log_offset_since(log: &Log, stream: StreamId, unix_micros: i64) -> Result<LogOffset> {
     let inner = log.inner();
     inner.check_open()?;
-    let known = if log.is_read_only() { None } else { Some(log.cached_stream_stats(stream)) };
-    let last_seq = known.map_or(u64::MAX, |known| known.map_or(0, |known| known.last_seq_id.0));
+    let stats = if log.is_read_only() { None } else { Some(log.cached_stream_stats(stream)) };
+    let last_seq = stats.map_or(u64::MAX, |stats| stats.map_or(0, |stats| stats.last_seq_id.0));
     let mut after = inner.metadata.purge_point(stream).log_offset;
-    let found = loop {
-        // A fork has some of its records in frames of others. Those are older.
+    let result = loop {
+        // A fork's inherited records are stored in its ancestors' frames. They are older, so they come first.
         let part = inner.metadata.part(stream, after + 1);
-        let found = search(inner, unix_micros, part.upto.seq.min(last_seq), |segment| {
+        let result = search(inner, unix_micros, part.upto.seq.min(last_seq), |segment| {
             segment.log_offset_since(&part.stream, unix_micros, after)
         })?;
-        let found = found.filter(|found| *found <= part.upto.log_offset);
-        if found.is_some() || part.upto == Point::MAX {
-            break found;
+        let result = result.filter(|offset| *offset <= part.upto.log_offset);
+        if result.is_some() || part.upto == Point::MAX {
+            break result;
         }
         after = part.upto.log_offset;
     };
-    match (found, known) {
-        (Some(found), _) => Ok(LogOffset(found)),
-        (None, Some(known)) => Ok(known.map_or(LogOffset(1), |known| known.last_log_offset.next())),
-        (None, None) => Ok(log.stream(stream)?.map_or(LogOffset(1), |known| known.last_log_offset.next())),
+    match (result, stats) {
+        (Some(offset), _) => Ok(LogOffset(offset)),
+        (None, Some(stats)) => Ok(stats.map_or(LogOffset(1), |stats| stats.last_log_offset.next())),
+        (None, None) => Ok(log.stream(stream)?.map_or(LogOffset(1), |stats| stats.last_log_offset.next())),
     }
 }
 
-/// The first SeqId of the first batch that was appended at `unix_micros` or later, purged or not.
+/// Returns the SeqId of the first batch appended at or after `unix_micros`, including purged batches.
 pub(crate) fn first_batch_since(log: &LogInner, unix_micros: i64) -> Result<Option<u64>> {
     let first = |segment: &OpenSegment| segment.batch_since(unix_micros, |_| true);
     Ok(search(log, unix_micros, u64::MAX, first)?.map(|batch| batch.header.first_seq))
 }
 
-/// Looks into the segments that may hold what was appended at `unix_micros` or later, up to SeqId `last_seq`. None of
-/// them stays open for it.
+/// Returns the first match of `find` in the segments that may have records appended at or after
+/// `unix_micros`, up to SeqId `last_seq`. The search does not leave any segments open.
 fn search<T>(
     log: &LogInner,
     unix_micros: i64,
@@ -221,9 +225,9 @@ fn search<T>(
     loop {
         let segments = log.segments();
         match search_in(log, &segments, unix_micros, last_seq, &find) {
-            // One of them has become a part of another.
+            // Compaction merged one of the segments, so retry with the current list.
             Err(error) if error.is_not_found() && log.any_replaced(&segments)? => {}
-            found => return found,
+            result => return result,
         }
     }
 }
@@ -235,41 +239,41 @@ fn search_in<T>(
     last_seq: u64,
     find: impl Fn(&OpenSegment) -> Result<Option<T>>,
 ) -> Result<Option<T>> {
-    let begins_late = |k: usize| {
-        let Some(segment) = segments.get(k) else { return Ok(None) };
+    let starts_at_or_after = |index: usize| {
+        let Some(segment) = segments.get(index) else { return Ok(None) };
         let time = skip_unreadable(log, segment, segment.first_time())?;
         Ok(time.map(|first| first >= unix_micros))
     };
-    // The last one that begins before may hold it too.
-    let first = search_first(segments.len(), begins_late)?.saturating_sub(1);
+    // The last segment that starts before the timestamp may also contain a match.
+    let first = search_first(segments.len(), starts_at_or_after)?.saturating_sub(1);
     for segment in segments.iter().skip(first).take_while(|segment| segment.base() <= last_seq) {
-        let found = skip_unreadable(log, segment, segment.open_uncached().and_then(|open| find(&open)))?;
-        if found.is_some() {
-            return Ok(found);
+        let result = skip_unreadable(log, segment, segment.open_uncached().and_then(|open| find(&open)))?;
+        if result.is_some() {
+            return Ok(result);
         }
     }
     Ok(None)
 }
 
-/// Nothing is found in a segment that was freed, or whose file is not what its name says.
+/// Converts `result` to `Ok(None)` if it failed because `segment` is freed, corrupt or unsupported.
 pub(crate) fn skip_unreadable<T>(
     log: &LogInner,
     segment: &Segment,
-    found: Result<Option<T>>,
+    result: Result<Option<T>>,
 ) -> Result<Option<T>> {
-    match found {
+    match result {
         Err(Error::Corrupt(_) | Error::UnsupportedVersion { .. }) => Ok(None),
         Err(error) if error.is_not_found() && is_freed(log, segment)? => Ok(None),
-        found => found,
+        result => result,
     }
 }
 
-/// The file of a segment is not there: whether that is as it should be.
+/// Returns `true` if `segment` has been freed, which explains why its file is missing.
 pub(crate) fn is_freed(log: &LogInner, segment: &Segment) -> Result<bool> {
     if !segment.is_freed() {
-        // Beside a writer, the news may not have come here yet.
+        // A follower may not have seen the `Freed` record yet.
         log.refresh(ScanMode::Poll)?;
     }
-    // The list may hold another one of the same file by now.
+    // The flag is not set on a `Segment` that has been replaced in the list, so check the metadata too.
     Ok(segment.is_freed() || log.metadata.read().is_freed(segment.base()))
 }

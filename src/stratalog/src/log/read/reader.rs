@@ -1,4 +1,4 @@
-//! Reading in order: the whole log, or one stream.
+//! Sequential readers over the whole log or a single stream.
 
 use std::fmt;
 use std::ops::{Bound, RangeBounds};
@@ -16,17 +16,20 @@ use crate::log::read::{Record, RecordRef, is_freed, read_record};
 use crate::segment::{Frame, OpenSegment, Segment, StreamFrames, View};
 use crate::sync::Instant;
 
-/// The frames of one stream lie anywhere, and the processor knows nothing of the next ones: each is fetched
-/// while this many before it are read.
-const FRAMES_AHEAD: usize = 3;
+/// The number of frames that a stream reader prefetches. A stream's frames are scattered across the segment,
+/// so the hardware prefetcher cannot predict them.
+const PREFETCH_FRAMES: usize = 3;
 
-/// Reads committed records in order, and waits at the tail if asked to.
+/// Reads committed records in order, optionally waiting for new ones.
 ///
-/// It holds a position, the segment it reads and no queue: a slow reader costs no memory. But one that
-/// stands still before the end keeps the files of what is purged meanwhile. After an
-/// error it stands after the records that the error is about, so that reading on gets all the
-/// others; but where a call of the system failed ([`Error::Io`]) it stays, and tries again. A caller that
-/// reads on after errors stops at those, as a disk that is gone fails every time.
+/// A reader does not queue records, so falling behind uses no extra memory. However, a reader that is idle
+/// before the end of the log can prevent the disk space of purged segments from being reclaimed.
+///
+/// After most errors, the reader skips the affected records, so calling it again returns the remaining ones.
+/// After [`Error::Io`], it keeps its position and retries the read. A loop that ignores errors should stop
+/// on I/O errors, because they may be permanent.
+///
+/// # Examples
 ///
 /// ```
 /// # use stratalog::{Batch, Log, SeqId, StreamId};
@@ -41,43 +44,44 @@ const FRAMES_AHEAD: usize = 3;
 pub struct Reader {
     log: Arc<LogInner>,
     scope: Scope,
-    /// The next SeqId wanted; in a stream, a lower bound.
+    /// The next SeqId to return. For a stream reader, this is a lower bound.
     next_seq: u64,
-    /// The first SeqId not wanted.
+    /// The exclusive end of the range.
     end_seq: u64,
     segments: Arc<Vec<Arc<Segment>>>,
-    at: Option<SegmentPosition>,
-    /// One stream: damage that may have hit the record wanted next. The next good frame tells.
-    damage: Option<Error>,
-    /// What is to be said before anything is read.
+    location: Option<SegmentPosition>,
+    /// Corruption that a stream reader has skipped. The next valid frame shows whether it affects the range.
+    corruption: Option<Error>,
+    /// An error to return before the first record.
     first_error: Option<Error>,
-    /// Counts the purges of the log as they were when this was looked up last.
-    purges: u64,
-    /// Whole log: what was purged by then.
-    purged: PurgeCache,
-    /// Whole log: also return purged records that a fork still contains.
+    /// The log's purge epoch when the reader last checked for purges.
+    purge_epoch: u64,
+    purge_cache: PurgeCache,
+    /// Whether a log reader also returns purged records that a fork still contains.
     include_inherited: bool,
     finished: bool,
 }
 
+/// The records that a reader returns.
 enum Scope {
     Log,
     Stream {
         id: StreamId,
-        /// In whose frames the next record stands: a fork has some in those of other streams.
+        /// The stream whose frames contain the next record. For a fork, this may be an ancestor.
         part: StreamPart,
         next_log_offset: u64,
         end_log_offset: u64,
-        /// False before the first record and after damage, when a gap says nothing new.
-        in_order: bool,
-        /// A segment that was rewritten without some of its records came since the last record.
-        thinned: bool,
+        /// Whether `next_log_offset` is exact. A reader that starts at a SeqId learns it from its first
+        /// record, and cannot detect gaps until then.
+        offset_known: bool,
+        /// Whether the reader has been in a rewritten segment since the last record, which can explain a gap.
+        saw_rewritten: bool,
     },
 }
 
 impl Scope {
-    /// How many of the frame's records come before the one that is wanted next.
-    fn skipped(&self, frame: &Frame, next_seq: u64) -> u64 {
+    /// Returns the number of records in `frame` that precede the reader's position.
+    fn records_to_skip(&self, frame: &Frame, next_seq: u64) -> u64 {
         let by_seq = next_seq.saturating_sub(frame.header.first_seq);
         match self {
             Scope::Log => by_seq,
@@ -88,30 +92,29 @@ impl Scope {
     }
 }
 
-/// Where in the list of segments.
+/// A reader's position within a segment.
 struct SegmentPosition {
     segment: Arc<Segment>,
-    /// Its file as it was when the reader came. Every position here is one in this file, whatever becomes of the
-    /// segment meanwhile.
+    /// The file that all positions refer to. It stays open even if the segment is compacted or freed.
     open: Option<Arc<OpenSegment>>,
     view: View,
-    /// Whole log: the next frame. `None`: look for the frame that holds `next_seq`.
+    /// The position of a log reader's next frame, or `None` if it has to seek to `next_seq`.
     position: Option<u64>,
-    /// One stream: its next frames, and the last one taken.
+    /// The positions of a stream reader's upcoming frames.
     frames: StreamFrames,
-    after: u64,
-    /// The file is no segment of this log: nothing can be read from it.
-    lost: bool,
-    /// Frames of it were read: its file is good.
-    begun: bool,
-    /// The frame read last.
+    /// A stream reader has visited all of its frames up to this position.
+    visited_upto: u64,
+    /// Whether the file is missing or is not a valid segment of this log.
+    unreadable: bool,
+    /// Whether a frame has been read from the file.
+    started: bool,
     current: CurrentFrame,
 }
 
 impl Reader {
     pub(crate) fn for_log(log: Arc<LogInner>, range: &impl RangeBounds<SeqId>) -> Self {
         let (next, end) = bounds(range, |seq| seq.0);
-        Self::new(log, Scope::Log, next, end).after_purge(false)
+        Self::new(log, Scope::Log, next, end).start_after_purge(false)
     }
 
     pub(crate) fn for_stream(log: Arc<LogInner>, id: StreamId, range: &impl RangeBounds<LogOffset>) -> Self {
@@ -122,11 +125,11 @@ impl Reader {
             part,
             next_log_offset: next,
             end_log_offset: end,
-            in_order: true,
-            thinned: false,
+            offset_known: true,
+            saw_rewritten: false,
         };
         let first = log.metadata.first_seq_hint(&part.stream);
-        Self::new(log, scope, first, u64::MAX).after_purge(range.start_bound() != Bound::Unbounded)
+        Self::new(log, scope, first, u64::MAX).start_after_purge(range.start_bound() != Bound::Unbounded)
     }
 
     pub(crate) fn for_stream_by_seq(
@@ -141,11 +144,11 @@ impl Reader {
             part,
             next_log_offset: 1,
             end_log_offset: u64::MAX,
-            in_order: false,
-            thinned: false,
+            offset_known: false,
+            saw_rewritten: false,
         };
         let first = log.metadata.first_seq_hint(&part.stream).max(next);
-        Self::new(log, scope, first, end).after_purge(range.start_bound() != Bound::Unbounded)
+        Self::new(log, scope, first, end).start_after_purge(range.start_bound() != Bound::Unbounded)
     }
 
     fn new(log: Arc<LogInner>, scope: Scope, next_seq: u64, end_seq: u64) -> Self {
@@ -156,11 +159,11 @@ impl Reader {
             next_seq,
             end_seq,
             segments,
-            at: None,
-            damage: None,
+            location: None,
+            corruption: None,
             first_error: None,
-            purges: 0,
-            purged: PurgeCache::default(),
+            purge_epoch: 0,
+            purge_cache: PurgeCache::default(),
             include_inherited: false,
             finished: next_seq >= end_seq,
         }
@@ -168,9 +171,9 @@ impl Reader {
 
     /// Converts a reader of the whole log into one that also returns the records inherited by [forks].
     ///
-    /// Each record is returned once for every stream that contains it, even if the stream it was appended to has
-    /// been purged or deleted. The copies are adjacent and have the same SeqId. A reader of a single stream already
-    /// returns inherited records and is unaffected.
+    /// Each record is returned once for every stream that contains it, even if the stream it was appended to
+    /// has been purged or deleted. The copies are adjacent and have the same SeqId. A reader of a single
+    /// stream already returns inherited records and is unaffected.
     ///
     /// ```
     /// # use stratalog::{Batch, Log, LogOffset, StreamId};
@@ -192,70 +195,76 @@ impl Reader {
         WithForks::new(self)
     }
 
-    /// The next record, or `None` if nothing more is committed, or the range is at its end.
+    /// Returns the next record, or `None` at the end of the range or of the committed records.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] for damaged records, which the reader has then passed; [`Error::Purged`] if
-    /// the range was said to begin at or below the stream's purge point, or the stream was purged
-    /// beyond the reader's place: it then stands after the point. [`Error::Gone`]; [`Error::Io`].
+    /// * [`Error::Corrupt`] if records are corrupt. The reader continues after them.
+    /// * [`Error::Purged`] if the range explicitly starts at a purged record of the stream, or a purge
+    ///   overtakes the reader. The reader continues after the purge point.
+    /// * [`Error::Gone`] if records have been removed, for example by a repair.
+    /// * [`Error::Io`] if a read fails. The next call retries it.
     pub fn next_record(&mut self) -> Result<Option<Record>> {
         Ok(self.next_ref()?.map(|record| record.to_record()))
     }
 
-    /// As [`next_record`](Self::next_record), but the record is borrowed until the next call: the
-    /// cheapest way through a log of small records, as nothing is counted for each of them.
+    /// Like [`next_record`](Self::next_record), but borrows the record until the next call.
+    ///
+    /// This avoids reference counting, which makes it the fastest way to read small records.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use stratalog::{Batch, Log, StreamId};
     /// # let dir = tempfile::tempdir()?;
     /// # let log = Log::open(dir.path())?;
     /// # log.append(StreamId::from_u128(1), &Batch::one(b"hello"))?;
-    /// let (mut reader, mut kept, mut bytes) = (log.reader(..)?, Vec::new(), 0);
+    /// let (mut reader, mut matches, mut bytes) = (log.reader(..)?, Vec::new(), 0);
     /// while let Some(record) = reader.next_ref()? {
     ///     bytes += record.payload.len();
     ///     if record.payload.starts_with(b"hello") {
-    ///         kept.push(record.to_record());
+    ///         matches.push(record.to_record());
     ///     }
     /// }
-    /// assert_eq!((kept.len(), bytes), (1, 5));
+    /// assert_eq!((matches.len(), bytes), (1, 5));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
     /// # Errors
-    /// As [`next_record`](Self::next_record).
+    /// See [`next_record`](Self::next_record).
     #[inline]
     pub fn next_ref(&mut self) -> Result<Option<RecordRef<'_>>> {
-        let taken = self.is_undisturbed() && self.take_good() || self.advance()?;
-        Ok(if taken { self.taken() } else { None })
+        let has_record = self.is_up_to_date() && self.try_consume() || self.advance()?;
+        Ok(if has_record { self.current_record() } else { None })
     }
 
-    /// As [`next_record`](Self::next_record), but waits at the tail: for ever, or up to `timeout`.
-    /// `None` then means that the time or the range is over.
+    /// Returns the next record, waiting up to `timeout` (or indefinitely) for one to be committed.
+    ///
+    /// Returns `None` on timeout or at the end of the range.
     ///
     /// # Errors
-    /// As [`next_record`](Self::next_record), and [`Error::Closed`] if the log is closed meanwhile;
-    /// [`Error::Forked`] in a forked child, which nobody would wake.
+    /// In addition to the errors of [`next_record`](Self::next_record), returns [`Error::Closed`] if the log
+    /// is closed while waiting, and [`Error::Forked`] in a forked child process, which would never be woken.
     pub fn wait_record(&mut self, timeout: Option<Duration>) -> Result<Option<Record>> {
         self.log.appender.check_process()?;
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
-            // Before the look: what is committed after it ends the wait.
-            let seen = self.log.watermarks.committed();
+            // Load the watermark before reading, so that a concurrent commit is not missed.
+            let committed = self.log.watermarks.committed();
             if let Some(record) = self.next_record()? {
                 return Ok(Some(record));
             }
-            let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            if self.finished || left == Some(Duration::ZERO) {
+            let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            if self.finished || remaining == Some(Duration::ZERO) {
                 return Ok(None);
             }
-            self.log.wait_for_commit(seen, left)?;
+            self.log.wait_for_commit(committed, remaining)?;
         }
     }
 
-    /// SeqId and log_offset of the next record, damaged or not; `None` at the tail.
+    /// Returns the SeqId and log offset of the next record, if any, without verifying its payload.
     pub(crate) fn peek_position(&mut self) -> Result<Option<(u64, u64)>> {
         loop {
-            if let Some(next) = self.at.as_ref().and_then(|at| at.current.next_numbers()) {
+            if let Some(next) = self.location.as_ref().and_then(|location| location.current.next_position()) {
                 return Ok(Some(next));
             }
             self.check_purges()?;
@@ -265,17 +274,17 @@ impl Reader {
         }
     }
 
-    /// True once the end of the range was reached; at the tail of an open range it stays false.
+    /// Returns `true` once the end of a bounded range has been reached. An unbounded reader never finishes.
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.finished
     }
 
-    /// Takes the next record; false if there is none.
+    /// Advances to the next record. Returns `false` if there is none.
     fn advance(&mut self) -> Result<bool> {
         self.check_purges()?;
         while !self.finished {
-            if self.next_of_frame()? {
+            if self.advance_in_frame()? {
                 return Ok(true);
             }
             if self.finished || !self.next_frame()? {
@@ -285,62 +294,64 @@ impl Reader {
         Ok(false)
     }
 
-    /// The record that was taken last, if the reader still stands at it.
+    /// Returns the record that the reader last advanced to.
     #[inline]
-    fn taken(&self) -> Option<RecordRef<'_>> {
-        self.at.as_ref().map(|at| at.current.taken(&at.view))
+    fn current_record(&self) -> Option<RecordRef<'_>> {
+        self.location.as_ref().map(|location| location.current.record(&location.view))
     }
 
-    /// Finds the next frame; false at the tail. Purges were looked up.
+    /// Loads the next frame, or returns `false` if there is none. The caller must check for purges first.
     #[inline(always)]
     fn next_frame(&mut self) -> Result<bool> {
-        // In the middle of a segment the others need not be looked at.
-        if self.at.as_ref().is_some_and(SegmentPosition::is_within) && self.search()? {
+        // Fast path: the next frame is in the current segment.
+        if self.location.as_ref().is_some_and(SegmentPosition::is_in_progress)
+            && self.next_frame_in_segment()?
+        {
             return Ok(true);
         }
-        self.next_frame_anywhere()
+        self.next_frame_slow()
     }
 
     #[cold]
-    fn next_frame_anywhere(&mut self) -> Result<bool> {
+    fn next_frame_slow(&mut self) -> Result<bool> {
         loop {
             self.check_purges()?;
             if self.finished {
                 return Ok(false);
             }
-            let Some(k) = self.place()? else { return Ok(false) };
-            // Both looked up before the segment is searched: what is committed by now must be found,
-            // and only a segment with a successor is whole.
+            let Some(index) = self.locate_segment()? else { return Ok(false) };
+            // Load both before searching. The search then sees everything up to `visible`, and if the segment
+            // already has a successor, it cannot grow afterwards.
             let visible = self.log.watermarks.committed();
-            let has_next = self.segments.get(k + 1).is_some();
-            if !self.check_file()? {
+            let has_next = self.segments.get(index + 1).is_some();
+            if !self.open_segment()? {
                 continue;
             }
-            let found = self.search()?;
-            if found || self.finished {
-                return Ok(found);
+            let has_frame = self.next_frame_in_segment()?;
+            if has_frame || self.finished {
+                return Ok(has_frame);
             }
             if has_next {
-                let next = self.segments.get(k + 1).cloned();
-                let view = self.view();
-                self.at = next.map(|segment| SegmentPosition::begin(segment, view));
+                let next = self.segments.get(index + 1).cloned();
+                let view = self.new_view();
+                self.location = next.map(|segment| SegmentPosition::new(segment, view));
                 continue;
             }
-            let newer = self.log.segments();
-            if self.stands_in_last_of(&newer) {
-                return self.missing_end(visible).map_or(Ok(false), Err);
+            let segments = self.log.segments();
+            if self.release_segments_if_at_tail(&segments) {
+                return self.missing_tail_error(visible).map_or(Ok(false), Err);
             }
-            self.segments = newer;
-            // Counted in the new list: segments before this one may have been freed.
-            if !self.rejoin() && !self.has_successor() {
-                return self.missing_end(visible).map_or(Ok(false), Err);
+            self.segments = segments;
+            // Indexes into the old list are stale, because earlier segments may have been freed.
+            if !self.reposition_if_replaced() && !self.has_successor() {
+                return self.missing_tail_error(visible).map_or(Ok(false), Err);
             }
         }
     }
 
-    /// The next frame of the segment at hand; false if it has none.
+    /// Loads the next frame of the current segment. Returns `false` if there is none.
     #[inline]
-    fn search(&mut self) -> Result<bool> {
+    fn next_frame_in_segment(&mut self) -> Result<bool> {
         match &self.scope {
             Scope::Log => self.next_log_frame(),
             Scope::Stream { .. } => self.next_stream_frame(),
@@ -350,435 +361,462 @@ impl Reader {
     #[inline(always)]
     fn next_log_frame(&mut self) -> Result<bool> {
         loop {
-            let Some(SegmentPosition { open: Some(open), view, position, begun, current, .. }) = &mut self.at
+            let Some(SegmentPosition { open: Some(open), view, position, started, current, .. }) =
+                &mut self.location
             else {
                 return Ok(false);
             };
-            let due = self.next_seq.max(open.base());
-            if due >= open.end_seq() {
+            let expected_seq = self.next_seq.max(open.base());
+            if expected_seq >= open.end_seq() {
                 return Ok(false);
             }
-            let Some(place) = *position else {
-                self.find_due(due)?;
+            let Some(frame_position) = *position else {
+                self.seek(expected_seq)?;
                 continue;
             };
             current.clear();
-            let damage = open.load_frame(view, place, &mut current.frame)?;
+            let decoded = open.load_frame(view, frame_position, &mut current.frame)?;
             let header = &current.frame.header;
-            if damage.is_err() || header.first_seq > due {
-                if damage.is_err() || !open.is_compacted_gap(due, &current.frame) {
-                    return self.pass_damage(due, place, damage.err());
+            if decoded.is_err() || header.first_seq > expected_seq {
+                if decoded.is_err() || !open.is_compacted_gap(expected_seq, &current.frame) {
+                    return self.skip_corruption(expected_seq, frame_position, decoded.err());
                 }
                 self.next_seq = header.first_seq.min(open.end_seq());
                 if self.next_seq == open.end_seq() {
                     return Ok(false);
                 }
             }
-            (*position, *begun) = (Some(place + header.frame_bytes()), true);
+            (*position, *started) = (Some(frame_position + header.frame_bytes()), true);
             let next = header.next_seq();
-            if header.kind != Kind::Batch || next <= due {
+            if header.kind != Kind::Batch || next <= expected_seq {
                 self.next_seq = self.next_seq.max(next);
-            } else if !self.hides_frame() {
+            } else if !self.skip_purged_in_frame() {
                 self.begin_frame();
                 return Ok(true);
             }
         }
     }
 
-    /// Finds the frame that holds SeqId `due`. Where it is damaged, what follows comes next.
+    /// Seeks to the frame that contains `expected_seq`. On failure, moves to the next valid frame instead.
     #[cold]
-    fn find_due(&mut self, due: u64) -> Result<()> {
-        let Some(SegmentPosition { open: Some(open), view, position, .. }) = &mut self.at else {
+    fn seek(&mut self, expected_seq: u64) -> Result<()> {
+        let Some(SegmentPosition { open: Some(open), view, position, .. }) = &mut self.location else {
             return Ok(());
         };
-        match open.seek_frame(view, due) {
+        match open.seek_frame(view, expected_seq) {
             Ok(frame) => *position = Some(frame.position),
             Err(error) => {
-                let later = open.next_valid_frame(view, DATA_START, due + 1)?;
-                self.next_seq = later.as_ref().map_or(open.end_seq(), |frame| frame.header.first_seq);
-                *position = Some(later.map_or(DATA_START, |frame| frame.position));
+                let next_valid = open.next_valid_frame(view, DATA_START, expected_seq + 1)?;
+                self.next_seq = next_valid.as_ref().map_or(open.end_seq(), |frame| frame.header.first_seq);
+                *position = Some(next_valid.map_or(DATA_START, |frame| frame.position));
                 return Err(error);
             }
         }
         Ok(())
     }
 
-    /// At `place` is not the frame of SeqId `due`. After damage the next good one may be: then no record
-    /// was hit.
+    /// Moves to the next valid frame and reports that `expected_seq` was not at `frame_position`. If that
+    /// frame starts at `expected_seq`, no records are skipped.
     #[cold]
-    fn pass_damage(&mut self, due: u64, place: u64, damage: Option<FormatError>) -> Result<bool> {
-        let Some(SegmentPosition { open: Some(open), view, position, current, .. }) = &mut self.at else {
+    fn skip_corruption(
+        &mut self,
+        expected_seq: u64,
+        frame_position: u64,
+        corruption: Option<FormatError>,
+    ) -> Result<bool> {
+        let Some(SegmentPosition { open: Some(open), view, position, current, .. }) = &mut self.location
+        else {
             return Ok(false);
         };
-        let later = match &damage {
+        let next_valid = match &corruption {
             None => Some(current.frame),
-            Some(_) => open.next_valid_frame(view, place + 8, due)?,
+            Some(_) => open.next_valid_frame(view, frame_position + 8, expected_seq)?,
         };
-        // Never beyond this segment, whatever a frame claims.
+        // Stay within this segment's SeqIds, even if the frame header is wrong.
         let end = open.end_seq();
-        self.next_seq = later.as_ref().map_or(end, |frame| frame.header.first_seq.clamp(due, end));
+        self.next_seq =
+            next_valid.as_ref().map_or(end, |frame| frame.header.first_seq.clamp(expected_seq, end));
         self.finished = self.next_seq >= self.end_seq;
-        *position = Some(later.as_ref().map_or(place, |frame| frame.position));
-        Err(open.missing_seq_error(due, place, damage, later.as_ref()))
+        *position = Some(next_valid.as_ref().map_or(frame_position, |frame| frame.position));
+        Err(open.missing_seq_error(expected_seq, frame_position, corruption, next_valid.as_ref()))
     }
 
     #[inline(always)]
     fn begin_frame(&mut self) {
-        if let Some(SegmentPosition { view, current, .. }) = &mut self.at {
+        if let Some(SegmentPosition { view, current, .. }) = &mut self.location {
             current.begin(view, &self.scope, self.next_seq, self.end_seq);
         }
     }
 
     fn next_stream_frame(&mut self) -> Result<bool> {
-        let Scope::Stream { id, part, next_log_offset, end_log_offset, in_order, thinned } = &mut self.scope
+        let Scope::Stream { id, part, next_log_offset, end_log_offset, offset_known, saw_rewritten } =
+            &mut self.scope
         else {
             return Ok(false);
         };
-        let Some(at) = self.at.as_mut().filter(|at| !at.lost) else { return Ok(false) };
-        if at.segment.base() >= self.end_seq {
+        let Some(location) = self.location.as_mut().filter(|location| !location.unreadable) else {
+            return Ok(false);
+        };
+        if location.segment.base() >= self.end_seq {
             self.finished = true;
             return Ok(false);
         }
-        let Some(open) = &at.open else { return Ok(false) };
+        let Some(open) = &location.open else { return Ok(false) };
         let metadata = &self.log.metadata;
         loop {
-            let mut unfetched = FRAMES_AHEAD - 1;
+            let mut prefetched = PREFETCH_FRAMES - 1;
             if *next_log_offset > part.upto.log_offset {
                 *part = metadata.part(*id, *next_log_offset);
-                at.frames.clear();
+                location.frames.clear();
             }
-            if at.frames.is_empty() {
-                at.frames = open.stream_frames(&part.stream, *next_log_offset, at.after)?;
-                unfetched = 0;
+            if location.frames.is_empty() {
+                location.frames =
+                    open.stream_frames(&part.stream, *next_log_offset, location.visited_upto)?;
+                prefetched = 0;
             }
-            let Some(position) = at.frames.front().copied() else {
+            let Some(position) = location.frames.front().copied() else {
                 if part.upto.seq >= open.end_seq() {
                     return Ok(false);
                 }
                 *part = metadata.part(*id, part.upto.log_offset + 1);
                 continue;
             };
-            let before = at.after;
-            at.current.clear();
-            let loaded = open.load_frame(&mut at.view, position, &mut at.current.frame)?;
-            at.frames.pop_front();
-            at.after = position;
-            for ahead in (unfetched..FRAMES_AHEAD).filter_map(|k| at.frames.get(k)) {
-                at.view.prefetch_frame(*ahead, at.current.frame.header.frame_bytes());
+            let previous = location.visited_upto;
+            location.current.clear();
+            let loaded = open.load_frame(&mut location.view, position, &mut location.current.frame)?;
+            location.frames.pop_front();
+            location.visited_upto = position;
+            for ahead in (prefetched..PREFETCH_FRAMES).filter_map(|i| location.frames.get(i)) {
+                location.view.prefetch_frame(*ahead, location.current.frame.header.frame_bytes());
             }
-            if let Err(invalid) = loaded {
-                self.damage.get_or_insert_with(|| invalid.in_file(at.segment.name(), position));
+            if let Err(error) = loaded {
+                self.corruption.get_or_insert_with(|| error.in_file(location.segment.name(), position));
                 continue;
             }
-            let header = &at.current.frame.header;
+            let header = &location.current.frame.header;
             if !header.is_batch_of(&part.stream) {
-                self.damage.get_or_insert_with(|| open.index_mismatch_error(position, &part.stream));
+                self.corruption.get_or_insert_with(|| open.index_mismatch_error(position, &part.stream));
                 continue;
             }
             let first = header.first_log_offset;
             if first > part.upto.log_offset {
-                // The other stream has it since the fork.
+                // The ancestor appended this frame after the fork.
                 *part = metadata.part(*id, part.upto.log_offset + 1);
-                (at.after, at.frames) = (before, StreamFrames::new());
+                (location.visited_upto, location.frames) = (previous, StreamFrames::new());
                 continue;
             }
             if first + u64::from(header.count) <= *next_log_offset {
                 continue;
             }
-            let damage = self.damage.take();
+            let corruption = self.corruption.take();
             let gap = first > *next_log_offset && *next_log_offset < *end_log_offset;
-            if gap && (*in_order || damage.is_some()) {
+            if gap && (*offset_known || corruption.is_some()) {
                 if self.log.metadata.purge_point(*id).log_offset >= *next_log_offset {
-                    at.frames.push_front(position);
-                    at.after = position - 1;
-                    return self.pass_purged().map_or(Ok(true), Err);
+                    location.frames.push_front(position);
+                    location.visited_upto = position - 1;
+                    return self.skip_purged().map_or(Ok(true), Err);
                 }
-                // They were lost before, and what was left of their segment was purged.
+                // The records may have been lost earlier, in a segment that has since been freed.
                 let freed = self.log.metadata.read().any_freed_in(self.next_seq, header.first_seq);
-                let due = std::mem::replace(next_log_offset, first);
-                at.frames.push_front(position);
-                at.after = position - 1;
-                return Err(if let Some(damage) = damage {
-                    damage
-                } else if *thinned || freed {
+                let expected_offset = std::mem::replace(next_log_offset, first);
+                location.frames.push_front(position);
+                location.visited_upto = position - 1;
+                return Err(if let Some(corruption) = corruption {
+                    corruption
+                } else if *saw_rewritten || freed {
                     Error::Gone { first: SeqId(self.next_seq), next: SeqId(header.first_seq) }
                 } else {
-                    Error::stream_offset(at.segment.name(), position, *id, LogOffset(due), LogOffset(first))
+                    Error::stream_offset(
+                        location.segment.name(),
+                        position,
+                        *id,
+                        LogOffset(expected_offset),
+                        LogOffset(first),
+                    )
                 });
             }
-            *thinned = open.header.rewritten;
-            at.begun = true;
-            // One of another stream is read as a record of this one.
-            at.current.frame.header.stream = *id;
+            *saw_rewritten = open.header.rewritten;
+            location.started = true;
+            // Inherited records are returned with the fork's stream ID.
+            location.current.frame.header.stream = *id;
             self.begin_frame();
             return Ok(true);
         }
     }
 
-    /// A segment that was empty may have been replaced by one of the same base, after a failed
-    /// write or by a recovery: what is read next stands in that one. Or it became a part of the one before it,
-    /// together with later ones. True if it was replaced.
-    fn rejoin(&mut self) -> bool {
-        let Some(at) = &self.at else { return false };
-        let base = at.segment.base();
-        let k = self.segments.partition_point(|segment| segment.base() < base);
-        let before = k.checked_sub(1).and_then(|before| self.segments.get(before));
-        if before.is_some_and(|joined| joined.end_seq() > base) {
-            self.at = None;
+    /// Repositions the reader if its segment has been replaced in the list, and returns `true` if so.
+    ///
+    /// A failed write or recovery can replace an empty segment with another that has the same base, and
+    /// compaction can merge a segment into its predecessor.
+    fn reposition_if_replaced(&mut self) -> bool {
+        let Some(location) = &self.location else { return false };
+        let base = location.segment.base();
+        let index = self.segments.partition_point(|segment| segment.base() < base);
+        let previous = index.checked_sub(1).and_then(|previous| self.segments.get(previous));
+        if previous.is_some_and(|merged| merged.end_seq() > base) {
+            self.location = None;
             return true;
         }
-        let Some(held) = self.segments.get(k).filter(|held| !Arc::ptr_eq(held, &at.segment)) else {
+        let Some(replacement) =
+            self.segments.get(index).filter(|replacement| !Arc::ptr_eq(replacement, &location.segment))
+        else {
             return false;
         };
-        self.at = Some(SegmentPosition::begin(Arc::clone(held), self.view()));
+        self.location = Some(SegmentPosition::new(Arc::clone(replacement), self.new_view()));
         true
     }
 
-    /// Whether the reader stands in the last segment there is. It then lets go of all the others: a reader
-    /// may wait there for long, and what is freed meanwhile goes once no reader has it.
-    fn stands_in_last_of(&mut self, newest: &[Arc<Segment>]) -> bool {
-        let Some(at) = &self.at else { return false };
-        let last = newest.last().is_some_and(|last| Arc::ptr_eq(last, &at.segment));
-        if last && self.segments.len() > 1 {
-            self.segments = Arc::new(vec![Arc::clone(&at.segment)]);
+    /// Returns `true` if the reader is in the last segment of `newest`, and if so releases the others.
+    ///
+    /// A reader can wait at the tail indefinitely and must not keep freed segments alive while it does.
+    fn release_segments_if_at_tail(&mut self, newest: &[Arc<Segment>]) -> bool {
+        let Some(location) = &self.location else { return false };
+        let at_tail = newest.last().is_some_and(|last| Arc::ptr_eq(last, &location.segment));
+        if at_tail && self.segments.len() > 1 {
+            self.segments = Arc::new(vec![Arc::clone(&location.segment)]);
         }
-        last
+        at_tail
     }
 
-    /// Whether a segment comes after the one the reader stands in.
+    /// Returns `true` if another segment follows the current one.
     fn has_successor(&self) -> bool {
-        let base = self.at.as_ref().map_or(0, |at| at.segment.base());
+        let base = self.location.as_ref().map_or(0, |location| location.segment.base());
         self.segments.last().is_some_and(|last| last.base() > base)
     }
 
-    /// Opens the segment's file. If it is not what its name says, the reader passes it at
-    /// once, as any other damage. False if its place has to be looked up again.
-    fn check_file(&mut self) -> Result<bool> {
-        let Some(at) = self.at.as_mut().filter(|at| !at.lost) else { return Ok(true) };
-        let first = match self.scope {
-            Scope::Log => self.next_seq.max(at.segment.base()),
-            Scope::Stream { .. } => at.segment.base(),
+    /// Opens the current segment's file, or marks it as unreadable so that it is skipped. Returns `false` if
+    /// the reader has to look up its segment again.
+    fn open_segment(&mut self) -> Result<bool> {
+        let Some(location) = self.location.as_mut().filter(|location| !location.unreadable) else {
+            return Ok(true);
         };
-        if !at.segment.has_records_from(first) {
+        let first = match self.scope {
+            Scope::Log => self.next_seq.max(location.segment.base()),
+            Scope::Stream { .. } => location.segment.base(),
+        };
+        if !location.segment.has_records_from(first) {
             return Ok(true);
         }
-        let open = at.open.take().map_or_else(|| at.segment.open(), Ok);
+        let open = location.open.take().map_or_else(|| location.segment.open(), Ok);
         match open {
             Ok(open) => {
-                if let Scope::Stream { thinned, .. } = &mut self.scope {
-                    *thinned |= open.header.rewritten;
+                if let Scope::Stream { saw_rewritten, .. } = &mut self.scope {
+                    *saw_rewritten |= open.header.rewritten;
                 }
-                at.open = Some(open);
+                location.open = Some(open);
                 Ok(true)
             }
             Err(error @ (Error::Corrupt(_) | Error::UnsupportedVersion { .. })) => {
-                at.lost = true;
+                location.unreadable = true;
                 if let Scope::Stream { .. } = self.scope {
-                    self.damage.get_or_insert(error);
+                    self.corruption.get_or_insert(error);
                     return Ok(true);
                 }
-                self.next_seq = self.next_seq.max(at.segment.end_seq());
+                self.next_seq = self.next_seq.max(location.segment.end_seq());
                 self.finished = self.next_seq >= self.end_seq;
                 Err(error)
             }
-            Err(error) if error.is_not_found() && is_freed(&self.log, &at.segment)? => {
-                at.lost = true;
+            Err(error) if error.is_not_found() && is_freed(&self.log, &location.segment)? => {
+                location.unreadable = true;
                 if let Scope::Log = self.scope {
-                    self.next_seq = self.next_seq.max(at.segment.end_seq());
+                    self.next_seq = self.next_seq.max(location.segment.end_seq());
                 }
                 Ok(true)
             }
-            // It became a part of the one before it.
-            Err(error) if error.is_not_found() && self.log.is_replaced(&at.segment)? => {
-                self.at = None;
+            // Compaction merged the segment into its predecessor.
+            Err(error) if error.is_not_found() && self.log.is_replaced(&location.segment)? => {
+                self.location = None;
                 Ok(false)
             }
             Err(error) => Err(error),
         }
     }
 
-    /// A stream that ends before the log_offset that it had reached at the last checkpoint: its
-    /// last frames are damaged, or cut out. `visible` was committed before the search for them.
-    fn missing_end(&mut self, visible: u64) -> Option<Error> {
-        let Scope::Stream { id, next_log_offset, end_log_offset, in_order, .. } = &mut self.scope else {
+    /// Returns an error if a stream reader has reached the end of the log without finding all of the stream's
+    /// records, which means that the last ones are corrupt or were removed.
+    ///
+    /// `visible` is the committed watermark from before the search.
+    fn missing_tail_error(&mut self, visible: u64) -> Option<Error> {
+        let Scope::Stream { id, next_log_offset, end_log_offset, offset_known, .. } = &mut self.scope else {
             return None;
         };
-        let damage = self.damage.take();
-        if damage.is_some() && !*in_order {
-            return damage;
+        let corruption = self.corruption.take();
+        if corruption.is_some() && !*offset_known {
+            return corruption;
         }
-        let known = match &damage {
+        let stream_state = match &corruption {
             None => self.log.metadata.hint(*id).0?,
-            // What was appended since the checkpoint counts too; without damage it is all there.
+            // Corruption may also affect records appended since the last checkpoint.
             Some(_) => self.log.committed_stream(*id)?,
         };
-        if self.log.metadata.purge_point(*id).log_offset >= *next_log_offset && *in_order {
-            return self.pass_purged();
+        if self.log.metadata.purge_point(*id).log_offset >= *next_log_offset && *offset_known {
+            return self.skip_purged();
         }
-        let missing = *next_log_offset < known.next_log_offset.min(*end_log_offset) && *in_order;
+        let missing = *next_log_offset < stream_state.next_log_offset.min(*end_log_offset) && *offset_known;
         let visible = visible.min(self.end_seq.saturating_sub(1));
-        if !missing || visible < known.last_seq {
+        if !missing || visible < stream_state.last_seq {
             return None;
         }
-        let (id, due) = (*id, LogOffset(*next_log_offset));
-        *next_log_offset = known.next_log_offset;
+        let (id, expected_offset) = (*id, LogOffset(*next_log_offset));
+        *next_log_offset = stream_state.next_log_offset;
         self.finished |= *next_log_offset >= *end_log_offset;
-        if damage.is_some() {
-            return damage;
+        if corruption.is_some() {
+            return corruption;
         }
-        self.next_seq = self.next_seq.max(known.last_seq + 1);
-        // Reading the stream's last record says what became of it.
-        Some(match read_record(&self.log, SeqId(known.last_seq)) {
+        self.next_seq = self.next_seq.max(stream_state.last_seq + 1);
+        // A point read of the last record produces a more specific error.
+        Some(match read_record(&self.log, SeqId(stream_state.last_seq)) {
             Err(error) => error,
             Ok(_) => {
-                let newest = LogOffset(known.next_log_offset - 1);
+                let newest = LogOffset(stream_state.next_log_offset - 1);
                 let last = self.segments.last().map_or_else(String::new, |segment| segment.name().to_owned());
-                let expected = format!("log_offset {due} of stream {id}, which has {newest} of them");
+                let expected =
+                    format!("log_offset {expected_offset} of stream {id}, which ends at log_offset {newest}");
                 Error::corrupt(last, 0, expected, "the end of the log")
             }
         })
     }
 
-    fn view(&self) -> View {
+    fn new_view(&self) -> View {
         match self.scope {
             Scope::Log => View::sequential(),
             Scope::Stream { .. } => View::random_access(),
         }
     }
 
-    /// The number of the segment the reader stands in, which is looked up if it stands nowhere.
-    fn place(&mut self) -> Result<Option<usize>> {
-        if self.at.is_none() {
+    /// Returns the index of the current segment, first seeking to `next_seq` if the reader has no position.
+    fn locate_segment(&mut self) -> Result<Option<usize>> {
+        if self.location.is_none() {
             self.segments = self.log.segments();
             let next_seq = self.next_seq;
-            let k = self.segments.partition_point(|segment| segment.base() <= next_seq);
-            // A SeqId before the first segment was purged; reading begins with what is there.
-            let Some(mut segment) = self.segments.get(k.saturating_sub(1)) else { return Ok(None) };
-            if k > 0
+            let index = self.segments.partition_point(|segment| segment.base() <= next_seq);
+            // SeqIds before the first segment have been purged, so start at that segment.
+            let Some(mut segment) = self.segments.get(index.saturating_sub(1)) else { return Ok(None) };
+            if index > 0
                 && !segment.has_records_from(next_seq)
-                && let Some(next) = self.segments.get(k)
+                && let Some(next) = self.segments.get(index)
             {
-                // What lay in between was freed.
+                // `next_seq` is in a freed range between two segments.
                 segment = next;
             }
-            let mut at = SegmentPosition::begin(Arc::clone(segment), self.view());
+            let mut location = SegmentPosition::new(Arc::clone(segment), self.new_view());
             if next_seq > segment.base() {
                 if !segment.has_records_from(next_seq) && matches!(self.scope, Scope::Log) {
                     return Ok(None);
                 }
-                at.position = None;
-                if let Scope::Stream { in_order: false, .. } = self.scope
+                location.position = None;
+                if let Scope::Stream { offset_known: false, .. } = self.scope
                     && segment.has_records_from(next_seq)
                     && let Ok(open) = segment.open()
                 {
-                    if let Ok(frame) = open.seek_frame(&mut at.view, next_seq) {
-                        at.after = frame.position - 1;
+                    if let Ok(frame) = open.seek_frame(&mut location.view, next_seq) {
+                        location.visited_upto = frame.position - 1;
                     }
-                    at.open = Some(open);
+                    location.open = Some(open);
                 }
             }
-            self.at = Some(at);
+            self.location = Some(location);
         }
-        let base = self.at.as_ref().map_or(0, |at| at.segment.base());
+        let base = self.location.as_ref().map_or(0, |location| location.segment.base());
         Ok(Some(self.segments.partition_point(|segment| segment.base() < base)))
     }
 
-    /// Begins after what was purged. If something before was `asked` for, that is said first.
-    fn after_purge(mut self, asked: bool) -> Self {
-        self.first_error = self.step_over().filter(|_| asked);
+    /// Moves a new reader past the purge point. If that skips an explicit start, the first read reports it.
+    fn start_after_purge(mut self, explicit_start: bool) -> Self {
+        self.first_error = self.refresh_metadata().filter(|_| explicit_start);
         self
     }
 
-    /// Nothing was purged since the last look.
+    /// Returns `true` if there has been no purge since the last check and no error is pending.
     #[inline]
-    fn is_undisturbed(&self) -> bool {
-        self.log.metadata.purge_epoch() == self.purges && self.first_error.is_none()
+    fn is_up_to_date(&self) -> bool {
+        self.log.metadata.purge_epoch() == self.purge_epoch && self.first_error.is_none()
     }
 
-    /// The stream was purged up to the reader's place or beyond: it goes on after that.
+    /// Returns an error, and skips ahead, if a purge has overtaken the reader.
     fn check_purges(&mut self) -> Result<()> {
         match self.first_error.take() {
             Some(error) => Err(error),
-            None if self.finished || self.is_undisturbed() => Ok(()),
-            None => self.pass_purged().map_or(Ok(()), Err),
+            None if self.finished || self.is_up_to_date() => Ok(()),
+            None => self.skip_purged().map_or(Ok(()), Err),
         }
     }
 
-    /// Moves past what was purged; the error if that passed over anything that was wanted.
-    fn pass_purged(&mut self) -> Option<Error> {
-        let read = match &self.scope {
+    /// Skips purged records, and returns an error if any of them were in the remaining range.
+    fn skip_purged(&mut self) -> Option<Error> {
+        let at_end = match &self.scope {
             Scope::Log => false,
             Scope::Stream { next_log_offset, end_log_offset, .. } => {
                 self.next_seq >= self.end_seq || next_log_offset >= end_log_offset
             }
         };
-        if read { None } else { self.step_over() }
+        if at_end { None } else { self.refresh_metadata() }
     }
 
-    fn step_over(&mut self) -> Option<Error> {
-        // Before the look: what is purged after it is looked up again.
-        self.purges = self.log.metadata.purge_epoch();
-        let purged = self.step_over_purged();
-        self.look_for_fork();
+    /// Applies the purges and forks that happened since the last check.
+    fn refresh_metadata(&mut self) -> Option<Error> {
+        // Load the epoch first, so that a concurrent purge triggers another check.
+        self.purge_epoch = self.log.metadata.purge_epoch();
+        let purged = self.apply_purge_point();
+        self.apply_fork();
         purged
     }
 
-    /// A stream that had nothing may have records from before by now: it was forked to. They come first.
-    fn look_for_fork(&mut self) {
-        let Scope::Stream { id, part, next_log_offset, in_order, .. } = &mut self.scope else { return };
+    /// Rewinds to the inherited records if the stream was empty and has since become a fork.
+    fn apply_fork(&mut self) {
+        let Scope::Stream { id, part, next_log_offset, offset_known, .. } = &mut self.scope else { return };
         if part.stream != *id {
             return;
         }
         let metadata = &self.log.metadata;
-        *part = match *in_order {
+        *part = match *offset_known {
             true => metadata.part(*id, *next_log_offset),
             false => metadata.part_by_seq(*id, self.next_seq),
         };
         if part.stream != *id {
             let first_seq = metadata.first_seq_hint(&part.stream);
-            self.next_seq = if *in_order { first_seq } else { self.next_seq.max(first_seq) };
-            self.at = None;
+            self.next_seq = if *offset_known { first_seq } else { self.next_seq.max(first_seq) };
+            self.location = None;
         }
     }
 
-    fn step_over_purged(&mut self) -> Option<Error> {
-        let Scope::Stream { id, next_log_offset, end_log_offset, in_order, .. } = &mut self.scope else {
-            self.purged = PurgeCache { any: self.log.metadata.read().any_purged(), last: None };
+    fn apply_purge_point(&mut self) -> Option<Error> {
+        let Scope::Stream { id, next_log_offset, end_log_offset, offset_known, .. } = &mut self.scope else {
+            self.purge_cache = PurgeCache { any_purged: self.log.metadata.read().any_purged(), last: None };
             return None;
         };
         let Point { seq, log_offset } = self.log.metadata.purge_point(*id);
-        // Only once it has read a record, or was given a log_offset, does a reader know its own.
-        let passed = if *in_order { log_offset >= *next_log_offset } else { seq >= self.next_seq };
-        if log_offset == 0 || !passed {
+        // Compare SeqIds until the reader knows its log offset.
+        let is_overtaken = if *offset_known { log_offset >= *next_log_offset } else { seq >= self.next_seq };
+        if log_offset == 0 || !is_overtaken {
             return None;
         }
         let stream = *id;
         *next_log_offset = log_offset + 1;
         self.next_seq = self.next_seq.max(seq + 1);
         self.finished = *next_log_offset >= *end_log_offset || self.next_seq >= self.end_seq;
-        // What is left of the frame at hand is still to be read.
-        if let Some(SegmentPosition { view, current, .. }) = &mut self.at {
+        // The current frame may still have live records.
+        if let Some(SegmentPosition { view, current, .. }) = &mut self.location {
             current.skip(view, &self.scope, self.next_seq);
         }
-        self.damage = None;
+        self.corruption = None;
         Some(self.log.metadata.purged_error(stream, Point { seq, log_offset }))
     }
 
-    /// Whether the whole-log reader passes over all of the frame it has come to, because its stream was
-    /// purged; it begins after the purged part of one that was purged in part.
+    /// Moves a log reader past the purged records of the current frame. Returns `true` if none remain.
     #[inline]
-    fn hides_frame(&mut self) -> bool {
-        self.purged.any && self.is_hidden()
+    fn skip_purged_in_frame(&mut self) -> bool {
+        self.purge_cache.any_purged && self.skip_purged_in_frame_slow()
     }
 
-    fn is_hidden(&mut self) -> bool {
-        let Some(at) = &self.at else { return false };
-        let header = &at.current.frame.header;
-        let upto = match self.purged.last.filter(|(last, _)| *last == header.stream) {
+    fn skip_purged_in_frame_slow(&mut self) -> bool {
+        let Some(location) = &self.location else { return false };
+        let header = &location.current.frame.header;
+        let upto = match self.purge_cache.last.filter(|(last, _)| *last == header.stream) {
             Some((_, upto)) => upto,
             None => self.log.metadata.purge_point(header.stream),
         };
-        self.purged.last = Some((header.stream, upto));
+        self.purge_cache.last = Some((header.stream, upto));
         if upto.seq >= header.first_seq {
             let first_live = if self.include_inherited {
                 self.log.metadata.read().live_ranges(&header.stream).first_live_in(header).unwrap_or(u64::MAX)
@@ -790,70 +828,71 @@ impl Reader {
         self.next_seq >= header.next_seq()
     }
 
-    /// Takes the next record of the frame at hand, if there is one and it is good.
+    /// Advances to the next record of the current frame, if there is one and its checksum is valid.
     #[inline]
-    fn take_good(&mut self) -> bool {
-        let Some(SegmentPosition { view, current, .. }) = &mut self.at else { return false };
-        if !current.take_good(view) {
+    fn try_consume(&mut self) -> bool {
+        let Some(SegmentPosition { view, current, .. }) = &mut self.location else { return false };
+        if !current.try_consume(view) {
             return false;
         }
-        self.took();
+        self.update_position();
         true
     }
 
-    /// The reader has passed the frame's record before `current.next`.
+    /// Updates the reader's position after a record of the current frame has been consumed.
     #[inline]
-    fn took(&mut self) {
-        let Some(SegmentPosition { current, .. }) = &self.at else { return };
+    fn update_position(&mut self) {
+        let Some(SegmentPosition { current, .. }) = &self.location else { return };
         let header = &current.frame.header;
         self.next_seq = header.first_seq + current.next as u64;
-        if let Scope::Stream { next_log_offset, in_order, .. } = &mut self.scope {
+        if let Scope::Stream { next_log_offset, offset_known, .. } = &mut self.scope {
             *next_log_offset = header.first_log_offset + current.next as u64;
-            *in_order = true;
+            *offset_known = true;
         }
-        self.finished = current.last && current.next == current.stop;
+        self.finished = current.ends_range && current.next == current.stop;
     }
 
-    /// Takes the next record of the frame at hand; false if none of it is wanted any more.
+    /// Advances within the current frame. Returns `false` if it has no more records in the range.
     #[inline]
-    fn next_of_frame(&mut self) -> Result<bool> {
-        if self.take_good() { Ok(true) } else { self.end_or_damage() }
+    fn advance_in_frame(&mut self) -> Result<bool> {
+        if self.try_consume() { Ok(true) } else { self.advance_in_frame_slow() }
     }
 
-    /// The frame at hand has no good record next: it is at its end, or one is damaged.
-    fn end_or_damage(&mut self) -> Result<bool> {
-        let Some(SegmentPosition { segment, view, current, .. }) = &mut self.at else { return Ok(false) };
-        let Some(entry) = current.entry(view) else {
-            self.finished |= current.last;
+    /// Handles the slow path, in which the frame is exhausted or its next record is corrupt.
+    fn advance_in_frame_slow(&mut self) -> Result<bool> {
+        let Some(SegmentPosition { segment, view, current, .. }) = &mut self.location else {
             return Ok(false);
         };
-        let damaged = view.record(&current.frame, entry, current.start);
-        let damaged = damaged.map_err(|invalid| invalid.in_file(segment.name(), current.frame.position));
-        current.pass(entry);
-        let damaged = damaged.map(|_| true);
-        self.took();
-        damaged
+        let Some(entry) = current.entry(view) else {
+            self.finished |= current.ends_range;
+            return Ok(false);
+        };
+        let result = view.record(&current.frame, entry, current.start).map(|_| true);
+        let result = result.map_err(|error| error.in_file(segment.name(), current.frame.position));
+        current.consume(entry);
+        self.update_position();
+        result
     }
 }
 
 impl SegmentPosition {
-    fn begin(segment: Arc<Segment>, view: View) -> Self {
+    fn new(segment: Arc<Segment>, view: View) -> Self {
         SegmentPosition {
             segment,
             open: None,
             view,
             position: Some(DATA_START),
             frames: StreamFrames::new(),
-            after: 0,
-            lost: false,
-            begun: false,
+            visited_upto: 0,
+            unreadable: false,
+            started: false,
             current: CurrentFrame::NONE,
         }
     }
 
-    /// Whether more may come of a segment of which something was read.
-    fn is_within(&self) -> bool {
-        self.begun && (self.position.is_some() || !self.frames.is_empty())
+    /// Returns `true` if reading has started and the segment may have more frames.
+    fn is_in_progress(&self) -> bool {
+        self.started && (self.position.is_some() || !self.frames.is_empty())
     }
 }
 
@@ -871,7 +910,7 @@ impl fmt::Debug for Reader {
     }
 }
 
-/// A range of numbers from 1 as its first one and the first one after it.
+/// Converts a range of one-based positions to an inclusive start and an exclusive end.
 fn bounds<T>(range: &impl RangeBounds<T>, number: impl Fn(&T) -> u64) -> (u64, u64) {
     let first = match range.start_bound() {
         Bound::Included(n) => number(n),
@@ -886,39 +925,45 @@ fn bounds<T>(range: &impl RangeBounds<T>, number: impl Fn(&T) -> u64) -> (u64, u
     (first.max(1), end)
 }
 
-/// What a whole-log reader knows of the purges up to its last look at their number.
+/// The purge state cached by a log reader. It is valid for one purge epoch.
 #[derive(Debug, Default)]
 struct PurgeCache {
-    any: bool,
-    /// The stream of the last frame, and up to where it was purged.
+    any_purged: bool,
+    /// The stream of the previous frame and its purge point.
     last: Option<(StreamId, Point)>,
 }
 
-/// A frame, and how far it was read.
+/// The frame being read and the position within it.
 struct CurrentFrame {
     frame: Frame,
-    /// The record to be taken next, and the first one that is not: `next < stop` while there is one.
+    /// The records with indexes `next..stop` have yet to be read.
     next: usize,
     stop: usize,
-    /// The range ends at `stop`.
-    last: bool,
-    /// Where in the frame the next record begins.
+    /// Whether the reader's range ends in this frame.
+    ends_range: bool,
+    /// The byte offset of the next record within the frame.
     start: usize,
-    /// Where in the frame the record taken last begins, and its bytes.
-    taken: (usize, usize),
+    /// The byte offset and length of the most recently consumed record.
+    record_span: (usize, usize),
 }
 
 impl CurrentFrame {
-    const NONE: CurrentFrame =
-        CurrentFrame { frame: Frame::NONE, next: 0, stop: 0, last: false, start: 0, taken: (0, 0) };
+    const NONE: CurrentFrame = CurrentFrame {
+        frame: Frame::NONE,
+        next: 0,
+        stop: 0,
+        ends_range: false,
+        start: 0,
+        record_span: (0, 0),
+    };
 
-    /// Before another frame is read.
+    /// Discards the remaining records before another frame is loaded.
     #[inline]
     fn clear(&mut self) {
-        (self.next, self.stop, self.last) = (0, 0, false);
+        (self.next, self.stop, self.ends_range) = (0, 0, false);
     }
 
-    /// Begins the frame, of which something may be wanted.
+    /// Selects the records of a newly loaded frame that are within the reader's range.
     #[inline(always)]
     fn begin(&mut self, view: &View, scope: &Scope, next_seq: u64, end_seq: u64) {
         let header = &self.frame.header;
@@ -926,54 +971,54 @@ impl CurrentFrame {
         if let Scope::Stream { end_log_offset, .. } = scope {
             end = end.min(end_log_offset.saturating_sub(header.first_log_offset));
         }
-        self.last = end <= u64::from(header.count);
+        self.ends_range = end <= u64::from(header.count);
         self.stop = end.min(u64::from(header.count)) as usize;
         (self.next, self.start) = (0, header.head_bytes());
         self.skip(view, scope, next_seq);
     }
 
-    /// Passes over the records before the one that is wanted next.
+    /// Skips the records before the reader's position.
     #[inline]
     fn skip(&mut self, view: &View, scope: &Scope, next_seq: u64) {
-        let skipped = scope.skipped(&self.frame, next_seq).min(self.stop as u64) as usize;
-        if skipped > self.next {
-            (self.next, self.start) = (skipped, view.record_start(&self.frame, skipped));
+        let records_to_skip = scope.records_to_skip(&self.frame, next_seq).min(self.stop as u64) as usize;
+        if records_to_skip > self.next {
+            (self.next, self.start) = (records_to_skip, view.record_start(&self.frame, records_to_skip));
         }
     }
 
-    /// Length and checksum of the record to be taken next.
+    /// Returns the length and checksum of the next record.
     #[inline]
     fn entry(&self, view: &View) -> Option<RecordEntry> {
         if self.next < self.stop { view.entry(&self.frame, self.next) } else { None }
     }
 
     #[inline]
-    fn pass(&mut self, entry: RecordEntry) {
-        self.taken = (self.start, entry.len as usize);
+    fn consume(&mut self, entry: RecordEntry) {
+        self.record_span = (self.start, entry.len as usize);
         self.start += padded(entry.len as usize);
         self.next += 1;
     }
 
     #[inline]
-    fn take_good(&mut self, view: &View) -> bool {
+    fn try_consume(&mut self, view: &View) -> bool {
         let Some(entry) = self.entry(view) else { return false };
-        let good = view.record(&self.frame, entry, self.start).is_ok();
-        if good {
-            self.pass(entry);
+        let is_valid = view.record(&self.frame, entry, self.start).is_ok();
+        if is_valid {
+            self.consume(entry);
         }
-        good
+        is_valid
     }
 
-    /// Numbers of the record wanted next, if it is in this frame and in the range.
-    fn next_numbers(&self) -> Option<(u64, u64)> {
-        let (header, k) = (&self.frame.header, self.next as u64);
-        (self.next < self.stop).then(|| (header.first_seq + k, header.first_log_offset + k))
+    /// Returns the SeqId and log offset of the next record, if it is in this frame and in the range.
+    fn next_position(&self) -> Option<(u64, u64)> {
+        let (header, index) = (&self.frame.header, self.next as u64);
+        (self.next < self.stop).then(|| (header.first_seq + index, header.first_log_offset + index))
     }
 
-    /// The record that was taken last; it was verified then.
+    /// Returns the most recently consumed record, which has already been verified.
     #[inline]
-    fn taken<'v>(&self, view: &'v View) -> RecordRef<'v> {
-        let (start, len) = self.taken;
+    fn record<'v>(&self, view: &'v View) -> RecordRef<'v> {
+        let (start, len) = self.record_span;
         RecordRef::new(view, &self.frame, self.next.saturating_sub(1), view.slice(&self.frame, start, len))
     }
 }
@@ -1055,11 +1100,11 @@ mod tests {
 
     const STREAM: StreamId = StreamId::from_u128(1);
 
-    fn all(records: impl Iterator<Item = crate::Result<Record>>) -> Vec<Record> {
+    fn read_all(records: impl Iterator<Item = crate::Result<Record>>) -> Vec<Record> {
         records.map(|record| record.unwrap()).collect()
     }
 
-    /// Gives the segment another file with the same frames, each of them further back.
+    /// Replaces the segment's file with one that has the same frames at different positions.
     fn replace_file(log: &Log, segment: &Segment) {
         let old = segment.open_uncached().unwrap();
         let header = crate::format::segment_header::SegmentHeader { salt: old.salt() ^ 1, ..old.header };
@@ -1081,7 +1126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_goes_on_in_the_file_that_it_began_to_read() {
+    fn reader_continues_in_replaced_file() {
         for read_mode in [ReadMode::Mapped, ReadMode::Positioned] {
             let options = Options::new().segment_bytes(64 << 10).read_mode(read_mode);
             let log = options.open_storage(Arc::new(MemoryStorage::new())).unwrap();
@@ -1089,11 +1134,12 @@ mod tests {
                 let batch = Batch::one(&n.to_le_bytes().repeat(200));
                 log.append(StreamId::from_u128(u128::from(n % 2)), &batch).unwrap();
             }
-            let (whole, stream) = (all(log.reader(..).unwrap()), all(log.stream_reader(STREAM, ..).unwrap()));
+            let (all_records, stream) =
+                (read_all(log.reader(..).unwrap()), read_all(log.stream_reader(STREAM, ..).unwrap()));
             let segments = log.inner().segments();
             assert!(segments.len() > 3);
 
-            // Each of them stands in the middle of the second segment.
+            // Advance each reader to the middle of the second segment.
             let second = segments[1].base();
             let (seq_id, log_offset) = (SeqId(second + 5), LogOffset(second / 2 + 5));
             let readers = [
@@ -1103,26 +1149,26 @@ mod tests {
                 (log.stream_reader(STREAM, log_offset..), 10),
                 (log.stream_reader_by_seq_id(STREAM, seq_id..), 10),
             ];
-            let begun = readers.map(|(reader, records)| {
+            let readers = readers.map(|(reader, records)| {
                 let mut reader = reader.unwrap();
-                let read = all(reader.by_ref().take(records as usize));
+                let read = read_all(reader.by_ref().take(records as usize));
                 (reader, read)
             });
             for segment in &segments[..segments.len() - 1] {
                 segment.store_index().unwrap();
                 replace_file(&log, segment);
             }
-            for (reader, mut read) in begun {
+            for (reader, mut read) in readers {
                 assert!(read.last().unwrap().seq_id < SeqId(segments[2].base()));
-                read.extend(all(reader));
-                let expected = if read[0].stream == read[1].stream { &stream } else { &whole };
+                read.extend(read_all(reader));
+                let expected = if read[0].stream == read[1].stream { &stream } else { &all_records };
                 assert_eq!(read, expected[expected.len() - read.len()..], "{read_mode:?}");
             }
 
-            // What comes now reads the new files, to their last frame.
-            assert_eq!(all(log.reader(..).unwrap()), whole);
-            assert_eq!(all(log.stream_reader(STREAM, ..).unwrap()), stream);
-            for record in &whole {
+            // New readers see all records in the new files.
+            assert_eq!(read_all(log.reader(..).unwrap()), all_records);
+            assert_eq!(read_all(log.stream_reader(STREAM, ..).unwrap()), stream);
+            for record in &all_records {
                 assert_eq!(log.record(record.seq_id).unwrap().as_ref(), Some(record));
             }
         }

@@ -1,19 +1,25 @@
-//! From what a crash left to a log that can be appended to: the writes of recovery, in order.
+//! The write phase of recovery, which makes a scanned log safe to append to.
 //!
-//! 1. Replay from the checkpoint; nothing is written.
-//! 2. What is cut is copied aside. Cut off here: it is copied again.
-//! 3. Segments after the end are quarantined: renamed to a name that no longer counts. Cut off here: they are still
-//!    after the end.
-//! 4. A torn tail is cut off, durably so. Cut off here: it is torn still, or gone and not durably so, which comes next.
-//! 5. Frames of which nothing says that they are on the disk are written to new files, synced,
-//!    renamed, and the directory is synced, segment by segment in order. Cut off here: what got
-//!    its name says in its header that it is durable, the rest is unsynced again.
-//! 6. Freed segments of which not all can be read are quarantined. Cut off here: they are still freed.
-//! 7. What was preallocated after the ends is given back; debris, freed and superseded segments are removed. Cut off
-//!    here: more space is taken than needed, until the next open. The order does not matter: a segment ends
-//!    where the next begins.
+//! # Crash safety
 //!
-//! The next append begins a new segment: a file is appended to by one process life only.
+//! Recovery can itself be interrupted. Its steps are ordered so that running it again is always safe:
+//!
+//! 1. **Sync the directory**, in case an earlier recovery was killed between a rename and its sync.
+//! 2. **Copy the torn tail to a quarantine file.** The segment is unchanged, so a rerun repeats the copy.
+//! 3. **Quarantine the segments after the end of the log** by renaming them, newest first. This precedes the
+//!    truncation, because the torn tail is the only evidence of why they are not part of the log.
+//! 4. **Truncate the torn tail and sync the segment.** A rerun may see a truncation that is not yet durable,
+//!    so the last segment is synced even if it has no torn tail.
+//! 5. **Copy the frames that are not known to be durable to new segments**, oldest first. Syncing them in
+//!    place is not enough: after a failed `fsync`, the kernel may treat their pages as clean although they
+//!    never reached the disk. Each new file is synced, renamed and followed by a directory sync. Its header
+//!    declares its frames durable, so a rerun copies only the rest. The original frames are ignored from then
+//!    on, because a segment ends where the next one begins.
+//! 6. **Quarantine freed segments that are partly unreadable.** They count as freed either way.
+//! 7. **Trim preallocated space and delete temporary, freed and superseded files**, in any order. An
+//!    interruption only wastes space until the next open.
+//!
+//! The next append starts a new segment. A file from an earlier session is never appended to.
 
 use std::sync::Arc;
 
@@ -31,45 +37,46 @@ use crate::segment::{FileEnd, LogContext, Segment, names};
 use crate::storage::atomic_file::back_up_range;
 use crate::storage::{Access, Storage, StorageFile, file_ops};
 
-/// What opening the log found and did.
+/// A summary of the recovery performed when the log was opened.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct RecoveryReport {
-    /// The log had been closed, or was new: there was nothing to recover.
+    /// Whether the log was new or had been closed cleanly, so that there was nothing to recover.
     pub clean: bool,
-    /// The newest SeqId after recovery; 0 if there is none.
+    /// The last SeqId after recovery, or 0 if the log is empty.
     pub last_seq_id: SeqId,
-    /// Bytes of frames that were scanned.
+    /// Number of bytes scanned after the checkpoint.
     pub scanned_bytes: u64,
-    /// Records found after the checkpoint.
+    /// Number of records scanned after the checkpoint.
     pub scanned_records: u64,
-    /// Records that were in the page cache with nothing to say that they were on the disk;
-    /// they were written again and synced.
+    /// Number of intact records that were rewritten and synced because they were not known to be durable.
     pub rewritten_records: u64,
-    /// An unfinished last commit, cut off.
+    /// The incomplete commit that was removed from the end of the log, if any.
     pub torn_tail: Option<TornTail>,
-    /// Checkpoints that could not be used, and why. They cost a longer scan. If the newest one is damaged, names that
-    /// streams got since the one before are lost too, and producers that were forgotten since are known again.
+    /// An error message for each corrupt checkpoint.
+    ///
+    /// Recovery compensates by scanning more of the log. If the newest checkpoint is corrupt, stream names
+    /// assigned since the previous one are lost, and producers forgotten since then reappear.
     pub corrupt_checkpoints: Vec<String>,
-    /// Files of ours that a crash had left half made, removed.
+    /// Names of the temporary and obsolete files that were deleted.
     pub removed_files: Vec<String>,
 }
 
-/// An unfinished commit at the end of the log: never acknowledged, cut off, kept aside.
+/// An incomplete, unacknowledged commit that recovery moved from the end of the log to a quarantine file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TornTail {
-    /// The segment.
+    /// The name of the segment file.
     pub file: String,
-    /// Where it was cut, in bytes from the start of the file.
+    /// The byte position at which the file was truncated.
     pub position: u64,
-    /// How many bytes were cut.
+    /// Number of bytes removed.
     pub bytes: u64,
-    /// The file that keeps them.
+    /// The name of the quarantine file that contains the removed bytes.
     pub copied_to: String,
 }
 
-/// Carries out what a replay found. Returns the segments in order.
+/// Performs the steps in the module documentation and returns the log's segments in order.
 pub(crate) fn apply(
     context: &Arc<LogContext>,
     reserve: &SpaceReserve,
@@ -82,8 +89,7 @@ pub(crate) fn apply(
     let storage = context.storage.as_ref();
     let clean = start.clean && replay.end.next_seq == start.next_seq;
     if !clean && !listing.is_new() {
-        // An earlier recovery may have been killed after it gave a file its name and before it made that
-        // durable. What the file says is durable holds only from here on.
+        // A segment header only proves durability once the file's directory entry is durable too.
         file_ops::sync_directory(storage)?;
     }
     if !clean && reserve.is_low() {
@@ -106,19 +112,19 @@ pub(crate) fn apply(
     trim(context, replay, &rewritten);
     report.removed_files = remove_orphans(context, listing, &rewritten, replay);
 
-    let before = listing.segments.iter().copied().take_while(|base| *base < start.base);
-    let mut ends: Vec<(u64, Option<(u64, FileEnd)>)> = before.map(|base| (base, None)).collect();
+    let checkpointed = listing.segments.iter().copied().take_while(|base| *base < start.base);
+    let mut ends: Vec<(u64, Option<(u64, FileEnd)>)> = checkpointed.map(|base| (base, None)).collect();
     let first_rewritten = rewritten.first().map_or(u64::MAX, |file| file.base);
-    // An empty segment before SeqIds that were passed over is one of them.
-    let kept = replay.segments.iter().filter(|scanned| !control_state.is_freed(scanned.base));
-    let kept = kept.filter(|scanned| scanned.base < first_rewritten);
-    ends.extend(kept.chain(&rewritten).map(|file| (file.base, Some((file.end_seq, file.end())))));
+    // An empty segment at the start of a SeqId gap is part of the freed range.
+    let retained = replay.segments.iter().filter(|scanned| !control_state.is_freed(scanned.base));
+    let retained = retained.filter(|scanned| scanned.base < first_rewritten);
+    ends.extend(retained.chain(&rewritten).map(|file| (file.base, Some((file.end_seq, file.end())))));
     let mut segments = Vec::new();
-    for (k, (base, end)) in ends.iter().enumerate() {
-        let next = ends.get(k + 1).map_or(replay.end.next_seq, |(base, _)| *base);
+    for (i, (base, end)) in ends.iter().enumerate() {
+        let next = ends.get(i + 1).map_or(replay.end.next_seq, |(base, _)| *base);
         let next = control_state.segment_end(*base, next);
         let segment = Segment::sealed(context, *base, next);
-        // What a segment holds beyond the next one's base has been written anew there.
+        // The scanned end does not apply if the last frames were copied to the next segment.
         if let Some((end_seq, end)) = end
             && *end_seq == next
         {
@@ -129,24 +135,26 @@ pub(crate) fn apply(
     Ok(segments)
 }
 
-/// The name under which bytes `start..end` of segment `base` are kept. If other bytes have it, which an earlier segment
-/// with the same name left, a checksum is added: a recovery that is run again finds the same name.
+/// Returns the quarantine file name for bytes `start..end` of the segment at `base`.
+///
+/// If a file with different contents already has that name, a checksum is appended. Unlike a counter, this
+/// yields the same name when recovery is rerun.
 pub(crate) fn quarantine_name(storage: &dyn Storage, base: u64, start: u64, end: u64) -> Result<String> {
     let name = names::quarantine(base, start);
     if file_ops::find(storage, &name)?.is_none() {
         return Ok(name);
     }
     let checksum = file_ops::checksum(storage, &names::segment(base), start, end)?;
-    let same = file_ops::checksum(storage, &name, 0, u64::MAX)? == checksum;
-    Ok(if same { name } else { names::backup(base, &start.to_string(), checksum) })
+    let is_identical = file_ops::checksum(storage, &name, 0, u64::MAX)? == checksum;
+    Ok(if is_identical { name } else { names::backup(base, &start.to_string(), checksum) })
 }
 
-/// As [`quarantine_name`], of a torn tail.
+/// Returns the quarantine file name for a torn tail.
 pub(crate) fn torn_tail_name(storage: &dyn Storage, torn: &Truncation) -> Result<String> {
     quarantine_name(storage, torn.base, torn.position, torn.position + torn.bytes)
 }
 
-/// Copies torn bytes into a file of their own, and returns its name.
+/// Copies a torn tail to a quarantine file and returns the file's name.
 pub(crate) fn quarantine_torn_tail(storage: &dyn Storage, torn: &Truncation) -> Result<String> {
     let copied_to = torn_tail_name(storage, torn)?;
     let end = torn.position + torn.bytes;
@@ -154,18 +162,20 @@ pub(crate) fn quarantine_torn_tail(storage: &dyn Storage, torn: &Truncation) -> 
     Ok(copied_to)
 }
 
-/// Writes the unsynced frames to new segments, one for each old one.
+/// Copies the unsynced frames to new segments, one for each source segment (step 5).
 fn rewrite(context: &LogContext, reserve: &SpaceReserve, replay: &mut Replay) -> Result<Vec<ScannedSegment>> {
     let storage = context.storage.as_ref();
-    let mut written = Vec::new();
+    let mut segments = Vec::new();
     for run in replay.end.unsynced.make_contiguous().chunk_by(|a, b| a.base == b.base) {
         let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
-        let Some(old) = replay.segments.iter().find(|scanned| scanned.base == first.base) else { continue };
-        let name = names::segment(old.base);
+        let Some(source) = replay.segments.iter().find(|scanned| scanned.base == first.base) else {
+            continue;
+        };
+        let name = names::segment(source.base);
         let header = SegmentHeader {
             log_id: context.writer_log_id(),
             base: first.first_seq,
-            // True once the file has its name, which it gets only after it was synced.
+            // This holds because the file is synced before it is renamed into place.
             durable_upto: last.next_seq - 1,
             created_micros: replay.end.last_micros,
             salt: storage.random() as u32,
@@ -175,45 +185,44 @@ fn rewrite(context: &LogContext, reserve: &SpaceReserve, replay: &mut Replay) ->
             end: 0,
         };
         let file = file_ops::open(storage, &name)?;
-        let mut scanner = Scanner::new(file.as_ref(), &name, old.salt)?;
+        let mut scanner = Scanner::new(file.as_ref(), &name, source.salt)?;
         let (_, end_position) =
             reserve.with_fallback(|| rewrite_unsynced(storage, &mut scanner, &name, run, &header))?;
         let (base, salt, end_seq) = (header.base, header.salt, last.next_seq);
-        written.push(ScannedSegment { base, salt, end_seq, end_position });
+        segments.push(ScannedSegment { base, salt, end_seq, end_position });
         replay.end.durable = replay.end.durable.max(header.durable_upto);
     }
-    Ok(written)
+    Ok(segments)
 }
 
-/// Leaves nothing after the end of the log, by the next power cut too: once the segment with a torn tail is freed, the
-/// tail would pass for records that were never purged. `last` is the segment in which the log ends, if it was not
-/// closed.
+/// Durably removes everything after the end of the log (steps 3 and 4).
+///
+/// If a torn tail reappeared after its segment was freed, it would be mistaken for live records. `last` is
+/// the base of the last segment, or `None` after a clean shutdown.
 pub(crate) fn truncate_tail(
     storage: &dyn Storage,
     last: Option<u64>,
     torn: Option<Truncation>,
     unreachable: &[u64],
 ) -> Result<()> {
-    // While there are any, nothing but the torn tail says why they do not count.
     quarantine(storage, unreachable)?;
     let Some(torn) = torn else {
-        // It may have been cut before, and not durably so.
+        // An earlier recovery may have truncated the file without syncing it.
         let Some(name) = last.map(names::segment) else { return Ok(()) };
         return file_ops::open(storage, &name)?.sync().map_err(|e| Error::io("sync", &name, e));
     };
     let name = names::segment(torn.base);
     match storage.open(&name, Access::Write) {
         Ok(file) => {
-            let cut = file.set_len(torn.position).and_then(|()| file.sync());
-            cut.map_err(|e| Error::io("truncate", &name, e))
+            let result = file.set_len(torn.position).and_then(|()| file.sync());
+            result.map_err(|e| Error::io("truncate", &name, e))
         }
-        // Another directory has the file too, as after a copy by hard links. This one gets its own.
+        // The file may be hard-linked into another directory, so replace it with a truncated copy.
         Err(_) => back_up_range(storage, &name, 0, torn.position, &name),
     }
 }
 
-/// Gives back what was preallocated after the end of segments that are never appended to again. A failure costs
-/// the space and nothing else.
+/// Releases the preallocated space of the scanned segments. Errors only waste space and are ignored.
 fn trim(context: &LogContext, replay: &Replay, rewritten: &[ScannedSegment]) {
     for scanned in &replay.segments {
         if rewritten.iter().any(|file| file.base == scanned.base) {
@@ -221,8 +230,9 @@ fn trim(context: &LogContext, replay: &Replay, rewritten: &[ScannedSegment]) {
         }
         let name = names::segment(scanned.base);
         let Ok(file) = context.storage.open(&name, Access::Read) else { continue };
-        let last = replay.segments.last().is_some_and(|last| last.base == scanned.base);
-        let end = if last { scanned.end_position } else { whole_frames_end(scanned, file.as_ref(), &name) };
+        let is_last = replay.segments.last().is_some_and(|last| last.base == scanned.base);
+        let end =
+            if is_last { scanned.end_position } else { valid_frames_end(scanned, file.as_ref(), &name) };
         if file.size().is_ok_and(|size| size > end)
             && let Ok(file) = context.storage.open(&name, Access::Write)
         {
@@ -231,9 +241,10 @@ fn trim(context: &LogContext, replay: &Replay, rewritten: &[ScannedSegment]) {
     }
 }
 
-/// Frames that were written anew, now or by an earlier recovery, stay where they stood first too: a
-/// follower may know them from there, and have them mapped.
-fn whole_frames_end(scanned: &ScannedSegment, file: &dyn StorageFile, name: &str) -> u64 {
+/// Returns the position after the last valid frame, or `u64::MAX` if the file cannot be read.
+///
+/// This includes frames that were copied to a later segment, because a follower may still have them mapped.
+fn valid_frames_end(scanned: &ScannedSegment, file: &dyn StorageFile, name: &str) -> u64 {
     let mut end = scanned.end_position;
     let Ok(mut scanner) = Scanner::new(file, name, scanned.salt) else { return u64::MAX };
     loop {
@@ -245,39 +256,37 @@ fn whole_frames_end(scanned: &ScannedSegment, file: &dyn StorageFile, name: &str
     }
 }
 
-/// Renames away segments after the end. The last one goes first: cut off anywhere, what is left of them is
-/// still after the end.
-fn quarantine(storage: &dyn Storage, unreachable: &[u64]) -> Result<()> {
-    for base in unreachable.iter().rev() {
+/// Renames segments to their quarantine names, newest first so that an interruption leaves no gap.
+fn quarantine(storage: &dyn Storage, bases: &[u64]) -> Result<()> {
+    for base in bases.iter().rev() {
         file_ops::rename(storage, &names::segment(*base), &quarantine_name(storage, *base, 0, u64::MAX)?)?;
     }
-    if unreachable.is_empty() { Ok(()) } else { file_ops::sync_directory(storage) }
+    if bases.is_empty() { Ok(()) } else { file_ops::sync_directory(storage) }
 }
 
-/// Removes what is of no use any more. A failure leaves it for the next open.
+/// Deletes obsolete files and returns their names. A file that cannot be deleted is left for the next open.
 fn remove_orphans(
     context: &LogContext,
     listing: &DirectoryListing,
     rewritten: &[ScannedSegment],
     replay: &Replay,
 ) -> Vec<String> {
-    let gone = |base: &u64| {
+    let is_stale = |base: &u64| {
         listing.segments.binary_search(base).is_err()
             || replay.end.unreachable.contains(base)
             || rewritten.iter().any(|file| file.base == *base)
     };
-    let indexes = listing.indexes.iter().filter(|base| gone(base)).map(|base| names::index(*base));
+    let indexes = listing.indexes.iter().filter(|base| is_stale(base)).map(|base| names::index(*base));
     let freed = listing.freed.iter().chain(&listing.superseded).map(|base| names::segment(*base));
-    // Not reported as debris, and not adopted either: they are full-sized, and a log may be opened for little.
+    // Recycled files are full-sized, which a short session does not need. They are expected, so not reported.
     for name in &listing.recycled {
         let _ = context.storage.remove(name);
     }
-    let debris: Vec<String> = listing.temporary.iter().cloned().chain(indexes).chain(freed).collect();
-    debris.into_iter().filter(|name| context.storage.remove(name).is_ok()).collect()
+    let orphans: Vec<String> = listing.temporary.iter().cloned().chain(indexes).chain(freed).collect();
+    orphans.into_iter().filter(|name| context.storage.remove(name).is_ok()).collect()
 }
 
-/// Writes frames that may not be on the disk to a new segment with this `header`. They stand in the segment
-/// `name`, which `scanner` reads.
+/// Copies `frames` from the segment `name` to a new, durable segment. Returns its file and end position.
 pub(crate) fn rewrite_unsynced(
     storage: &dyn Storage,
     scanner: &mut Scanner<'_>,
@@ -290,10 +299,10 @@ pub(crate) fn rewrite_unsynced(
     for unsynced in frames {
         let frame = match scanner.frame_at(unsynced.position)? {
             Ok(frame) => frame,
-            Err(invalid) => return Err(invalid.in_file(name, unsynced.position)),
+            Err(error) => return Err(error.in_file(name, unsynced.position)),
         };
         writer.copy_frame(&frame, scanner.frame_content(unsynced.position, &frame)?)?;
-        // Gathered frames would be copied once more than a call for each costs.
+        // One write per frame is cheaper than the extra copy that buffering would need.
         writer.flush()?;
     }
     writer.finish()

@@ -1,19 +1,17 @@
-//! What lies in a log's directory, before anything is touched.
+//! Classifies the files in a log directory without modifying them.
 //!
-//! Files of segments that are said to be freed. A crash leaves them between the record that says so and the
-//! removal. An open removes them, but nothing that it cannot explain.
+//! A crash can leave behind two kinds of segment files that are no longer part of the log.
 //!
-//! Segments of which a compacted one holds all that is left.
+//! A **freed** segment is covered by a `Freed` control record but has not been deleted yet. As a safeguard,
+//! recovery checks that it has no live records before deleting it.
 //!
-//! A compaction may write several neighbours into one segment, under the name of the first. Then it removes the
-//! others. A crash in between leaves any of them:
+//! A **superseded** segment was merged into another. Compaction renames the merged file over its first source
+//! and then deletes the other sources, so any subset of those can survive:
 //!
-//! | left are | then |
-//! |---|---|
-//! | all that the checkpoint names | each of them counts: a segment ends where the next one begins, and both hold the same records |
-//! | others | none of those in the compacted one's range counts, and an open for writing removes them |
-//!
-//! The same holds without a checkpoint.
+//! * If the directory has exactly the segments that the checkpoint lists, they all remain in use. A segment
+//!   ends where the next one begins, so the duplicate records in the merged file are ignored.
+//! * Otherwise, or if there is no checkpoint, the segments within the SeqId range of a compacted segment are
+//!   ignored. Opening the log for writing deletes them.
 
 use std::sync::Arc;
 
@@ -32,33 +30,34 @@ use crate::storage::atomic_file::TEMP_SUFFIX;
 use crate::storage::lock_file::{self, Creator};
 use crate::storage::{DirectoryEntry, Storage, file_ops};
 
-/// A log's first segment is small, or as large as its first batch needs.
+/// An upper bound on the size of a log's first segment, which only needs to fit the first batch.
 const MAX_FIRST_SEGMENT_BYTES: u64 = 2 * MAX_BODY_BYTES as u64;
 
-/// The files of a log, by what their names say.
+/// The files in a log directory, grouped by kind. Segments are identified by their base (first SeqId).
 #[derive(Debug, Default)]
 pub(crate) struct DirectoryListing {
-    /// Bases of the segments, ascending.
+    /// The segments of the log, in ascending order.
     pub(crate) segments: Vec<u64>,
-    /// Bases of segments that were freed, and whose files are still there.
+    /// Freed segments whose files still exist.
     pub(crate) freed: Vec<u64>,
-    /// Those of them of which not all can be read.
+    /// Freed segments that are partly unreadable, and are therefore quarantined rather than deleted.
     pub(crate) unreadable_freed: Vec<u64>,
-    /// Bases of segments of which a compacted one holds all that is left.
+    /// Segments that were merged into a compacted segment.
     pub(crate) superseded: Vec<u64>,
     pub(crate) indexes: Vec<u64>,
     pub(crate) checkpoints: Vec<String>,
     pub(crate) temporary: Vec<String>,
     pub(crate) spare: bool,
-    /// Freed segments that were to be made into the next ones.
+    /// Files of freed segments that were kept for reuse.
     pub(crate) recycled: Vec<String>,
     pub(crate) quarantined: Vec<String>,
-    /// It is a copy of a log.
+    /// Whether there is an `ORIGIN` file, which means that the log was created as a snapshot.
     pub(crate) origin: bool,
+    /// Files that do not belong to the log.
     pub(crate) foreign: Vec<String>,
 }
 
-/// One name in the directory, and what it stands for.
+/// A directory entry and the kind of file that its name indicates.
 #[derive(Debug, Clone)]
 pub(crate) struct ListedFile {
     pub(crate) name: String,
@@ -67,20 +66,20 @@ pub(crate) struct ListedFile {
     pub(crate) is_file: bool,
 }
 
-/// Everything in the directory, sorted by name, right or wrong.
+/// Returns all directory entries, sorted by name.
 ///
 /// # Errors
-/// `NotALog` if there are files and nothing says that they are a log's, and for a copy that is not whole.
+/// Returns [`Error::NotALog`] if the directory holds an incomplete snapshot, or unrelated files and no log.
 pub(crate) fn list_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
     let entries = storage.list().map_err(|e| Error::io("list", storage.name(), e))?.into_iter();
-    let listed = |entry: DirectoryEntry| {
+    let classify = |entry: DirectoryEntry| {
         let kind = names::parse(&entry.name);
         ListedFile { name: entry.name, kind, is_file: entry.is_file }
     };
-    let mut files: Vec<ListedFile> = entries.map(listed).collect();
+    let mut files: Vec<ListedFile> = entries.map(classify).collect();
     files.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     if is_incomplete_snapshot(files.iter().map(|file| file.name.as_str())) {
-        let found = "an unfinished copy of a log: take the snapshot again, or restore again, or remove it";
+        let found = "an unfinished copy of a log; repeat the snapshot or restore, or remove the directory";
         return Err(Error::NotALog { directory: storage.name(), found: found.into() });
     }
     if !files.iter().any(|file| matches!(file.kind, Name::Segment(_) | Name::Checkpoint)) {
@@ -89,23 +88,24 @@ pub(crate) fn list_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
     Ok(files)
 }
 
-/// Whether these are the names in a copy that is being made, or that was not finished. What says of which log it is
-/// gets its name last.
+/// Returns `true` if `names` includes `ORIGIN.tmp` but not `ORIGIN`, which marks an incomplete snapshot.
 pub(crate) fn is_incomplete_snapshot<'a>(names: impl Iterator<Item = &'a str>) -> bool {
-    let (mut begun, mut whole) = (false, false);
+    let (mut has_marker, mut has_origin) = (false, false);
     for name in names {
-        begun |= name.strip_suffix(TEMP_SUFFIX) == Some(names::ORIGIN);
-        whole |= name == names::ORIGIN;
+        has_marker |= name.strip_suffix(TEMP_SUFFIX) == Some(names::ORIGIN);
+        has_origin |= name == names::ORIGIN;
     }
-    begun && !whole
+    has_marker && !has_origin
 }
 
-/// Without a segment or checkpoint, the lock file says that it is a log: it is durable before any other file of
-/// a new one. A storage may have none; a spare then says so by its content.
+/// Checks that a directory without segments or checkpoints can be used as a new log.
+///
+/// The lock file identifies a log, because it becomes durable before any other file. On a storage without
+/// lock files, the contents of the spare file serve the same purpose.
 fn check_new(storage: &dyn Storage, files: &[ListedFile]) -> Result<()> {
-    let mut theirs = None;
+    let mut first_foreign = None;
     for file in files {
-        let ours = match file.kind {
+        let is_log_file = match file.kind {
             Name::Lock if file.is_file => {
                 match lock_file::read_creator(storage).map_err(|e| Error::io("read", &file.name, e))? {
                     Creator::Log => return Ok(()),
@@ -113,25 +113,25 @@ fn check_new(storage: &dyn Storage, files: &[ListedFile]) -> Result<()> {
                     Creator::Foreign => false,
                 }
             }
-            Name::Spare if file.is_file && is_a_spare(storage)? => return Ok(()),
+            Name::Spare if file.is_file && is_valid_spare(storage)? => return Ok(()),
             Name::Foreign => file.name == names::LOST_AND_FOUND,
             Name::Spare => false,
             _ => file.is_file,
         };
-        if !ours {
-            theirs.get_or_insert(file);
+        if !is_log_file {
+            first_foreign.get_or_insert(file);
         }
     }
-    match theirs {
+    match first_foreign {
         None => Ok(()),
         Some(file) => Err(Error::NotALog { directory: storage.name(), found: format!("{:?}", file.name) }),
     }
 }
 
-/// Whether the file called spare is one: it begins as a segment does, or with a part of that, and zeros follow.
-/// Nothing of worth is in it.
-fn is_a_spare(storage: &dyn Storage) -> Result<bool> {
-    // Its writer may have made a segment of it since it was listed.
+/// Returns `true` if the spare file was created by a log and is therefore safe to overwrite. Such a file
+/// either starts with the segment magic, or has a partly written magic followed by zeros.
+fn is_valid_spare(storage: &dyn Storage) -> Result<bool> {
+    // A concurrent writer may have renamed the file to a segment since it was listed.
     let Some(file) = file_ops::find(storage, names::SPARE)? else { return Ok(true) };
     let size = file_ops::size(file.as_ref(), names::SPARE)?;
     if !(MIN_SEGMENT_BYTES..=MAX_FIRST_SEGMENT_BYTES).contains(&size) {
@@ -142,22 +142,22 @@ fn is_a_spare(storage: &dyn Storage) -> Result<bool> {
     if magic == SEGMENT_MAGIC {
         return Ok(true);
     }
-    let mut zeros = magic.iter().zip(SEGMENT_MAGIC).all(|(found, ours)| *found == ours || *found == 0);
+    let mut is_blank =
+        magic.iter().zip(SEGMENT_MAGIC).all(|(byte, expected)| *byte == expected || *byte == 0);
     file_ops::read_chunks(file.as_ref(), names::SPARE, magic.len() as u64, size, |bytes, _| {
-        zeros &= bytes.iter().all(|byte| *byte == 0);
+        is_blank &= bytes.iter().all(|byte| *byte == 0);
         Ok(())
     })?;
-    Ok(zeros)
+    Ok(is_blank)
 }
 
-/// Something that is not a file has the name of one of the log's.
+/// Returns the error for an entry that is named like a log file but is not a regular file.
 pub(crate) fn not_a_file(name: &str) -> Error {
     Error::corrupt(name, 0, "a regular file", "a directory, link or special file")
 }
 
 impl DirectoryListing {
-    /// # Errors
-    /// As [`list_files`], and corruption if something that is not a file has the name of one.
+    /// Lists the directory. Fails if [`list_files`] does, or if a log file is not a regular file.
     pub(crate) fn read(storage: &dyn Storage) -> Result<DirectoryListing> {
         let mut listing = DirectoryListing::default();
         for ListedFile { name, kind, is_file } in list_files(storage)? {
@@ -180,28 +180,28 @@ impl DirectoryListing {
         Ok(listing)
     }
 
-    /// Segment `base` is not there, and later ones are.
+    /// Returns `true` if the segment at `base` is absent although later segments exist.
     pub(crate) fn is_missing(&self, base: u64) -> bool {
         self.segments.binary_search(&base).is_err() && self.segments.last().is_some_and(|last| *last > base)
     }
 
-    /// The segments before `scan_base`, in which a scan begins.
+    /// Returns the segments before `scan_base`, excluding freed ones.
     pub(crate) fn sealed_before(
         &self,
         context: &Arc<LogContext>,
-        registry: &ControlState,
+        state: &ControlState,
         scan_base: u64,
     ) -> Vec<Arc<Segment>> {
-        let below = self.segments.iter().copied().take_while(|base| *base < scan_base);
-        let below: Vec<u64> = below.filter(|base| !registry.is_freed(*base)).collect();
-        let ends = below.iter().skip(1).copied().chain([scan_base]);
+        let bases = self.segments.iter().copied().take_while(|base| *base < scan_base);
+        let bases: Vec<u64> = bases.filter(|base| !state.is_freed(*base)).collect();
+        let ends = bases.iter().skip(1).copied().chain([scan_base]);
         let sealed = |(base, next): (&u64, u64)| {
-            Arc::new(Segment::sealed(context, *base, registry.segment_end(*base, next)))
+            Arc::new(Segment::sealed(context, *base, state.segment_end(*base, next)))
         };
-        below.iter().zip(ends).map(sealed).collect()
+        bases.iter().zip(ends).map(sealed).collect()
     }
 
-    /// Segments that `state` calls freed are no part of the log. One with a record that is not purged was not.
+    /// Moves freed segments out of `segments`. Fails if one of them still has a live record.
     pub(crate) fn exclude_freed(&mut self, files: LogFiles<'_>, state: &ControlState) -> Result<()> {
         let segments = std::mem::take(&mut self.segments);
         (self.freed, self.segments) = segments.into_iter().partition(|base| state.is_freed(*base));
@@ -217,7 +217,7 @@ impl DirectoryListing {
         Ok(())
     }
 
-    /// Segments of which a compacted one holds all that is left are no part of the log.
+    /// Moves superseded segments out of `segments` and returns the ranges that supersede them.
     pub(crate) fn exclude_superseded(
         &mut self,
         files: LogFiles<'_>,
@@ -232,36 +232,36 @@ impl DirectoryListing {
         Ok(compacted)
     }
 
-    /// Nothing was ever appended here.
+    /// Returns `true` if nothing has ever been appended to the log.
     pub(crate) fn is_new(&self) -> bool {
         self.segments.is_empty() && self.checkpoints.is_empty()
     }
 
-    /// Segments below the checkpoint that it does not know: copied here, or renamed.
+    /// Checks that the checkpoint lists every segment that precedes it.
     pub(crate) fn check_no_strays(&self, checkpoint: &Checkpoint) -> Result<()> {
-        let known: Vec<u64> = checkpoint.segments().collect();
-        let below = self.segments.iter().take_while(|base| **base < checkpoint.head.scan_base);
-        match below.into_iter().find(|base| known.binary_search(base).is_err()) {
+        let listed_bases: Vec<u64> = checkpoint.segments().collect();
+        let bases = self.segments.iter().take_while(|base| **base < checkpoint.head.scan_base);
+        match bases.into_iter().find(|base| listed_bases.binary_search(base).is_err()) {
             None => Ok(()),
             Some(stray) => Err(Error::corrupt(
                 names::segment(*stray),
                 0,
-                "only segments that the checkpoint names below its own",
-                "one that it does not name; was the file copied or renamed? Move it away, or run a repair if it \
-                 belongs here",
+                "a segment that is listed in the checkpoint",
+                "an unlisted segment that may have been copied or renamed; move it out of the directory, \
+                 or run a repair if it belongs to this log",
             )),
         }
     }
 
-    /// Segments that a checkpoint knows and that are not there.
+    /// Checks that all the given segments exist.
     pub(crate) fn check_present(&self, bases: impl Iterator<Item = u64>) -> Result<()> {
         for base in bases {
             if self.segments.binary_search(&base).is_err() {
                 return Err(Error::corrupt(
                     names::segment(base),
                     0,
-                    "this segment, which the checkpoint names",
-                    "no such file; restore it, or run a repair to go on without its records",
+                    "a segment that is listed in the checkpoint",
+                    "no such file; restore it, or run a repair to continue without its records",
                 ));
             }
         }
@@ -269,18 +269,18 @@ impl DirectoryListing {
     }
 }
 
-/// What is left in such a file.
+/// The contents of a segment that is marked as freed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FreedContents {
-    /// Nothing that any stream still has.
+    /// All records are purged.
     Purged,
-    /// A record that a stream still has: it was not freed.
+    /// A record is still live, so the segment should not have been freed.
     Live { stream: StreamId, seq: u64, position: u64 },
-    /// It is not the segment that its name says, or not all of it can be read.
+    /// The file is partly unreadable, or its header does not match its name or the log.
     Unknown,
 }
 
-/// Reads the headers of the frames in segment `base`, which `state` calls freed.
+/// Scans the frame headers of the freed segment at `base` for live records.
 pub(crate) fn inspect_freed_segment(
     files: LogFiles<'_>,
     base: u64,
@@ -293,85 +293,89 @@ pub(crate) fn inspect_freed_segment(
         Ok(_) | Err(Error::Corrupt(_)) => return Ok(FreedContents::Unknown),
         Err(error) => return Err(error),
     };
-    // What stands after the end was written again elsewhere.
+    // Frames beyond the freed range were copied to a later segment.
     let end = state.freed_range_at(base).map_or(base, |(_, end)| end);
     let mut scanner = Scanner::new(file.as_ref(), &name, header.salt)?;
-    let (mut due, mut position, mut whole) = (base, DATA_START, true);
-    while due < end {
-        let next = scanner.next_head(position, |head| head.first_seq >= due && head.first_seq < end)?;
-        let Some((at, head)) = next else { break };
-        whole &= at == position && (head.first_seq == due || header.rewritten);
+    let (mut expected_seq, mut position, mut is_contiguous) = (base, DATA_START, true);
+    while expected_seq < end {
+        let next =
+            scanner.next_head(position, |head| head.first_seq >= expected_seq && head.first_seq < end)?;
+        let Some((frame_position, head)) = next else { break };
+        is_contiguous &= frame_position == position && (head.first_seq == expected_seq || header.rewritten);
         let (stream, seq) = (head.stream, head.next_seq() - 1);
         if head.kind == Kind::Batch
             && state.live_ranges(&stream).overlaps(head.first_log_offset, Point::end_of(&head))
         {
-            return Ok(FreedContents::Live { stream, seq, position: at });
+            return Ok(FreedContents::Live { stream, seq, position: frame_position });
         }
-        (due, position) = (head.next_seq(), at + head.frame_bytes());
+        (expected_seq, position) = (head.next_seq(), frame_position + head.frame_bytes());
     }
-    // A compacted one may go on with what the next segments hold.
-    let goes_on = header.compacted && scanner.head_at(position)?.is_ok_and(|head| head.first_seq >= end);
-    let cut = due < end && !goes_on && scanner.torn_tail_bytes(position, due, &header)? > 0;
-    Ok(if whole && !cut { FreedContents::Purged } else { FreedContents::Unknown })
+    // After an interrupted merge, a compacted file overlaps the following segments.
+    let overlaps_next =
+        header.compacted && scanner.head_at(position)?.is_ok_and(|head| head.first_seq >= end);
+    let is_torn =
+        expected_seq < end && !overlaps_next && scanner.torn_tail_bytes(position, expected_seq, &header)? > 0;
+    Ok(if is_contiguous && !is_torn { FreedContents::Purged } else { FreedContents::Unknown })
 }
 
-/// The error of a live segment that is said to be freed.
+/// Returns the error for a segment that is marked as freed but has a live record.
 pub(crate) fn not_freed_error(base: u64, stream: StreamId, seq: u64, position: u64) -> Error {
     let seq = SeqId(seq);
-    let expected = "a segment of which all is purged, because the log says that it was freed".to_owned();
+    let expected = "only purged records in a segment that is marked as freed";
     let found = format!(
-        "SeqId {seq} of stream {stream}, which is not purged; restore the checkpoints from a copy, or run a repair, \
-         which keeps the segment"
+        "SeqId {seq} of stream {stream}, which is not purged; restore the checkpoints from a backup, \
+         or run a repair, which keeps the segment"
     );
     Error::corrupt(names::segment(base), position, expected, found)
 }
 
-/// The SeqIds of compacted segments: first, and the one after the last.
+/// The half-open SeqId ranges covered by compacted segments.
 #[derive(Debug, Default)]
 pub(crate) struct CompactedRanges(Vec<(u64, u64)>);
 
 impl CompactedRanges {
-    /// Reads the headers of the segments with these bases. A damaged one says nothing.
+    /// Reads the ranges from the headers of the given segments, ignoring corrupt headers.
     pub(crate) fn read(files: LogFiles<'_>, bases: &[u64]) -> Result<CompactedRanges> {
-        let mut found = CompactedRanges::default();
+        let mut ranges = CompactedRanges::default();
         for base in bases {
             let name = names::segment(*base);
             let Some(file) = file_ops::find(files.storage, &name)? else { continue };
             match read_header(file.as_ref(), &name) {
                 Ok(header) if (header.log_id, header.base) == (files.log_id(header.log_id), *base) => {
-                    found.add(&header);
+                    ranges.add(&header);
                 }
                 Ok(_) | Err(Error::Corrupt(_)) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(found)
+        Ok(ranges)
     }
 
     pub(crate) fn add(&mut self, header: &SegmentHeader) {
         self.0.extend(header.compacted.then_some((header.base, header.end)));
     }
 
-    /// Whether another one holds all that is left of the segment that begins at `base`. If something between the
-    /// two was freed, the other one ended before that.
+    /// Returns `true` if an earlier compacted segment has all the live records of the segment at `base`. A
+    /// freed range between the two rules this out, because it ends the earlier segment.
     pub(crate) fn supersedes(&self, base: u64, state: &ControlState) -> bool {
-        // It may have been compacted since, with more of its neighbours.
-        let own_end = self.0.iter().find(|own| own.0 == base).map(|own| own.1);
-        let holds =
-            |(first, last): &(u64, u64)| *first < base && own_end.map_or(base < *last, |end| end <= *last);
-        self.0.iter().any(|range| holds(range) && !state.any_freed_in(range.0, base))
+        // The segment may itself have been merged with later ones, so its entire range must be covered.
+        let compacted_end = self.0.iter().find(|range| range.0 == base).map(|range| range.1);
+        let covers = |(first, last): &(u64, u64)| {
+            *first < base && compacted_end.map_or(base < *last, |end| end <= *last)
+        };
+        self.0.iter().any(|range| covers(range) && !state.any_freed_in(range.0, base))
     }
 }
 
-/// Whether those of the segments `bases` that lie before the checkpoint's own are those that it names.
+/// Returns `true` if `bases` and the checkpoint agree on the live segments that precede the checkpoint.
 pub(crate) fn matches_checkpoint(
     bases: &[u64],
     checkpoint: Option<&Checkpoint>,
     state: &ControlState,
 ) -> bool {
     let Some(checkpoint) = checkpoint else { return false };
-    let counts = |base: &u64| *base < checkpoint.head.scan_base && !state.is_freed(*base);
-    bases.iter().copied().filter(counts).eq(checkpoint.segments().filter(counts))
+    let is_relevant = |base: &u64| *base < checkpoint.head.scan_base && !state.is_freed(*base);
+    bases.iter().copied().filter(is_relevant).eq(checkpoint.segments().filter(is_relevant))
 }
 
 #[cfg(test)]
@@ -380,9 +384,9 @@ mod tests {
     use super::*;
     use crate::storage::MemoryStorage;
 
-    /// Its writer renames it while a reader opens the log for the first time.
+    /// A writer can rename the spare file while a follower is opening a new log.
     #[test]
-    fn a_spare_that_became_a_segment_since_it_was_listed_was_one() {
-        assert!(is_a_spare(&MemoryStorage::new()).unwrap());
+    fn spare_renamed_after_listing_is_accepted() {
+        assert!(is_valid_spare(&MemoryStorage::new()).unwrap());
     }
 }

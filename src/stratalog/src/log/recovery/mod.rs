@@ -1,8 +1,16 @@
 //! Opening a log and recovering it after a crash.
 //!
-//! [`listing`] classifies the files in the directory, [`scan`] replays the frames after the newest checkpoint,
-//! and [`rule`] decides whether a missing frame is the end of the log, a torn tail or corruption. Nothing is
-//! written until [`apply`] carries out the result.
+//! Recovery has four phases, and only the last one modifies the log:
+//!
+//! 1. [`listing`] classifies the files in the directory.
+//! 2. The newest valid checkpoint supplies the metadata and the position at which to start scanning. Without
+//!    a checkpoint, the scan starts at SeqId 1.
+//! 3. [`scan`] replays frames until one is missing or invalid. [`rule`] then decides whether that is the end
+//!    of the log, a torn tail left by an interrupted write, or corruption of durable data. Corruption makes
+//!    the open fail, so that durable records are never discarded silently.
+//! 4. [`apply`] truncates the torn tail, makes the remaining frames durable and deletes obsolete files.
+//!
+//! A read-only log skips the last phase.
 //!
 //! Verification also calls [`recover_state`], so a log that passes verification can be opened.
 
@@ -51,7 +59,7 @@ use crate::segment::{LogContext, LogFiles, Segment, names};
 use crate::storage::{Access, DiskStorage, Storage, file_ops};
 use crate::sync::{Mutex, OrderedMutex};
 
-/// Everything known of a log before a frame after the checkpoint is read.
+/// The files and checkpoints of a log that has not been scanned yet.
 struct DiscoveredLog {
     context: Arc<LogContext>,
     listing: DirectoryListing,
@@ -59,13 +67,13 @@ struct DiscoveredLog {
     start: ScanStart,
 }
 
-/// What the log is opened for.
 #[derive(Debug, Clone, Copy)]
 enum OpenMode {
     Write,
     ReadOnly,
 }
 
+/// Lists the directory, loads the checkpoints and determines where the scan starts.
 fn discover(options: &Options, storage: Arc<dyn Storage>, mode: OpenMode) -> Result<DiscoveredLog> {
     let mut listing = DirectoryListing::read(storage.as_ref())?;
     let checkpoints = checkpoint::load(storage.as_ref(), options.read_mode, &listing)?;
@@ -82,8 +90,7 @@ fn discover(options: &Options, storage: Arc<dyn Storage>, mode: OpenMode) -> Res
     };
     let start = match &checkpoints.newest {
         Some(newest) => {
-            // Listed once more: a writer at work may have begun segments before this checkpoint and after the
-            // first listing.
+            // List again, because a concurrent writer's checkpoint may be newer than the first listing.
             if matches!(mode, OpenMode::ReadOnly) {
                 listing = DirectoryListing::read(storage.as_ref())?;
             }
@@ -91,15 +98,15 @@ fn discover(options: &Options, storage: Arc<dyn Storage>, mode: OpenMode) -> Res
             ScanStart::from_checkpoint(newest)
         }
         None => {
-            // Without a checkpoint all of the log is scanned, and that begins at 1.
+            // Without a checkpoint, the entire log has to be scanned.
             if let Some(base) = listing.segments.first().filter(|base| **base != 1) {
                 return Err(Error::corrupt(
                     names::segment(1),
                     0,
-                    "this segment: without a checkpoint the log is read from it on",
+                    "the first segment, which is required when there is no valid checkpoint",
                     format!(
-                        "no such file and no good checkpoint, the first segment here is {}; restore one of \
-                         them, or run a repair",
+                        "no such file (the oldest segment is {}); restore the segment or a checkpoint, \
+                         or run a repair",
                         names::segment(*base)
                     ),
                 ));
@@ -117,19 +124,19 @@ pub(crate) fn random_log_id(storage: &dyn Storage) -> LogId {
     LogId(id)
 }
 
-fn open_with(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
-    // Looked at before the lock file is made or written to: what isn't ours is not touched. Where a
-    // checkpoint is, and a lock file that is no link, it is a log, and its list may be long.
+fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
+    // Check that this is a log directory before writing a lock file to it. Listing a large log is slow, so
+    // skip it if a checkpoint and a regular lock file already exist.
     let is_file = |name: &str| storage.open(name, Access::Read).is_ok();
     if !(is_file(names::LOCK) && names::CHECKPOINTS.into_iter().any(is_file)) {
         DirectoryListing::read(storage.as_ref())?;
     }
     let lock = storage.lock()?;
-    let mut found = discover(&options, Arc::clone(&storage), OpenMode::Write)?;
-    let (newest, mode) = (found.checkpoints.newest.as_ref(), ScanMode::Recover);
-    let learned = recover_state(found.context.files(), &mut found.listing, newest, mode)?;
-    let RecoveredState { streams, control_state: control, producers, mut replay } = learned;
-    let DiscoveredLog { context, listing, checkpoints, start } = found;
+    let DiscoveredLog { context, mut listing, checkpoints, start } =
+        discover(&options, Arc::clone(&storage), OpenMode::Write)?;
+    let newest = checkpoints.newest.as_ref();
+    let RecoveredState { streams, control_state: control, producers, mut replay } =
+        recover_state(context.files(), &mut listing, newest, ScanMode::Recover)?;
     let mut report = RecoveryReport {
         last_seq_id: SeqId(replay.end.next_seq - 1),
         scanned_bytes: replay.bytes,
@@ -138,20 +145,21 @@ fn open_with(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
         ..RecoveryReport::default()
     };
     let origin = snapshot::load_origin(storage.as_ref(), &listing)?;
-    let checkpoint_bytes = checkpoints.newest.as_ref().map_or(0, |newest| newest.file_bytes);
+    let checkpoint_bytes = newest.map_or(0, |newest| newest.file_bytes);
     let reserve = SpaceReserve::open(Arc::clone(&storage), options.segment_bytes, checkpoint_bytes);
     options.segment_bytes = reserve.segment_bytes();
     let segments = apply::apply(&context, &reserve, &listing, &control, &start, &mut replay, &mut report)?;
     let origin = snapshot::assign_log_id(storage.as_ref(), origin)?;
-    let closed = checkpoints.newest.as_ref().map_or(listing.is_new(), |newest| newest.head.clean);
-    report.clean = closed && replay.end.next_seq == start.next_seq && report.torn_tail.is_none();
+    let was_closed = newest.map_or(listing.is_new(), |newest| newest.head.clean);
+    report.clean = was_closed && replay.end.next_seq == start.next_seq && report.torn_tail.is_none();
 
     let spare =
         listing.spare.then(|| allocator::adopt_spare(storage.as_ref(), &options, &segments)).flatten();
     reserve.refill();
-    let first = allocator::initial_capacity(spare.as_ref(), options.segment_bytes);
-    let mut capacity = CapacityPlan::new(first, options.segment_bytes);
-    capacity.record_allocation(reserve.fit_segment(first, &segments).unwrap_or(first), first);
+    let initial_bytes = allocator::initial_capacity(spare.as_ref(), options.segment_bytes);
+    let mut capacity = CapacityPlan::new(initial_bytes, options.segment_bytes);
+    let allowed_bytes = reserve.fit_segment(initial_bytes, &segments).unwrap_or(initial_bytes);
+    capacity.record_allocation(allowed_bytes, initial_bytes);
     let metadata =
         Metadata::new(control, StreamHints { table: streams.table().clone(), next_seq: start.next_seq });
     let write_state = WriteState::new(new_sequencer(&replay, streams, producers), capacity, Some(lock));
@@ -159,7 +167,7 @@ fn open_with(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
         reserve,
         origin,
         allocator: SegmentAllocator::new(spare),
-        checkpointer: checkpointer(&checkpoints),
+        checkpointer: new_checkpointer(&checkpoints),
         ..new_inner(options, context, &replay, metadata, segments, write_state, report)
     });
     inner.checkpoint_trigger.finish(checkpoint_bytes);
@@ -167,25 +175,25 @@ fn open_with(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
     Ok(Log { owner: Arc::new(LogOwner { inner, threads: Mutex::new(threads) }) })
 }
 
-/// A writer that frees segments may overtake this: then look again.
-fn open_read_only_with(options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
-    let mut outcome = Err(Error::Closed);
+/// Opens a read-only log, retrying errors that a concurrent writer can cause by freeing segments.
+fn open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
+    let mut result = Err(Error::Closed);
     for _ in 0..MAX_REFRESH_ATTEMPTS {
-        outcome = try_open_read_only(options.clone(), Arc::clone(&storage));
-        let overtaken = |error: &Error| error.is_corruption() || error.is_not_found();
-        if !outcome.as_ref().is_err_and(overtaken) {
+        result = try_open_follower(options.clone(), Arc::clone(&storage));
+        let is_retryable = |error: &Error| error.is_corruption() || error.is_not_found();
+        if !result.as_ref().is_err_and(is_retryable) {
             break;
         }
     }
-    outcome
+    result
 }
 
-fn try_open_read_only(options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
-    let mut found = discover(&options, storage, OpenMode::ReadOnly)?;
-    let (table, control, producers) = checkpoint_state(found.checkpoints.newest.as_ref());
-    found.listing.exclude_superseded(found.context.files(), found.checkpoints.newest.as_ref(), &control)?;
-    let DiscoveredLog { context, start, listing, checkpoints } = &found;
-    let (context, start) = (Arc::clone(context), *start);
+fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
+    let DiscoveredLog { context, mut listing, checkpoints, start } =
+        discover(&options, storage, OpenMode::ReadOnly)?;
+    let newest = checkpoints.newest.as_ref();
+    let (table, control, producers) = checkpoint_state(newest);
+    listing.exclude_superseded(context.files(), newest, &control)?;
     let segments = listing.sealed_before(&context, &control, start.base);
     let replay = Scan::new(&context, &[], None, ScanMode::Follow, start).run(start)?;
     let report = RecoveryReport {
@@ -194,25 +202,23 @@ fn try_open_read_only(options: Options, storage: Arc<dyn Storage>) -> Result<Log
         ..RecoveryReport::default()
     };
     let hints = StreamHints { table: table.clone(), next_seq: start.next_seq };
-    let numbers = new_sequencer(&replay, Streams::new(table), producers);
-    let unused = CapacityPlan::new(options.segment_bytes, options.segment_bytes);
-    let mut writes = WriteState::new(numbers, unused, None);
-    writes.stopped = Some(Error::ReadOnly);
+    let sequencer = new_sequencer(&replay, Streams::new(table), producers);
+    let capacity = CapacityPlan::new(options.segment_bytes, options.segment_bytes);
+    let mut write_state = WriteState::new(sequencer, capacity, None);
+    write_state.stopped = Some(Error::ReadOnly);
     let metadata = Metadata::new(control, hints);
-    let mut state = new_inner(options, context, &replay, metadata, segments, writes, report);
-    state.follower = Some(OrderedMutex::new(lock_order::FOLLOWER, start));
-    state.refresh(ScanMode::Follow)?;
-    let newest = found.checkpoints.newest.as_ref();
-    check_segments(found.context.files(), &mut found.listing, newest, &state.metadata.read())?;
-    state.recovery_report.last_seq_id = SeqId(state.watermarks.committed());
-    state.origin = snapshot::load_origin(state.storage(), &found.listing)?;
-    Ok(Log { owner: Arc::new(LogOwner { inner: Arc::new(state), threads: Mutex::new(Vec::new()) }) })
+    let mut inner = new_inner(options, context, &replay, metadata, segments, write_state, report);
+    inner.follower = Some(OrderedMutex::new(lock_order::FOLLOWER, start));
+    inner.refresh(ScanMode::Follow)?;
+    check_segments(inner.context.files(), &mut listing, newest, &inner.metadata.read())?;
+    inner.recovery_report.last_seq_id = SeqId(inner.watermarks.committed());
+    inner.origin = snapshot::load_origin(inner.storage(), &listing)?;
+    Ok(Log { owner: Arc::new(LogOwner { inner: Arc::new(inner), threads: Mutex::new(Vec::new()) }) })
 }
 
-/// Where the next checkpoint goes.
-fn checkpointer(found: &LoadedCheckpoints) -> Checkpointer {
-    let generation = found.newest.as_ref().map_or(0, |newest| newest.head.generation);
-    Checkpointer::new(CheckpointFiles { generation, scan_bases: found.scan_bases })
+fn new_checkpointer(checkpoints: &LoadedCheckpoints) -> Checkpointer {
+    let generation = checkpoints.newest.as_ref().map_or(0, |newest| newest.head.generation);
+    Checkpointer::new(CheckpointFiles { generation, scan_bases: checkpoints.scan_bases })
 }
 
 /// Builds the state common to writable and read-only logs. Everything in `replay` counts as durable.
@@ -230,7 +236,6 @@ fn new_inner(
         watermarks: AtomicWatermarks::new(replay.end.next_seq - 1),
         segments: SegmentList::new(segments),
         unsynced: UnsyncedFiles::default(),
-
         allocator: SegmentAllocator::new(None),
         reserve: SpaceReserve::disabled(Arc::clone(&context.storage), options.segment_bytes),
         checkpoint_trigger: CheckpointTrigger::new(options.checkpoint_bytes, replay.bytes),
@@ -257,6 +262,7 @@ fn new_sequencer(replay: &Replay, streams: Streams, producers: Producers) -> Seq
     Sequencer { next_seq, last_micros, streams, producers, uncommitted: Default::default(), rollbacks: 0 }
 }
 
+/// The metadata rebuilt from a checkpoint and the frames after it.
 pub(crate) struct RecoveredState {
     pub(crate) streams: Streams,
     pub(crate) control_state: ControlState,
@@ -265,46 +271,50 @@ pub(crate) struct RecoveredState {
 }
 
 impl RecoveredState {
-    /// The segment in which the log ends, and where in it; `None` if there is no segment.
+    /// Returns the segment base and file position at which the log ends, or `None` if it has no segments.
     pub(crate) fn end(&self) -> Option<(u64, u64)> {
         self.replay.segments.last().map(|last| (last.base, last.end_position))
     }
 
-    /// The SeqId due next, and the time of the last frame.
+    /// Returns the next SeqId to assign and the timestamp of the last frame.
     pub(crate) fn next_seq_and_time(&self) -> (u64, i64) {
         (self.replay.end.next_seq, self.replay.end.last_micros)
     }
 }
 
-/// Reads on from `checkpoint`, or from the first segment, and sets freed segments apart in `listing`.
+/// Replays the log from `checkpoint`, or from the start, without modifying any files. Freed and superseded
+/// segments are moved out of `listing.segments`.
 ///
 /// # Errors
-/// Corruption, where an open must not go on.
+/// Returns [`Error::Corrupt`] if the log cannot be opened safely.
 pub(crate) fn recover_state(
     files: LogFiles<'_>,
     listing: &mut DirectoryListing,
     checkpoint: Option<&Checkpoint>,
     mode: ScanMode,
 ) -> Result<RecoveredState> {
-    let learned = match checkpoint {
+    let recovered = match checkpoint {
         Some(_) => replay_from(files, listing, checkpoint, mode)?,
         None => replay_all(files, listing, mode)?,
     };
-    check_segments(files, listing, checkpoint, &learned.control_state)?;
-    Ok(learned)
+    check_segments(files, listing, checkpoint, &recovered.control_state)?;
+    Ok(recovered)
 }
 
-/// Without a checkpoint, it is known only at the end of the log which segments were freed. Those stand for no other.
+/// Replays a log that has no checkpoint.
+///
+/// A freed segment cannot supersede others, but the freed ranges are only known after the replay. If they
+/// show that a segment was wrongly excluded, the replay is repeated.
 fn replay_all(files: LogFiles<'_>, listing: &mut DirectoryListing, mode: ScanMode) -> Result<RecoveredState> {
-    let all = listing.segments.clone();
+    let all_segments = listing.segments.clone();
     let compacted = listing.exclude_superseded(files, None, &ControlState::default())?;
-    let learned = replay_from(files, listing, None, mode)?;
-    let state = &learned.control_state;
+    let recovered = replay_from(files, listing, None, mode)?;
+    let state = &recovered.control_state;
     let is_live = |base: &u64| !state.is_freed(*base) && !compacted.supersedes(*base, state);
     if !listing.superseded.iter().any(is_live) {
-        return Ok(learned);
+        return Ok(recovered);
     }
-    listing.segments = all;
+    listing.segments = all_segments;
     listing.superseded.clear();
     listing.exclude_superseded(files, None, state)?;
     replay_from(files, listing, None, mode)
@@ -327,21 +337,21 @@ fn replay_from(
     Ok(RecoveredState { streams, control_state, producers, replay })
 }
 
-/// What a checkpoint says.
+/// Returns the metadata stored in `checkpoint`, or empty metadata if there is none.
 fn checkpoint_state(checkpoint: Option<&Checkpoint>) -> (StreamTable, ControlState, Producers) {
     let Some(checkpoint) = checkpoint else { return Default::default() };
     let producers = Producers::new(checkpoint.producers.clone());
     (checkpoint.streams.clone(), checkpoint_control_state(checkpoint), producers)
 }
 
-/// What a checkpoint says beside its tables.
+/// Rebuilds the control state from the control records in `checkpoint`.
 pub(crate) fn checkpoint_control_state(checkpoint: &Checkpoint) -> ControlState {
     let mut control_state = ControlState::default();
     checkpoint.controls.iter().for_each(|control| control_state.apply(control));
     control_state
 }
 
-/// Every segment that should be there is, and no other, once it is known which ones were freed.
+/// Checks for missing and unexpected segments, taking freed and superseded ones into account.
 fn check_segments(
     files: LogFiles<'_>,
     listing: &mut DirectoryListing,
@@ -351,49 +361,50 @@ fn check_segments(
     listing.exclude_freed(files, control_state)?;
     let Some(checkpoint) = checkpoint else { return Ok(()) };
     let compacted = listing.exclude_superseded(files, Some(checkpoint), control_state)?;
-    let needed = |base: &u64| !control_state.is_freed(*base) && !compacted.supersedes(*base, control_state);
-    listing.check_present(checkpoint.segments().filter(needed))?;
+    let is_required =
+        |base: &u64| !control_state.is_freed(*base) && !compacted.supersedes(*base, control_state);
+    listing.check_present(checkpoint.segments().filter(is_required))?;
     listing.check_no_strays(checkpoint)
 }
 
 impl Options {
-    /// Opens the log in `directory` for writing, makes it if it isn't there, and recovers it
-    /// after a crash. See [`Log::open`].
+    /// Opens the log in `directory` for writing, creating or recovering it if necessary.
     ///
     /// # Errors
-    /// As [`Log::open`], and [`Error::OutOfRange`] for an option.
+    /// Returns [`Error::OutOfRange`] if an option is invalid. See [`Log::open`] for other errors.
     pub fn open(&self, directory: impl AsRef<Path>) -> Result<Log> {
         self.validate()?;
         self.open_storage(Arc::new(DiskStorage::create(directory.as_ref())?))
     }
 
-    /// Opens the log in `directory` for reading only: takes no lock, writes nothing, and can be
-    /// used while another process writes. See [`Log::open_read_only`].
+    /// Opens the log in `directory` in read-only mode.
+    ///
+    /// This takes no lock and modifies no files, so another process can write to the log concurrently.
     ///
     /// # Errors
-    /// As [`Log::open_read_only`].
+    /// See [`Log::open_read_only`].
     pub fn open_read_only(&self, directory: impl AsRef<Path>) -> Result<Log> {
         self.validate()?;
         self.open_storage_read_only(Arc::new(DiskStorage::existing(directory.as_ref())?))
     }
 
-    /// Opens the log in a storage of the caller's.
+    /// Opens the log in a custom [`Storage`] for writing.
     ///
     /// # Errors
-    /// As [`Log::open`].
+    /// See [`Log::open`].
     pub fn open_storage(&self, storage: Arc<dyn Storage>) -> Result<Log> {
         self.validate()?;
-        let opened = open_with(self.clone(), Arc::clone(&storage));
-        opened.map_err(|error| error.in_directory(|| storage.name()))
+        let result = open_writable(self.clone(), Arc::clone(&storage));
+        result.map_err(|error| error.in_directory(|| storage.name()))
     }
 
-    /// Opens the log in a storage of the caller's for reading only.
+    /// Opens the log in a custom [`Storage`] in read-only mode.
     ///
     /// # Errors
-    /// As [`Log::open_read_only`].
+    /// See [`Log::open_read_only`].
     pub fn open_storage_read_only(&self, storage: Arc<dyn Storage>) -> Result<Log> {
         self.validate()?;
-        let opened = open_read_only_with(self.clone(), Arc::clone(&storage));
-        opened.map_err(|error| error.in_directory(|| storage.name()))
+        let result = open_follower(self.clone(), Arc::clone(&storage));
+        result.map_err(|error| error.in_directory(|| storage.name()))
     }
 }

@@ -1,73 +1,76 @@
-//! The recovery rule: what it means that the frame that is due is not there. It does no I/O. Opening,
-//! following, verifying and repairing a log all ask it.
+//! The rule that distinguishes a torn tail from corruption.
 //!
-//! The first row that holds decides:
+//! An invalid frame is harmless if a crash interrupted its write, but means data loss if it had been synced.
+//! A valid frame further on does not settle the question, because unsynced pages reach the disk in any order.
+//! Instead, every frame, segment header and checkpoint records the highest SeqId that was durable when it was
+//! written. One that covers the missing SeqId is called a *witness*, and proves corruption.
 //!
-//! | seen where SeqId `n` is due | decision |
+//! When a scan expects SeqId `n`, the first matching row applies:
+//!
+//! | Observation | Decision |
 //! |---|---|
-//! | the next segment begins at `n` | the segment ends here |
-//! | the next segment begins before `n` | gap: the segments contradict each other |
-//! | a valid frame of `n`; in a rewritten segment, of `n` or later up to its end | take it |
-//! | in a compacted segment, a valid frame of what the next segment holds | the segment ends here |
-//! | no frame was begun, and this is a poll beside a writer | the end |
-//! | a checkpoint, a segment header or an earlier frame says that `n` was durable | corrupt |
-//! | a valid frame after this place, or a later segment's header, says that `n` was durable | corrupt |
-//! | a later segment of which nothing can be read | corrupt |
-//! | bytes that this use of the file wrote | torn |
-//! | otherwise | the end |
+//! | The next segment starts at `n` | `SegmentEnds` |
+//! | The next segment starts before `n` | `Gap` |
+//! | A valid frame starts at `n`, or later within the range of a rewritten segment | `Accept` |
+//! | A valid frame in a compacted segment belongs to the next segment | `SegmentEnds` |
+//! | A polling follower finds that nothing has been written | `End` |
+//! | A checkpoint, segment header or earlier frame is a witness for `n` | `Corrupt` |
+//! | A later frame or segment header is a witness for `n` | `Corrupt` |
+//! | A later segment is unreadable, so it could contain a witness | `Corrupt` |
+//! | Data has been written at or after this position | `Torn` |
+//! | Otherwise | `End` |
 //!
-//! "Any valid frame after a hole means corruption" would be the wrong rule. The pages of one unsynced group
-//! reach the disk in any order, so a crash may leave a later frame and not an earlier one.
+//! The rule performs no I/O. It is shared by recovery, followers, verification and repair.
 
-/// Why a log is scanned, and so what its end may look like.
+/// The purpose of a scan, which determines how it treats the end of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ScanMode {
-    /// The log is ours: torn bytes are cut.
+    /// There is no concurrent writer, so a torn tail is reported for truncation.
     Recover,
-    /// A writer may be at work: nothing is cut, and a place is looked at twice before it is called corrupt.
+    /// A writer may be active, so an invalid frame is read again before it is reported as corrupt.
     Follow,
-    /// As `Follow`, for frequent calls: zeros where a frame was due are the end.
+    /// A cheaper form of `Follow` that stops at unwritten space without searching for a witness.
     Poll,
 }
 
-/// What stands at the place.
+/// The contents of a file at the scan position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FrameProbe {
-    /// A valid frame with this first SeqId, and the one after its last.
+    /// A valid frame, with the start and exclusive end of its SeqIds.
     Frame(u64, u64),
-    /// No valid frame, but bytes that a frame of this use of the file may begin with.
+    /// Data that could be the start of an incomplete frame.
     Partial,
-    /// Zeros, or remains of an earlier use of the file.
+    /// Zeros, or stale data in a recycled file.
     Empty,
 }
 
-/// The place where a frame is due, and what is known before anything after it is read.
+/// The inputs to the rule that are available without reading past the scan position.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ScanPoint {
     pub(crate) mode: ScanMode,
     pub(crate) expected_seq: u64,
-    /// Where the next segment begins, if there is one.
+    /// The base of the next segment, if any.
     pub(crate) next_base: Option<u64>,
-    /// Records were cut out of this segment on purpose, so SeqIds may be missing in it, up to this end.
+    /// The end SeqId of the segment if repair or compaction rewrote it. Gaps are allowed up to that SeqId.
     pub(crate) rewritten: Option<u64>,
-    /// It was compacted, so its file may go on with what the next segments hold.
+    /// Whether the segment was compacted, in which case its file may overlap the following segments.
     pub(crate) compacted: bool,
     pub(crate) probe: FrameProbe,
-    /// Every SeqId up to here is durable, as checkpoints, segment headers and earlier frames say.
+    /// The highest SeqId that checkpoints, segment headers and earlier frames prove durable.
     pub(crate) durable: u64,
-    /// A checkpoint says that frames go on after this place.
+    /// Whether a checkpoint points past this position.
     pub(crate) checkpoint_after: bool,
 }
 
-/// What was found after the place.
+/// The result of searching past the scan position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Lookahead {
     pub(crate) witness: Option<Witness>,
-    /// Bytes from the place on that this use of the file wrote.
+    /// The number of bytes written from the scan position on, excluding stale data in a recycled file.
     pub(crate) written_bytes: u64,
 }
 
-/// What says that a SeqId was durable.
+/// Evidence that a SeqId was durable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Witness {
     Earlier,
@@ -82,23 +85,28 @@ pub(crate) enum Witness {
         file: String,
         position: u64,
     },
-    /// It may say so, and cannot be read.
+    /// An unreadable segment, which is conservatively assumed to contain a witness.
     Unreadable {
         file: String,
     },
 }
 
+/// The result of applying the rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Decision {
+    /// The frame is the next one in the log.
     Accept,
+    /// The log continues in the next segment.
     SegmentEnds,
+    /// The next segment does not start where this one ends.
     Gap,
+    /// The log ends here.
     End,
-    Torn {
-        bytes: u64,
-    },
+    /// The log ends here and is followed by an incomplete write.
+    Torn { bytes: u64 },
+    /// A durable frame is missing or invalid.
     Corrupt(Witness),
-    /// Nothing before the place decides: look at what stands after it, and ask again.
+    /// The caller must search past the position and apply the rule again with a [`Lookahead`].
     LookAhead,
 }
 
@@ -110,42 +118,41 @@ impl std::fmt::Display for Witness {
             Witness::Frame { position } => write!(f, "the frame at {position}"),
             Witness::LaterHeader { file } => write!(f, "the header of {file}"),
             Witness::LaterFrame { file, position } => write!(f, "the frame at {position} of {file}"),
-            Witness::Unreadable { file } => write!(f, "{file}, which cannot be read, perhaps"),
+            Witness::Unreadable { file } => write!(f, "the presence of the unreadable segment {file}"),
         }
     }
 }
 
-/// Where the next segment takes over, whatever stands at this place.
-pub(crate) fn segment_end(due: u64, next_base: Option<u64>) -> Option<Decision> {
+/// Applies the first two rows of the rule, which do not depend on the file's contents.
+pub(crate) fn segment_end(expected_seq: u64, next_base: Option<u64>) -> Option<Decision> {
     match next_base {
-        Some(next) if next == due => Some(Decision::SegmentEnds),
-        Some(next) if next < due => Some(Decision::Gap),
+        Some(next) if next == expected_seq => Some(Decision::SegmentEnds),
+        Some(next) if next < expected_seq => Some(Decision::Gap),
         _ => None,
     }
 }
 
-/// Whether records of a stream may be missing between `due`, its next log_offset, and a frame that begins with
-/// `found` and `first_seq`: each record has a SeqId of its own, so no log_offset is above its SeqId.
-pub(crate) fn may_be_missing(due: u64, found: u64, first_seq: u64) -> bool {
-    found > due && found <= first_seq
+/// Returns `true` if lost records could explain why a frame starts at `log_offset` instead of
+/// `expected_offset`. Every record uses a SeqId, so a log offset can never exceed its SeqId.
+pub(crate) fn may_be_missing(expected_offset: u64, log_offset: u64, first_seq: u64) -> bool {
+    log_offset > expected_offset && log_offset <= first_seq
 }
 
 impl ScanPoint {
-    /// Whether a valid frame with these SeqIds is the one due. None reaches into the next segment, and in a
-    /// rewritten one none beyond the end that its header says.
+    /// Returns `true` if a frame with SeqIds `first_seq..next_seq` can come next in this segment.
     pub(crate) fn is_expected(&self, first_seq: u64, next_seq: u64) -> bool {
-        let skips = |end: u64| first_seq > self.expected_seq && next_seq <= end;
-        let within = self.next_base.is_none_or(|next| next_seq <= next);
-        within && (first_seq == self.expected_seq || self.rewritten.is_some_and(skips))
+        let is_allowed_gap = |end: u64| first_seq > self.expected_seq && next_seq <= end;
+        let fits_segment = self.next_base.is_none_or(|next| next_seq <= next);
+        fits_segment && (first_seq == self.expected_seq || self.rewritten.is_some_and(is_allowed_gap))
     }
 
-    /// Whether a valid frame is one of what the next segment holds. Then nothing is left of what stood before that.
+    /// Returns `true` if a frame of a compacted file is in the range of a later segment.
     pub(crate) fn belongs_to_next_segment(&self, first_seq: u64) -> bool {
         self.compacted && self.next_base.is_some_and(|next| first_seq >= next)
     }
 
-    /// The rule. `beyond` is `None` as long as nothing after the place was read.
-    pub(crate) fn decide(&self, beyond: Option<&Lookahead>) -> Decision {
+    /// Applies the rule. Pass `None` first, and a lookahead if the result is [`Decision::LookAhead`].
+    pub(crate) fn decide(&self, lookahead: Option<&Lookahead>) -> Decision {
         if let Some(decision) = segment_end(self.expected_seq, self.next_base) {
             return decision;
         }
@@ -163,11 +170,11 @@ impl ScanPoint {
         if self.checkpoint_after {
             return Decision::Corrupt(Witness::Checkpoint);
         }
-        match beyond {
+        match lookahead {
             None => Decision::LookAhead,
             Some(Lookahead { witness: Some(witness), .. }) => Decision::Corrupt(witness.clone()),
             Some(Lookahead { written_bytes: 0, .. }) => Decision::End,
-            Some(Lookahead { written_bytes: written, .. }) => Decision::Torn { bytes: *written },
+            Some(Lookahead { written_bytes, .. }) => Decision::Torn { bytes: *written_bytes },
         }
     }
 }
@@ -176,26 +183,22 @@ impl ScanPoint {
 mod tests {
     use super::*;
 
-    const DUE: u64 = 10;
-
-    const DUE_AFTER: u64 = DUE + 1;
-
+    const EXPECTED: u64 = 10;
+    const EXPECTED_END: u64 = EXPECTED + 1;
     const MODES: [ScanMode; 3] = [ScanMode::Recover, ScanMode::Follow, ScanMode::Poll];
-
-    const NEXT: [Option<u64>; 4] = [None, Some(DUE - 1), Some(DUE), Some(DUE + 1)];
-
-    const FOUND: [FrameProbe; 7] = [
+    const NEXT_BASES: [Option<u64>; 4] = [None, Some(EXPECTED - 1), Some(EXPECTED), Some(EXPECTED + 1)];
+    const PROBES: [FrameProbe; 7] = [
         FrameProbe::Empty,
         FrameProbe::Partial,
-        FrameProbe::Frame(DUE - 1, DUE),
-        FrameProbe::Frame(DUE, DUE + 1),
-        FrameProbe::Frame(DUE, DUE + 2),
-        FrameProbe::Frame(DUE + 1, DUE + 2),
-        FrameProbe::Frame(DUE + 1, DUE + 3),
+        FrameProbe::Frame(EXPECTED - 1, EXPECTED),
+        FrameProbe::Frame(EXPECTED, EXPECTED + 1),
+        FrameProbe::Frame(EXPECTED, EXPECTED + 2),
+        FrameProbe::Frame(EXPECTED + 1, EXPECTED + 2),
+        FrameProbe::Frame(EXPECTED + 1, EXPECTED + 3),
     ];
 
-    /// Every combination of what can be seen. Returns how many those are.
-    fn each(mut check: impl FnMut(&ScanPoint, Option<&Lookahead>, Decision)) -> usize {
+    /// Calls `check` for every combination of inputs and returns the number of combinations.
+    fn for_each_case(mut check: impl FnMut(&ScanPoint, Option<&Lookahead>, Decision)) -> usize {
         let total = 3 * 4 * 3 * 7 * 3 * 2 * 5;
         for case in 0..total {
             let mut rest = case;
@@ -204,90 +207,90 @@ mod tests {
                 rest /= choices;
                 picked
             };
-            let mut place = ScanPoint {
+            let mut point = ScanPoint {
                 mode: MODES[pick(3)],
-                expected_seq: DUE,
-                next_base: NEXT[pick(4)],
+                expected_seq: EXPECTED,
+                next_base: NEXT_BASES[pick(4)],
                 rewritten: None,
                 compacted: false,
-                probe: FOUND[pick(7)],
-                durable: DUE - 1 + pick(3) as u64,
+                probe: PROBES[pick(7)],
+                durable: EXPECTED - 1 + pick(3) as u64,
                 checkpoint_after: pick(2) == 1,
             };
-            let cut_out = pick(3);
-            place.rewritten = (cut_out > 0).then_some(DUE + 2);
-            place.compacted = cut_out == 2;
-            let witness = |there: usize| (there == 1).then_some(Witness::Frame { position: 4096 });
-            let beyond = pick(5).checked_sub(1);
-            let beyond = beyond.map(|k| Lookahead { witness: witness(k % 2), written_bytes: [0, 7][k / 2] });
-            check(&place, beyond.as_ref(), place.decide(beyond.as_ref()));
+            let rewrite_kind = pick(3);
+            point.rewritten = (rewrite_kind > 0).then_some(EXPECTED + 2);
+            point.compacted = rewrite_kind == 2;
+            let witness = |present: usize| (present == 1).then_some(Witness::Frame { position: 4096 });
+            let lookahead = pick(5).checked_sub(1);
+            let lookahead =
+                lookahead.map(|i| Lookahead { witness: witness(i % 2), written_bytes: [0, 7][i / 2] });
+            check(&point, lookahead.as_ref(), point.decide(lookahead.as_ref()));
         }
         total
     }
 
-    /// The table of the module, row by row.
     #[test]
-    fn every_combination_is_decided_by_the_first_row_that_holds() {
-        let cases = each(|place, beyond, decision| {
-            let in_order = match place.probe {
-                FrameProbe::Frame(DUE, DUE_AFTER) => true,
-                // It would reach into the segment that begins at `DUE + 1`.
-                FrameProbe::Frame(DUE, _) => place.next_base.is_none(),
+    fn decisions_match_documented_table() {
+        let cases = for_each_case(|point, lookahead, decision| {
+            let in_order = match point.probe {
+                FrameProbe::Frame(EXPECTED, EXPECTED_END) => true,
+                // This frame would overlap a segment that starts at `EXPECTED + 1`.
+                FrameProbe::Frame(EXPECTED, _) => point.next_base.is_none(),
                 FrameProbe::Frame(first, next) => {
-                    place.rewritten == Some(next) && first > DUE && place.next_base.is_none()
+                    point.rewritten == Some(next) && first > EXPECTED && point.next_base.is_none()
                 }
                 _ => false,
             };
-            let of_next = place.compacted
-                && matches!(place.probe, FrameProbe::Frame(first, _) if first > DUE && place.next_base == Some(first));
-            let polled = place.mode == ScanMode::Poll && place.probe == FrameProbe::Empty;
-            let expected = if place.next_base == Some(DUE) {
+            let in_next_segment = point.compacted
+                && matches!(point.probe, FrameProbe::Frame(first, _) if first > EXPECTED && point.next_base == Some(first));
+            let is_empty_poll = point.mode == ScanMode::Poll && point.probe == FrameProbe::Empty;
+            let expected = if point.next_base == Some(EXPECTED) {
                 Decision::SegmentEnds
-            } else if place.next_base == Some(DUE - 1) {
+            } else if point.next_base == Some(EXPECTED - 1) {
                 Decision::Gap
             } else if in_order {
                 Decision::Accept
-            } else if of_next {
+            } else if in_next_segment {
                 Decision::SegmentEnds
-            } else if polled {
+            } else if is_empty_poll {
                 Decision::End
-            } else if place.durable >= DUE {
+            } else if point.durable >= EXPECTED {
                 Decision::Corrupt(Witness::Earlier)
-            } else if place.checkpoint_after {
+            } else if point.checkpoint_after {
                 Decision::Corrupt(Witness::Checkpoint)
             } else {
-                match beyond.map(|beyond| (&beyond.witness, beyond.written_bytes)) {
+                match lookahead.map(|lookahead| (&lookahead.witness, lookahead.written_bytes)) {
                     None => Decision::LookAhead,
                     Some((Some(witness), _)) => Decision::Corrupt(witness.clone()),
                     Some((None, 0)) => Decision::End,
                     Some((None, bytes)) => Decision::Torn { bytes },
                 }
             };
-            assert_eq!(decision, expected, "{place:?} {beyond:?}");
+            assert_eq!(decision, expected, "{point:?} {lookahead:?}");
         });
         assert_eq!(cases, 7560);
     }
 
-    /// What was durable is never cut, and what nothing witnesses never stops a log from opening.
+    /// Durable data is never truncated, and data without a witness never prevents the log from opening.
     #[test]
-    fn bytes_are_cut_only_where_nothing_says_that_they_were_durable() {
-        each(|place, beyond, decision| {
-            let witnessed = place.durable >= DUE
-                || place.checkpoint_after
-                || beyond.is_some_and(|beyond| beyond.witness.is_some());
+    fn only_unwitnessed_data_is_truncated() {
+        for_each_case(|point, lookahead, decision| {
+            let witnessed = point.durable >= EXPECTED
+                || point.checkpoint_after
+                || lookahead.is_some_and(|lookahead| lookahead.witness.is_some());
             match decision {
-                Decision::Torn { bytes } => assert!(!witnessed && bytes > 0, "{place:?} {beyond:?}"),
-                Decision::Corrupt(_) => assert!(witnessed, "{place:?} {beyond:?}"),
+                Decision::Torn { bytes } => assert!(!witnessed && bytes > 0, "{point:?} {lookahead:?}"),
+                Decision::Corrupt(_) => assert!(witnessed, "{point:?} {lookahead:?}"),
                 _ => {}
             }
         });
     }
 
     #[test]
-    fn an_answer_is_always_reached_once_both_sides_were_read() {
-        each(|place, beyond, decision| {
-            if beyond.is_some() {
-                assert_ne!(decision, Decision::LookAhead, "{place:?}");
+    fn lookahead_is_requested_at_most_once() {
+        for_each_case(|point, lookahead, decision| {
+            if lookahead.is_some() {
+                assert_ne!(decision, Decision::LookAhead, "{point:?}");
             }
         });
     }

@@ -1,5 +1,7 @@
-//! Scanning from a checkpoint to the end of what is there. What it means that a frame is missing, the
-//! [rule](super::rule) decides.
+//! Replays frames from a checkpoint to the end of the log, without modifying any files.
+//!
+//! At the first missing or invalid frame, the scan searches for a witness (evidence that the frame was
+//! durable) and applies the recovery [`rule`].
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,6 +14,7 @@ use crate::format::control::{Control, ProducerEntry};
 use crate::format::frame::{FrameHeader, Kind};
 use crate::format::segment_header::SegmentHeader;
 use crate::format::{ALIGNMENT, DATA_START, FRAME_HEADER_BYTES, FormatError, Mismatch};
+use crate::ids::LogOffset;
 use crate::log::metadata::producers::LastBatches;
 use crate::log::metadata::streams::Streams;
 use crate::log::recovery::rule::{self, Decision, FrameProbe, Lookahead, ScanMode, ScanPoint, Witness};
@@ -19,7 +22,7 @@ use crate::segment::scan::{Scanner, raw_records, read_header};
 use crate::segment::{FileEnd, LogContext, LogFiles, check_identity, names};
 use crate::storage::{Storage, StorageFile, file_ops};
 
-/// Where a scan begins.
+/// The position and state from which a scan starts.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ScanStart {
     pub(crate) base: u64,
@@ -28,7 +31,7 @@ pub(crate) struct ScanStart {
     pub(crate) last_micros: i64,
     /// Every SeqId up to here is known to be durable.
     pub(crate) durable: u64,
-    /// Nothing was ever written after `position` in this segment.
+    /// Whether the log was closed cleanly at `position`, so that the segment has no further frames.
     pub(crate) clean: bool,
 }
 
@@ -37,7 +40,7 @@ impl ScanStart {
     pub(crate) const FIRST: ScanStart =
         ScanStart { base: 1, position: DATA_START, next_seq: 1, last_micros: 0, durable: 0, clean: false };
 
-    /// Where a checkpoint says to begin.
+    /// Returns the position recorded in `checkpoint`.
     pub(crate) fn from_checkpoint(checkpoint: &Checkpoint) -> ScanStart {
         let head = &checkpoint.head;
         ScanStart {
@@ -51,7 +54,7 @@ impl ScanStart {
     }
 }
 
-/// A segment as the scan found it. There may be thousands: none of them stays open.
+/// The extent of a scanned segment. It holds no file handle, because a scan may cover thousands of segments.
 #[derive(Debug)]
 pub(crate) struct ScannedSegment {
     pub(crate) base: u64,
@@ -66,7 +69,7 @@ impl ScannedSegment {
     }
 }
 
-/// What a scan found.
+/// The result of a scan.
 #[derive(Debug)]
 pub(crate) struct Replay {
     pub(crate) segments: Vec<ScannedSegment>,
@@ -78,24 +81,27 @@ pub(crate) struct Replay {
     pub(crate) last_batches: LastBatches,
 }
 
+/// A scan in progress.
 pub(crate) struct Scan<'a> {
     files: LogFiles<'a>,
+    /// The bases of all segments, in ascending order.
     segments: &'a [u64],
+    /// The stream state to validate and update, if the caller needs it.
     streams: Option<&'a mut Streams>,
     mode: ScanMode,
     replay: Replay,
-    /// SeqIds that rewritten segments no longer have, ascending.
+    /// The SeqIds that repairs removed from the scanned segments, in ascending order.
     lost: Vec<Range<u64>>,
 }
 
-/// The segment at hand.
+/// The segment being scanned.
 struct CurrentSegment<'s> {
     index: usize,
     name: &'s str,
     header: SegmentHeader,
     next_base: Option<u64>,
     scanner: Scanner<'s>,
-    /// Where the next frame is due.
+    /// The file position of the next frame.
     position: u64,
 }
 
@@ -124,29 +130,34 @@ impl<'a> Scan<'a> {
             committed: start.next_seq.saturating_sub(1),
             ..LogEnd::default()
         };
-        let (scanned, controls, produced) = (Vec::new(), Vec::new(), LastBatches::default());
-        let replay =
-            Replay { segments: scanned, end, records: 0, bytes: 0, controls, last_batches: produced };
+        let replay = Replay {
+            segments: Vec::new(),
+            end,
+            records: 0,
+            bytes: 0,
+            controls: Vec::new(),
+            last_batches: LastBatches::default(),
+        };
         Scan { files, segments, streams, mode, replay, lost: Vec::new() }
     }
 
-    /// Scans from `start` on. `segments` are the bases of all segments there are.
+    /// Scans from `start` to the end of the log.
     pub(crate) fn run(mut self, start: ScanStart) -> Result<Replay> {
         let first = self.segments.partition_point(|base| *base < start.base);
         for (index, base) in self.segments.iter().copied().enumerate().skip(first) {
             let next_base =
                 self.segments.get(index + 1).copied().map(|next| self.end_before(next)).transpose()?;
             let name = names::segment(base);
-            // A checkpoint of an empty log names no segment, and so does not say that one is missing.
-            let due = if index == first { start.base } else { self.replay.end.next_seq };
-            if base != due {
-                if self.end_before(base)? != due {
-                    return Err(missing_segment(&name, due, base));
+            // The checkpoint of an empty log lists no segments, so the first base has to be checked too.
+            let expected_seq = if index == first { start.base } else { self.replay.end.next_seq };
+            if base != expected_seq {
+                if self.end_before(base)? != expected_seq {
+                    return Err(missing_segment_error(&name, expected_seq, base));
                 }
                 self.replay.end.next_seq = base;
             }
             let file = file_ops::open(self.files.storage, &name)?;
-            // A segment's header is durable before the file gets its name, beside a writer too.
+            // A header is synced before its file is renamed into place, so it is never partly written.
             let header = read_header(file.as_ref(), &name)?;
             check_identity(&header, self.files.log_id(header.log_id), base, &name)?;
             self.replay.end.durable = self.replay.end.durable.max(header.durable_upto);
@@ -156,12 +167,13 @@ impl<'a> Scan<'a> {
             if index == first {
                 self.check_start(&current)?;
             }
-            let ends = if start.clean && index == first {
-                // Whatever follows a clean end was never acknowledged: a segment too, if it does not begin there.
-                let due = self.replay.end.next_seq;
-                next_base.filter(|next| *next != due).map(|next| out_of_order(due, next))
+            let stop_reason = if start.clean && index == first {
+                // After a clean shutdown, the log can only continue in a segment that starts at the next
+                // SeqId. Any other data was never acknowledged.
+                let expected_seq = self.replay.end.next_seq;
+                next_base.filter(|next| *next != expected_seq).map(|next| out_of_order(expected_seq, next))
             } else {
-                self.frames(&mut current)?
+                self.replay_segment(&mut current)?
             };
             self.replay.segments.push(ScannedSegment {
                 base,
@@ -169,83 +181,85 @@ impl<'a> Scan<'a> {
                 end_seq: self.replay.end.next_seq,
                 end_position: current.position,
             });
-            if let Some(missing) = ends {
-                self.end(file.as_ref(), &mut current, &missing)?;
+            if let Some(frame_error) = stop_reason {
+                self.classify_end(file.as_ref(), &mut current, &frame_error)?;
                 break;
             }
         }
-        self.pass_over_lost();
+        self.skip_lost_offsets();
         Ok(self.replay)
     }
 
-    /// Only checkpoints know of which streams the lost records were, and a scan that comes past their place had none.
-    /// So each stream without a later record passes over as many numbers: they may have been its own.
-    fn pass_over_lost(&mut self) {
+    /// Advances log offsets past records that a repair removed, so that no offset is assigned twice.
+    ///
+    /// Only a later checkpoint could tell which streams lost records. Without one, each stream has to assume
+    /// that it owned all the lost records after its last surviving one.
+    fn skip_lost_offsets(&mut self) {
         let Some(streams) = self.streams.as_deref_mut().filter(|_| !self.lost.is_empty()) else { return };
         let (mut sum, end) = (0, self.lost.last().map_or(0, |last| last.end));
         let sums = self.lost.iter().rev().map(|lost| {
             sum += lost.end - lost.start;
             sum
         });
-        let from_each: Vec<u64> = sums.collect();
+        let suffix_sums: Vec<u64> = sums.collect();
         for (stream, state) in streams.all() {
             let earlier = self.lost.partition_point(|lost| lost.start <= state.last_seq);
-            if let Some(count) = from_each.iter().rev().nth(earlier) {
+            if let Some(count) = suffix_sums.iter().rev().nth(earlier) {
                 streams.advance(&stream, state.next_log_offset, end - count, *count);
             }
         }
     }
 
-    /// Where the segment before `base` ends: there, or where SeqIds begin that the log passed over.
+    /// Returns the SeqId at which the predecessor of the segment at `base` must end, allowing for a gap.
     fn end_before(&self, base: u64) -> Result<u64> {
         Ok(gap_before(self.files.storage, base)?.unwrap_or(base))
     }
 
-    /// The first segment must reach the place where the scan begins.
+    /// Checks that the start position is valid in the first segment.
     fn check_start(&self, current: &CurrentSegment<'_>) -> Result<()> {
-        let within = current.position > DATA_START && self.replay.end.next_seq < current.header.end;
-        if self.mode != ScanMode::Recover && current.header.compacted && within {
-            // The place is one in the file that had this name before.
-            let overtaken =
-                io::Error::new(io::ErrorKind::NotFound, "compacted while a follower looked for it");
-            return Err(Error::io("find", current.name, overtaken));
+        let is_mid_segment = current.position > DATA_START && self.replay.end.next_seq < current.header.end;
+        if self.mode != ScanMode::Recover && current.header.compacted && is_mid_segment {
+            // The position refers to the file that compaction replaced.
+            let error = io::Error::new(io::ErrorKind::NotFound, "compacted concurrently by the writer");
+            return Err(Error::io("find", current.name, error));
         }
-        // Beside a writer that recovered, a follower's place may be gone: it goes on in the next segment.
-        let here = self.mode == ScanMode::Recover
+        // Recovery may have truncated the file before a follower's position. That is harmless if the
+        // follower continues in the next segment.
+        let resumes_here = self.mode == ScanMode::Recover
             || current.next_base.is_none_or(|next| next > self.replay.end.next_seq);
         let size = current.scanner.size();
-        if here && current.position > size.max(DATA_START) {
-            return Err(cut_short(current.name, current.position, size));
+        if resumes_here && current.position > size.max(DATA_START) {
+            return Err(truncated_segment_error(current.name, current.position, size));
         }
         Ok(())
     }
 
-    /// Takes the frames of one segment. Returns why the frame due next is not there, or `None` if the next
-    /// segment takes over.
-    fn frames(&mut self, current: &mut CurrentSegment<'_>) -> Result<Option<FormatError>> {
+    /// Replays the frames of one segment. Returns `None` if the log continues in the next segment, and
+    /// otherwise the reason why the next frame is invalid.
+    fn replay_segment(&mut self, current: &mut CurrentSegment<'_>) -> Result<Option<FormatError>> {
         loop {
-            let due = self.replay.end.next_seq;
-            if rule::segment_end(due, current.next_base).is_some() {
+            let expected_seq = self.replay.end.next_seq;
+            if rule::segment_end(expected_seq, current.next_base).is_some() {
                 return Ok(None);
             }
             let header = match current.scanner.frame_at(current.position)? {
                 Ok(header) => header,
-                Err(invalid) => return Ok(Some(invalid)),
+                Err(error) => return Ok(Some(error)),
             };
-            if current.header.compacted && header.first_seq > due {
-                return Err(left_out(current, due, header.first_seq));
+            if current.header.compacted && header.first_seq > expected_seq {
+                return Err(compacted_gap_error(current, expected_seq, header.first_seq));
             }
-            // A rewritten segment ends with a witness of its end, so that a gap is never its last thing.
-            let found = FrameProbe::Frame(header.first_seq, header.next_seq());
-            if self.place(current, found).decide(None) != Decision::Accept {
-                return Ok(Some(out_of_order(due, header.first_seq)));
+            // A rewritten segment ends with a witness frame, so every gap in it is followed by a frame.
+            let probe = FrameProbe::Frame(header.first_seq, header.next_seq());
+            if self.scan_point(current, probe).decide(None) != Decision::Accept {
+                return Ok(Some(out_of_order(expected_seq, header.first_seq)));
             }
-            if header.first_seq > due {
-                self.lost.push(due..header.first_seq);
+            if header.first_seq > expected_seq {
+                self.lost.push(expected_seq..header.first_seq);
             }
             match header.kind {
-                Kind::Batch => self.take(current, &header)?,
-                Kind::Control => self.take_controls(current, &header)?,
+                Kind::Batch => self.replay_batch(current, &header)?,
+                Kind::Control => self.replay_controls(current, &header)?,
                 Kind::Witness => {}
             }
             self.replay.end.advance(current.header.base, current.position, &header);
@@ -254,27 +268,27 @@ impl<'a> Scan<'a> {
         }
     }
 
-    fn place(&self, current: &CurrentSegment<'_>, found: FrameProbe) -> ScanPoint {
+    fn scan_point(&self, current: &CurrentSegment<'_>, probe: FrameProbe) -> ScanPoint {
         ScanPoint {
             mode: self.mode,
             expected_seq: self.replay.end.next_seq,
             next_base: current.next_base,
             rewritten: current.header.rewritten_end(),
             compacted: current.header.compacted,
-            probe: found,
+            probe,
             durable: self.replay.end.durable,
             checkpoint_after: false,
         }
     }
 
-    /// A frame of control records is read as soon as it is whole; they count once it is committed.
-    fn take_controls(&mut self, current: &mut CurrentSegment<'_>, header: &FrameHeader) -> Result<()> {
+    /// Validates and collects a frame's control records. The caller applies those that are committed.
+    fn replay_controls(&mut self, current: &mut CurrentSegment<'_>, header: &FrameHeader) -> Result<()> {
         let content = current.scanner.frame_content(current.position, header)?;
         let (name, position) = (current.name, current.position);
         let mut after_gap = false;
-        for (seq, (at, _, bytes)) in (header.first_seq..).zip(raw_records(header, content)) {
-            let wrong = |invalid| wrong_control(name, position + at, invalid);
-            let control = Control::decode_at(bytes, seq).map_err(wrong)?;
+        for (seq, (offset, _, bytes)) in (header.first_seq..).zip(raw_records(header, content)) {
+            let to_error = |error| invalid_control_error(name, position + offset, error);
+            let control = Control::decode_at(bytes, seq).map_err(to_error)?;
             after_gap |= declared_gap(header, Some(&control)).is_some();
             if let Some(streams) = &mut self.streams {
                 let (stream, point) = (control.stream(), control.point());
@@ -284,10 +298,10 @@ impl<'a> Scan<'a> {
                 if let Control::Fork(fork) = &control {
                     streams.continue_at(&stream, fork.upto.log_offset + 1, seq);
                 }
-                // Where records were cut out, nobody knows how many a stream had.
+                // Stream lengths are unknown once records have been lost.
                 if self.lost.is_empty() {
-                    let known = streams.next_log_offset(&control.source_stream()) - 1;
-                    control.check_max_offset(known).map_err(wrong)?;
+                    let last_offset = streams.next_log_offset(&control.source_stream()) - 1;
+                    control.check_max_offset(last_offset).map_err(to_error)?;
                 }
             }
             self.replay.controls.push((seq, control));
@@ -295,7 +309,8 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    fn take(&mut self, current: &mut CurrentSegment<'_>, header: &FrameHeader) -> Result<()> {
+    /// Updates the producer and stream state for a batch, and checks that its log offsets are contiguous.
+    fn replay_batch(&mut self, current: &mut CurrentSegment<'_>, header: &FrameHeader) -> Result<()> {
         let count = u64::from(header.count);
         self.replay.records += count;
         if header.has_producer {
@@ -306,58 +321,61 @@ impl<'a> Scan<'a> {
         let Some(streams) = self.streams.as_deref_mut() else {
             return Ok(());
         };
-        let due = streams.next_log_offset(&header.stream);
-        let found = header.first_log_offset;
-        // Records cut out of a rewritten segment may have been the stream's, also where its next
-        // frame stands in a later one.
-        let missing = rule::may_be_missing(due, found, header.first_seq);
-        let lost_at = self.lost.first().map(|lost| lost.start).filter(|_| missing);
-        if found != due && lost_at.is_none() {
-            let stream = header.stream;
-            let (due, found) = (crate::LogOffset(due), crate::LogOffset(found));
-            return Err(Error::stream_offset(current.name, current.position, stream, due, found));
+        let expected = streams.next_log_offset(&header.stream);
+        let actual = header.first_log_offset;
+        // Records that a repair removed from this or any earlier segment may have belonged to the stream.
+        let may_be_missing = rule::may_be_missing(expected, actual, header.first_seq);
+        if may_be_missing && let Some(lost) = self.lost.first() {
+            streams.advance(&header.stream, expected, lost.start, actual - expected);
+        } else if actual != expected {
+            let (expected, actual) = (LogOffset(expected), LogOffset(actual));
+            return Err(Error::stream_offset(
+                current.name,
+                current.position,
+                header.stream,
+                expected,
+                actual,
+            ));
         }
-        if let Some(lost_at) = lost_at {
-            streams.advance(&header.stream, due, lost_at, found - due);
-        }
-        streams.advance(&header.stream, found, header.first_seq, count);
+        streams.advance(&header.stream, actual, header.first_seq, count);
         Ok(())
     }
 
-    /// The frame that is due is `missing`: says what that means.
-    fn end(
+    /// Applies the recovery rule to an invalid frame. Records a torn tail, or returns an error on corruption.
+    fn classify_end(
         &mut self,
         file: &dyn StorageFile,
         current: &mut CurrentSegment<'_>,
-        missing: &FormatError,
+        frame_error: &FormatError,
     ) -> Result<()> {
-        let begun = self.mode != ScanMode::Poll || begun(current, self.replay.end.next_seq)?;
-        let place = self.place(current, if begun { FrameProbe::Partial } else { FrameProbe::Empty });
-        let mut decision = place.decide(None);
+        let is_partial = self.mode != ScanMode::Poll || has_partial_frame(current, self.replay.end.next_seq)?;
+        let point =
+            self.scan_point(current, if is_partial { FrameProbe::Partial } else { FrameProbe::Empty });
+        let mut decision = point.decide(None);
         if decision == Decision::LookAhead {
             let later = self.segments.iter().skip(current.index + 1).map(|base| {
                 let name = names::segment(*base);
                 file_ops::open(self.files.storage, &name).map(|file| LaterSegment::File(name, file))
             });
-            let beyond = look_ahead(
+            let lookahead = look_ahead(
                 &mut current.scanner,
                 current.position,
-                place.expected_seq,
+                point.expected_seq,
                 &current.header,
                 later,
             );
-            decision = match beyond {
-                Ok(beyond) => place.decide(Some(&beyond)),
-                // A writer may have finished this frame while we looked at what follows it.
-                Err(_) if self.finished(file, current)? => return Ok(()),
+            decision = match lookahead {
+                Ok(lookahead) => point.decide(Some(&lookahead)),
+                // A concurrent writer may have completed the frame during the lookahead.
+                Err(_) if self.is_now_complete(file, current)? => return Ok(()),
                 Err(error) => return Err(error),
             };
         }
-        if decision == Decision::End && !begun || self.finished(file, current)? {
+        if decision == Decision::End && !is_partial || self.is_now_complete(file, current)? {
             return Ok(());
         }
         if let Decision::Corrupt(witness) = decision {
-            return Err(corrupt(current, place.expected_seq, missing, &witness));
+            return Err(corrupt_frame_error(current, point.expected_seq, frame_error, &witness));
         }
         if self.mode == ScanMode::Recover {
             if let Decision::Torn { bytes } = decision {
@@ -369,42 +387,45 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    /// Beside a writer, whether the frame is there by now.
-    fn finished(&self, file: &dyn StorageFile, current: &CurrentSegment<'_>) -> Result<bool> {
+    /// Rereads the frame and returns `true` if a concurrent writer has completed it.
+    fn is_now_complete(&self, file: &dyn StorageFile, current: &CurrentSegment<'_>) -> Result<bool> {
         Ok(self.mode != ScanMode::Recover
             && Scanner::new(file, current.name, current.header.salt)?.frame_at(current.position)?.is_ok())
     }
 }
 
-/// Whether a frame was begun at the place, as far as a look at it shows.
-fn begun(current: &mut CurrentSegment<'_>, due: u64) -> Result<bool> {
+/// Returns `true` if the data at the scan position could be the start of a frame.
+fn has_partial_frame(current: &mut CurrentSegment<'_>, expected_seq: u64) -> Result<bool> {
     let head = current.scanner.bytes(current.position, FRAME_HEADER_BYTES as u64)?;
     if head.iter().all(|byte| *byte == 0) {
         return Ok(false);
     }
     Ok(!current.header.recycled
-        || current.scanner.partial_frame_bytes(current.position, due, &current.header)? > 0)
+        || current.scanner.partial_frame_bytes(current.position, expected_seq, &current.header)? > 0)
 }
 
-/// A segment after the one at hand.
+/// A segment that follows the one being scanned.
 pub(crate) enum LaterSegment {
     File(String, Arc<dyn StorageFile>),
-    /// It is there, and nothing in it can be read.
+    /// The file exists but cannot be read.
     Unreadable(String),
 }
 
-/// Reads what stands after `position`, where `due` was due and is not: the second half of what the rule asks.
+/// Searches the rest of the segment after `position`, and then the `later` segments, for a witness that
+/// `expected_seq` was durable.
 pub(crate) fn look_ahead(
     scanner: &mut Scanner<'_>,
     position: u64,
-    due: u64,
+    expected_seq: u64,
     header: &SegmentHeader,
     later: impl Iterator<Item = Result<LaterSegment>>,
 ) -> Result<Lookahead> {
-    let witnesses = |frame: &FrameHeader| frame.durable_upto >= due;
-    let mut witness =
-        scanner.next_frame(position + ALIGNMENT, witnesses)?.map(|(position, _)| Witness::Frame { position });
-    let written = if witness.is_none() { scanner.torn_tail_bytes(position, due, header)? } else { 0 };
+    let is_witness = |frame: &FrameHeader| frame.durable_upto >= expected_seq;
+    let mut witness = scanner
+        .next_frame(position + ALIGNMENT, is_witness)?
+        .map(|(position, _)| Witness::Frame { position });
+    let written_bytes =
+        if witness.is_none() { scanner.torn_tail_bytes(position, expected_seq, header)? } else { 0 };
     for segment in later {
         if witness.is_some() {
             break;
@@ -414,73 +435,83 @@ pub(crate) fn look_ahead(
             LaterSegment::File(name, file) => {
                 let header = read_header(file.as_ref(), &name)?;
                 let mut scanner = Scanner::new(file.as_ref(), &name, header.salt)?;
-                if header.durable_upto >= due {
+                if header.durable_upto >= expected_seq {
                     Some(Witness::LaterHeader { file: name.clone() })
                 } else {
-                    let found = scanner.next_frame(DATA_START, witnesses)?;
-                    found.map(|(position, _)| Witness::LaterFrame { file: name.clone(), position })
+                    let frame = scanner.next_frame(DATA_START, is_witness)?;
+                    frame.map(|(position, _)| Witness::LaterFrame { file: name.clone(), position })
                 }
             }
         };
     }
-    Ok(Lookahead { witness, written_bytes: written })
+    Ok(Lookahead { witness, written_bytes })
 }
 
-/// A valid frame that is not the one due.
-pub(crate) fn out_of_order(due: u64, first_seq: u64) -> FormatError {
-    FormatError::new(16, format!("a frame of SeqId {due}"), format!("a frame of SeqId {first_seq}"))
-}
-
-fn corrupt(current: &CurrentSegment<'_>, due: u64, missing: &FormatError, witness: &Witness) -> Error {
-    let expected = &missing.expected;
-    Error::corrupt(
-        current.name,
-        current.position.saturating_add(missing.offset),
-        format!("{expected} of the frame of SeqId {due}, which was durable as {witness} says"),
-        missing.found.clone(),
+/// Returns the error for a valid frame that has the wrong SeqId.
+pub(crate) fn out_of_order(expected_seq: u64, first_seq: u64) -> FormatError {
+    FormatError::new(
+        16,
+        format!("a frame with SeqId {expected_seq}"),
+        format!("a frame with SeqId {first_seq}"),
     )
 }
 
-/// Whole, and of no sense: no crash leaves that.
-fn wrong_control(name: &str, position: u64, invalid: FormatError) -> Error {
-    let Mismatch { offset: at, expected, found } = invalid.mismatch();
-    Error::corrupt(name, position + at, expected, format!("{found}; run a repair to go on without it"))
+/// Returns the error for an invalid frame that `witness` proves was durable.
+fn corrupt_frame_error(
+    current: &CurrentSegment<'_>,
+    expected_seq: u64,
+    frame_error: &FormatError,
+    witness: &Witness,
+) -> Error {
+    let expected = &frame_error.expected;
+    Error::corrupt(
+        current.name,
+        current.position.saturating_add(frame_error.offset),
+        format!("{expected} for SeqId {expected_seq}, which was durable according to {witness}"),
+        frame_error.found.clone(),
+    )
 }
 
-/// What a compaction left out, checkpoints know, and those lie after it: a scan that comes here had none.
-fn left_out(current: &CurrentSegment<'_>, due: u64, first_seq: u64) -> Error {
+/// Returns the error for an invalid control record. Its checksum is correct, so a crash cannot be the cause.
+fn invalid_control_error(name: &str, position: u64, error: FormatError) -> Error {
+    let Mismatch { offset, expected, found } = error.mismatch();
+    Error::corrupt(name, position + offset, expected, format!("{found}; run a repair to continue without it"))
+}
+
+/// Returns the error for a scan that reaches a gap left by compaction. Both checkpoints are moved past a
+/// segment before it is compacted, so this only happens if they were lost.
+fn compacted_gap_error(current: &CurrentSegment<'_>, expected_seq: u64, first_seq: u64) -> Error {
     let last = first_seq - 1;
     let expected =
-        format!("SeqIds {due} to {last}, because the log is read from here on without a good checkpoint");
-    let found = "a compacted segment without them; restore a checkpoint from a copy, or run a repair";
+        format!("SeqIds {expected_seq} to {last}, which are required when there is no valid checkpoint");
+    let found = "a compacted segment without them; restore a checkpoint from a backup, or run a repair";
     Error::corrupt(current.name, current.position, expected, found)
 }
 
-/// A segment ends before the place up to which a checkpoint says that it was durable.
-fn cut_short(name: &str, position: u64, size: u64) -> Error {
+/// Returns the error for a segment that ends before the checkpoint's position.
+fn truncated_segment_error(name: &str, position: u64, size: u64) -> Error {
     Error::corrupt(
         name,
         size,
-        format!("at least {position} bytes, which were durable as the checkpoint says"),
-        format!("a file of {size} bytes; restore it, or run a repair to go on without what is missing"),
+        format!("at least {position} bytes, which were durable according to the checkpoint"),
+        format!("a file of {size} bytes; restore it, or run a repair to continue without the lost records"),
     )
 }
 
-/// A segment does not begin where the one before it ends.
-fn missing_segment(name: &str, due: u64, base: u64) -> Error {
+/// Returns the error for a segment that does not start where its predecessor ends.
+fn missing_segment_error(name: &str, expected_seq: u64, base: u64) -> Error {
     Error::corrupt(
         name,
         32,
-        format!("a segment that begins at SeqId {due}"),
+        format!("a segment that begins at SeqId {expected_seq}"),
         format!("one that begins at {base}; is a segment file missing?"),
     )
 }
 
-/// A valid frame of which nothing says that it is on the disk: the page cache may show what a failed or
-/// missing sync never wrote.
+/// A valid frame that has no witness. It may exist only in the page cache, if its sync failed or never ran.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UnsyncedFrame {
-    /// The segment in which it stands.
+    /// The base of the segment that contains the frame.
     pub(crate) base: u64,
     pub(crate) position: u64,
     pub(crate) end_position: u64,
@@ -488,7 +519,7 @@ pub(crate) struct UnsyncedFrame {
     pub(crate) next_seq: u64,
 }
 
-/// Bytes after the last frame that are no frames.
+/// The location and length of a torn tail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Truncation {
     pub(crate) base: u64,
@@ -496,28 +527,29 @@ pub(crate) struct Truncation {
     pub(crate) bytes: u64,
 }
 
+/// The state at the end of the frames scanned so far.
 #[derive(Debug, Default)]
 pub(crate) struct LogEnd {
-    /// The SeqId due next.
+    /// The SeqId expected in the next frame.
     pub(crate) next_seq: u64,
     pub(crate) last_micros: i64,
     /// Every SeqId up to here is known to be durable.
     pub(crate) durable: u64,
-    /// Every SeqId up to here was committed when it was written.
+    /// Every SeqId up to here is known to be committed, although it may not be durable.
     pub(crate) committed: u64,
-    /// In order.
+    /// The frames after `durable`, in order.
     pub(crate) unsynced: VecDeque<UnsyncedFrame>,
     pub(crate) torn: Option<Truncation>,
-    /// Segments after the end: written, never synced, and of no use without what is missing before them.
+    /// The bases of segments after the end of the log. They were never synced and follow a missing frame.
     pub(crate) unreachable: Vec<u64>,
 }
 
 impl LogEnd {
-    /// A valid frame stands at `position` of segment `base`.
+    /// Advances past the valid frame at `position` in the segment at `base`.
     pub(crate) fn advance(&mut self, base: u64, position: u64, header: &FrameHeader) {
         self.durable = self.durable.max(header.durable_upto);
         self.next_seq = header.next_seq();
-        // Not the largest: it may have been set back.
+        // Use the last timestamp rather than the maximum, because the log's clock can be reset.
         self.last_micros = header.unix_micros;
         if header.committed_when_written {
             self.committed = self.committed.max(self.next_seq - 1);
@@ -537,14 +569,14 @@ impl LogEnd {
     }
 }
 
-/// The first of the SeqIds that are freed right before segment `base`, if its first record says so. Then no
-/// segment is missing between the one before and this one.
+/// Returns the start of the deliberate SeqId gap before the segment at `base`, if its first record declares
+/// one. This distinguishes such a gap from a missing segment.
 pub(crate) fn gap_before(storage: &dyn Storage, base: u64) -> Result<Option<u64>> {
     let name = names::segment(base);
     let Some(file) = file_ops::find(storage, &name)? else { return Ok(None) };
     let salt = match read_header(file.as_ref(), &name) {
         Ok(header) if header.base == base => header.salt,
-        // Whatever is wrong with it is said when it is read itself.
+        // The error is reported when the segment itself is scanned.
         Ok(_) | Err(Error::Corrupt(_) | Error::UnsupportedVersion { .. }) => return Ok(None),
         Err(error) => return Err(error),
     };
@@ -559,7 +591,7 @@ pub(crate) fn gap_before(storage: &dyn Storage, base: u64) -> Result<Option<u64>
     Ok(declared_gap(&header, Control::decode(body).ok().map(|(first, _)| first).as_ref()))
 }
 
-/// The same, of the first record in the first frame of a segment.
+/// Returns the start of the gap if `first` is a `Freed` record whose range ends at its own frame.
 pub(crate) fn declared_gap(header: &FrameHeader, first: Option<&Control>) -> Option<u64> {
     match first {
         Some(Control::Freed { first, end }) if *end == header.first_seq => Some(*first),

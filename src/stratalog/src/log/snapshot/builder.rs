@@ -1,9 +1,10 @@
-//! Fills a storage with what a log is at one moment, while the log goes on.
+//! Copies a consistent state of a log while it is being written.
 //!
-//! No lock of the log is held, so the same works beside a writer in another process. Segments come first and the state
-//! of the log last: a segment that is freed after it was taken is one that the state calls freed, or still has. Only a
-//! rewritten one would lack what an earlier state has. So every segment is looked at again after the state was taken,
-//! and if one is another by then, all begins again, with the files that are there.
+//! The builder holds no locks, so it also works when the writer is another process. It transfers the sealed
+//! segments first and captures the metadata afterwards. A segment that is freed in between is harmless,
+//! because the snapshot already has its file. A segment that is rewritten, however, could lack records that
+//! the metadata considers live. The builder therefore checks every segment again after capturing the
+//! metadata, and retries if one has changed, reusing the files that it has already transferred.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -27,43 +28,45 @@ use crate::segment::{LogFiles, names};
 use crate::storage::atomic_file::{self, AtomicFile};
 use crate::storage::{Storage, StorageFile, file_ops};
 
-/// How often a log may change under a look at it.
+/// Maximum number of attempts when a concurrent writer keeps replacing segments.
 const MAX_ATTEMPTS: u32 = 10;
 
-/// Bytes that are written before a sync. An append to the same disk waits for one piece, and not for all of them.
+/// Bytes copied between syncs. This limits how long a sync can delay appends to the same disk.
 const CHUNK_BYTES: u64 = 4 << 20;
 
-/// Of the active segment, which always goes with appends: each piece takes about as long as their own syncs.
+/// The chunk size for the active segment. Its copy always competes with appends, so each sync should take
+/// about as long as one of theirs.
 const ACTIVE_CHUNK_BYTES: u64 = 256 << 10;
 
+/// Writes a snapshot of a log to a target storage.
 pub(crate) struct SnapshotBuilder<'a> {
     log: &'a LogInner,
     log_id: Option<LogId>,
     /// The result of [`last_seq`] when the snapshot was requested.
     last_seq: u64,
     transfer: Transfer<'a>,
-    /// What the copy has, by their bases.
+    /// The bases of the segments transferred so far.
     segments: BTreeSet<u64>,
-    /// The last one, if the log may have more of it.
-    cut: Option<u64>,
+    /// The base of the last segment, if only a prefix of it was copied.
+    partial_segment: Option<u64>,
 }
 
-/// Up to where the log is copied.
+/// The point up to which the log is copied.
 struct SnapshotEnd {
-    /// The last segment, and the position in it.
-    place: (u64, u64),
-    /// The salt of that segment, if it holds anything: another file may get its name.
+    /// The base of the last segment and the file position within it.
+    location: (u64, u64),
+    /// The salt of that segment, unless it is empty. It detects whether the file has been replaced.
     salt: Option<u32>,
-    /// Everything up to this SeqId is on the disk: the files that hold no more can be shared.
+    /// The highest durable SeqId. Only files that are entirely durable can be hard-linked.
     durable: u64,
-    /// So is everything up to the place.
+    /// Whether everything up to `location` is durable.
     is_durable: bool,
 }
 
-/// What the log knew at its end in the copy.
-struct State {
-    learned: RecoveredState,
-    /// Ascending; the last one is that of the end.
+/// The metadata as of the end of the snapshot.
+struct SnapshotState {
+    recovered: RecoveredState,
+    /// The bases of the snapshot's segments, in ascending order.
     segments: Vec<u64>,
 }
 
@@ -76,38 +79,38 @@ impl<'a> SnapshotBuilder<'a> {
     ) -> Self {
         let (log_id, log) = (log.id(), log.inner().as_ref());
         let transfer = Transfer { source: log.storage(), target, previous, written_bytes: 0 };
-        SnapshotBuilder { log, log_id, last_seq, transfer, segments: BTreeSet::new(), cut: None }
+        SnapshotBuilder { log, log_id, last_seq, transfer, segments: BTreeSet::new(), partial_segment: None }
     }
 
-    /// `files` are the caller's, and are copied too. The copy is only marked as complete if `verify` accepts it.
+    /// Copies the log and the application's `files`. The snapshot is marked complete only if `verify` passes.
     pub(crate) fn run(
         mut self,
         files: &[String],
         verify: fn(&dyn Storage) -> Result<()>,
     ) -> Result<SnapshotReport> {
         let target = self.transfer.target;
-        let failed = |error| with_target_path(target, error);
-        snapshot::mark_incomplete(target).map_err(failed)?;
+        let target_error = |error| with_target_path(target, error);
+        snapshot::mark_incomplete(target).map_err(target_error)?;
         // A log that lost its last segments and its checkpoints still looks valid, so check its length too.
         let snapshot = self.log.origin.filter(|origin| !origin.is_written_to());
-        let required = self.log.last_visible_seq().max(snapshot.map_or(0, |origin| origin.last_seq));
-        let mut state = retry(self.transfer.source, || self.look())?;
-        let (next_seq, _) = state.learned.next_seq_and_time();
-        if next_seq <= required {
+        let required_seq = self.log.last_visible_seq().max(snapshot.map_or(0, |origin| origin.last_seq));
+        let mut state = retry(self.transfer.source, || self.try_capture())?;
+        let (next_seq, _) = state.recovered.next_seq_and_time();
+        if next_seq <= required_seq {
             let found =
                 format!("a log that ends at SeqId {}; a segment is missing or truncated", next_seq - 1);
             return Err(Error::corrupt(
                 names::segment(next_seq),
                 0,
-                format!("records up to SeqId {required}"),
+                format!("records up to SeqId {required_seq}"),
                 found,
             ));
         }
         for name in state.segments.iter().map(|base| names::index(*base)) {
-            // The log may have an index of a later state of the last one.
-            let is_cut = self.cut.is_some_and(|base| name == names::index(base));
-            if is_cut || self.transfer.take(&name, true)? == TransferOutcome::Gone {
-                file_ops::remove(target, &name).map_err(failed)?;
+            // The source's index of a partly copied segment may cover frames that the snapshot lacks.
+            let is_partial = self.partial_segment.is_some_and(|base| name == names::index(base));
+            if is_partial || self.transfer.link_or_copy(&name, true)? == TransferOutcome::Missing {
+                file_ops::remove(target, &name).map_err(target_error)?;
             }
         }
         for name in files {
@@ -115,20 +118,20 @@ impl<'a> SnapshotBuilder<'a> {
                 Some(file) => {
                     self.transfer.copy(file.as_ref(), name, file_ops::size(file.as_ref(), name)?)?
                 }
-                None => file_ops::remove(target, name).map_err(failed)?,
+                None => file_ops::remove(target, name).map_err(target_error)?,
             }
         }
-        self.checkpoints(&mut state).map_err(failed)?;
-        target::remove_unlisted(target, &state.segments).map_err(failed)?;
-        verify(target).map_err(failed)?;
-        let bytes = target::size(target).map_err(failed)?;
+        self.write_checkpoints(&mut state).map_err(target_error)?;
+        target::remove_unlisted(target, &state.segments).map_err(target_error)?;
+        verify(target).map_err(target_error)?;
+        let bytes = target::size(target).map_err(target_error)?;
         let origin = OriginFile {
             source: self.log_id.unwrap_or_default(),
             copy_id: LogId::default(),
             last_seq: next_seq - 1,
             unix_micros: self.transfer.source.unix_micros(),
         };
-        snapshot::mark_complete(target, &origin).map_err(failed)?;
+        snapshot::mark_complete(target, &origin).map_err(target_error)?;
         Ok(SnapshotReport {
             seq_id: SeqId(next_seq - 1),
             segments: state.segments.len() as u64,
@@ -137,76 +140,79 @@ impl<'a> SnapshotBuilder<'a> {
         })
     }
 
-    /// `None` if segments were replaced meanwhile.
-    fn look(&mut self) -> Result<Option<State>> {
+    /// Transfers the segments and captures the metadata. Returns `None` if a segment was replaced.
+    fn try_capture(&mut self) -> Result<Option<SnapshotState>> {
         let source = self.transfer.source;
-        let durable = self.end(None)?.durable;
+        let durable = self.find_end(None)?.durable;
         let listing = DirectoryListing::read(source)?;
         self.segments.clear();
-        self.take_sealed(&listing.segments, |next| next - 1 <= durable, |_| true)?;
+        self.transfer_sealed(&listing.segments, |next| next - 1 <= durable, |_| true)?;
 
         let listing = DirectoryListing::read(source)?;
         let newest = load(source, self.log.context.read_mode, &listing)?.newest;
         self.log.refresh(ScanMode::Poll)?;
         let has_unwitnessed = self.log.last_visible_seq() < self.last_seq;
-        let mut end = self.end(newest.as_ref())?;
+        let mut end = self.find_end(newest.as_ref())?;
         if has_unwitnessed {
             self.include_unwitnessed(&mut end)?;
         }
         let segments = DirectoryListing::read(source)?.segments;
         let unchanged =
-            self.take_sealed(&segments, |next| next <= end.place.0, |next| next - 1 <= end.durable)?;
-        if !unchanged || !segments.is_empty() && !self.take_last(&end)? {
+            self.transfer_sealed(&segments, |next| next <= end.location.0, |next| next - 1 <= end.durable)?;
+        if !unchanged || !segments.is_empty() && !self.transfer_last(&end)? {
             return Ok(None);
         }
-        self.state(newest.as_ref(), &end).map(Some)
+        self.replay_snapshot(newest.as_ref(), &end).map(Some)
     }
 
-    /// Makes what is committed durable, or looks for it beside another writer.
-    fn end(&self, newest: Option<&Checkpoint>) -> Result<SnapshotEnd> {
+    /// Returns the end of the committed records. A writable log is synced, and a follower is refreshed.
+    fn find_end(&self, newest: Option<&Checkpoint>) -> Result<SnapshotEnd> {
         let log = self.log;
         log.check_open()?;
         self.log.refresh(ScanMode::Poll)?;
-        let (place, committed) = (log.segments.end(), log.last_visible_seq());
-        // The file of an empty one may have been replaced by the next that was begun there.
-        let last = log.segments().last().filter(|last| last.base() == place.0 && !last.is_empty()).cloned();
+        let (location, committed) = (log.segments.end(), log.last_visible_seq());
+        // Ignore the salt of an empty segment, whose file may be replaced by one with the same base.
+        let last =
+            log.segments().last().filter(|last| last.base() == location.0 && !last.is_empty()).cloned();
         let salt = last.and_then(|last| last.open_uncached().ok()).map(|open| open.salt());
         if self.log.follower.is_none() {
             self.log.appender.check_running()?;
             self.log.sync_all()?;
-            // What has no index yet would be read without one for ever. A failure costs that and nothing else.
+            // A missing index would never be added to the snapshot. That only slows reads, so ignore errors.
             let _ = log.segments.store_indexes();
         }
         let durable = log.watermarks.durable();
-        let seen = SnapshotEnd { place, salt, durable, is_durable: committed <= durable };
-        // Beside a writer, a checkpoint can know of more than the frames have said so far.
-        let known = newest.map(|newest| (newest, (newest.head.scan_base, newest.head.scan_position)));
-        Ok(match known.filter(|(_, known)| *known > place) {
-            Some((newest, place)) => {
-                SnapshotEnd { place, salt: None, durable: newest.head.next_seq - 1, is_durable: true }
+        let visible_end = SnapshotEnd { location, salt, durable, is_durable: committed <= durable };
+        // In a follower, the checkpoint can be ahead of the visible frames.
+        let checkpoint_end =
+            newest.map(|newest| (newest, (newest.head.scan_base, newest.head.scan_position)));
+        Ok(match checkpoint_end.filter(|(_, end)| *end > location) {
+            Some((newest, location)) => {
+                SnapshotEnd { location, salt: None, durable: newest.head.next_seq - 1, is_durable: true }
             }
-            None => seen,
+            None => visible_end,
         })
     }
 
     /// Extends `end` over the frames that recovery would keep but that readers do not see yet.
     fn include_unwitnessed(&self, end: &mut SnapshotEnd) -> Result<()> {
         let scanned = scan_tail(self.log)?.replay.segments;
-        let Some(last) = scanned.last().filter(|last| (last.base, last.end_position) > end.place) else {
+        let Some(last) = scanned.last().filter(|last| (last.base, last.end_position) > end.location) else {
             return Ok(());
         };
-        // Otherwise a power cut could remove records from the source that the copy has, and their SeqIds be reused.
-        for segment in scanned.iter().filter(|segment| segment.base >= end.place.0) {
+        // Sync the source, or a power failure could make it lose these records and reuse their SeqIds.
+        for segment in scanned.iter().filter(|segment| segment.base >= end.location.0) {
             let name = names::segment(segment.base);
             match file_ops::open(self.transfer.source, &name)?.sync() {
                 // Read-only media have nothing to sync, and report EROFS or EINVAL.
                 Err(e) if matches!(e.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput) => {}
-                synced => synced.map_err(|e| Error::io("sync", &name, e))?,
+                result => result.map_err(|e| Error::io("sync", &name, e))?,
             }
         }
-        // These frames are copied rather than linked: after an earlier failed sync, only the page cache has them.
+        // These frames are copied rather than linked: after an earlier failed sync, only the page cache has
+        // them.
         *end = SnapshotEnd {
-            place: (last.base, last.end_position),
+            location: (last.base, last.end_position),
             salt: Some(last.salt),
             is_durable: false,
             ..*end
@@ -214,35 +220,37 @@ impl<'a> SnapshotBuilder<'a> {
         Ok(())
     }
 
-    /// Takes segments that others follow, if they are `wanted` by where the next one begins; `shared` says whether all
-    /// of one is durable. False if one is another than it was.
-    fn take_sealed(
+    /// Transfers the sealed segments selected by `include`, hard-linking them if `can_link` allows. Both
+    /// predicates receive the base of the following segment.
+    ///
+    /// Returns `false` if a segment has disappeared or may have been rewritten since the previous pass.
+    fn transfer_sealed(
         &mut self,
         bases: &[u64],
-        wanted: impl Fn(u64) -> bool,
-        shared: impl Fn(u64) -> bool,
+        include: impl Fn(u64) -> bool,
+        can_link: impl Fn(u64) -> bool,
     ) -> Result<bool> {
         let mut unchanged = true;
-        for (base, next) in bases.iter().zip(bases.iter().skip(1)).filter(|(_, next)| wanted(**next)) {
+        for (base, next) in bases.iter().zip(bases.iter().skip(1)).filter(|(_, next)| include(**next)) {
             let name = names::segment(*base);
-            let taken = self.transfer.take(&name, shared(*next))?;
-            let is_new = taken != TransferOutcome::Gone && self.segments.insert(*base);
-            unchanged &= match taken {
-                TransferOutcome::Gone => false,
-                TransferOutcome::Held => true,
-                TransferOutcome::New if is_new => {
+            let outcome = self.transfer.link_or_copy(&name, can_link(*next))?;
+            let is_new = outcome != TransferOutcome::Missing && self.segments.insert(*base);
+            unchanged &= match outcome {
+                TransferOutcome::Missing => false,
+                TransferOutcome::Unchanged => true,
+                TransferOutcome::Transferred if is_new => {
                     let file = file_ops::open(self.transfer.target, &name)?;
                     !read_header(file.as_ref(), &name)?.rewritten
                 }
-                TransferOutcome::New => false,
+                TransferOutcome::Transferred => false,
             };
         }
         Ok(unchanged)
     }
 
-    /// The segment in which the log ends. What was made ready for later frames is not copied. False if it was replaced.
-    fn take_last(&mut self, end: &SnapshotEnd) -> Result<bool> {
-        let (base, position) = end.place;
+    /// Transfers the last segment without its preallocated space. Returns `false` if it has been replaced.
+    fn transfer_last(&mut self, end: &SnapshotEnd) -> Result<bool> {
+        let (base, position) = end.location;
         let name = names::segment(base);
         let Some(file) = file_ops::find(self.transfer.source, &name)? else {
             // The caller retries, in case the segment was only freed concurrently.
@@ -250,46 +258,47 @@ impl<'a> SnapshotBuilder<'a> {
         };
         if end
             .salt
-            .is_some_and(|salt| read_header(file.as_ref(), &name).is_ok_and(|found| found.salt != salt))
+            .is_some_and(|salt| read_header(file.as_ref(), &name).is_ok_and(|header| header.salt != salt))
         {
             return Ok(false);
         }
-        self.segments.retain(|held| *held < base);
+        self.segments.retain(|other| *other < base);
         self.segments.insert(base);
-        // A file that ends with its last frame is never written to again: the next frame begins another one.
-        self.cut = None;
+        // A file with no space after its last frame is immutable, because the next frame starts a new
+        // segment.
+        self.partial_segment = None;
         if file_ops::size(file.as_ref(), &name)? == position {
-            return Ok(self.transfer.take(&name, end.is_durable)? != TransferOutcome::Gone);
+            return Ok(self.transfer.link_or_copy(&name, end.is_durable)? != TransferOutcome::Missing);
         }
-        self.transfer.copy_start(file.as_ref(), &name, position)?;
-        self.cut = Some(base);
+        self.transfer.copy_prefix(file.as_ref(), &name, position)?;
+        self.partial_segment = Some(base);
         Ok(true)
     }
 
-    /// Reads in the copy what the log knew at its end, as an open does.
-    fn state(&self, newest: Option<&Checkpoint>, end: &SnapshotEnd) -> Result<State> {
+    /// Rebuilds the metadata by running the recovery scan on the transferred segments.
+    fn replay_snapshot(&self, newest: Option<&Checkpoint>, end: &SnapshotEnd) -> Result<SnapshotState> {
         let log_id = OnceLock::new();
         let files = LogFiles::new(self.transfer.target, &log_id);
         let segments = self.segments.iter().copied().collect();
         let mut listing = DirectoryListing { segments, ..DirectoryListing::default() };
-        let learned = recover_state(files, &mut listing, newest, ScanMode::Recover)?;
-        if let Some(reached) = learned.end().filter(|reached| *reached != end.place) {
+        let recovered = recover_state(files, &mut listing, newest, ScanMode::Recover)?;
+        if let Some(actual) = recovered.end().filter(|actual| *actual != end.location) {
             let expected =
-                format!("frames up to position {} of {}", end.place.1, names::segment(end.place.0));
-            let found = format!("frames up to position {} of {}", reached.1, names::segment(reached.0));
-            return Err(Error::corrupt(names::segment(reached.0), reached.1, expected, found));
+                format!("frames up to position {} of {}", end.location.1, names::segment(end.location.0));
+            let found = format!("frames up to position {} of {}", actual.1, names::segment(actual.0));
+            return Err(Error::corrupt(names::segment(actual.0), actual.1, expected, found));
         }
-        Ok(State { learned, segments: listing.segments })
+        Ok(SnapshotState { recovered, segments: listing.segments })
     }
 
-    /// Two, as each log has, and as of a log that was closed here: so the copy opens without a scan.
-    fn checkpoints(&mut self, state: &mut State) -> Result<()> {
+    /// Writes both checkpoints as if the log had been closed cleanly, so that opening it needs no scan.
+    fn write_checkpoints(&mut self, state: &mut SnapshotState) -> Result<()> {
         let target = self.transfer.target;
-        let (next_seq, last_micros) = state.learned.next_seq_and_time();
-        let (scan_base, scan_position) = state.learned.end().unwrap_or((1, DATA_START));
-        let known = self.log.context.known_log_id();
+        let (next_seq, last_micros) = state.recovered.next_seq_and_time();
+        let (scan_base, scan_position) = state.recovered.end().unwrap_or((1, DATA_START));
+        let log_id = self.log.context.known_log_id();
         let head = CheckpointHeader {
-            log_id: known.unwrap_or_else(|| random_log_id(target)),
+            log_id: log_id.unwrap_or_else(|| random_log_id(target)),
             generation: 0,
             next_seq,
             scan_base,
@@ -297,10 +306,10 @@ impl<'a> SnapshotBuilder<'a> {
             last_micros,
             clean: true,
         };
-        let controls = controls(&mut state.learned, next_seq - 1);
+        let controls = encode_controls(&mut state.recovered, next_seq - 1);
         for generation in [1, 2] {
             let head = CheckpointHeader { generation, ..head };
-            let streams = state.learned.streams.all().into_iter();
+            let streams = state.recovered.streams.all().into_iter();
             let bytes = checkpoint::encode(&head, &state.segments, streams, &controls);
             let name = names::CHECKPOINTS.get((generation % 2) as usize).copied().unwrap_or_default();
             atomic_file::write(target, name, &bytes)?;
@@ -312,8 +321,8 @@ impl<'a> SnapshotBuilder<'a> {
 
 /// Returns the newest SeqId that may have been acknowledged.
 ///
-/// A read-only log hides the writer's last commit until a later frame witnesses it, which never happens if the writer
-/// was killed. A snapshot must include that commit.
+/// A read-only log hides the writer's last commit until a later frame (a witness) proves it durable, which
+/// never happens if the writer was killed. A snapshot must include that commit.
 pub(crate) fn last_seq(log: &Log) -> Result<u64> {
     let log = log.inner();
     if log.follower.is_none() {
@@ -331,7 +340,8 @@ fn scan_tail(log: &LogInner) -> Result<RecoveredState> {
     recover_state(context.files(), &mut DirectoryListing::read(storage)?, newest.as_ref(), ScanMode::Follow)
 }
 
-/// Repeats `attempt` while it returns `None` or an error that a concurrent writer can cause by replacing segments.
+/// Repeats `attempt` while it returns `None` or an error that a concurrent writer can cause by replacing
+/// segments.
 fn retry<T>(source: &dyn Storage, mut attempt: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let mut result = Ok(None);
     for _ in 0..MAX_ATTEMPTS {
@@ -348,114 +358,121 @@ fn retry<T>(source: &dyn Storage, mut attempt: impl FnMut() -> Result<Option<T>>
     })
 }
 
-/// Cursors, purge points, freed SeqIds and producers. A checkpoint beside another writer may have said more of them
-/// than the frames that show up to `last_seq`.
-fn controls(learned: &mut RecoveredState, last_seq: u64) -> Vec<u8> {
-    let streams = &learned.streams;
-    learned.control_state.clamp_points(|stream, point| Point {
+/// Encodes the cursors, purge points, freed ranges and producers.
+///
+/// Positions are clamped to `last_seq`, because a concurrent writer's checkpoint can refer to later records.
+fn encode_controls(recovered: &mut RecoveredState, last_seq: u64) -> Vec<u8> {
+    let streams = &recovered.streams;
+    recovered.control_state.clamp_points(|stream, point| Point {
         seq: point.seq.min(last_seq),
         log_offset: point.log_offset.min(streams.next_log_offset(stream) - 1),
     });
-    let mut controls = learned.control_state.encode();
-    learned.producers.encode_into(&mut controls);
+    let mut controls = recovered.control_state.encode();
+    recovered.producers.encode_into(&mut controls);
     controls
 }
 
-/// The storages between which files go.
+/// Hard-links or copies files from a log to a snapshot.
 struct Transfer<'a> {
     source: &'a dyn Storage,
     target: &'a dyn Storage,
-    /// A snapshot that was taken before, beside the target.
+    /// The snapshot being replaced, whose unchanged files can be linked instead of copied.
     previous: Option<&'a dyn Storage>,
     written_bytes: u64,
 }
 
-/// What became of a file.
+/// The result of transferring a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TransferOutcome {
-    /// There is none of that name any more.
-    Gone,
-    /// The copy had it.
-    Held,
-    /// The copy had none, or another one.
-    New,
+    /// The source file no longer exists.
+    Missing,
+    /// The target already had the same file.
+    Unchanged,
+    /// The file was linked or copied.
+    Transferred,
 }
 
-/// What tells a segment or an index from all others: its header has its checksum and salt, and it does not change but
-/// in length.
+/// Identifies the contents of a segment or index without reading all of it. The header includes a checksum
+/// and a random salt, and the file only ever changes in length.
 #[derive(PartialEq, Eq)]
-struct Identity {
+struct FileIdentity {
     head: [u8; SEGMENT_HEADER_BYTES],
     size: u64,
 }
 
-impl Identity {
-    fn of(file: &dyn StorageFile, name: &str) -> Result<Self> {
+impl FileIdentity {
+    fn read(file: &dyn StorageFile, name: &str) -> Result<Self> {
         let mut head = [0; SEGMENT_HEADER_BYTES];
         file_ops::read(file, name, &mut head, 0)?;
-        Ok(Identity { head, size: file_ops::size(file, name)? })
+        Ok(FileIdentity { head, size: file_ops::size(file, name)? })
     }
 }
 
 impl Transfer<'_> {
-    /// Takes a segment or an index that is never written to again. It may be `shared` if it is durable.
-    fn take(&mut self, name: &str, shared: bool) -> Result<TransferOutcome> {
-        let Some(file) = file_ops::find(self.source, name)? else { return Ok(TransferOutcome::Gone) };
-        let identity = Identity::of(file.as_ref(), name)?;
-        if find(self.target, name, &identity)?.is_some() {
-            return Ok(TransferOutcome::Held);
+    /// Transfers an immutable segment or index. Set `can_link` only if the source file is durable.
+    fn link_or_copy(&mut self, name: &str, can_link: bool) -> Result<TransferOutcome> {
+        let Some(file) = file_ops::find(self.source, name)? else { return Ok(TransferOutcome::Missing) };
+        let identity = FileIdentity::read(file.as_ref(), name)?;
+        if find_identical(self.target, name, &identity)?.is_some() {
+            return Ok(TransferOutcome::Unchanged);
         }
         let target = self.target;
         let share = |file: &dyn StorageFile| {
             target.share(file, name).map_err(|e| with_target_path(target, Error::io("link", name, e)))
         };
-        if shared && share(file.as_ref())? {
-            return Ok(TransferOutcome::New);
+        if can_link && share(file.as_ref())? {
+            return Ok(TransferOutcome::Transferred);
         }
         if let Some(previous) = self.previous
-            && let Some(same) = find(previous, name, &identity)?
-            && share(same.as_ref())?
+            && let Some(identical) = find_identical(previous, name, &identity)?
+            && share(identical.as_ref())?
         {
-            return Ok(TransferOutcome::New);
+            return Ok(TransferOutcome::Transferred);
         }
         self.copy(file.as_ref(), name, identity.size)?;
-        Ok(TransferOutcome::New)
+        Ok(TransferOutcome::Transferred)
     }
 
-    /// Takes the first `len` bytes of a segment, of which the rest may still be written to.
-    fn copy_start(&mut self, file: &dyn StorageFile, name: &str, len: u64) -> Result<()> {
-        let identity = Identity { size: len, ..Identity::of(file, name)? };
-        match find(self.target, name, &identity)? {
+    /// Copies the first `len` bytes of the active segment, unless the target already has them.
+    fn copy_prefix(&mut self, file: &dyn StorageFile, name: &str, len: u64) -> Result<()> {
+        let identity = FileIdentity { size: len, ..FileIdentity::read(file, name)? };
+        match find_identical(self.target, name, &identity)? {
             Some(_) => Ok(()),
-            None => self.copy_in_pieces(file, name, len, ACTIVE_CHUNK_BYTES),
+            None => self.copy_in_chunks(file, name, len, ACTIVE_CHUNK_BYTES),
         }
     }
 
-    /// Writes the first `len` bytes of a file to the one of that name.
+    /// Copies the first `len` bytes of `file` to `name` in the target.
     fn copy(&mut self, file: &dyn StorageFile, name: &str, len: u64) -> Result<()> {
-        self.copy_in_pieces(file, name, len, CHUNK_BYTES)
+        self.copy_in_chunks(file, name, len, CHUNK_BYTES)
     }
 
-    fn copy_in_pieces(&mut self, file: &dyn StorageFile, name: &str, len: u64, piece: u64) -> Result<()> {
+    fn copy_in_chunks(
+        &mut self,
+        file: &dyn StorageFile,
+        name: &str,
+        len: u64,
+        chunk_bytes: u64,
+    ) -> Result<()> {
         let target = self.target;
-        let failed = |error| with_target_path(target, error);
-        let copy = AtomicFile::create(target, name, 0).map_err(failed)?;
-        copy.set_len(len).map_err(failed)?;
-        for start in (0..len).step_by(piece as usize) {
-            let end = len.min(start + piece);
-            file_ops::read_chunks(file, name, start, end, |bytes, at| {
-                copy.write_at(bytes, at).map_err(failed)
+        let target_error = |error| with_target_path(target, error);
+        let copy = AtomicFile::create(target, name, 0).map_err(target_error)?;
+        copy.set_len(len).map_err(target_error)?;
+        for start in (0..len).step_by(chunk_bytes as usize) {
+            let end = len.min(start + chunk_bytes);
+            file_ops::read_chunks(file, name, start, end, |bytes, position| {
+                copy.write_at(bytes, position).map_err(target_error)
             })?;
             if end < len {
-                copy.sync().map_err(failed)?;
+                copy.sync().map_err(target_error)?;
             }
         }
         self.written_bytes += len;
-        copy.commit().map(drop).map_err(failed)
+        copy.commit().map(drop).map_err(target_error)
     }
 }
 
-/// An error of a file in the copy names its directory: without one, a file is the log's.
+/// Adds the target directory to the path in an I/O error, which would otherwise seem to refer to the source.
 fn with_target_path(target: &dyn Storage, error: Error) -> Error {
     match error {
         Error::Io { operation, file, source } if !file.starts_with(&target.name()) => {
@@ -465,8 +482,12 @@ fn with_target_path(target: &dyn Storage, error: Error) -> Error {
     }
 }
 
-/// The file of that name, if it is this one.
-fn find(storage: &dyn Storage, name: &str, identity: &Identity) -> Result<Option<Arc<dyn StorageFile>>> {
+/// Opens the file `name` if it exists and matches `identity`.
+fn find_identical(
+    storage: &dyn Storage,
+    name: &str,
+    identity: &FileIdentity,
+) -> Result<Option<Arc<dyn StorageFile>>> {
     let Some(file) = file_ops::find(storage, name)? else { return Ok(None) };
-    Ok((Identity::of(file.as_ref(), name)? == *identity).then_some(file))
+    Ok((FileIdentity::read(file.as_ref(), name)? == *identity).then_some(file))
 }

@@ -1,13 +1,18 @@
-//! Copies of a log that open as logs of their copy_id: snapshots, and what is restored from them.
+//! Snapshots: point-in-time copies of a log that can be opened as independent logs.
 //!
-//! Crash order: `ORIGIN.tmp` says that the directory is no log yet, durably so; segments and checkpoints, each synced;
-//! their names; `ORIGIN.tmp` becomes `ORIGIN`, and the copy is whole; it gets its name. Cut off anywhere: what had the
-//! name has it still, and the next snapshot goes on with the files that are there.
+//! A snapshot's `ORIGIN` file records its source and, once it has been opened for writing, its own log ID.
+//! Its segments and checkpoints, including those written later, keep the source's ID, which only serves to
+//! show that the files belong together.
 //!
-//! The file that says what a copy was made from, and gives it an id of its own.
+//! # Crash safety
 //!
-//! The log id in the files of a copy stays that of the original, in those that are written later too: it says that
-//! they belong together.
+//! 1. Create `ORIGIN.tmp` and sync the directory. This marker prevents it from being opened as a log.
+//! 2. Write and sync the segments and checkpoints ([`builder`]), and sync the directory.
+//! 3. Rename `ORIGIN.tmp` to `ORIGIN`, which marks the snapshot as complete.
+//! 4. If a staging directory was used, atomically move it to the destination ([`target`]).
+//!
+//! A crash before the last step leaves any previous snapshot intact, and the next attempt reuses the files
+//! that were already copied.
 
 pub(crate) mod builder;
 pub(crate) mod target;
@@ -21,7 +26,7 @@ use crate::segment::names::{self, Name, ORIGIN};
 use crate::storage::atomic_file::{self, temporary};
 use crate::storage::{Access, Storage, file_ops, read_full};
 
-/// Options of [`Log::snapshot_with`](crate::Log::snapshot_with).
+/// Options for [`Log::snapshot_with`](crate::Log::snapshot_with).
 #[derive(Debug, Clone, Default)]
 pub struct SnapshotOptions {
     pub(crate) files: Vec<String>,
@@ -29,35 +34,37 @@ pub struct SnapshotOptions {
 }
 
 impl SnapshotOptions {
-    /// The defaults; each method names its own.
+    /// Returns the default options.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Copies a file of the caller's in the log's directory too, if it is there. It is copied after the last record
-    /// of the snapshot was written, and must be replaced as a whole where it changes. Default: only the log's own files.
+    /// Includes an application file from the log's directory in the snapshot, if the file exists.
+    ///
+    /// The file is copied after the snapshot's last record was written. The application must update it by
+    /// atomic replacement rather than in place. By default, only the log's files are copied.
     #[must_use]
     pub fn file(mut self, name: impl Into<String>) -> Self {
         self.files.push(name.into());
         self
     }
 
-    /// A path could lead out of both directories, and a name of the log's own would be written over.
+    /// Rejects paths, which could escape the directory, and names that would overwrite a log file.
     pub(crate) fn validate(&self) -> Result<()> {
-        let is_theirs = |name: &str| {
+        let is_valid = |name: &str| {
             !matches!(name, "" | "." | "..") && !name.contains('/') && names::parse(name) == Name::Foreign
         };
-        match self.files.iter().find(|name| !is_theirs(name)) {
+        match self.files.iter().find(|name| !is_valid(name)) {
             None => Ok(()),
             Some(name) => {
-                let expected = "the name of a file of your own in the log's directory";
+                let expected = "the name of an application file in the log's directory";
                 Err(Error::out_of_range("file", expected, format_args!("{name:?}")))
             }
         }
     }
 
-    /// Refuses a directory with a snapshot in it, as any other that is not empty. Default: it is replaced.
+    /// Fails if the destination already contains a snapshot. By default, that snapshot is replaced.
     #[must_use]
     pub fn create_new(mut self) -> Self {
         self.create_new = true;
@@ -65,31 +72,31 @@ impl SnapshotOptions {
     }
 }
 
-/// What is in a snapshot, and what it took to make it.
+/// A summary of a completed snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct SnapshotReport {
-    /// The newest SeqId in it; 0 if there is none.
+    /// The last SeqId in the snapshot, or 0 if it is empty.
     pub seq_id: SeqId,
-    /// Its segments.
+    /// Number of segments in the snapshot.
     pub segments: u64,
-    /// Bytes of its files.
+    /// Total size of the snapshot's files, in bytes.
     pub bytes: u64,
-    /// Bytes that were written for it. The others are in files that it shares with the log, or with the snapshot that
-    /// was there before.
+    /// Number of bytes written. This excludes files shared with the log or with the previous snapshot.
     pub written_bytes: u64,
 }
 
-/// What a log was copied from. Up to [`seq_id`](SnapshotOrigin::seq_id) both have the same records under the same numbers; what
-/// follows is each one's own.
+/// The source of a log that was created as a snapshot.
+///
+/// The two logs have the same history up to [`seq_id`](Self::seq_id) and are independent after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SnapshotOrigin {
-    /// The id of the log that was copied.
+    /// The ID of the source log.
     pub log_id: LogId,
     /// The last SeqId that was copied.
     pub seq_id: SeqId,
-    /// When, in microseconds since 1970.
+    /// The time of the snapshot, in microseconds since the Unix epoch.
     pub unix_micros: i64,
 }
 
@@ -100,20 +107,18 @@ impl SnapshotOrigin {
 }
 
 impl OriginFile {
-    /// The id of the copy. Until it is opened for writing it is nothing but a part of the original.
+    /// Returns the snapshot's log ID, which is that of its source until it is opened for writing.
     pub(crate) fn log_id(&self) -> Option<LogId> {
         [self.copy_id, self.source].into_iter().find(|id| *id != LogId::default())
     }
 
+    /// Returns `true` if the snapshot has ever been opened for writing.
     pub(crate) fn is_written_to(&self) -> bool {
         self.copy_id != LogId::default()
     }
 }
 
-/// What the file says, if there is one.
-///
-/// # Errors
-/// Corruption, a newer version, and the I/O error reported by the operating system.
+/// Reads and decodes the `ORIGIN` file, if there is one.
 pub(crate) fn read_origin(storage: &dyn Storage) -> Result<Option<OriginFile>> {
     let Some(file) = file_ops::find(storage, ORIGIN)? else { return Ok(None) };
     let mut bytes = [0; ORIGIN_BYTES + 1];
@@ -121,53 +126,53 @@ pub(crate) fn read_origin(storage: &dyn Storage) -> Result<Option<OriginFile>> {
     OriginFile::decode(bytes.get(..len).unwrap_or_default()).map(Some).map_err(|e| e.in_file(ORIGIN))
 }
 
-/// As [`read_origin`], for an open. Where the file is damaged, nothing is known, and least of all an id.
+/// Reads the `ORIGIN` file when opening a log. A corrupt file yields an unknown origin without any IDs.
 pub(crate) fn load_origin(storage: &dyn Storage, listing: &DirectoryListing) -> Result<Option<OriginFile>> {
-    match listing.origin {
-        false => Ok(None),
-        true => match read_origin(storage) {
-            Err(Error::Corrupt(_)) => Ok(Some(OriginFile::default())),
-            found => found,
-        },
+    if !listing.origin {
+        return Ok(None);
+    }
+    match read_origin(storage) {
+        Err(Error::Corrupt(_)) => Ok(Some(OriginFile::default())),
+        result => result,
     }
 }
 
-/// Gives a copy an id of its own, durably, before anything is appended to it.
-pub(crate) fn assign_log_id(storage: &dyn Storage, found: Option<OriginFile>) -> Result<Option<OriginFile>> {
-    match found {
+/// Durably assigns a new log ID to a snapshot that has none. This must precede the first append.
+pub(crate) fn assign_log_id(storage: &dyn Storage, origin: Option<OriginFile>) -> Result<Option<OriginFile>> {
+    match origin {
         Some(origin) if !origin.is_written_to() => {
-            let owned = OriginFile { copy_id: random_log_id(storage), ..origin };
-            atomic_file::write(storage, ORIGIN, &owned.encode())?;
+            let updated = OriginFile { copy_id: random_log_id(storage), ..origin };
+            atomic_file::write(storage, ORIGIN, &updated.encode())?;
             file_ops::sync_directory(storage)?;
-            Ok(Some(owned))
+            Ok(Some(updated))
         }
-        known => Ok(known),
+        other => Ok(other),
     }
 }
 
-/// From here on the storage holds an unfinished copy, durably so, whatever is in it.
+/// Durably marks `storage` as an incomplete snapshot, regardless of its contents.
 pub(crate) fn mark_incomplete(storage: &dyn Storage) -> Result<()> {
-    let unfinished = temporary(ORIGIN);
-    let whole = file_ops::find(storage, ORIGIN)?.is_some();
-    if whole || file_ops::find(storage, &unfinished)?.is_none() {
-        let created = storage.create(&unfinished, ORIGIN_BYTES as u64);
-        created.map_err(|e| Error::io("create", &unfinished, e))?;
+    let marker = temporary(ORIGIN);
+    let is_complete = file_ops::find(storage, ORIGIN)?.is_some();
+    if is_complete || file_ops::find(storage, &marker)?.is_none() {
+        let result = storage.create(&marker, ORIGIN_BYTES as u64);
+        result.map_err(|e| Error::io("create", &marker, e))?;
         file_ops::sync_directory(storage)?;
     }
-    if whole {
+    if is_complete {
         file_ops::remove(storage, ORIGIN)?;
         file_ops::sync_directory(storage)?;
     }
     Ok(())
 }
 
-/// The copy is whole: everything else in it is durable, but for the names.
+/// Durably marks the snapshot as complete. The contents of all other files must already be synced.
 pub(crate) fn mark_complete(storage: &dyn Storage, origin: &OriginFile) -> Result<()> {
     file_ops::sync_directory(storage)?;
-    let unfinished = temporary(ORIGIN);
-    let file = storage.open(&unfinished, Access::Write).map_err(|e| Error::io("open", &unfinished, e))?;
-    file.write_at(&origin.encode(), 0).map_err(|e| Error::io("write", &unfinished, e))?;
-    file.sync().map_err(|e| Error::io("sync", &unfinished, e))?;
-    file_ops::rename(storage, &unfinished, ORIGIN)?;
+    let marker = temporary(ORIGIN);
+    let file = storage.open(&marker, Access::Write).map_err(|e| Error::io("open", &marker, e))?;
+    file.write_at(&origin.encode(), 0).map_err(|e| Error::io("write", &marker, e))?;
+    file.sync().map_err(|e| Error::io("sync", &marker, e))?;
+    file_ops::rename(storage, &marker, ORIGIN)?;
     file_ops::sync_directory(storage)
 }

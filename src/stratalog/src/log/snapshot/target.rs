@@ -1,4 +1,4 @@
-//! The directory that a copy goes to: what may be there, and how the copy gets its name.
+//! Validates a snapshot's destination directory and moves the finished snapshot into place.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -14,91 +14,93 @@ use crate::storage::{
     DirectoryEntry, DirectoryPath, DiskStorage, LockedDirectory, Permissions, Storage, file_ops,
 };
 
-/// What the name of a copy ends with until it is whole.
-const PARTIAL: &str = ".partial";
+/// The suffix of the staging directory.
+const STAGING_SUFFIX: &str = ".partial";
 
 /// The mode of the staging directory until the copy is complete.
-const PRIVATE: u32 = 0o700;
+const PRIVATE_MODE: u32 = 0o700;
 
-/// What a snapshot may go to.
-const SNAPSHOT: &str = "no such directory, an empty one, or a snapshot of this log";
+/// Describes the valid destinations in error messages.
+const VALID_DESTINATIONS: &str = "a new or empty directory, or a snapshot of this log";
 
-/// Where a copy is made.
+/// The destination of a snapshot in progress.
 pub(crate) struct Target {
-    place: DirectoryPath,
-    filled: LockedDirectory,
-    naming: Naming,
+    destination: DirectoryPath,
+    /// The directory that the files are written to.
+    output: LockedDirectory,
+    install: InstallMode,
     files: Vec<String>,
     /// The owner and mode of the finished directory.
     permissions: Permissions,
 }
 
-/// How the copy gets its name.
-enum Naming {
-    /// It has it: an empty directory is filled. It may be the root of a volume, which nothing can replace.
-    Has,
-    /// Nothing has the name.
-    New(DirectoryPath),
-    /// In exchange for the snapshot that has it.
-    Exchanged(DirectoryPath, LockedDirectory),
+/// The method by which a finished snapshot reaches its destination.
+enum InstallMode {
+    /// The destination is empty and is written directly. It may be a mount point, which cannot be replaced.
+    InPlace,
+    /// The destination does not exist, so the staging directory is renamed to it.
+    Rename(DirectoryPath),
+    /// The staging directory is atomically exchanged with the previous snapshot.
+    Exchange(DirectoryPath, LockedDirectory),
 }
 
-/// What a directory holds.
-enum Content {
-    Nothing,
-    /// A copy that was not finished, or is being made.
-    Unfinished,
-    Copy(OriginFile),
+/// The existing contents of a directory.
+enum Contents {
+    Empty,
+    /// A snapshot that was interrupted or is still being written.
+    Incomplete,
+    Snapshot(OriginFile),
+    /// Anything else, with a description for error messages.
     Other(String),
 }
 
 impl Target {
-    /// Locks the directory in which `log`, which ends at `last_seq`, will be copied for `path`.
+    /// Validates `path` and locks a directory for a snapshot of `log`, which ends at `last_seq`.
     pub(crate) fn prepare(
         log: &Log,
         last_seq: u64,
         path: &Path,
         options: &SnapshotOptions,
     ) -> Result<Target> {
-        let place = DirectoryPath::resolve(path)?;
-        check_name(log, &place)?;
+        let destination = DirectoryPath::resolve(path)?;
+        check_name(log, &destination)?;
         let files = options.files.clone();
-        let existing = match place.lock() {
+        let existing = match destination.lock() {
             Err(locked @ Error::Locked { .. }) => {
-                // A log is refused for what it is, and not because somebody is at work in it.
-                has_snapshot(&DiskStorage::existing(&place.path())?, log, last_seq, options)?;
+                // If the directory holds a running log, report that rather than the lock conflict.
+                has_snapshot(&DiskStorage::existing(&destination.path())?, log, last_seq, options)?;
                 return Err(locked);
             }
             existing => existing?,
         };
         let existing_permissions = existing.as_ref().map(LockedDirectory::permissions).transpose()?;
-        let (filled, naming) = match existing {
+        let (output, install) = match existing {
             None => {
-                let (beside, filled) = make_beside(&place, &files)?;
-                (filled, Naming::New(beside))
+                let (staging, output) = create_staging(&destination, &files)?;
+                (output, InstallMode::Rename(staging))
             }
             Some(previous) if has_snapshot(&previous.storage, log, last_seq, options)? => {
-                check_replaceable(&place, &previous)?;
-                let (beside, filled) = make_beside(&place, &files)?;
-                (filled, Naming::Exchanged(beside, previous))
+                check_replaceable(&destination, &previous)?;
+                let (staging, output) = create_staging(&destination, &files)?;
+                (output, InstallMode::Exchange(staging, previous))
             }
-            Some(empty) => (empty, Naming::Has),
+            Some(empty) => (empty, InstallMode::InPlace),
         };
         let source = log.inner().storage();
         let permissions = match (existing_permissions, source.os_directory()) {
             (Some(existing), _) => existing,
             (None, Some(directory)) => {
-                let found =
+                let permissions =
                     Permissions::from_file(directory).map_err(|e| Error::io("stat", source.name(), e))?;
                 // The source may be a write-protected backup, or the world-writable root of a volume.
-                found.with_mode((found.mode | PRIVATE) & 0o2775)
+                permissions.with_mode((permissions.mode | PRIVATE_MODE) & 0o2775)
             }
-            (None, None) => filled.permissions()?.with_mode(PRIVATE),
+            (None, None) => output.permissions()?.with_mode(PRIVATE_MODE),
         };
-        if !matches!(naming, Naming::Has) {
-            filled.set_permissions(permissions.with_mode(PRIVATE))?;
+        if !matches!(install, InstallMode::InPlace) {
+            output.set_permissions(permissions.with_mode(PRIVATE_MODE))?;
         }
-        let target = Target { place, filled, naming, files, permissions };
+        let target = Target { destination, output, install, files, permissions };
         target.init_file_permissions(source, existing_permissions)?;
         Ok(target)
     }
@@ -108,22 +110,22 @@ impl Target {
         let mut common: Option<Permissions> = None;
         for storage in std::iter::once(source).chain(self.previous()) {
             let entries = list(storage)?.into_iter().filter(|entry| entry.is_file);
-            let mut listed: Vec<String> = entries.map(|entry| entry.name).collect();
-            listed.retain(|name| {
+            let mut file_names: Vec<String> = entries.map(|entry| entry.name).collect();
+            file_names.retain(|name| {
                 matches!(names::parse(name), Name::Segment(_) | Name::Checkpoint) || self.files.contains(name)
             });
             // The oldest segment comes first and determines the owner.
-            listed.sort_unstable();
-            for name in listed {
+            file_names.sort_unstable();
+            for name in file_names {
                 let file = file_ops::find(storage, &name)?;
                 let Some(file) = file.as_ref().and_then(|file| file.os_file()) else { continue };
-                let found = Permissions::from_file(file).map_err(|e| Error::io("stat", &name, e))?;
-                common.get_or_insert(found).mode &= found.mode;
+                let permissions = Permissions::from_file(file).map_err(|e| Error::io("stat", &name, e))?;
+                common.get_or_insert(permissions).mode &= permissions.mode;
             }
         }
         let Some(common) = common else { return Ok(()) };
         // A directory that was prepared for a user or group other than root must be usable by them.
-        self.filled.init_file_permissions(Permissions {
+        self.output.init_file_permissions(Permissions {
             uid: existing.map(|directory| directory.uid).filter(|uid| *uid != 0).unwrap_or(common.uid),
             gid: existing.map(|directory| directory.gid).filter(|gid| *gid != 0).unwrap_or(common.gid),
             mode: (common.mode | 0o600) & 0o777,
@@ -132,68 +134,72 @@ impl Target {
     }
 
     pub(crate) fn storage(&self) -> &dyn Storage {
-        &self.filled.storage
+        &self.output.storage
     }
 
-    /// The snapshot that will be replaced.
+    /// Returns the snapshot that will be replaced, if any.
     pub(crate) fn previous(&self) -> Option<&dyn Storage> {
-        match &self.naming {
-            Naming::Exchanged(_, previous) => Some(&previous.storage),
-            Naming::Has | Naming::New(_) => None,
+        match &self.install {
+            InstallMode::Exchange(_, previous) => Some(&previous.storage),
+            InstallMode::InPlace | InstallMode::Rename(_) => None,
         }
     }
 
     /// Removes the staging directory after a failure, unless it holds files that the next attempt can reuse.
     pub(crate) fn abandon(self) {
-        if let Naming::New(beside) | Naming::Exchanged(beside, _) = &self.naming {
-            let _ = beside.remove();
+        if let InstallMode::Rename(staging) | InstallMode::Exchange(staging, _) = &self.install {
+            let _ = staging.remove();
         }
     }
 
-    /// The copy is whole and gets its name.
+    /// Moves the complete snapshot to its destination and deletes the previous one.
     pub(crate) fn finish(self) -> Result<()> {
-        if !matches!(self.naming, Naming::Has) {
-            self.filled.set_permissions(self.permissions)?;
+        if !matches!(self.install, InstallMode::InPlace) {
+            self.output.set_permissions(self.permissions)?;
         }
-        match self.naming {
-            Naming::Has => Ok(()),
-            Naming::New(beside) => self.place.rename_from(&beside, false),
-            Naming::Exchanged(beside, previous) => {
-                self.place.rename_from(&beside, true)?;
+        match self.install {
+            InstallMode::InPlace => Ok(()),
+            InstallMode::Rename(staging) => self.destination.rename_from(&staging, false),
+            InstallMode::Exchange(staging, previous) => {
+                self.destination.rename_from(&staging, true)?;
                 // The old snapshot may be write-protected.
-                let _ = previous.set_permissions(self.permissions.with_mode(PRIVATE));
-                // A failure leaves it to the next snapshot, which begins with its files.
-                let _ = remove_all(&previous.storage, &self.files).and_then(|()| beside.remove());
+                let _ = previous.set_permissions(self.permissions.with_mode(PRIVATE_MODE));
+                // If this fails, the next snapshot reuses the remaining files.
+                let _ = remove_all(&previous.storage, &self.files).and_then(|()| staging.remove());
                 Ok(())
             }
         }
     }
 }
 
-/// Refuses a snapshot that cannot be exchanged atomically. Updating it in place would leave no backup after a crash.
-fn check_replaceable(place: &DirectoryPath, previous: &LockedDirectory) -> Result<()> {
-    let obstacle = if previous.is_mount_point()? {
+/// Rejects a snapshot that cannot be exchanged atomically. Updating it in place would leave no backup after a
+/// crash.
+fn check_replaceable(destination: &DirectoryPath, previous: &LockedDirectory) -> Result<()> {
+    let reason = if previous.is_mount_point()? {
         "that is a mount point"
-    } else if place.has_read_only_parent() {
+    } else if destination.has_read_only_parent() {
         "whose parent directory is not writable"
     } else {
         return Ok(());
     };
-    let found = format!("one {obstacle}; use a subdirectory as the target of repeated snapshots");
-    Err(occupied(&previous.storage, "a snapshot that can be replaced by renaming it", found))
+    let found = format!("one {reason}; use a subdirectory as the target of repeated snapshots");
+    Err(invalid_destination(&previous.storage, "a snapshot that can be replaced by renaming it", found))
 }
 
-/// Refuses a directory that the log would take for a file of its own.
-fn check_name(log: &Log, place: &DirectoryPath) -> Result<()> {
-    let path = place.path();
+/// Rejects a destination inside the log's directory whose name is reserved for log files.
+fn check_name(log: &Log, destination: &DirectoryPath) -> Result<()> {
+    let path = destination.path();
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let own = Path::new(&log.inner().storage().name()).canonicalize();
-    let is_there = own.ok().zip(parent.canonicalize().ok()).is_some_and(|(own, parent)| own == parent);
+    let log_directory = Path::new(&log.inner().storage().name()).canonicalize();
+    let is_inside_log = log_directory
+        .ok()
+        .zip(parent.canonicalize().ok())
+        .is_some_and(|(log_directory, parent)| log_directory == parent);
     let name = path.file_name().and_then(OsStr::to_str);
-    if !is_there || name.is_none_or(|name| names::parse(name) == Name::Foreign) {
+    if !is_inside_log || name.is_none_or(|name| names::parse(name) == Name::Foreign) {
         return Ok(());
     }
-    let (expected, found) = ("another name for a directory beside the log's files", "that of one of them");
+    let (expected, found) = ("another name inside the log's directory", "a name reserved for log files");
     Err(Error::InvalidDestination {
         directory: path.display().to_string(),
         expected,
@@ -201,46 +207,46 @@ fn check_name(log: &Log, place: &DirectoryPath) -> Result<()> {
     })
 }
 
-/// Whether a directory holds a snapshot that one of `log` may replace. Otherwise it can be filled as it is.
+/// Returns `true` if the directory holds a replaceable snapshot, or `false` if it can be written directly.
 ///
 /// # Errors
-/// `Occupied` if it holds anything else.
+/// Returns [`Error::InvalidDestination`] if it holds anything else.
 fn has_snapshot(storage: &DiskStorage, log: &Log, last_seq: u64, options: &SnapshotOptions) -> Result<bool> {
-    let refused = match content(storage, &options.files)? {
-        Content::Nothing | Content::Unfinished => return Ok(false),
-        Content::Copy(_) if options.create_new => Some("a copy of a log".to_owned()),
-        Content::Copy(copy) => not_replaced(log, last_seq, &copy),
-        Content::Other(found) => Some(found),
+    let conflict = match classify(storage, &options.files)? {
+        Contents::Empty | Contents::Incomplete => return Ok(false),
+        Contents::Snapshot(_) if options.create_new => Some("a copy of a log".to_owned()),
+        Contents::Snapshot(existing) => replacement_conflict(log, last_seq, &existing),
+        Contents::Other(found) => Some(found),
     };
-    let expected = if options.create_new { "no such directory or an empty one" } else { SNAPSHOT };
-    refused.map_or(Ok(true), |found| Err(occupied(storage, expected, found)))
+    let expected = if options.create_new { "a new or empty directory" } else { VALID_DESTINATIONS };
+    conflict.map_or(Ok(true), |found| Err(invalid_destination(storage, expected, found)))
 }
 
-/// The directory in which a copy is made that has another one's name, or none, until it is whole.
-fn make_beside(place: &DirectoryPath, files: &[String]) -> Result<(DirectoryPath, LockedDirectory)> {
-    let beside = place.with_suffix(PARTIAL);
-    let made = beside.create_and_lock()?;
-    match content(&made.storage, files)? {
-        // It was replaced, and the call was cut off before it was removed.
-        Content::Copy(copy) if !copy.is_written_to() => {}
-        found => check_free(&made.storage, found)?,
+/// Creates and locks the staging directory next to `destination`.
+fn create_staging(destination: &DirectoryPath, files: &[String]) -> Result<(DirectoryPath, LockedDirectory)> {
+    let staging = destination.with_suffix(STAGING_SUFFIX);
+    let directory = staging.create_and_lock()?;
+    match classify(&directory.storage, files)? {
+        // An earlier call was interrupted after the exchange, before it deleted the old snapshot.
+        Contents::Snapshot(existing) if !existing.is_written_to() => {}
+        other => check_reusable(&directory.storage, other)?,
     }
-    Ok((beside, made))
+    Ok((staging, directory))
 }
 
-/// Refuses to fill a storage that has this content.
-fn check_free(storage: &dyn Storage, content: Content) -> Result<()> {
-    let found = match content {
-        Content::Nothing | Content::Unfinished => return Ok(()),
-        Content::Copy(_) => "a copy of a log".to_owned(),
-        Content::Other(found) => found,
+/// Rejects any contents other than an incomplete snapshot.
+fn check_reusable(storage: &dyn Storage, contents: Contents) -> Result<()> {
+    let found = match contents {
+        Contents::Empty | Contents::Incomplete => return Ok(()),
+        Contents::Snapshot(_) => "a copy of a log".to_owned(),
+        Contents::Other(found) => found,
     };
-    Err(occupied(storage, "nothing, or an unfinished snapshot", found))
+    Err(invalid_destination(storage, "an empty directory or an unfinished snapshot", found))
 }
 
-/// Refuses to fill a storage that holds anything but an unfinished copy.
+/// Checks that `storage` is empty or holds only an incomplete snapshot.
 pub(crate) fn check_empty(storage: &dyn Storage) -> Result<()> {
-    check_free(storage, content(storage, &[])?)
+    check_reusable(storage, classify(storage, &[])?)
 }
 
 /// Returns whether the storage holds no files from an earlier attempt.
@@ -248,22 +254,25 @@ pub(crate) fn is_empty(storage: &dyn Storage) -> Result<bool> {
     Ok(list(storage)?.iter().all(|entry| !entry.is_file))
 }
 
-fn occupied(storage: &dyn Storage, expected: &'static str, found: String) -> Error {
+fn invalid_destination(storage: &dyn Storage, expected: &'static str, found: String) -> Error {
     Error::InvalidDestination { directory: storage.name(), expected, found }
 }
 
-/// Why a snapshot must stay: `log` does not have all that is in it.
-fn not_replaced(log: &Log, last: u64, copy: &OriginFile) -> Option<String> {
+/// Returns the reason why a snapshot must not be replaced, if it may have records that `log` lacks.
+fn replacement_conflict(log: &Log, last_seq: u64, existing: &OriginFile) -> Option<String> {
     let id = log.id().unwrap_or_default();
-    let is_of = |id, upto| copy.source == id && copy.last_seq <= upto;
-    let covered = is_of(id, last) || log.origin().is_some_and(|origin| is_of(origin.log_id, origin.seq_id.0));
-    if copy.is_written_to() {
-        Some("a copy that was opened for writing since, and is a log of its own".to_owned())
-    } else if covered || copy.last_seq == 0 {
+    let is_prefix_of = |id, upto| existing.source == id && existing.last_seq <= upto;
+    let covered = is_prefix_of(id, last_seq)
+        || log.origin().is_some_and(|origin| is_prefix_of(origin.log_id, origin.seq_id.0));
+    if existing.is_written_to() {
+        Some("a snapshot that has been opened for writing and is now a log of its own".to_owned())
+    } else if covered || existing.last_seq == 0 {
         None
     } else {
-        let (source, seq) = (copy.source, copy.last_seq);
-        Some(format!("a snapshot of log {source} up to SeqId {seq}, and this is log {id} up to SeqId {last}"))
+        let (source, seq) = (existing.source, existing.last_seq);
+        Some(format!(
+            "a snapshot of log {source} up to SeqId {seq}, but the source is log {id} up to SeqId {last_seq}"
+        ))
     }
 }
 
@@ -271,44 +280,46 @@ fn list(storage: &dyn Storage) -> Result<Vec<DirectoryEntry>> {
     storage.list().map_err(|e| Error::io("list", storage.name(), e))
 }
 
-fn content(storage: &dyn Storage, files: &[String]) -> Result<Content> {
+/// Classifies the contents of `storage`. `files` names the application files that a snapshot may include.
+fn classify(storage: &dyn Storage, files: &[String]) -> Result<Contents> {
     let mut entries = list(storage)?;
     entries.retain(|entry| entry.name != names::LOST_AND_FOUND);
-    let Some(first) = entries.first() else { return Ok(Content::Nothing) };
-    let named = |name: &str| entries.iter().any(|entry| entry.name == name);
-    let is_copy = named(names::ORIGIN) || named(&temporary(names::ORIGIN));
+    let Some(first) = entries.first() else { return Ok(Contents::Empty) };
+    let contains = |name: &str| entries.iter().any(|entry| entry.name == name);
+    let is_snapshot = contains(names::ORIGIN) || contains(&temporary(names::ORIGIN));
     let is_log =
         entries.iter().any(|entry| matches!(names::parse(&entry.name), Name::Segment(_) | Name::Checkpoint));
-    if is_log && !is_copy {
-        return Ok(Content::Other("a log".to_owned()));
+    if is_log && !is_snapshot {
+        return Ok(Contents::Other("a log".to_owned()));
     }
-    let is_part = |entry: &DirectoryEntry| is_copy && entry.is_file && is_ours(&entry.name, files);
-    if let Some(foreign) = entries.iter().find(|entry| !is_part(entry)) {
-        return Ok(Content::Other(format!("{:?}", foreign.name)));
+    let belongs =
+        |entry: &DirectoryEntry| is_snapshot && entry.is_file && is_snapshot_file(&entry.name, files);
+    if let Some(foreign) = entries.iter().find(|entry| !belongs(entry)) {
+        return Ok(Contents::Other(format!("{:?}", foreign.name)));
     }
     if is_incomplete_snapshot(entries.iter().map(|entry| entry.name.as_str())) {
-        return Ok(Content::Unfinished);
+        return Ok(Contents::Incomplete);
     }
     Ok(match snapshot::read_origin(storage) {
-        Ok(Some(copy)) => Content::Copy(copy),
-        Ok(None) => Content::Other(format!("{:?}", first.name)),
-        Err(error) => Content::Other(error.to_string()),
+        Ok(Some(existing)) => Contents::Snapshot(existing),
+        Ok(None) => Contents::Other(format!("{:?}", first.name)),
+        Err(error) => Contents::Other(error.to_string()),
     })
 }
 
-fn is_ours(name: &str, files: &[String]) -> bool {
+fn is_snapshot_file(name: &str, files: &[String]) -> bool {
     names::parse(name) != Name::Foreign || files.iter().any(|file| file == name)
 }
 
-/// Removes the log's files that are no part of a copy with these segments.
+/// Deletes the log files that do not belong to a snapshot consisting of `segments`.
 pub(crate) fn remove_unlisted(storage: &dyn Storage, segments: &[u64]) -> Result<()> {
     for name in list(storage)?.into_iter().filter(|entry| entry.is_file).map(|entry| entry.name) {
-        let is_part = match names::parse(&name) {
+        let belongs = match names::parse(&name) {
             Name::Segment(base) | Name::Index(base) => segments.binary_search(&base).is_ok(),
             Name::Checkpoint | Name::Foreign => true,
             _ => name == temporary(names::ORIGIN),
         };
-        if !is_part {
+        if !belongs {
             file_ops::remove(storage, &name)?;
         }
     }
@@ -321,16 +332,16 @@ pub(crate) fn size(storage: &dyn Storage) -> Result<u64> {
     files.map(|entry| file_ops::size(file_ops::open(storage, &entry.name)?.as_ref(), &entry.name)).sum()
 }
 
-/// Removes a copy: from the first moment on it is an unfinished one. What came to it since stays.
+/// Deletes a snapshot, marking it as incomplete first. Unrelated files are left in place.
 pub(crate) fn remove_all(storage: &dyn Storage, files: &[String]) -> Result<()> {
     snapshot::mark_incomplete(storage)?;
-    let last = temporary(names::ORIGIN);
+    let marker = temporary(names::ORIGIN);
     for DirectoryEntry { name, .. } in list(storage)? {
-        if name != last && is_ours(&name, files) {
+        if name != marker && is_snapshot_file(&name, files) {
             file_ops::remove(storage, &name)?;
         }
     }
     // Files that survived a power cut without the marker would be mistaken for a log.
     file_ops::sync_directory(storage)?;
-    file_ops::remove(storage, &last)
+    file_ops::remove(storage, &marker)
 }

@@ -1,7 +1,7 @@
-//! Sealed neighbours, written again as one segment.
+//! Copies the records of adjacent sealed segments into one new segment.
 //!
-//! SeqIds, log_offsets, times, records and their checksums stay. Every byte is verified on the way: a segment with
-//! damage is not rewritten, because that would hide it.
+//! SeqIds, log offsets, timestamps, payloads and record checksums are preserved. Every frame is verified
+//! during the copy, and corruption aborts it, because rewriting a corrupt segment would hide the loss.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -19,81 +19,83 @@ use crate::segment::{LiveRanges, LogFiles, check_identity, names};
 use crate::storage::atomic_file::AtomicFile;
 use crate::storage::{Storage, file_ops};
 
-/// Read at once, where nobody paces it. What was written is synced after it, so that no append waits for much.
+/// Bytes read between syncs in a foreground compaction. This limits how long a sync can delay appends.
 const CHUNK_BYTES: u64 = 4 << 20;
 
-/// What goes into the new segment.
+/// Selects the records to copy.
 #[derive(Debug)]
 pub(crate) enum RecordFilter {
-    /// Everything, control records too. So the log can be read without a checkpoint as before.
+    /// Keeps everything, including control records, so that the log remains recoverable without a checkpoint.
     All,
-    /// What is wanted of purged streams, and all of the others. Checkpoints know the control records, and the producers
-    /// of batches that go.
+    /// Keeps the given ranges of purged streams and all records of other streams. Control records and the
+    /// producer sequences of dropped batches survive only in the checkpoints.
     Live(HashMap<StreamId, LiveRanges>),
 }
 
 impl RecordFilter {
-    /// Whether record `k` of a frame is kept.
-    fn keeps(&self, header: &FrameHeader, k: u64) -> bool {
+    /// Returns `true` if the frame's record at `index` should be copied.
+    fn keeps(&self, header: &FrameHeader, index: u64) -> bool {
         match self {
             RecordFilter::All => true,
-            RecordFilter::Live(wanted) => wanted.get(&header.stream).is_none_or(|wanted| {
-                wanted.contains(Point { seq: header.first_seq + k, log_offset: header.first_log_offset + k })
+            RecordFilter::Live(live_ranges) => live_ranges.get(&header.stream).is_none_or(|ranges| {
+                ranges.contains(Point {
+                    seq: header.first_seq + index,
+                    log_offset: header.first_log_offset + index,
+                })
             }),
         }
     }
 }
 
-/// A segment that is whole, by its first SeqId and the one after its last.
+/// The SeqIds `base..end` of a sealed segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentRange {
     pub(crate) base: u64,
     pub(crate) end: u64,
 }
 
-/// Neighbours, oldest first, on their way into one new segment. It is copied in pieces, and may be left between them.
+/// A resumable copy of adjacent segments into a temporary file.
 #[derive(Debug)]
 pub(crate) struct CopyJob {
     sources: Vec<SegmentRange>,
-    /// The one that is being read, by its number, and where in it.
+    /// The index in `sources` of the segment being read.
     source: usize,
-    place: Option<CopyPosition>,
-    /// Of the last frame so far.
-    time: i64,
+    resume_at: Option<CopyPosition>,
+    /// The latest timestamp read so far.
+    last_micros: i64,
     writer: PausedWriter,
 }
 
-/// Where a copy goes on in the file with this salt.
+/// The position at which a copy resumes. The salt detects whether the source file has been replaced.
 #[derive(Debug, Clone, Copy)]
 struct CopyPosition {
     salt: u32,
-    due: u64,
+    expected_seq: u64,
     position: u64,
 }
 
-/// What a piece led to.
+/// The result of copying one chunk.
 pub(crate) enum CopyProgress<'a> {
     Partial(CopyJob),
-    /// Durable, and to be given the name of the first source.
+    /// The synced temporary file, ready to be renamed over the first source segment.
     Complete(AtomicFile<'a>),
 }
 
-/// Writes neighbours, oldest first, into one new segment: durable, and to be given the name of the first. An error of
-/// `check_cancelled`, which is asked between pieces, ends the copy, and nothing has changed.
+/// Copies `sources`, which must be adjacent and in order, into a synced temporary file.
 ///
-/// # Errors
-/// [`Error::Corrupt`] if one of them is damaged.
+/// `check_cancelled` is called between chunks. Any error, such as [`Error::Corrupt`] for a corrupt source,
+/// removes the temporary file and leaves the log unchanged.
 pub(crate) fn copy_segments<'a>(
     files: LogFiles<'a>,
     sources: &[SegmentRange],
-    kept: &RecordFilter,
+    filter: &RecordFilter,
     check_cancelled: &dyn Fn() -> Result<()>,
 ) -> Result<AtomicFile<'a>> {
     let mut copy = CopyJob::begin(files, sources)?;
     loop {
-        copy = match copy.copy_chunk(files, kept, CHUNK_BYTES, &mut 0)? {
+        copy = match copy.copy_chunk(files, filter, CHUNK_BYTES, &mut 0)? {
             CopyProgress::Complete(file) => return Ok(file),
-            CopyProgress::Partial(rest) => rest,
+            CopyProgress::Partial(remaining) => remaining,
         };
         if let Err(error) = check_cancelled() {
             copy.abort(files.storage);
@@ -103,13 +105,13 @@ pub(crate) fn copy_segments<'a>(
 }
 
 impl CopyJob {
-    /// Makes the new file.
+    /// Creates the temporary file.
     pub(crate) fn begin(files: LogFiles<'_>, sources: &[SegmentRange]) -> Result<CopyJob> {
         let (Some(first), Some(last)) = (sources.first(), sources.last()) else {
-            return Err(Error::Internal("a compaction of no segment"));
+            return Err(Error::Internal("compaction has no source segments"));
         };
         let name = names::segment(first.base);
-        let old = read_header(file_ops::open(files.storage, &name)?.as_ref(), &name)?;
+        let old_header = read_header(file_ops::open(files.storage, &name)?.as_ref(), &name)?;
         let header = SegmentHeader {
             durable_upto: last.end - 1,
             salt: files.storage.random() as u32,
@@ -117,98 +119,121 @@ impl CopyJob {
             compacted: true,
             recycled: false,
             end: last.end,
-            ..old
+            ..old_header
         };
         let writer = SegmentWriter::create(files.storage, &header, 0)?.pause();
-        Ok(CopyJob { sources: sources.to_vec(), source: 0, place: None, time: old.created_micros, writer })
+        Ok(CopyJob {
+            sources: sources.to_vec(),
+            source: 0,
+            resume_at: None,
+            last_micros: old_header.created_micros,
+            writer,
+        })
     }
 
-    /// Reads about `most` bytes more, and writes what is kept of them. Counts in `read` what was read. After an error
-    /// the new file is gone.
+    /// Copies frames, adding their sizes to `read_bytes`, until that total reaches `max_bytes`. An error
+    /// removes the temporary file.
     pub(crate) fn copy_chunk<'a>(
         mut self,
         files: LogFiles<'a>,
-        kept: &RecordFilter,
-        most: u64,
-        read: &mut u64,
+        filter: &RecordFilter,
+        max_bytes: u64,
+        read_bytes: &mut u64,
     ) -> Result<CopyProgress<'a>> {
         let mut writer = SegmentWriter::resume(files.storage, self.writer);
         while let Some(source) = self.sources.get(self.source).copied() {
-            if *read >= most {
+            if *read_bytes >= max_bytes {
                 writer.sync_chunk()?;
                 self.writer = writer.pause();
                 return Ok(CopyProgress::Partial(self));
             }
-            let reading = SourceReader { files, source, kept, writer: &mut writer, time: &mut self.time };
-            self.place = reading.go_on(self.place, most, read)?;
-            self.source += usize::from(self.place.is_none());
+            let reader = SourceReader {
+                files,
+                source,
+                filter,
+                writer: &mut writer,
+                last_micros: &mut self.last_micros,
+            };
+            self.resume_at = reader.copy_frames(self.resume_at, max_bytes, read_bytes)?;
+            self.source += usize::from(self.resume_at.is_none());
         }
-        writer.close_uncommitted(self.time).map(CopyProgress::Complete)
+        writer.close_uncommitted(self.last_micros).map(CopyProgress::Complete)
     }
 
-    /// Removes the new file.
+    /// Removes the temporary file.
     pub(crate) fn abort(self, storage: &dyn Storage) {
         drop(SegmentWriter::resume(storage, self.writer));
     }
 }
 
-/// One source, as far as a piece goes.
+/// Copies frames from one source segment.
 struct SourceReader<'r, 'a> {
     files: LogFiles<'a>,
     source: SegmentRange,
-    kept: &'r RecordFilter,
+    filter: &'r RecordFilter,
     writer: &'r mut SegmentWriter<'a>,
-    time: &'r mut i64,
+    last_micros: &'r mut i64,
 }
 
 impl SourceReader<'_, '_> {
-    /// Reads on from `place`, or from the start. Returns where to go on; `None` at the end.
-    fn go_on(self, place: Option<CopyPosition>, most: u64, read: &mut u64) -> Result<Option<CopyPosition>> {
-        let SourceReader { files, source, kept, writer, time } = self;
+    /// Copies from `resume_at`, or from the start of the segment. Returns the position to resume at, or
+    /// `None` at the end of the segment.
+    fn copy_frames(
+        self,
+        resume_at: Option<CopyPosition>,
+        max_bytes: u64,
+        read_bytes: &mut u64,
+    ) -> Result<Option<CopyPosition>> {
+        let SourceReader { files, source, filter, writer, last_micros } = self;
         let name = names::segment(source.base);
         let file = file_ops::open(files.storage, &name)?;
         let header = read_header(file.as_ref(), &name)?;
         check_identity(&header, files.log_id(header.log_id), source.base, &name)?;
-        *time = (*time).max(header.created_micros);
-        let begin = CopyPosition { salt: header.salt, due: source.base, position: DATA_START };
-        let CopyPosition { salt, mut due, position } = place.unwrap_or(begin);
+        *last_micros = (*last_micros).max(header.created_micros);
+        let start = CopyPosition { salt: header.salt, expected_seq: source.base, position: DATA_START };
+        let CopyPosition { salt, mut expected_seq, position } = resume_at.unwrap_or(start);
         if salt != header.salt {
-            return Err(Error::io("find", name, io::Error::new(ErrorKind::NotFound, "replaced meanwhile")));
+            let error = io::Error::new(ErrorKind::NotFound, "replaced during compaction");
+            return Err(Error::io("find", name, error));
         }
         let mut cursor = FrameCursor::new(file.as_ref(), &name, salt)?;
         cursor.position = position;
-        while due < source.end {
+        while expected_seq < source.end {
             let position = cursor.position;
-            if *read >= most {
-                return Ok(Some(CopyPosition { salt, due, position }));
+            if *read_bytes >= max_bytes {
+                return Ok(Some(CopyPosition { salt, expected_seq, position }));
             }
-            let frame = cursor.frame()?.map_err(|invalid| invalid.in_file(&name, position))?;
+            let frame = cursor.frame()?.map_err(|error| error.in_file(&name, position))?;
             let FrameHeader { first_seq, unix_micros, .. } = frame.header;
-            if let Some(bad) = frame.corrupt_records.into_iter().next() {
-                return Err(bad.error.in_file(&name, position));
+            if let Some(record) = frame.corrupt_records.into_iter().next() {
+                return Err(record.error.in_file(&name, position));
             }
             if header.compacted && first_seq >= source.end {
-                // It goes on with what the next segment holds.
+                // An interrupted merge left this file overlapping the next segment.
                 break;
             }
             let next = frame.header.next_seq();
-            if next > source.end || first_seq < due || (first_seq > due && !header.rewritten) {
-                return Err(out_of_order(due, first_seq).in_file(&name, position));
+            if next > source.end
+                || first_seq < expected_seq
+                || (first_seq > expected_seq && !header.rewritten)
+            {
+                return Err(out_of_order(expected_seq, first_seq).in_file(&name, position));
             }
-            // What a repair had lost stays lost, and said.
-            let lost_from = if header.compacted { frame.header.lost_from() } else { due };
-            writer.record_loss(lost_from, first_seq, *time)?;
-            let keeps = |k: u32| kept.keeps(&frame.header, u64::from(k.min(frame.header.count - 1)));
-            match (frame.header.kind, kept) {
+            // Preserve gaps left by a repair, so that readers still report those records as lost.
+            let lost_from = if header.compacted { frame.header.lost_from() } else { expected_seq };
+            writer.record_loss(lost_from, first_seq, *last_micros)?;
+            let keeps =
+                |index: u32| filter.keeps(&frame.header, u64::from(index.min(frame.header.count - 1)));
+            match (frame.header.kind, filter) {
                 (Kind::Batch, _) | (Kind::Control, RecordFilter::All) => {
                     let content = cursor.scanner.frame_content(position, &frame.header)?;
                     writer.copy_records(&frame.header, content, keeps, false)?;
                 }
                 (Kind::Control, RecordFilter::Live(_)) | (Kind::Witness, _) => {}
             }
-            (due, *time) = (next, (*time).max(unix_micros));
+            (expected_seq, *last_micros) = (next, (*last_micros).max(unix_micros));
             cursor.position = position + frame.header.frame_bytes();
-            *read += frame.header.frame_bytes();
+            *read_bytes += frame.header.frame_bytes();
         }
         Ok(None)
     }
@@ -231,108 +256,109 @@ mod tests {
         options.open_storage(Arc::new(storage.clone())).unwrap()
     }
 
-    /// A log of eight sessions, and its segments that both checkpoints have passed.
-    fn sessions(purged: bool) -> (MemoryStorage, Vec<SegmentRange>) {
+    /// Writes a log in eight sessions and returns it with the segments that precede both checkpoints.
+    fn build_log(purged: bool) -> (MemoryStorage, Vec<SegmentRange>) {
         let storage = MemoryStorage::new();
         for session in 0..8 {
             let log = open(&storage);
             for stream in STREAMS {
                 let mut batch = Batch::new();
-                (0..3).for_each(|k| batch.push(format!("{session} {stream} {k}").as_bytes()));
+                (0..3).for_each(|index| batch.push(format!("{session} {stream} {index}").as_bytes()));
                 log.append(stream, &batch).unwrap();
             }
             if session == 6 && purged {
-                // One ends within a batch.
-                let at =
+                // This purge point is in the middle of a batch.
+                let seq_id_at =
                     |offset| log.record_at(STREAMS[0], crate::LogOffset(offset)).unwrap().unwrap().seq_id;
-                log.purge(STREAMS[0], at(8)).unwrap();
+                log.purge(STREAMS[0], seq_id_at(8)).unwrap();
                 log.delete_stream(STREAMS[1]).unwrap();
             }
             log.close().unwrap();
         }
-        let bases: Vec<u64> = storage.list().unwrap().iter().filter_map(|entry| base(&entry.name)).collect();
-        let mut bases = bases;
+        let mut bases: Vec<u64> =
+            storage.list().unwrap().iter().filter_map(|entry| parse_base(&entry.name)).collect();
         bases.sort_unstable();
         let ends = bases.iter().zip(&bases[1..]).map(|(base, end)| SegmentRange { base: *base, end: *end });
         (storage, ends.take(5).collect())
     }
 
-    fn base(name: &str) -> Option<u64> {
+    fn parse_base(name: &str) -> Option<u64> {
         match names::parse(name) {
             names::Name::Segment(base) => Some(base),
             _ => None,
         }
     }
 
-    fn streams(log: &Log) -> Vec<Vec<Record>> {
+    fn read_streams(log: &Log) -> Vec<Vec<Record>> {
         let read = |stream| log.stream_reader(stream, ..).unwrap().map(Result::unwrap).collect();
         STREAMS.into_iter().map(read).collect()
     }
 
-    fn wanted(log: &Log) -> HashMap<StreamId, LiveRanges> {
+    fn live_ranges(log: &Log) -> HashMap<StreamId, LiveRanges> {
         log.inner().metadata.read().all_live_ranges().collect()
     }
 
-    fn assert_clean(storage: &MemoryStorage, when: &str) {
+    fn assert_clean(storage: &MemoryStorage, context: &str) {
         let report = check::verify(storage, &mut |_| {}).unwrap();
-        assert!(report.is_clean(), "{when}: {:?}", report.findings);
+        assert!(report.is_clean(), "{context}: {:?}", report.findings);
     }
 
-    /// A segment ends where the next one begins, and the joined one holds what all of them hold.
+    /// A crash after the rename can leave any subset of the other source segments behind.
     #[test]
-    fn whatever_a_crash_leaves_of_joined_segments_is_the_same_log() {
+    fn leftover_sources_do_not_change_log_contents() {
         for with_purge in [false, true] {
-            let (storage, sources) = sessions(with_purge);
+            let (storage, sources) = build_log(with_purge);
             let before = open(&storage.copy().unwrap());
-            let expected = streams(&before);
-            let kept = if with_purge { RecordFilter::Live(wanted(&before)) } else { RecordFilter::All };
+            let expected = read_streams(&before);
+            let filter =
+                if with_purge { RecordFilter::Live(live_ranges(&before)) } else { RecordFilter::All };
             let log_id = OnceLock::new();
-            let joined =
-                copy_segments(LogFiles::new(&storage, &log_id), &sources, &kept, &|| Ok(())).unwrap();
-            joined.commit_synced().unwrap();
-            let rest = &sources[1..];
-            for left in 0..1u32 << rest.len() {
-                let state = storage.copy().unwrap();
-                let gone = rest.iter().enumerate().filter(|(k, _)| left & (1 << k) == 0);
-                gone.for_each(|(_, source)| state.remove(&names::segment(source.base)).unwrap());
-                let when = format!("purged: {with_purge}, left: {left:04b}");
-                assert_clean(&state, &when);
-                let reader = Options::new().open_storage_read_only(Arc::new(state.clone())).unwrap();
-                assert_eq!(streams(&reader), expected, "{when}");
-                let log = open(&state);
-                assert_eq!(streams(&log), expected, "{when}");
+            let merged =
+                copy_segments(LogFiles::new(&storage, &log_id), &sources, &filter, &|| Ok(())).unwrap();
+            merged.commit_synced().unwrap();
+            let remaining = &sources[1..];
+            for leftovers in 0..1u32 << remaining.len() {
+                let crashed = storage.copy().unwrap();
+                let removed = remaining.iter().enumerate().filter(|(index, _)| leftovers & (1 << index) == 0);
+                removed.for_each(|(_, source)| crashed.remove(&names::segment(source.base)).unwrap());
+                let context = format!("purged: {with_purge}, leftovers: {leftovers:04b}");
+                assert_clean(&crashed, &context);
+                let reader = Options::new().open_storage_read_only(Arc::new(crashed.clone())).unwrap();
+                assert_eq!(read_streams(&reader), expected, "{context}");
+                let log = open(&crashed);
+                assert_eq!(read_streams(&log), expected, "{context}");
                 log.append(STREAMS[2], &Batch::one(b"after")).unwrap();
                 log.close().unwrap();
-                assert_clean(&state, &when);
+                assert_clean(&crashed, &context);
             }
         }
     }
 
     #[test]
-    fn a_damaged_segment_is_not_rewritten() {
-        let (storage, sources) = sessions(false);
+    fn corrupt_segment_is_not_rewritten() {
+        let (storage, sources) = build_log(false);
         let name = names::segment(sources[1].base);
         let file = storage.open(&name, crate::storage::Access::Write).unwrap();
         file.write_at(b"!", file.size().unwrap() - 80).unwrap();
         let log_id = OnceLock::new();
-        let outcome =
+        let result =
             copy_segments(LogFiles::new(&storage, &log_id), &sources, &RecordFilter::All, &|| Ok(()));
-        assert!(outcome.err().unwrap().is_corruption());
+        assert!(result.err().unwrap().is_corruption());
         assert!(storage.list().unwrap().iter().all(|entry| !entry.name.ends_with(".tmp")));
     }
 
     #[test]
-    fn what_was_purged_is_in_no_byte_of_the_new_segment() {
-        let (storage, sources) = sessions(true);
-        let kept = RecordFilter::Live(wanted(&open(&storage.copy().unwrap())));
+    fn purged_payloads_are_absent_from_new_file() {
+        let (storage, sources) = build_log(true);
+        let filter = RecordFilter::Live(live_ranges(&open(&storage.copy().unwrap())));
         let log_id = OnceLock::new();
-        let joined = copy_segments(LogFiles::new(&storage, &log_id), &sources, &kept, &|| Ok(())).unwrap();
-        let file = joined.commit_synced().unwrap();
+        let merged = copy_segments(LogFiles::new(&storage, &log_id), &sources, &filter, &|| Ok(())).unwrap();
+        let file = merged.commit_synced().unwrap();
         let mut bytes = vec![0; file.size().unwrap() as usize];
         file.read_at(&mut bytes, 0).unwrap();
-        let holds = |text: String| bytes.windows(text.len()).any(|window| window == text.as_bytes());
-        assert!(!holds(format!("0 {} 0", STREAMS[0])) && !holds(format!("2 {} 1", STREAMS[0])));
-        assert!(holds(format!("2 {} 2", STREAMS[0])) && holds(format!("0 {} 0", STREAMS[2])));
-        assert!((0..5).all(|session| !holds(format!("{session} {} 0", STREAMS[1]))));
+        let contains = |text: String| bytes.windows(text.len()).any(|window| window == text.as_bytes());
+        assert!(!contains(format!("0 {} 0", STREAMS[0])) && !contains(format!("2 {} 1", STREAMS[0])));
+        assert!(contains(format!("2 {} 2", STREAMS[0])) && contains(format!("0 {} 0", STREAMS[2])));
+        assert!((0..5).all(|session| !contains(format!("{session} {} 0", STREAMS[1]))));
     }
 }

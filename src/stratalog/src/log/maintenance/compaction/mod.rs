@@ -1,17 +1,27 @@
-//! Segments without their dead records.
+//! Compaction rewrites segments without their purged records and merges small segments.
 //!
-//! Crash order:
+//! [`picker`] selects groups of adjacent sealed segments, and [`copy`] writes each group to a new file. This
+//! module installs the result. [`background`] performs the same work incrementally.
 //!
-//! 1. Both checkpoints lie after the segments, so that no scan needs them, and what says that the records are purged
-//!    is durable. Cut off here: nothing has changed.
-//! 2. What is left of neighbours goes into a new file, which is synced. Cut off here: it is debris.
-//! 3. The file gets the name of the first of them, and that is durable. Cut off here: the old one or the new one has
-//!    the name, and the others are there.
-//! 4. The others are removed. Cut off here: see [`listing`](crate::log::recovery::listing).
+//! # Crash safety
 //!
-//! Readers that stand in an old file read on in it. One that comes to a file that is gone looks its place up again.
+//! There is no manifest. Instead, the steps are ordered so that every intermediate state is a valid log:
 //!
-//! The log's own compactions go in short [turns](background), and hold no lock between them.
+//! 1. **Move both checkpoints past the source segments, and sync the purge records.** Compaction drops
+//!    frames that recovery would otherwise replay, so recovery must never scan these segments again, even
+//!    from the older checkpoint. The sync ensures that a crash cannot undo a purge whose records are gone.
+//! 2. **Copy the live records to a temporary file, and sync it.** After a crash, the sources are untouched
+//!    and recovery deletes the temporary file.
+//! 3. **Rename the file over the first source, and sync the directory.** This is the commit point. After a
+//!    crash, the name refers to either the old or the new file. The other sources still exist, so every live
+//!    record is present in both cases.
+//! 4. **Delete the other sources.** A crash can leave any subset of them behind. The new segment's header
+//!    records the SeqIds it covers, which allows [`listing`] to recognize them as superseded.
+//!
+//! # Concurrent readers
+//!
+//! A reader that has a source file open continues to read from it. A reader that finds the file missing looks
+//! up its position again in the current segment list.
 
 pub(crate) mod background;
 pub(crate) mod copy;
@@ -38,78 +48,78 @@ use crate::storage::{Storage, file_ops};
 use crate::sync::OrderedMutex;
 use crate::sync::thread::ThreadId;
 
-/// A segment is rewritten if at least this fraction of it, and this many bytes, are dead.
+/// When space is low, a segment is rewritten if at least this fraction of it, and this many bytes, are dead.
 const URGENT_GARBAGE_RATIO: f64 = 0.1;
 const URGENT_GARBAGE_BYTES: u64 = 16 << 10;
 
-/// One call stops after freeing the larger of these amounts, which bounds its duration on a large log.
+/// [`Compactor::reclaim_now`] stops after freeing the larger of these amounts, which bounds its duration.
 const URGENT_TARGET_BYTES: u64 = 256 << 20;
 const URGENT_TARGET_SEGMENTS: u64 = 6;
 
-/// One compaction at a time.
+/// Serializes compactions and owns their shared state.
 #[derive(Debug)]
 pub(crate) struct Compactor {
     state: OrderedMutex<CompactorState>,
     pub(crate) schedule: Schedule,
-    /// The thread that closes the log.
+    /// The thread that is closing the log, which must not be joined.
     pub(crate) closing_thread: OnceLock<ThreadId>,
 }
 
-/// What compactions have left to do.
+/// Unfinished compaction work.
 #[derive(Debug, Default)]
 pub(crate) struct CompactorState {
-    /// Segments that are in a compacted one, and whose files could not be removed yet.
+    /// The bases of merged segments whose files have yet to be deleted.
     pending_removals: Vec<u64>,
     background: BackgroundState,
 }
 
 impl Compactor {
     pub(crate) fn new(any_purged: bool) -> Self {
-        let work = OrderedMutex::new(lock_order::COMPACTION, CompactorState::default());
-        Compactor { state: work, schedule: Schedule::new(any_purged), closing_thread: OnceLock::new() }
+        let state = OrderedMutex::new(lock_order::COMPACTION, CompactorState::default());
+        Compactor { state, schedule: Schedule::new(any_purged), closing_thread: OnceLock::new() }
     }
 
-    /// Until the guard goes, nothing is compacted. What the log had begun by itself is given up.
+    /// Blocks other compactions until the guard is dropped. Aborts and reschedules any background round.
     pub(crate) fn lock(&self, storage: &dyn Storage) -> DeferMutexGuard<'_, CompactorState> {
-        let mut work = deferred::lock(&self.state);
-        if work.background.abort(storage) {
+        let mut state = deferred::lock(&self.state);
+        if state.background.abort(storage) {
             self.schedule.request_without_wakeup();
         }
-        work
+        state
     }
 
-    /// As [`lock`](Self::lock), without a wait for a compaction under way, and with what the log had begun.
+    /// Acquires the lock if it is free, without aborting the background round.
     pub(crate) fn try_lock(&self) -> Option<DeferMutexGuard<'_, CompactorState>> {
         self.state.try_lock().map(deferred::defer_while)
     }
 
-    /// Makes one segment of small neighbours, if there are enough of them, and no other compaction is under way.
+    /// Calls [`Compaction::merge_small_segments`], unless another compaction is running.
     pub(crate) fn merge_small_segments(&self, log: &LogInner, may_checkpoint: bool) -> Result<()> {
         if log.appender.is_volume_full() {
             // Control-only segments could no longer be freed once they are merged with live records.
             return Ok(());
         }
-        let Some(mut work) = self.try_lock() else { return Ok(()) };
-        Compaction { log, check_cancelled: &|| Ok(()) }.merge_small_segments(&mut work, may_checkpoint)
+        let Some(mut state) = self.try_lock() else { return Ok(()) };
+        Compaction { log, check_cancelled: &|| Ok(()) }.merge_small_segments(&mut state, may_checkpoint)
     }
 
-    /// Rewrites segments that have dead records, including the active one. The cheapest goes first, so that each
-    /// copy makes space for the next.
+    /// Rewrites segments that have dead records, including the active one. The cheapest goes first, so that
+    /// each copy makes space for the next.
     pub(crate) fn reclaim_now(&self, log: &LogInner) -> Result<()> {
         let storage = log.storage();
         // With automatic compaction turned off, no live record is copied.
-        let share =
+        let ratio =
             log.options.compaction.map_or(1.0, |options| options.min_garbage_ratio.min(URGENT_GARBAGE_RATIO));
-        let options = CompactOptions::new().min_garbage_ratio(share).min_garbage_bytes(URGENT_GARBAGE_BYTES);
+        let options = CompactOptions::new().min_garbage_ratio(ratio).min_garbage_bytes(URGENT_GARBAGE_BYTES);
         let check_open = || log.check_open();
         let compaction = Compaction { log, check_cancelled: &check_open };
         let mut report = CompactReport::default();
-        let chosen = compaction.plan(&mut self.lock(storage), &options, &mut report)?;
-        let mut candidates = chosen.groups.concat();
+        let plan = compaction.plan(&mut self.lock(storage), &options, &mut report)?;
+        let mut candidates = plan.groups.concat();
         candidates.retain(|segment| segment.should_rewrite(&options));
         candidates.sort_by_key(|segment| segment.live_bytes);
 
-        let mut work = self.lock(storage);
+        let mut state = self.lock(storage);
         let mut freed = 0;
         for segment in candidates {
             check_open()?;
@@ -122,7 +132,7 @@ impl Compactor {
                 break;
             }
             let rewritten =
-                compaction.rewrite(&[segment], &chosen.filter, &mut work.pending_removals, &mut report);
+                compaction.rewrite(&[segment], &plan.filter, &mut state.pending_removals, &mut report);
             if rewritten.as_ref().is_err_and(Error::is_out_of_space) {
                 break;
             }
@@ -133,10 +143,10 @@ impl Compactor {
         Ok(())
     }
 
-    /// The thread that takes turns ends.
+    /// Discards the background round after the compaction thread has stopped.
     pub(crate) fn abort_background(&self, storage: &dyn Storage) {
-        if let Some(mut work) = self.try_lock() {
-            work.background.abort(storage);
+        if let Some(mut state) = self.try_lock() {
+            state.background.abort(storage);
         }
     }
 }
@@ -148,237 +158,236 @@ struct Compaction<'a> {
     check_cancelled: &'a dyn Fn() -> Result<()>,
 }
 
-/// What there is of purged streams.
+/// The live ranges of every stream that has been purged.
 type LiveRangesByStream = HashMap<StreamId, LiveRanges>;
 
-/// What is to be rewritten, and what of it stays.
+/// The groups of segments to rewrite and the records to keep.
 struct CompactionPlan {
     groups: Vec<Vec<Candidate>>,
     filter: RecordFilter,
 }
 
 impl Compaction<'_> {
-    /// Chooses what has a dead share of at least so much, the last segment included, and sees to it that it may be
-    /// rewritten.
+    fn live_ranges(&self) -> LiveRangesByStream {
+        self.log.metadata.read().all_live_ranges().collect()
+    }
+
+    /// Picks the segments to rewrite, sealing the active one if necessary, and performs step 1 of the
+    /// module documentation.
     fn plan(
         &self,
-        work: &mut CompactorState,
+        state: &mut CompactorState,
         options: &CompactOptions,
         report: &mut CompactReport,
     ) -> Result<CompactionPlan> {
-        self.remove_merged(&mut work.pending_removals)?;
+        self.remove_merged(&mut state.pending_removals)?;
         self.seal_last(options)?;
         report.freed += self.free_dead_segments()?;
-        let wanted: LiveRangesByStream = self.log.metadata.read().all_live_ranges().collect();
+        let live_ranges = self.live_ranges();
         let segments = self.log.segments();
-        let (_, sealed) =
-            segments.split_last().map_or((None, &[][..]), |(last, sealed)| (Some(last), sealed));
-        let mut examined = Vec::new();
+        let sealed = segments.split_last().map_or(&[][..], |(_, sealed)| sealed);
+        let mut candidates = Vec::new();
         for segment in sealed {
-            match Candidate::analyze(self.log.storage(), segment, &wanted) {
-                Ok(found) => examined.push(found),
-                // Freed meanwhile.
+            match Candidate::analyze(self.log.storage(), segment, &live_ranges) {
+                Ok(candidate) => candidates.push(candidate),
+                // The segment was freed concurrently.
                 Err(error) if error.is_not_found() => {}
                 Err(error) => self.report_corruption(error, report)?,
             }
         }
-        let groups = pick_groups(&examined, options, self.log.options.segment_bytes);
+        let groups = pick_groups(&candidates, options, self.log.options.segment_bytes);
         if let Some(last) = groups.last().and_then(|group| group.last()) {
-            self.checkpoint_past(last.range.base)?;
+            self.log.checkpointer.advance_past(self.log, last.range.base)?;
             self.publish_purges()?;
         }
-        Ok(CompactionPlan { groups, filter: RecordFilter::Live(wanted) })
+        Ok(CompactionPlan { groups, filter: RecordFilter::Live(live_ranges) })
     }
 
-    /// Rewrites what was chosen. Commits nothing: it may take long, and what is called after a commit would wait.
-    /// False if segments changed since, so that it has to be chosen again.
+    /// Executes `plan`. Returns `false` if segments have changed and a new plan is needed.
+    ///
+    /// This must not commit anything, because commit callbacks would be deferred for the entire copy.
     fn rewrite_all(
         &self,
-        work: &mut CompactorState,
-        chosen: &CompactionPlan,
+        state: &mut CompactorState,
+        plan: &CompactionPlan,
         report: &mut CompactReport,
     ) -> Result<bool> {
-        let mut whole = true;
-        for group in &chosen.groups {
-            whole &= self.rewrite(group, &chosen.filter, &mut work.pending_removals, report)?;
+        let mut complete = true;
+        for group in &plan.groups {
+            complete &= self.rewrite(group, &plan.filter, &mut state.pending_removals, report)?;
         }
-        Ok(whole)
+        Ok(complete)
     }
 
     fn rewrite(
         &self,
         group: &[Candidate],
-        kept: &RecordFilter,
-        unremoved: &mut Vec<u64>,
+        filter: &RecordFilter,
+        pending_removals: &mut Vec<u64>,
         report: &mut CompactReport,
     ) -> Result<bool> {
         let Some(segments) = self.resolve_segments(group) else { return Ok(false) };
-        match self.log.reserve.with_fallback(|| self.merge(&segments, kept, unremoved)) {
+        match self.log.reserve.with_fallback(|| self.merge(&segments, filter, pending_removals)) {
             Ok(true) => {
                 report.rewritten += group.len() as u64;
                 report.merged += group.len() as u64 - 1;
                 Ok(true)
             }
             Ok(false) => Ok(false),
-            // Damage to one does not keep the others as they are.
+            // Retry individually so that one corrupt segment does not block the others.
             Err(error) if error.is_corruption() && group.len() > 1 => {
-                let mut whole = true;
-                for one in group.chunks(1) {
-                    whole &= self.rewrite(one, kept, unremoved, report)?;
+                let mut complete = true;
+                for single in group.chunks(1) {
+                    complete &= self.rewrite(single, filter, pending_removals, report)?;
                 }
-                Ok(whole)
+                Ok(complete)
             }
             Err(error) => self.report_corruption(error, report).map(|()| true),
         }
     }
 
-    /// The segments that were examined, if all of them are still there.
+    /// Looks up the segments of `group`. Returns `None` if any has been freed or merged since its analysis.
     fn resolve_segments(&self, group: &[Candidate]) -> Option<Vec<Arc<Segment>>> {
-        let held = self.log.segments();
-        let find = |one: &Candidate| {
-            let at = held.binary_search_by_key(&one.range.base, |segment| segment.base()).ok()?;
-            held.get(at).filter(|segment| segment.end_seq() == one.range.end).cloned()
+        let segments = self.log.segments();
+        let find = |candidate: &Candidate| {
+            let index =
+                segments.binary_search_by_key(&candidate.range.base, |segment| segment.base()).ok()?;
+            segments.get(index).filter(|segment| segment.end_seq() == candidate.range.end).cloned()
         };
         group.iter().map(find).collect()
     }
 
+    /// Adds a corruption error to `report`, and propagates any other error.
     fn report_corruption(&self, error: Error, report: &mut CompactReport) -> Result<()> {
         if !error.is_corruption() {
             return Err(error);
         }
-        let damage = error.to_string();
-        if !report.corrupt_segments.contains(&damage) {
-            report.corrupt_segments.push(damage);
+        let message = error.to_string();
+        if !report.corrupt_segments.contains(&message) {
+            report.corrupt_segments.push(message);
         }
         Ok(())
     }
 
-    /// Joins the newest small segments, if there are enough of them. Everything in them is kept. Where sessions
-    /// were killed before their first checkpoint, `may_checkpoint` lets it write those that are needed.
-    fn merge_small_segments(&self, work: &mut CompactorState, may_checkpoint: bool) -> Result<()> {
-        if work.background.is_copying() {
-            // Of what is being copied nothing changes. The next sealed segment asks again.
+    /// Merges the newest small segments, if there are enough of them, without dropping any records.
+    ///
+    /// `may_checkpoint` allows writing the required checkpoints, which are missing if earlier sessions were
+    /// killed before they wrote one.
+    fn merge_small_segments(&self, state: &mut CompactorState, may_checkpoint: bool) -> Result<()> {
+        if state.background.is_copying() {
+            // The sources of the copy must not change. Sealing the next segment triggers another attempt.
             return Ok(());
         }
-        self.remove_merged(&mut work.pending_removals)?;
+        self.remove_merged(&mut state.pending_removals)?;
         let segments = self.log.segments();
-        let passed = self.log.checkpointer.min_scan_base();
-        let passed = segments.partition_point(|segment| segment.base() < passed);
-        let (sealed, waiting) = segments.split_at(passed);
-        if may_checkpoint && waiting.len() > picker::MERGE_FANOUT {
+        let scan_base = self.log.checkpointer.min_scan_base();
+        let (sealed, uncheckpointed) =
+            segments.split_at(segments.partition_point(|segment| segment.base() < scan_base));
+        if may_checkpoint && uncheckpointed.len() > picker::MERGE_FANOUT {
             let sealed = segments.get(..segments.len() - 1).unwrap_or_default();
-            if let Some(last) = self.small_run(sealed)?.and_then(|run| run.last()) {
-                self.checkpoint_past(last.base())?;
-                return self.merge_small_segments(work, false);
+            if let Some(last) = self.find_small_run(sealed)?.and_then(|run| run.last()) {
+                self.log.checkpointer.advance_past(self.log, last.base())?;
+                return self.merge_small_segments(state, false);
             }
         }
-        let Some(run) = self.small_run(sealed)? else { return Ok(()) };
-        match self.merge(run, &RecordFilter::All, &mut work.pending_removals) {
-            // A read and `verify` report it.
+        let Some(run) = self.find_small_run(sealed)? else { return Ok(()) };
+        match self.merge(run, &RecordFilter::All, &mut state.pending_removals) {
+            // Readers and `verify` report the corruption.
             Err(error) if error.is_corruption() => Ok(()),
-            joined => joined.map(drop),
+            result => result.map(drop),
         }
     }
 
-    /// The newest of the sealed segments, if they are worth joining.
-    fn small_run<'s>(&self, sealed: &'s [Arc<Segment>]) -> Result<Option<&'s [Arc<Segment>]>> {
-        let size = |k: usize| sealed.get(k).map_or(Ok(u64::MAX), |segment| self.file_bytes(segment));
-        match picker::pick_small_segments(&sources(sealed), self.log.options.segment_bytes, size) {
-            // Freed meanwhile. The next sealed segment asks again.
+    /// Returns the suffix of `sealed` that is worth merging, if any.
+    fn find_small_run<'s>(&self, sealed: &'s [Arc<Segment>]) -> Result<Option<&'s [Arc<Segment>]>> {
+        let size = |index: usize| sealed.get(index).map_or(Ok(u64::MAX), |segment| self.file_bytes(segment));
+        match picker::pick_small_segments(&segment_ranges(sealed), self.log.options.segment_bytes, size) {
+            // A segment was freed concurrently. Sealing the next segment triggers another attempt.
             Err(error) if error.is_not_found() => Ok(None),
-            found => Ok(found?.and_then(|run| sealed.get(run))),
+            result => Ok(result?.and_then(|run| sealed.get(run))),
         }
     }
 
-    /// Nothing of the last segment can be rewritten: frames are appended to it, or a scan begins there. If it has
-    /// something dead, the next frame begins another one.
+    /// Rolls over to a new segment if the last one has enough garbage. The last segment cannot be rewritten,
+    /// because it receives appends and recovery has to scan it.
     fn seal_last(&self, options: &CompactOptions) -> Result<()> {
         let segments = self.log.segments();
-        let wanted: LiveRangesByStream = self.log.metadata.read().all_live_ranges().collect();
-        let Some(last) = segments.last().filter(|last| !last.is_empty() && !wanted.is_empty()) else {
+        let live_ranges = self.live_ranges();
+        let Some(last) = segments.last().filter(|last| !last.is_empty() && !live_ranges.is_empty()) else {
             return Ok(());
         };
-        match Candidate::analyze(self.log.storage(), last, &wanted) {
-            Ok(found) if found.should_seal(options) => self.repeat_purge_record(true),
+        match Candidate::analyze(self.log.storage(), last, &live_ranges) {
+            Ok(candidate) if candidate.should_seal(options) => self.repeat_purge_record(true),
             Ok(_) | Err(Error::Corrupt(_)) => Ok(()),
-            // Freed meanwhile: another one is the last.
+            // The segment was freed concurrently, so it is no longer the last one.
             Err(error) if error.is_not_found() => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// What is purged is so durably, and readers in other processes know it before a record is missing.
+    /// Makes all purges durable and visible to followers before the purged records disappear.
     fn publish_purges(&self) -> Result<()> {
         if self.log.syncs_each_group() {
+            // Followers only apply a control record once a later frame proves that it is durable.
             self.repeat_purge_record(false)?;
         }
         self.log.sync_all()?;
         self.log.appender.check_running()
     }
 
-    /// Says of one stream again that it is purged, which changes nothing.
+    /// Appends a no-op frame by repeating an existing purge record.
     fn repeat_purge_record(&self, in_next_segment: bool) -> Result<()> {
-        let known = self.log.metadata.read().purge_points().next();
-        let Some((stream, upto)) = known else { return Ok(()) };
+        let purge_point = self.log.metadata.read().purge_points().next();
+        let Some((stream, upto)) = purge_point else { return Ok(()) };
         self.log
             .appender
             .commit_controls(self.log, &[Control::Purge { stream, upto }], in_next_segment)
             .map(drop)
     }
 
-    /// Returns how many segments went.
+    /// Frees the segments that have no live records and returns their number.
     fn free_dead_segments(&self) -> Result<u64> {
         let before = self.log.segments();
         self.log.reclaimer.free_dead_segments(self.log)?;
         Ok(before.iter().filter(|segment| segment.is_freed()).count() as u64)
     }
 
-    /// Writes checkpoints until both lie after the segment `base`.
-    fn checkpoint_past(&self, base: u64) -> Result<()> {
-        for _ in 0..2 {
-            if self.log.checkpointer.min_scan_base() <= base {
-                self.log.checkpoint(false)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Writes neighbours as one segment, and puts it in their place. False if they changed meanwhile.
+    /// Replaces adjacent segments with one new segment (steps 2 to 4). Returns `false` if they have changed
+    /// or recovery may still need to scan them.
     fn merge(
         &self,
         segments: &[Arc<Segment>],
-        kept: &RecordFilter,
-        unremoved: &mut Vec<u64>,
+        filter: &RecordFilter,
+        pending_removals: &mut Vec<u64>,
     ) -> Result<bool> {
         if segments.last().is_none_or(|last| self.log.checkpointer.min_scan_base() <= last.base()) {
             return Ok(false);
         }
-        // A closed log makes no file.
-        self.check_lock()?;
-        let file =
-            match copy_segments(self.log.context.files(), &sources(segments), kept, self.check_cancelled) {
-                // Freed meanwhile.
-                Err(error) if error.is_not_found() => return Ok(false),
-                file => file?,
-            };
-        self.install(segments, file, unremoved)
+        self.check_writable()?;
+        let sources = segment_ranges(segments);
+        let file = match copy_segments(self.log.context.files(), &sources, filter, self.check_cancelled) {
+            // The segment was freed concurrently.
+            Err(error) if error.is_not_found() => return Ok(false),
+            file => file?,
+        };
+        self.install(segments, file, pending_removals)
     }
 
-    /// Puts the new file in the place of the segments that it was made of. False if they changed meanwhile.
+    /// Replaces `segments` with `file` (steps 3 and 4). Returns `false` if they changed during the copy.
     fn install(
         &self,
         segments: &[Arc<Segment>],
         file: AtomicFile<'_>,
-        unremoved: &mut Vec<u64>,
+        pending_removals: &mut Vec<u64>,
     ) -> Result<bool> {
         let (Some(first), Some(last)) = (segments.first(), segments.last()) else { return Ok(false) };
-        let joined = Arc::new(Segment::sealed(&self.log.context, first.base(), last.end_seq()));
-        if !self.replace(segments, &joined, file)? {
+        let merged = Arc::new(Segment::sealed(&self.log.context, first.base(), last.end_seq()));
+        if !self.replace(segments, &merged, file)? {
             return Ok(false);
         }
-        unremoved.extend(segments.iter().skip(1).map(|segment| segment.base()));
-        self.remove_merged(unremoved)?;
-        joined.store_index()?;
+        pending_removals.extend(segments.iter().skip(1).map(|segment| segment.base()));
+        self.remove_merged(pending_removals)?;
+        merged.store_index()?;
         Ok(true)
     }
 
@@ -386,52 +395,52 @@ impl Compaction<'_> {
         file_ops::size(file_ops::open(self.log.storage(), segment.name())?.as_ref(), segment.name())
     }
 
-    /// Gives the new file its name, durably, and puts it on the list.
+    /// Durably renames `file` over the first segment and updates the segment list (step 3).
     fn replace(
         &self,
         segments: &[Arc<Segment>],
-        joined: &Arc<Segment>,
+        merged: &Arc<Segment>,
         file: AtomicFile<'_>,
     ) -> Result<bool> {
-        let _none_is_freed = self.log.reclaimer.lock();
-        self.check_lock()?;
-        let held = self.log.segments();
-        // One that was called freed may be on the list still. What gets its name is taken for freed too.
-        let is_held = |segment: &Arc<Segment>| {
+        let _reclaim_guard = self.log.reclaimer.lock();
+        self.check_writable()?;
+        let current = self.log.segments();
+        // A freed segment can still be in the list. Recovery would treat a file with its name as freed too.
+        let is_current = |segment: &Arc<Segment>| {
             !self.log.metadata.read().is_freed(segment.base())
-                && held.iter().any(|held| Arc::ptr_eq(held, segment))
+                && current.iter().any(|other| Arc::ptr_eq(other, segment))
         };
-        if !segments.iter().all(is_held) {
+        if !segments.iter().all(is_current) {
             return Ok(false);
         }
         file.commit_synced()?;
-        // The next sync of the directory would succeed and prove nothing.
+        // Poison the log on failure, because later directory syncs could succeed without persisting anything.
         file_ops::sync_directory(self.log.storage()).map_err(|e| self.log.appender.poison(self.log, e))?;
-        self.log.segments.replace_merged(segments, joined);
+        self.log.segments.replace_merged(segments, merged);
         segments.iter().for_each(|segment| segment.set_replaced());
         Ok(true)
     }
 
-    /// The directory is still ours, also while the log is being closed.
-    fn check_lock(&self) -> Result<()> {
+    /// Checks that the log still holds the directory lock and is not poisoned. This succeeds during shutdown.
+    fn check_writable(&self) -> Result<()> {
         match &self.log.appender.lock_owned()?.stopped {
             Some(error @ Error::Poisoned(_)) => Err(error.clone()),
             _ => Ok(()),
         }
     }
 
-    /// Removes the files of segments that are in a compacted one, oldest first. The index goes before its segment.
-    fn remove_merged(&self, unremoved: &mut Vec<u64>) -> Result<()> {
-        while let Some(base) = unremoved.first().copied() {
+    /// Deletes the files of merged segments (step 4), oldest first and each index before its segment.
+    fn remove_merged(&self, pending_removals: &mut Vec<u64>) -> Result<()> {
+        while let Some(base) = pending_removals.first().copied() {
             file_ops::remove(self.log.storage(), &names::index(base))?;
             file_ops::remove(self.log.storage(), &names::segment(base))?;
-            unremoved.remove(0);
+            pending_removals.remove(0);
         }
         Ok(())
     }
 }
 
-pub(crate) fn sources(segments: &[Arc<Segment>]) -> Vec<SegmentRange> {
+fn segment_ranges(segments: &[Arc<Segment>]) -> Vec<SegmentRange> {
     segments.iter().map(|segment| SegmentRange { base: segment.base(), end: segment.end_seq() }).collect()
 }
 
@@ -440,22 +449,24 @@ pub(crate) fn compact(log: &Log, options: &CompactOptions) -> Result<CompactRepo
     options.validate()?;
     let inner = log.inner();
     inner.appender.check_running()?;
-    let check_cancelled = || if inner.maintenance.is_stopped() { Err(Error::Closed) } else { Ok(()) };
+    let check_cancelled = || inner.check_open();
     let mut report = CompactReport { bytes_before: total_file_bytes(inner)?, ..CompactReport::default() };
     {
-        let (storage, preallocator) = (inner.storage(), &inner.allocator);
-        let _none_is_recycled = preallocator.recycled.suspend(storage);
-        preallocator.remove_recycled(storage)?;
+        let (storage, allocator) = (inner.storage(), &inner.allocator);
+        // A recycled file would keep purged records on disk.
+        let _recycling_guard = allocator.recycled.suspend(storage);
+        allocator.remove_recycled(storage)?;
         let compaction = Compaction { log: inner, check_cancelled: &check_cancelled };
         loop {
             check_cancelled()?;
-            let chosen = compaction.plan(&mut inner.compactor.lock(storage), options, &mut report)?;
-            if compaction.rewrite_all(&mut inner.compactor.lock(storage), &chosen, &mut report)? {
+            let plan = compaction.plan(&mut inner.compactor.lock(storage), options, &mut report)?;
+            if compaction.rewrite_all(&mut inner.compactor.lock(storage), &plan, &mut report)? {
                 break;
             }
         }
-        // What it says of purges may begin a segment: the one before is no longer the last.
-        let _none_closes_the_log = inner.compactor.lock(storage);
+        // Publishing the purges may have started a new segment, which allows the previous one to be freed.
+        // Holding the lock prevents the log from closing in the meantime.
+        let _compaction_guard = inner.compactor.lock(storage);
         report.freed += compaction.free_dead_segments()?;
     }
     report.quarantined = quarantined_files(inner, options.remove_quarantined)?;
@@ -463,22 +474,22 @@ pub(crate) fn compact(log: &Log, options: &CompactOptions) -> Result<CompactRepo
     Ok(report)
 }
 
-/// Bytes in the files of the log, excluding the reserve.
+/// Returns the total size of the log's files, excluding the reserve.
 fn total_file_bytes(log: &LogInner) -> Result<u64> {
     let mut bytes = 0;
     for file in listing::list_files(log.storage())?
         .iter()
         .filter(|file| !matches!(file.kind, Name::Foreign | Name::Reserve) && file.is_file)
     {
-        // Names come and go meanwhile.
-        if let Some(opened) = file_ops::find(log.storage(), &file.name)? {
-            bytes += file_ops::size(opened.as_ref(), &file.name)?;
+        // The file may have been removed since it was listed.
+        if let Some(handle) = file_ops::find(log.storage(), &file.name)? {
+            bytes += file_ops::size(handle.as_ref(), &file.name)?;
         }
     }
     Ok(bytes)
 }
 
-/// The files that keep what was cut out or replaced, as far as they are not removed.
+/// Returns the names of the quarantined files, or deletes them all if `remove` is set.
 fn quarantined_files(log: &LogInner, remove: bool) -> Result<Vec<String>> {
     let files = listing::list_files(log.storage())?.into_iter().filter(|file| file.kind == Name::Quarantined);
     let names: Vec<String> = files.map(|file| file.name).collect();
@@ -489,39 +500,41 @@ fn quarantined_files(log: &LogInner, remove: bool) -> Result<Vec<String>> {
     Ok(Vec::new())
 }
 
-/// What [`Log::compact`] did.
+/// The result of [`Log::compact`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CompactReport {
-    /// Bytes in the files of the log before.
+    /// Total size of the log's files before compaction, in bytes.
     pub bytes_before: u64,
-    /// Bytes in them now.
+    /// Total size of the log's files after compaction, in bytes.
     pub bytes_after: u64,
-    /// Segments that were written again without their dead records.
+    /// Number of segments rewritten without their purged records.
     pub rewritten: u64,
-    /// Those of them that became a part of the one before them.
+    /// Number of rewritten segments that were merged into a preceding segment.
     pub merged: u64,
-    /// Segments that were removed, because nothing in them was left.
+    /// Number of segments deleted because they had no live records.
     pub freed: u64,
-    /// Segments that were left as they are because they are damaged, and the damage.
+    /// An error message for each segment that was skipped because it is corrupt.
     pub corrupt_segments: Vec<String>,
-    /// Files that keep what a recovery or a repair cut out or replaced, and may hold purged records.
+    /// Names of the files quarantined by recovery or repair. They may still contain purged records.
     pub quarantined: Vec<String>,
 }
 
-/// What the log compacted by itself since it was opened. See [`Options::compact_in_background`](crate::Options::compact_in_background).
+/// Background compaction statistics since the log was opened.
+///
+/// See [`Options::compact_in_background`](crate::Options::compact_in_background).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct CompactionStats {
-    /// Segments that were written again without their dead records.
+    /// Number of segments rewritten without their purged records.
     pub rewritten: u64,
-    /// Those of them that became a part of the one before them.
+    /// Number of rewritten segments that were merged into a preceding segment.
     pub merged: u64,
-    /// Bytes that it has read for it, those of an unfinished segment included.
+    /// Number of bytes read, including those of a copy in progress.
     pub read_bytes: u64,
-    /// Bytes that this gave back.
+    /// Number of bytes reclaimed.
     pub freed_bytes: u64,
-    /// Dead bytes in sealed segments, as it found them when it last looked at all of them. [`Log::compact`] gives back
-    /// about so many.
+    /// Number of dead bytes in sealed segments as of the last round. This estimates the space that
+    /// [`Log::compact`] would reclaim.
     pub dead_bytes: u64,
 }

@@ -1,9 +1,7 @@
-//! Which segments are rewritten, and which of them together.
+//! Policies that select segments for compaction.
 //!
-//! Which small neighbours become one segment. Each session leaves a segment, however little it appended.
-//!
-//! Segments have levels by their size. Eight of a level make one, which sooner or later is one of the next level. So
-//! a byte is copied a few times in all, a thousand sessions leave a few files, and most of them copy nothing.
+//! [`pick_groups`] selects segments by their amount of garbage. [`pick_small_segments`] limits the number of
+//! files, which would otherwise grow with every session because each one starts a new segment.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -18,30 +16,30 @@ use crate::segment::scan::Scanner;
 use crate::segment::{LiveRanges, Segment};
 use crate::storage::{Storage, file_ops};
 
-/// So many bytes are cheap to copy: such a segment is joined with a neighbour that is rewritten.
+/// A segment with at most this many live bytes is cheap to merge into a neighbour that is being rewritten.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Where nothing was purged, so much of what the log wrote about itself is worth a rewrite.
+/// The threshold for rewriting a segment that has no purged records, only overhead such as control records.
 const CONTROL_GARBAGE_THRESHOLD: CompactOptions =
     CompactOptions { min_garbage_ratio: 0.3, min_garbage_bytes: 0, remove_quarantined: false };
 
-/// So many of a level are joined, and each level is so many times as large as the one before.
+/// The number of segments in a level that triggers a merge, and the size ratio between levels.
 pub(crate) const MERGE_FANOUT: usize = 8;
 
-/// The largest segments of the first level. To copy that much is cheap.
+/// The maximum size of a segment in the first level.
 const FIRST_LEVEL_BYTES: u64 = 1 << 20;
 
-/// What is in the file of a segment.
+/// The space usage of a segment that is being considered for compaction.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Candidate {
     pub(crate) range: SegmentRange,
-    /// Something of a dead record is in the file.
+    /// Whether the file may contain data from purged records.
     pub(crate) has_purged: bool,
     pub(crate) live_bytes: u64,
     dead_bytes: u64,
-    /// Of the live ones, those that the next purges of their streams free.
+    /// The part of `live_bytes` that upcoming purges are expected to free.
     draining_bytes: u64,
-    /// After the last frame. Of no use, once nothing is appended any more.
+    /// The space after the last frame, which is wasted once the segment is sealed.
     unused_bytes: u64,
 }
 
@@ -49,14 +47,14 @@ impl Candidate {
     pub(crate) fn analyze(
         storage: &dyn Storage,
         segment: &Segment,
-        wanted: &HashMap<StreamId, LiveRanges>,
+        live_ranges: &HashMap<StreamId, LiveRanges>,
     ) -> Result<Candidate> {
         let open = segment.open_uncached()?;
-        let usage = open.usage(|stream| wanted.get(stream).cloned().unwrap_or_default())?;
+        let usage = open.usage(|stream| live_ranges.get(stream).cloned().unwrap_or_default())?;
         let live_bytes = usage.live_bytes.saturating_sub(usage.control_bytes);
         let file = file_ops::open(storage, segment.name())?;
-        let remains = if open.header.compacted {
-            // It may go on with what was purged in the next ones since.
+        let has_stale_data = if open.header.compacted {
+            // After an interrupted merge, the file also has records of later segments, which may be purged.
             open.header.end != segment.end_seq()
         } else {
             let scanner = Scanner::new(file.as_ref(), segment.name(), open.salt())?;
@@ -65,7 +63,7 @@ impl Candidate {
         let used_bytes = open.data_end()?;
         Ok(Candidate {
             range: SegmentRange { base: segment.base(), end: segment.end_seq() },
-            has_purged: usage.any_dead || remains,
+            has_purged: usage.any_dead || has_stale_data,
             live_bytes,
             draining_bytes: usage.draining_bytes,
             dead_bytes: used_bytes.saturating_sub(DATA_START + live_bytes),
@@ -73,24 +71,24 @@ impl Candidate {
         })
     }
 
-    /// Whether the segment, to which frames are appended, is to be rewritten.
+    /// Returns `true` if this active segment should be sealed so that it can be rewritten.
     pub(crate) fn should_seal(&self, options: &CompactOptions) -> bool {
         self.has_purged && exceeds_threshold(options, self.dead_bytes, self.live_bytes)
     }
 
     pub(crate) fn should_rewrite(&self, options: &CompactOptions) -> bool {
         let dead_bytes = self.wasted_bytes();
-        let is_more =
+        let has_garbage =
             self.has_purged || exceeds_threshold(&CONTROL_GARBAGE_THRESHOLD, dead_bytes, self.live_bytes);
-        is_more && exceeds_threshold(options, dead_bytes, self.live_bytes)
+        has_garbage && exceeds_threshold(options, dead_bytes, self.live_bytes)
     }
 
-    /// Purges pass through the segment: most of what is left in it goes next.
+    /// Returns `true` if upcoming purges are expected to free most of the remaining records.
     pub(crate) fn is_draining(&self) -> bool {
         self.draining_bytes > self.live_bytes / 2
     }
 
-    /// Bytes that a rewrite gives back.
+    /// Returns the number of bytes that a rewrite would reclaim.
     pub(crate) fn wasted_bytes(&self) -> u64 {
         self.dead_bytes + self.unused_bytes
     }
@@ -101,21 +99,20 @@ impl Candidate {
 }
 
 fn exceeds_threshold(options: &CompactOptions, dead_bytes: u64, live_bytes: u64) -> bool {
-    let share = dead_bytes as f64 / (dead_bytes + live_bytes).max(1) as f64;
-    share >= options.min_garbage_ratio && dead_bytes >= options.min_garbage_bytes
+    let ratio = dead_bytes as f64 / (dead_bytes + live_bytes).max(1) as f64;
+    ratio >= options.min_garbage_ratio && dead_bytes >= options.min_garbage_bytes
 }
 
-/// Groups of neighbours, each to be written as one segment of at most `most` bytes.
+/// Returns groups of adjacent segments to rewrite. Segments are merged up to `max_bytes` of live data.
 pub(crate) fn pick_groups(
     segments: &[Candidate],
     options: &CompactOptions,
-    most: u64,
+    max_bytes: u64,
 ) -> Vec<Vec<Candidate>> {
     let mut groups: Vec<Vec<Candidate>> = Vec::new();
     let mut bytes = 0;
     for next in segments {
-        let wanted = next.should_rewrite(options);
-        if !wanted && next.live_bytes > SMALL_SEGMENT_BYTES {
+        if !next.should_rewrite(options) && next.live_bytes > SMALL_SEGMENT_BYTES {
             bytes = u64::MAX;
             continue;
         }
@@ -123,7 +120,7 @@ pub(crate) fn pick_groups(
             |(first, last)| {
                 last.range.end == next.range.base
                     && next.range.end - first.range.base < MAX_SEGMENT_SEQS
-                    && bytes.saturating_add(next.live_bytes) <= most
+                    && bytes.saturating_add(next.live_bytes) <= max_bytes
             },
         );
         match groups.last_mut().filter(|_| fits) {
@@ -139,8 +136,8 @@ pub(crate) fn pick_groups(
     groups
 }
 
-/// Whether anything stands after the last frame: what a failed write left, what a recovery wrote again elsewhere, or
-/// what the file held before it was recycled.
+/// Returns `true` if there is data after the last frame. It can come from a failed write, from frames that
+/// recovery copied to another segment, or from the previous use of a recycled file.
 fn has_trailing_data(mut scanner: Scanner<'_>, mut end: u64) -> Result<bool> {
     while let Some(witness) = scanner.head_at(end)?.ok().filter(|head| head.kind == Kind::Witness) {
         end += witness.frame_bytes();
@@ -148,39 +145,44 @@ fn has_trailing_data(mut scanner: Scanner<'_>, mut end: u64) -> Result<bool> {
     Ok(scanner.written_bytes(end)? > 0)
 }
 
-/// Which of the newest of `segments`, oldest first, are worth joining. `size` says how many bytes a file has, and is
-/// asked from the newest on, no more often than needed. No new segment is larger than `most` bytes.
+/// Returns the indexes of the newest `segments` that should be merged into one of at most `max_bytes`.
+///
+/// The policy is size-tiered: segments are assigned to levels by size, and a level is merged once it has
+/// [`MERGE_FANOUT`] segments. Each byte is therefore copied only a few times, and most sessions copy nothing.
+///
+/// `size` returns the file size for an index. It is called lazily, starting with the newest segment.
 pub(crate) fn pick_small_segments<E>(
     segments: &[SegmentRange],
-    most: u64,
+    max_bytes: u64,
     mut size: impl FnMut(usize) -> Result<u64, E>,
 ) -> Result<Option<Range<usize>>, E> {
-    let (mut level, mut below) = (FIRST_LEVEL_BYTES.min(most), 0);
-    let (mut bytes, mut of_level) = (0u64, 0);
+    let (mut level_max, mut level_min) = (FIRST_LEVEL_BYTES.min(max_bytes), 0);
+    let (mut bytes, mut level_count) = (0u64, 0);
     let mut first = segments.len();
     while let Some(next) = first.checked_sub(1) {
         let (Some(source), Some(last)) = (segments.get(next), segments.last()) else { break };
-        let touches = segments.get(first).is_none_or(|newer| source.end == newer.base);
-        if !touches || last.end - source.base >= MAX_SEGMENT_SEQS {
+        let is_adjacent = segments.get(first).is_none_or(|newer| source.end == newer.base);
+        if !is_adjacent || last.end - source.base >= MAX_SEGMENT_SEQS {
             break;
         }
-        let own = size(next)?;
-        while own > level {
-            if of_level >= MERGE_FANOUT {
+        let file_bytes = size(next)?;
+        while file_bytes > level_max {
+            if level_count >= MERGE_FANOUT {
                 return Ok(Some(first..segments.len()));
             }
-            if level >= most {
+            if level_max >= max_bytes {
                 return Ok(None);
             }
-            (below, level, of_level) = (level, level.saturating_mul(MERGE_FANOUT as u64).min(most), 0);
+            (level_min, level_max, level_count) =
+                (level_max, level_max.saturating_mul(MERGE_FANOUT as u64).min(max_bytes), 0);
         }
-        if bytes + own > most {
+        if bytes + file_bytes > max_bytes {
             break;
         }
-        (bytes, first) = (bytes + own, next);
-        of_level += usize::from(own > below);
+        (bytes, first) = (bytes + file_bytes, next);
+        level_count += usize::from(file_bytes > level_min);
     }
-    Ok((of_level >= MERGE_FANOUT).then_some(first..segments.len()))
+    Ok((level_count >= MERGE_FANOUT).then_some(first..segments.len()))
 }
 
 #[cfg(test)]
@@ -188,60 +190,63 @@ pub(crate) fn pick_small_segments<E>(
 mod tests {
     use super::*;
 
-    const MOST: u64 = 64 << 20;
+    const MAX_BYTES: u64 = 64 << 20;
 
-    /// Sessions that each leave a segment of so many bytes. Returns how many are left, and the bytes copied.
-    fn after(sessions: u64, bytes: u64) -> (usize, u64) {
-        let (mut held, mut copied) = (Vec::<(SegmentRange, u64)>::new(), 0);
+    /// Simulates sessions that each write `bytes`. Returns the final segment count and the bytes copied.
+    fn simulate(sessions: u64, bytes: u64) -> (usize, u64) {
+        let (mut segments, mut copied) = (Vec::<(SegmentRange, u64)>::new(), 0);
         for session in 1..=sessions {
-            held.push((SegmentRange { base: session, end: session + 1 }, bytes));
-            let sources: Vec<SegmentRange> = held.iter().map(|(source, _)| *source).collect();
-            let joined = pick_small_segments(&sources, MOST, |k| Ok::<_, ()>(held[k].1)).unwrap();
-            if let Some(joined) = joined {
-                let run: Vec<_> = held.drain(joined).collect();
+            segments.push((SegmentRange { base: session, end: session + 1 }, bytes));
+            let sources: Vec<SegmentRange> = segments.iter().map(|(source, _)| *source).collect();
+            let range = pick_small_segments(&sources, MAX_BYTES, |i| Ok::<_, ()>(segments[i].1)).unwrap();
+            if let Some(range) = range {
+                let run: Vec<_> = segments.drain(range).collect();
                 let size = run.iter().map(|(_, size)| size).sum();
-                assert!(size <= MOST);
+                assert!(size <= MAX_BYTES);
                 copied += size;
-                held.push((SegmentRange { base: run[0].0.base, end: session + 1 }, size));
+                segments.push((SegmentRange { base: run[0].0.base, end: session + 1 }, size));
             }
         }
-        assert!(held.iter().zip(&held[1..]).all(|(a, b)| a.0.end == b.0.base));
-        (held.len(), copied)
+        assert!(segments.iter().zip(&segments[1..]).all(|(a, b)| a.0.end == b.0.base));
+        (segments.len(), copied)
     }
 
     #[test]
-    fn a_thousand_small_sessions_leave_a_few_segments() {
+    fn many_small_sessions_leave_few_segments() {
         for (sessions, bytes) in [(1_000, 4_400), (1_000, 40_000), (20_000, 4_400)] {
-            let (left, copied) = after(sessions, bytes);
-            assert!(left <= 3 * MERGE_FANOUT, "{left} of {sessions} with {bytes} bytes");
-            // No session costs more than a small file on average.
-            assert!(copied / sessions < 200 << 10, "{} bytes copied in each", copied / sessions);
+            let (remaining, copied) = simulate(sessions, bytes);
+            assert!(
+                remaining <= 3 * MERGE_FANOUT,
+                "{remaining} segments after {sessions} sessions of {bytes} bytes"
+            );
+            assert!(copied / sessions < 200 << 10, "{} bytes copied per session", copied / sessions);
         }
     }
 
     #[test]
-    fn segments_of_full_size_are_left_alone() {
-        assert_eq!(after(100, MOST), (100, 0));
-        assert_eq!(after(100, MOST / 2 + 1), (100, 0));
+    fn large_segments_are_not_merged() {
+        assert_eq!(simulate(100, MAX_BYTES), (100, 0));
+        assert_eq!(simulate(100, MAX_BYTES / 2 + 1), (100, 0));
     }
 
     #[test]
-    fn no_other_size_is_asked_for_once_a_large_one_is_found() {
+    fn search_stops_at_first_large_segment() {
         let sources: Vec<SegmentRange> = (1..100).map(|base| SegmentRange { base, end: base + 1 }).collect();
-        let mut asked = 0;
-        let found = pick_small_segments(&sources, MOST, |_| {
-            asked += 1;
-            Ok::<_, ()>(MOST + 1)
+        let mut calls = 0;
+        let result = pick_small_segments(&sources, MAX_BYTES, |_| {
+            calls += 1;
+            Ok::<_, ()>(MAX_BYTES + 1)
         });
-        assert_eq!((found, asked), (Ok(None), 1));
+        assert_eq!((result, calls), (Ok(None), 1));
     }
 
     #[test]
-    fn what_does_not_touch_is_not_joined() {
-        let source = |k: u64| SegmentRange { base: k * 10, end: k * 10 + if k == 92 { 9 } else { 10 } };
+    fn segments_are_not_merged_across_gap() {
+        let source = |i: u64| SegmentRange { base: i * 10, end: i * 10 + if i == 92 { 9 } else { 10 } };
         let sources: Vec<SegmentRange> = (1..100).map(source).collect();
-        let joined = |few: usize| pick_small_segments(&sources[..few], MOST, |_| Ok::<_, ()>(5_000)).unwrap();
-        assert_eq!(joined(99), None, "seven after a gap");
-        assert_eq!(joined(92), Some(0..92));
+        let pick =
+            |count: usize| pick_small_segments(&sources[..count], MAX_BYTES, |_| Ok::<_, ()>(5_000)).unwrap();
+        assert_eq!(pick(99), None, "only seven segments follow the gap");
+        assert_eq!(pick(92), Some(0..92));
     }
 }
