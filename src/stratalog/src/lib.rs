@@ -1,13 +1,13 @@
 //! An embedded write-ahead log with streams, group commit and durable consumer cursors.
 //!
-//! A [`Log`] is a directory of append-only segment files. Any number of threads can append to it and read from
-//! it. It was built as the ingest layer of a vector database, but its records are plain bytes.
+//! A [`Log`] is a directory of append-only segment files. Any number of threads can append to it and read
+//! from it. It was built as the ingest layer of a vector database, but its records are plain bytes.
 //!
 //! # Appending and reading
 //!
 //! Records are appended in a [`Batch`] to a *stream*, which is created on first use. Each record gets a
-//! [`SeqId`], which increases across the whole log, and a [`LogOffset`], which counts the records of its stream
-//! from 1.
+//! [`SeqId`], which increases across the whole log, and a [`LogOffset`], which counts the records of its
+//! stream from 1.
 //!
 //! ```
 //! use stratalog::{Batch, Log, LogOffset, StreamId};
@@ -32,15 +32,16 @@
 //!
 //! # Durability
 //!
-//! Batches are atomic: after a crash, [`Log::open`] recovers either all records of a batch or none. By default
-//! [`Log::append`] returns once the batch is synced to disk, and concurrent appends share one sync. Use
-//! [`Log::submit`] to keep several batches in flight or to await a commit in async code. To trade protection
-//! against power loss for speed, choose another [`Durability`] in the [`Options`].
+//! Batches are atomic: after a crash, [`Log::open`] recovers either all records of a batch or none. By
+//! default [`Log::append`] returns once the batch is synced to disk, and concurrent appends share one sync.
+//! Use [`Log::submit`] to keep several batches in flight or to await a commit in async code. To trade
+//! protection against power loss for speed, choose another [`Durability`] in the [`Options`].
 //!
 //! # Tracking progress and reclaiming space
 //!
-//! A consumer stores its position in a named [`Cursor`] and resumes from there after a restart. Records can be
-//! purged once every cursor of their stream has passed them. [`Retention`] purges automatically by age or size.
+//! A consumer stores its position in a named [`Cursor`] and resumes from there after a restart. Records can
+//! be purged once every cursor of their stream has passed them. [`Retention`] purges automatically by age or
+//! size.
 //!
 //! ```
 //! # use stratalog::{Batch, Log, LogOffset, StreamId};

@@ -1,54 +1,62 @@
-//! How a log is opened.
+//! Configuration for opening a log, compaction and retention.
 
 use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::format::{MAX_BATCH_RECORDS, MAX_BODY_BYTES, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
 
-/// What "committed" means: when an append returns, and when readers see its records.
+/// The guarantee that a batch has when its append returns and its records become visible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Durability {
-    /// Committed means synced: it survives a power cut. Appends that wait at the same time
-    /// share one sync.
+    /// Batches are synced before they are committed, so they survive a power loss. Concurrent appends share
+    /// one sync.
     #[default]
     Sync,
-    /// Committed means handed to the operating system: it survives a crash of the process.
-    /// What was committed is synced within about this interval.
+    /// Batches are committed once the operating system has them, so they survive a process crash. They are
+    /// synced in the background at roughly the given interval.
     SyncEvery(Duration),
-    /// Committed means handed to the operating system: it survives a crash of the process. The log syncs
-    /// at each checkpoint and when it is closed, and after a pause of
-    /// [`idle_sync_delay`](Options::idle_sync_delay) without an append.
+    /// Batches are committed once the operating system has them, so they survive a process crash. They are
+    /// synced at each checkpoint, on close, and after [`Options::idle_sync_delay`] without an append.
     Buffered,
 }
 
-/// How readers read the bytes of a segment.
+/// The method used to read segment files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum ReadMode {
-    /// Through a memory map, without a copy. A disk that fails under a mapped page ends the
-    /// process with SIGBUS; that is the operating system's only way to report it.
+    /// Reads through a memory map, without copying. The operating system reports a disk error on a mapped
+    /// page by terminating the process with `SIGBUS`.
     #[default]
     Mapped,
-    /// With positioned reads into memory of the process: a failing disk is an error value.
+    /// Reads into a buffer with `pread`. Disk errors are returned as [`Error::Io`].
     Positioned,
 }
 
-/// Which thread does the work that must not hold up a commit: it makes the next segment ready, writes
-/// checkpoints and indexes, syncs in intervals, and commits batches that no call waits for.
+/// Selects the threads that run background work.
+///
+/// This work includes preallocating segments, writing checkpoints and indexes, periodic syncs, and committing
+/// submitted batches that no thread is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Maintenance {
-    /// Two threads of the log, and a third one while it [compacts](Options::compact_in_background).
+    /// The log runs two background threads, and a third while it [compacts](Options::compact_in_background).
     #[default]
     Threads,
-    /// The caller of [`Log::run_maintenance`](crate::Log::run_maintenance). The log starts no thread, and
-    /// the same calls make the same accesses to its storage, in the same order. The next append commits
-    /// what was submitted; so does a wait for it, `run_maintenance` and `close`.
+    /// The log starts no threads, and the application calls
+    /// [`Log::run_maintenance`](crate::Log::run_maintenance).
+    ///
+    /// Storage access is deterministic: the same calls perform the same operations in the same order. A
+    /// submitted batch is committed when it is waited for, or by the next `append`, `run_maintenance` or
+    /// `close`.
     Caller,
 }
 
-/// Options of a log. Defaults suit a server with some tens of GiB of log.
+/// Options for opening a [`Log`](crate::Log).
+///
+/// The defaults suit a server with tens of GiB of log data. Values are validated when the log is opened.
+///
+/// # Examples
 ///
 /// ```
 /// use stratalog::{Durability, Options};
@@ -102,147 +110,159 @@ impl Default for Options {
 }
 
 impl Options {
-    /// The defaults; each method names its own.
+    /// Returns the default options.
     #[must_use]
     pub fn new() -> Self {
         Options::default()
     }
 
-    /// The crash that an acknowledged append survives. Default: [`Durability::Sync`].
+    /// Sets the durability of committed batches. Defaults to [`Durability::Sync`].
     #[must_use]
     pub fn durability(mut self, durability: Durability) -> Self {
         self.durability = durability;
         self
     }
 
-    /// How readers read the bytes. Default: [`ReadMode::Mapped`].
+    /// Sets how segment files are read. Defaults to [`ReadMode::Mapped`].
     #[must_use]
     pub fn read_mode(mut self, mode: ReadMode) -> Self {
         self.read_mode = mode;
         self
     }
 
-    /// Bytes preallocated for a full-sized segment; a larger batch gets a segment of its own size. The
-    /// first segments after an open are smaller, and the size is limited to 1/32 of the volume so that a full
-    /// volume can still be compacted. Default: 64 MiB; from 64 KiB to 16 GiB.
+    /// Sets the segment size in bytes, from 64 KiB to 16 GiB. Defaults to 64 MiB.
+    ///
+    /// A batch that exceeds this size gets a larger segment. The first segments after opening are smaller,
+    /// and the size is limited to 1/32 of the volume so that a full volume can still be compacted.
     #[must_use]
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.segment_bytes = bytes;
         self
     }
 
-    /// A checkpoint is written after about this many bytes: the most that recovery has to scan. With so many
-    /// streams and producers that the checkpoint itself is large, it is eight times its size.
-    /// Default: 32 MiB; at least 64 KiB.
+    /// Sets the approximate number of bytes between checkpoints, at least 64 KiB. Defaults to 32 MiB.
+    ///
+    /// This bounds the data that recovery has to scan. If many streams or producers make checkpoints large,
+    /// the interval grows to eight times the checkpoint size.
     #[must_use]
     pub fn checkpoint_bytes(mut self, bytes: u64) -> Self {
         self.checkpoint_bytes = bytes;
         self
     }
 
-    /// The largest record, in bytes. Default: 16 MiB; at most 256 MiB.
+    /// Sets the maximum record size in bytes, up to 256 MiB. Defaults to 16 MiB.
     #[must_use]
     pub fn max_record_bytes(mut self, bytes: u64) -> Self {
         self.max_record_bytes = bytes;
         self
     }
 
-    /// The largest batch as stored, in bytes. Default: 64 MiB; at most 256 MiB.
+    /// Sets the maximum encoded size of a batch in bytes, from 4 KiB to 256 MiB. Defaults to 64 MiB.
     #[must_use]
     pub fn max_batch_bytes(mut self, bytes: u64) -> Self {
         self.max_batch_bytes = bytes;
         self
     }
 
-    /// The most records in a batch. Default, and the most: 1,048,576.
+    /// Sets the maximum number of records in a batch. Defaults to 1,048,576, which is also the upper limit.
     #[must_use]
     pub fn max_batch_records(mut self, records: u64) -> Self {
         self.max_batch_records = records;
         self
     }
 
-    /// Bytes of batches that may wait for their commit. When the queue is full, `append` and `submit` wait,
-    /// and with [`AppendOptions::fail_if_full`](crate::AppendOptions::fail_if_full) they fail. A larger
-    /// batch passes when nothing else waits. Default: 64 MiB; from 4 KiB to 16 GiB.
+    /// Sets the maximum size of all batches in flight in bytes, from 4 KiB to 16 GiB. Defaults to 64 MiB.
+    ///
+    /// A full queue applies backpressure: `append` and `submit` block, or fail if
+    /// [`AppendOptions::fail_if_full`](crate::AppendOptions::fail_if_full) is set. A batch that is larger
+    /// than the limit is accepted when the queue is empty.
     #[must_use]
     pub fn queue_bytes(mut self, bytes: u64) -> Self {
         self.queue_bytes = bytes;
         self
     }
 
-    /// After this long without an append, the log writes a witness that all of it is durable. Damage to
-    /// its last records is then reported, and not taken for a torn tail. Default: 50 ms; at least 1 ms.
+    /// Sets the idle time after which the log syncs and marks all records as durable. Defaults to 50 ms.
+    ///
+    /// Once the last records are marked, recovery reports corruption in them instead of discarding them as a
+    /// torn tail. The delay must be at least 1 ms.
     #[must_use]
-    pub fn idle_sync_delay(mut self, pause: Duration) -> Self {
-        self.idle_sync_delay = pause;
+    pub fn idle_sync_delay(mut self, delay: Duration) -> Self {
+        self.idle_sync_delay = delay;
         self
     }
 
-    /// Which thread does the work that no call waits for. Default: [`Maintenance::Threads`].
+    /// Sets the threads that run background work. Defaults to [`Maintenance::Threads`].
     #[must_use]
     pub fn maintenance(mut self, maintenance: Maintenance) -> Self {
         self.maintenance = maintenance;
         self
     }
 
-    /// Makes the next segments from the files of freed ones. Otherwise those are removed, and small commits write zeros
-    /// into a new file now and then, which makes them late. With it each byte is written to the disk once. Takes effect
-    /// under [`Durability::Sync`]; elsewhere no zeros are written anyway. Default: no.
+    /// Sets whether the files of freed segments are reused for new segments. Defaults to `false`.
     ///
-    /// At most four files are kept, and no more than there are segments after the first: a log that is
-    /// always purged to its newest segment keeps none. Purged or deleted records stay in these files, and
-    /// after the end of the segments made from them, until they are written over. Leave this off where they
-    /// must leave the disk.
+    /// Under [`Durability::Sync`], small commits periodically zero-fill part of a new file, which adds
+    /// latency. Recycled files need no zero-filling, so each byte is written only once. The option has no
+    /// effect in the other durability modes.
     ///
-    /// A file is used again only if it has one name and no process has it open through this library. A copy
-    /// made by other means while its segment is being freed may contain parts of both its uses; it is then
-    /// found damaged. Needs ext4, xfs, f2fs or tmpfs, and no reader of the directory over a network or in a
-    /// virtual machine.
+    /// The log keeps at most four files, and always fewer than it has segments. Purged and deleted records
+    /// remain in a recycled file until they are overwritten, so leave this disabled if they must be erased
+    /// promptly.
+    ///
+    /// A file is reused only if it has no other hard links and no process has it open through this library.
+    /// If another tool copies a file while it is being recycled, the copy may mix old and new data and is
+    /// then detected as corrupt. Recycling requires ext4, XFS, F2FS or tmpfs, and the directory must not be
+    /// shared with readers over a network or in a virtual machine.
     #[must_use]
     pub fn recycle(mut self, recycle: bool) -> Self {
         self.recycle = recycle;
         self
     }
 
-    /// Drops what every cursor of its stream has passed, once it is beyond these limits. A stream without a cursor has
-    /// nothing that holds its records. Default: everything stays.
+    /// Sets a retention policy that purges records only after all cursors of their stream have passed them.
+    ///
+    /// In a stream without cursors, any record may be purged. By default, all records are kept.
     #[must_use]
     pub fn retention_up_to_cursors(mut self, retention: Retention) -> Self {
         self.retention_up_to_cursors = retention;
         self
     }
 
-    /// Drops what is beyond these limits whatever cursors say: a consumer that is too slow loses records. Its cursor
-    /// stays where it is, and reading from there is [`Error::Purged`] with `past_cursor`. To go on without them,
-    /// advance the cursor to the purge point. Until then it holds up every other purge of the stream. Default:
-    /// everything stays.
+    /// Sets a retention policy that ignores cursors, so slow consumers lose records. By default, there is
+    /// none.
+    ///
+    /// An overrun cursor does not move, and reading from it fails with [`Error::Purged`] with `past_cursor`
+    /// set. Advance the cursor to the purge point to resume. Until then, it blocks all other purges of the
+    /// stream.
     #[must_use]
     pub fn retention_past_cursors(mut self, retention: Retention) -> Self {
         self.retention_past_cursors = retention;
         self
     }
 
-    /// Which sealed segments the log writes again without their dead records, by itself and slowly, so that appends
-    /// don't feel it. `None`: none; [`Log::compact`](crate::Log::compact) does it when asked. Purged records stay on the
-    /// disk until their segment is due, and those of the newest segment for longer. Begins a second after the log was
-    /// opened. Default: those of which half is dead, and at least 1 MiB. One through which the purges of a stream pass
-    /// is left until they have stood still for a minute: as a rule they free it first, without a copy.
+    /// Sets the thresholds for background compaction, or disables it if `options` is `None`.
     ///
-    /// When the volume is nearly full, segments that are at least one tenth dead are compacted at once, unless this
-    /// is `None`.
+    /// By default, a sealed segment is compacted once garbage makes up half of it and at least 1 MiB. Purged
+    /// records remain on disk until then; use [`Log::compact`](crate::Log::compact) to remove them on demand.
     ///
-    /// It takes room for what is kept of a segment, before that segment is given back. What goes wrong is in
-    /// [`LogStats::background_error`](crate::stats::LogStats::background_error), and is tried again a minute later.
+    /// Background compaction starts one second after the log is opened and is throttled to protect append
+    /// latency. It skips a segment in which a purge point has moved during the last minute, because further
+    /// purges usually free the segment without copying. When the volume is nearly full, segments with at
+    /// least 10% garbage are compacted immediately.
+    ///
+    /// Compacting a segment needs enough free space for a copy of its live records. Failures are reported in
+    /// [`LogStats::background_error`](crate::stats::LogStats::background_error) and retried after a minute.
     #[must_use]
-    pub fn compact_in_background(mut self, what: impl Into<Option<CompactOptions>>) -> Self {
-        self.compaction = what.into();
+    pub fn compact_in_background(mut self, options: impl Into<Option<CompactOptions>>) -> Self {
+        self.compaction = options.into();
         self
     }
 
-    /// The most [producers](crate::AppendOptions::producer) of which the log remembers the last batch. A new one
-    /// beyond it is refused: its retries could not be recognized. Each takes 64 bytes of every checkpoint, and
-    /// checkpoints are further apart where they are large. In memory stand those that appended since the last
-    /// one, with about 100 bytes each. Default: 1,048,576; from 1 to 16,777,216.
+    /// Sets the maximum number of idempotent [producers](crate::AppendOptions::producer), from 1 to
+    /// 16,777,216. Defaults to 1,048,576.
+    ///
+    /// Additional producers are rejected, because their retries could not be detected. Each producer takes 64
+    /// bytes in every checkpoint, and about 100 bytes of memory if it has appended since the last checkpoint.
     #[must_use]
     pub fn max_producers(mut self, producers: u64) -> Self {
         self.max_producers = producers;
@@ -263,77 +283,73 @@ impl Options {
             ("queue_bytes", self.queue_bytes, 4096, 16 << 30),
             ("max_producers", self.max_producers, 1, 16 << 20),
         ];
-        for (name, value, least, most) in ranges {
-            if !(least..=most).contains(&value) {
-                return Err(Error::out_of_range(name, format_args!("{least} to {most}"), value));
+        for (name, value, min, max) in ranges {
+            if !(min..=max).contains(&value) {
+                return Err(Error::out_of_range(name, format_args!("{min} to {max}"), value));
             }
         }
         self.retention_up_to_cursors.validate()?;
         self.retention_past_cursors.validate()?;
         self.compaction.iter().try_for_each(CompactOptions::validate_in_background)?;
         if self.idle_sync_delay < Duration::from_millis(1) {
-            let found = format!("{:?}", self.idle_sync_delay);
-            return Err(Error::out_of_range("idle_sync_delay", "at least 1 ms", found));
+            let delay = format!("{:?}", self.idle_sync_delay);
+            return Err(Error::out_of_range("idle_sync_delay", "at least 1 ms", delay));
         }
         if self.durability == Durability::SyncEvery(Duration::ZERO) {
-            return Err(Error::out_of_range("SyncEvery", "an interval above 0 (or Durability::Sync)", 0));
+            return Err(Error::out_of_range("SyncEvery", "a non-zero interval (or Durability::Sync)", 0));
         }
         Ok(())
     }
 }
 
-/// What [`Log::compact`](crate::Log::compact) rewrites, or the log
-/// [by itself](crate::Options::compact_in_background).
+/// Options for [`Log::compact`](crate::Log::compact) and [`Options::compact_in_background`].
+///
+/// *Garbage* consists of purged records and obsolete control records.
+///
+/// # Examples
 ///
 /// ```
 /// use stratalog::{Batch, CompactOptions, Log, StreamId};
 /// # let dir = tempfile::tempdir()?;
 /// let log = Log::open(dir.path())?;
 /// let stream = StreamId::from_u128(1);
-/// log.append(stream, &Batch::one(b"to be forgotten"))?;
-/// log.append(StreamId::from_u128(2), &Batch::one(b"to be kept"))?;
+/// log.append(stream, &Batch::one(b"deleted"))?;
+/// log.append(StreamId::from_u128(2), &Batch::one(b"retained"))?;
 /// log.delete_stream(stream)?;
 /// let report = log.compact(&CompactOptions::new())?;
 /// assert_eq!(report.rewritten, 1);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct CompactOptions {
     pub(crate) min_garbage_ratio: f64,
     pub(crate) min_garbage_bytes: u64,
     pub(crate) remove_quarantined: bool,
 }
 
-impl Default for CompactOptions {
-    fn default() -> Self {
-        CompactOptions { min_garbage_ratio: 0.0, min_garbage_bytes: 0, remove_quarantined: false }
-    }
-}
-
 impl CompactOptions {
-    /// The defaults; each method names its own.
+    /// Returns the default options, which compact every segment that contains a purged record.
     #[must_use]
     pub fn new() -> Self {
         CompactOptions::default()
     }
 
-    /// Leaves a segment as it is while a smaller share of its bytes is dead: purged records and the log's own.
-    /// Default: 0, so that nothing of a purged record is left in the directory; at most 1.
+    /// Skips segments in which garbage is less than this fraction of the bytes, from 0 to 1. Defaults to 0.
     #[must_use]
-    pub fn min_garbage_ratio(mut self, share: f64) -> Self {
-        self.min_garbage_ratio = share;
+    pub fn min_garbage_ratio(mut self, ratio: f64) -> Self {
+        self.min_garbage_ratio = ratio;
         self
     }
 
-    /// Leaves a segment as it is while fewer of its bytes are dead. Default: 0.
+    /// Skips segments with fewer than this many bytes of garbage. Defaults to 0.
     #[must_use]
     pub fn min_garbage_bytes(mut self, bytes: u64) -> Self {
         self.min_garbage_bytes = bytes;
         self
     }
 
-    /// Removes the files in which recoveries and repairs kept what they cut out or replaced. They may hold purged
-    /// records too. Default: no.
+    /// Sets whether to delete the files quarantined by recovery and repair, which may also contain purged
+    /// records. Defaults to `false`. Background compaction does not support this option.
     #[must_use]
     pub fn remove_quarantined(mut self, remove: bool) -> Self {
         self.remove_quarantined = remove;
@@ -347,36 +363,38 @@ impl CompactOptions {
         Err(Error::out_of_range("min_garbage_ratio", "0 to 1", self.min_garbage_ratio))
     }
 
-    /// As [`validate`](Self::validate), of what nobody asks for each time.
+    /// Validates the options for background compaction, which must never delete quarantined files.
     pub(crate) fn validate_in_background(&self) -> Result<()> {
         if self.remove_quarantined {
-            let found = "remove_quarantined: expected no, in the background; Log::compact removes such files when asked";
-            return Err(Error::Invalid(found.to_owned()));
+            let message = "background compaction does not support remove_quarantined; use Log::compact";
+            return Err(Error::Invalid(message.to_owned()));
         }
         self.validate()
     }
 }
 
-/// How much of a log stays: what is older than an age, or beyond a number of bytes, is purged, the oldest records
-/// first. Without a limit everything stays.
+/// A policy that purges the oldest records once they exceed an age or size limit.
+///
+/// Sizes refer to batches on disk, excluding purged and deleted records. Records shared with forks count
+/// towards each stream's limit, but only once towards the limit of the log. A size limit never removes the
+/// newest batch it covers, and the limit per stream is accurate to about 1/32.
+///
+/// Sizes are checked about once a second, and ages 64 times per `max_age`. Files are removed after a sync, so
+/// a log that is written faster than the disk can keep up may exceed its limits by ten seconds' worth of
+/// data.
+///
+/// # Examples
 ///
 /// ```
 /// use std::time::Duration;
 /// use stratalog::{Options, Retention};
 ///
-/// let month = Retention::new().max_age(Duration::from_secs(30 * 24 * 3600));
+/// // Keep consumed records for 30 days, but cap the log at 100 GiB even if consumers fall behind.
 /// let options = Options::new()
-///     .retention_up_to_cursors(month) // ... of what every cursor has passed
-///     .retention_past_cursors(Retention::new().max_log_bytes(100 << 30)); // whatever cursors say
+///     .retention_up_to_cursors(Retention::new().max_age(Duration::from_secs(30 * 24 * 3600)))
+///     .retention_past_cursors(Retention::new().max_log_bytes(100 << 30));
 /// # drop(options);
 /// ```
-///
-/// Sizes are those of batches on disk, excluding purged and deleted records. Records shared with forks count
-/// towards each stream's limit, but only once towards the limit of the log. A size limit never removes the newest
-/// batch it covers, and the limit per stream is accurate to about 1/32.
-///
-/// Sizes are checked about once a second, and ages 64 times per `max_age`. Files are removed after a sync, so a log
-/// that is written faster than the disk can keep up may exceed its limits by ten seconds' worth of data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Retention {
     pub(crate) max_age: Option<Duration>,
@@ -385,47 +403,47 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// Everything stays.
+    /// Returns a policy without limits, which keeps all records.
     #[must_use]
     pub fn new() -> Self {
         Retention::default()
     }
 
-    /// Drops records that were appended longer ago than this.
+    /// Sets the maximum age of a record, measured from when it was appended.
     #[must_use]
     pub fn max_age(mut self, age: impl Into<Option<Duration>>) -> Self {
         self.max_age = age.into();
         self
     }
 
-    /// The most bytes of each stream.
+    /// Sets the maximum size of each stream, in bytes.
     #[must_use]
     pub fn max_stream_bytes(mut self, bytes: impl Into<Option<u64>>) -> Self {
         self.max_stream_bytes = bytes.into();
         self
     }
 
-    /// The most bytes of all streams together: the newest ones of the log stay, of whatever stream.
+    /// Sets the maximum total size of all streams, in bytes. The oldest records in the log are purged first.
     #[must_use]
     pub fn max_log_bytes(mut self, bytes: impl Into<Option<u64>>) -> Self {
         self.max_log_bytes = bytes.into();
         self
     }
 
-    /// The smaller one of its limits in bytes.
+    /// Returns the smaller of the two size limits.
     pub(crate) fn max_bytes(&self) -> Option<u64> {
         self.max_stream_bytes.into_iter().chain(self.max_log_bytes).min()
     }
 
     pub(crate) fn validate(&self) -> Result<()> {
         if self.max_age == Some(Duration::ZERO) {
-            return Err(Error::out_of_range("max_age", "an age above 0", 0));
+            return Err(Error::out_of_range("max_age", "a non-zero duration", 0));
         }
-        for (what, bytes) in
+        for (name, bytes) in
             [("max_stream_bytes", self.max_stream_bytes), ("max_log_bytes", self.max_log_bytes)]
         {
             if bytes == Some(0) {
-                return Err(Error::out_of_range(what, "1 byte or more", 0));
+                return Err(Error::out_of_range(name, "at least 1 byte", 0));
             }
         }
         Ok(())

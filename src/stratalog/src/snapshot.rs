@@ -1,4 +1,5 @@
-//! Snapshot and restore: `log::snapshot` copies the files, and `check` verifies the copy before it is published.
+//! Snapshot and restore: `log::snapshot` copies the files, and `check` verifies the copy before it is
+//! published.
 
 use std::path::Path;
 
@@ -10,35 +11,59 @@ use crate::log::{Log, SnapshotOptions, SnapshotReport};
 use crate::storage::Storage;
 
 impl Log {
-    /// Copies the log to the directory `target`, as it is at one moment, while appends go on. Everything that was
-    /// committed before the call is in it, with all cursors, purge points and producers, and it is durable.
+    /// Writes a consistent, durable copy of the log to the directory `target`, without blocking appends.
     ///
-    /// A read-only log copies every batch that recovery would keep, including a last commit that its readers do not
-    /// see yet. The whole copy is read and verified before it gets its name; a damaged index is left out.
+    /// The snapshot contains everything committed before the call, including cursors, purge points and
+    /// producers. A read-only log copies every batch that recovery would keep, including a last commit that
+    /// its readers do not see yet. The whole copy is verified before it is published. Corrupt index files are
+    /// omitted.
     ///
-    /// An existing `target` keeps its owner and mode, and a new one gets those of the log's directory. Files get the
-    /// mode of the log's files. Ownership is preserved as far as the process is permitted to set it.
+    /// On the same file system, the snapshot shares immutable files with the log. An earlier snapshot in
+    /// `target` is updated incrementally and replaced atomically, which requires write access to the parent
+    /// directory. An interrupted call leaves a directory `<target>.partial`, which cannot be opened as a log.
+    /// The next call resumes from it.
     ///
-    /// On the same file system the copy shares immutable files with the log. An earlier snapshot in `target` is
-    /// replaced atomically, which requires write access to the parent directory, and only new data is written. An
-    /// interrupted call leaves a directory `target.partial`, which no call takes for a log, and with which the next one
-    /// continues.
+    /// An existing `target` keeps its owner and mode, and a new one inherits them from the log's directory.
+    /// Files get the mode of the log's files. Ownership is preserved as far as the process is permitted to
+    /// set it.
     ///
-    /// The copy opens as any log does. The first time that it is opened for writing, it gets an id of its own: see
-    /// [`origin`](Log::origin). To restore it, see [`restore`](Log::restore).
+    /// A snapshot can be [restored](Log::restore) or opened like any other log. It is assigned its own ID
+    /// when it is first opened for writing, and [`origin`](Log::origin) identifies its source.
     ///
     /// # Errors
-    /// [`Error::InvalidDestination`] if the directory holds anything but a replaceable snapshot of this log, [`Error::Locked`] if
-    /// another process writes to it, [`Error::Corrupt`] if the log is damaged, and [`Error::Io`]. An earlier snapshot in
-    /// `target` is kept, and the log remains usable unless syncing it failed.
+    ///
+    /// * [`Error::InvalidDestination`] if `target` contains anything but a replaceable snapshot of this log.
+    /// * [`Error::Locked`] if another process is writing to `target`.
+    /// * [`Error::Corrupt`] if the log is corrupt.
+    /// * [`Error::Io`] if a file operation fails.
+    ///
+    /// After an error, an earlier snapshot in `target` is kept, and the log remains usable unless a sync
+    /// failed.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use stratalog::{Batch, Log, StreamId};
+    /// # let dir = tempfile::tempdir()?;
+    /// # let [log_dir, backup_dir, restore_dir] = ["log", "backup", "restore"].map(|name| dir.path().join(name));
+    /// let log = Log::open(&log_dir)?;
+    /// log.append(StreamId::named("orders"), &Batch::one(b"created"))?;
+    /// log.snapshot(&backup_dir)?;
+    ///
+    /// Log::restore(&backup_dir, &restore_dir)?;
+    /// assert_eq!(Log::open(&restore_dir)?.reader(..)?.count(), 1);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn snapshot(&self, target: impl AsRef<Path>) -> Result<SnapshotReport> {
         self.snapshot_with(target, &SnapshotOptions::new())
     }
 
-    /// As [`snapshot`](Log::snapshot), with options.
+    /// Writes a [snapshot](Log::snapshot) with the given options.
     ///
     /// # Errors
-    /// As [`snapshot`](Log::snapshot), and [`Error::OutOfRange`] for an option.
+    ///
+    /// Returns [`Error::OutOfRange`] if an option is invalid, in addition to the errors of
+    /// [`snapshot`](Log::snapshot).
     pub fn snapshot_with(
         &self,
         target: impl AsRef<Path>,
@@ -56,22 +81,26 @@ impl Log {
         result
     }
 
-    /// As [`snapshot`](Log::snapshot), to an empty storage of the caller's, or one with an interrupted snapshot. Nothing
-    /// else may use it meanwhile.
+    /// Writes a [snapshot](Log::snapshot) to a custom [`Storage`].
+    ///
+    /// The storage must be empty or contain an interrupted snapshot, and must not be used concurrently.
     ///
     /// # Errors
-    /// As [`snapshot`](Log::snapshot).
+    ///
+    /// Returns the same errors as [`snapshot`](Log::snapshot).
     pub fn snapshot_to(&self, target: &dyn Storage) -> Result<SnapshotReport> {
         self.inner().check_open()?;
         target::check_empty(target)?;
         copy(self, last_seq(self)?, target, None, &[])
     }
 
-    /// Makes a log in `directory` from a snapshot, which stays as it is. The directory must be empty, or not be there.
+    /// Restores a snapshot into `directory`, which must be empty or not exist. The snapshot is not modified.
     ///
     /// # Errors
-    /// As [`open_read_only`](Log::open_read_only) for the snapshot, and as [`snapshot`](Log::snapshot) for the directory.
-    /// [`Error::Corrupt`] if the snapshot is damaged or incomplete, and [`Error::NotALog`] if its directory is empty.
+    ///
+    /// * [`Error::Corrupt`] if the snapshot is corrupt or incomplete.
+    /// * [`Error::NotALog`] if the snapshot directory is empty.
+    /// * Any error of [`open_read_only`](Log::open_read_only) or [`snapshot`](Log::snapshot).
     pub fn restore(snapshot: impl AsRef<Path>, directory: impl AsRef<Path>) -> Result<SnapshotReport> {
         let source = Log::open_read_only(&snapshot)?;
         if source.id().is_none() && source.origin().is_none() {
@@ -82,7 +111,8 @@ impl Log {
     }
 }
 
-/// Makes a verified copy of `log` in `storage`. A damaged copy is removed, so that no later attempt reuses its files.
+/// Writes a verified copy of `log` to `storage`. A corrupt copy is removed, so that its files are never
+/// reused.
 fn copy(
     log: &Log,
     last_seq: u64,
@@ -99,7 +129,7 @@ fn copy(
     };
     let reuses_files = previous.is_some() || !target::is_empty(storage)?;
     match attempt(previous) {
-        // The damage may be in a reused file rather than in the log.
+        // The corruption may be in a reused file rather than in the log.
         Err(error) if error.is_corruption() && reuses_files => attempt(None),
         result => result,
     }

@@ -10,19 +10,20 @@ thread_local! {
     static CURRENT: RefCell<Option<Cancellation>> = const { RefCell::new(None) };
 }
 
-/// A token that stops a backend from starting a write after its caller has gone.
+/// A token that stops a backend from starting a write that its caller has abandoned.
 ///
 /// A write that is queued or retried can outlive the request that asked for it, and then overwrite a later,
-/// acknowledged write. A server prevents that by calling the backend inside [`scope`](Self::scope) and cancelling the
-/// token when the request ends. An attempt that has already started may still commit.
+/// acknowledged write. A server prevents that by calling the backend inside [`scope`](Self::scope) and
+/// cancelling the token when the request ends. An attempt that has already started may still commit.
 ///
-/// The local and PostgreSQL backends check the token after waiting in a queue and before each retry. Clones share
-/// one state.
+/// The local and PostgreSQL backends check the token after waiting in a queue and before each retry. Clones
+/// share one state.
 #[derive(Debug, Clone, Default)]
 pub struct Cancellation(Arc<AtomicBool>);
 
 impl Cancellation {
-    /// Returns the token of the innermost [`scope`](Self::scope) on this thread, or a new token outside any scope.
+    /// Returns the token of the innermost [`scope`](Self::scope) on this thread, or a new token outside any
+    /// scope.
     #[must_use]
     pub fn current() -> Cancellation {
         CURRENT.try_with(|current| current.borrow().clone()).ok().flatten().unwrap_or_default()
@@ -33,8 +34,8 @@ impl Cancellation {
         CURRENT.try_with(|current| current.borrow().as_ref().map_or(Ok(()), Self::check)).unwrap_or(Ok(()))
     }
 
-    /// Runs `call` with this token as the [`current`](Self::current) one. Batches that it submits keep the token until
-    /// they complete.
+    /// Runs `call` with this token as the [`current`](Self::current) one. Batches that it submits keep the
+    /// token until they complete.
     pub fn scope<T>(&self, call: impl FnOnce() -> T) -> T {
         struct Restore(Option<Cancellation>);
         impl Drop for Restore {
@@ -60,7 +61,8 @@ impl Cancellation {
     /// Checks that a write may still start.
     ///
     /// # Errors
-    /// [`Error::Cancelled`] if the token was cancelled.
+    ///
+    /// Returns [`Error::Cancelled`] if the token was cancelled.
     pub fn check(&self) -> Result<()> {
         if self.is_cancelled() { Err(Error::Cancelled) } else { Ok(()) }
     }

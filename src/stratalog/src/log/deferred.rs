@@ -1,7 +1,9 @@
-//! Wakers and observers are called by threads that hold no lock of the log, as they may call the log.
+//! Defers user callbacks until the current thread has released the log's locks.
 //!
-//! A thread that purges, frees segments, syncs or writes a checkpoint may lead, or stop the log, while it holds a
-//! lock. It makes those calls when it has released the last one of these locks.
+//! Wakers and observers may call back into the log, so running them under a lock could deadlock. However, a
+//! thread that purges, frees segments, syncs or writes a checkpoint may lead a group commit or poison the log
+//! while it holds a lock. Such locks are wrapped in a [`DeferGuard`], and callbacks are queued until the
+//! thread drops its last guard.
 
 use std::cell::{Cell, RefCell};
 use std::mem;
@@ -12,42 +14,39 @@ use std::task::Waker;
 use crate::sync::{OrderedMutex, OrderedMutexGuard};
 
 thread_local! {
-    static THREAD: RefCell<ThreadState> = const { RefCell::new(ThreadState { locks: 0, calls: Vec::new() }) };
-}
-
-thread_local! {
-    /// How many wakers of others this thread is calling, one inside the other.
+    static THREAD: RefCell<ThreadState> = const { RefCell::new(ThreadState { guards: 0, callbacks: Vec::new() }) };
+    /// The number of nested waker calls on this thread.
     static WAKER_DEPTH: Cell<u32> = const { Cell::new(0) };
 }
 
 struct ThreadState {
-    /// How many locks it holds under which it may commit.
-    locks: u32,
-    /// To be made once it holds none.
-    calls: Vec<Box<dyn FnOnce()>>,
+    /// The number of live [`DeferGuard`]s.
+    guards: u32,
+    /// Callbacks to run when the last guard is dropped.
+    callbacks: Vec<Box<dyn FnOnce()>>,
 }
 
 impl ThreadState {
-    fn released(&mut self) -> Vec<Box<dyn FnOnce()>> {
-        self.locks -= 1;
-        if self.locks == 0 { mem::take(&mut self.calls) } else { Vec::new() }
+    fn release(&mut self) -> Vec<Box<dyn FnOnce()>> {
+        self.guards -= 1;
+        if self.guards == 0 { mem::take(&mut self.callbacks) } else { Vec::new() }
     }
 }
 
-/// Whether a call has to wait.
+/// Returns whether this thread holds a [`DeferGuard`].
 pub(crate) fn is_deferring() -> bool {
-    THREAD.try_with(|thread| thread.borrow().locks > 0).unwrap_or(false)
+    THREAD.try_with(|thread| thread.borrow().guards > 0).unwrap_or(false)
 }
 
-/// Makes the call once this thread holds no such lock: at once, most often.
-pub(crate) fn call_unlocked(call: impl FnOnce() + 'static) {
+/// Runs `callback` now, or queues it if this thread holds a [`DeferGuard`].
+pub(crate) fn call_unlocked(callback: impl FnOnce() + 'static) {
     if !is_deferring() {
-        return call();
+        return callback();
     }
-    let _ = THREAD.try_with(|thread| thread.borrow_mut().calls.push(Box::new(call)));
+    let _ = THREAD.try_with(|thread| thread.borrow_mut().callbacks.push(Box::new(callback)));
 }
 
-/// Drops a value of the user's, whose destructor may panic.
+/// Drops a user-provided value whose destructor may panic.
 pub(crate) fn drop_catching_panic<T>(value: T) {
     if let Err(payload) = catch_unwind(AssertUnwindSafe(|| drop(value))) {
         // The payload's destructor may panic as well.
@@ -55,34 +54,36 @@ pub(crate) fn drop_catching_panic<T>(value: T) {
     }
 }
 
-/// Takes a lock under which the thread may commit.
+/// Locks `mutex` and defers callbacks until it is unlocked.
 pub(crate) fn lock<T>(mutex: &OrderedMutex<T>) -> DeferMutexGuard<'_, T> {
     defer_while(mutex.lock())
 }
 
-/// The thread may commit under the lock of this guard.
+/// Wraps `guard` so that callbacks are deferred until it is dropped.
 pub(crate) fn defer_while<G>(guard: G) -> DeferGuard<G> {
-    let counted = THREAD.try_with(|thread| thread.borrow_mut().locks += 1).is_ok();
-    DeferGuard { guard, _release: Release { counted } }
+    let registered = THREAD.try_with(|thread| thread.borrow_mut().guards += 1).is_ok();
+    DeferGuard { guard, _scope: DeferScope { registered } }
 }
 
 pub(crate) type DeferMutexGuard<'a, T> = DeferGuard<OrderedMutexGuard<'a, T>>;
 
+/// A lock guard that runs deferred callbacks after it releases the lock.
 pub(crate) struct DeferGuard<G> {
-    // Goes first: the calls are made without the lock.
+    // Fields are dropped in order, so the lock is released before the callbacks run.
     guard: G,
-    _release: Release,
+    _scope: DeferScope,
 }
 
-struct Release {
-    counted: bool,
+struct DeferScope {
+    /// False if the thread-local state had already been destroyed.
+    registered: bool,
 }
 
-impl Drop for Release {
+impl Drop for DeferScope {
     fn drop(&mut self) {
-        if self.counted {
-            let calls = THREAD.try_with(|thread| thread.borrow_mut().released());
-            calls.into_iter().flatten().for_each(|call| call());
+        if self.registered {
+            let callbacks = THREAD.try_with(|thread| thread.borrow_mut().release());
+            callbacks.into_iter().flatten().for_each(|callback| callback());
         }
     }
 }
@@ -101,16 +102,16 @@ impl<G: DerefMut> DerefMut for DeferGuard<G> {
     }
 }
 
-/// Whether this thread is in a waker that a log or a hub called: others may wait for it to come back.
+/// Returns whether this thread is inside a waker called by a log or hub, and so may be blocking a commit.
 pub(crate) fn in_waker() -> bool {
-    WAKER_DEPTH.try_with(|waking| waking.get() > 0).unwrap_or(false)
+    WAKER_DEPTH.try_with(|depth| depth.get() > 0).unwrap_or(false)
 }
 
-/// An executor that panics is not to take the committing thread along, nor others that wait.
+/// Calls `waker` and catches any panic, so that a faulty executor cannot affect the leader or other waiters.
 pub(crate) fn wake(waker: Waker) {
-    let _ = WAKER_DEPTH.try_with(|waking| waking.set(waking.get() + 1));
+    let _ = WAKER_DEPTH.try_with(|depth| depth.set(depth.get() + 1));
     if let Err(payload) = catch_unwind(AssertUnwindSafe(|| waker.wake())) {
         drop_catching_panic(payload);
     }
-    let _ = WAKER_DEPTH.try_with(|waking| waking.set(waking.get() - 1));
+    let _ = WAKER_DEPTH.try_with(|depth| depth.set(depth.get() - 1));
 }

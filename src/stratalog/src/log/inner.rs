@@ -32,7 +32,7 @@ use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::thread::{self, JoinHandle};
 use crate::sync::{Instant, Mutex, OrderedMutex};
 
-/// Between two looks of a follower that waits.
+/// The interval at which a waiting follower checks the files for new commits.
 const FOLLOWER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The state shared by log handles, readers and background threads.
@@ -71,7 +71,7 @@ impl LogInner {
         self.context.storage.as_ref()
     }
 
-    /// Whether a batch is durable before it is committed.
+    /// Returns whether batches are synced before they are committed.
     pub(crate) fn syncs_each_group(&self) -> bool {
         self.options.durability == Durability::Sync
     }
@@ -80,8 +80,10 @@ impl LogInner {
         self.options.maintenance == Maintenance::Threads
     }
 
-    /// The newest SeqId that readers are shown. A commit shows in its segment first, and the watermark
-    /// follows; a caller that was shown a record must be able to name it at once.
+    /// Returns the last SeqId that is visible to readers.
+    ///
+    /// A commit becomes visible in its segment just before the watermark advances. Both are consulted, so
+    /// that a caller who has read a record can immediately pass its SeqId to another method.
     pub(crate) fn last_visible_seq(&self) -> u64 {
         self.segments.end_seq().saturating_sub(1).max(self.watermarks.committed())
     }
@@ -96,7 +98,7 @@ impl LogInner {
         self.allocator.allocate(slot, self.storage(), capacity)
     }
 
-    /// For calls that read: a poisoned log can still be read.
+    /// Fails if the log is closed. A poisoned log passes this check, because it can still be read.
     pub(crate) fn check_open(&self) -> Result<()> {
         if self.maintenance.is_stopped() { Err(Error::Closed) } else { Ok(()) }
     }
@@ -116,102 +118,104 @@ impl LogInner {
         self.checkpointer.write(self, clean)
     }
 
-    /// Times go on from the clock, wherever they were. Durable with the checkpoint.
+    /// Resets the last timestamp to the system clock and persists it in a checkpoint.
     pub(crate) fn reset_time(&self) -> Result<()> {
         self.appender.check_running()?;
         self.appender.lock().sequencer.last_micros = self.storage().unix_micros();
         self.checkpoint(false)
     }
 
-    /// Forgets the producers whose last batch begins at `upto` or before, durably.
+    /// Durably removes the producers whose last batch starts at or before `upto`, and returns their number.
     pub(crate) fn forget_producers(&self, upto: SeqId) -> Result<u64> {
         self.appender.check_running()?;
         let committed = SeqId(self.last_visible_seq());
         if upto > committed {
             return Err(Error::NotCommitted { seq_id: upto, committed });
         }
-        let forgotten = {
-            let _none_is_written = self.checkpointer.lock();
-            // Its table stays as it is meanwhile, and may be long.
+        let removed = {
+            let _checkpoint_guard = self.checkpointer.lock();
+            // The table may be large, so filter it outside the write lock. Only a checkpoint could replace
+            // it.
             let table = self.appender.lock().sequencer.producers.table().clone();
             let table = table.filtered(|last| last.first_seq > upto.0);
             let producers = &mut self.appender.lock().sequencer.producers;
-            let before = producers.count();
+            let old_count = producers.count();
             producers.forget(upto.0, table);
-            before - producers.count()
+            old_count - producers.count()
         };
-        if forgotten > 0 {
+        if removed > 0 {
             self.checkpoint(false)?;
         }
-        Ok(forgotten)
+        Ok(removed)
     }
 
-    /// The file of a segment is gone, and it was not freed: whether another segment has its place by now.
+    /// Returns whether a segment whose file is missing has been replaced by compaction.
     pub(crate) fn is_replaced(&self, segment: &Arc<Segment>) -> Result<bool> {
         self.any_replaced(std::slice::from_ref(segment))
     }
 
-    /// The same of one of several.
+    /// Returns whether any of `segments` is no longer in the segment list. A follower reloads the list first.
     pub(crate) fn any_replaced(&self, segments: &[Arc<Segment>]) -> Result<bool> {
-        if let Some(place) = &self.follower {
-            let _none_moves_it = place.lock();
+        if let Some(position) = &self.follower {
+            let _guard = position.lock();
             Follower { log: self }.reload_segments()?;
         }
-        let held = self.segments();
-        Ok(segments.iter().any(|segment| !held.iter().any(|held| Arc::ptr_eq(held, segment))))
+        let current = self.segments();
+        Ok(segments.iter().any(|segment| !current.iter().any(|other| Arc::ptr_eq(other, segment))))
     }
 
-    /// In a log opened for reading only, looks for what was committed since the last look. True if anything
-    /// was.
+    /// Scans a read-only log for new commits, and returns whether there were any.
     pub(crate) fn refresh(&self, mode: ScanMode) -> Result<bool> {
-        let Some(place) = &self.follower else { return Ok(false) };
-        Follower { log: self }.refresh(&mut place.lock(), mode)
+        let Some(position) = &self.follower else { return Ok(false) };
+        Follower { log: self }.refresh(&mut position.lock(), mode)
     }
 
-    /// Whether something was committed after SeqId `seen`; waits for it.
-    pub(crate) fn wait_for_commit(&self, seen: u64, timeout: Option<Duration>) -> Result<bool> {
+    /// Waits for a commit after the SeqId `last_seen`. Returns false if the timeout expires first.
+    pub(crate) fn wait_for_commit(&self, last_seen: u64, timeout: Option<Duration>) -> Result<bool> {
         let watermarks = &self.watermarks;
-        let more = || watermarks.committed() > seen || self.maintenance.is_stopped();
+        let is_ready = || watermarks.committed() > last_seen || self.maintenance.is_stopped();
         if self.follower.is_some() {
-            self.poll_for_commit(timeout, more)?;
+            self.poll_for_commit(timeout, is_ready)?;
         } else {
             if !self.has_threads() {
-                // The thread that waits commits: there may be no other.
+                // Without a committer thread, submitted batches might otherwise never be committed.
                 self.appender.request_commit(self, Caller::Opportunistic);
             }
-            watermarks.wait(timeout, more);
+            watermarks.wait(timeout, is_ready);
         }
         self.check_open()?;
-        Ok(watermarks.committed() > seen)
+        Ok(watermarks.committed() > last_seen)
     }
 
-    fn poll_for_commit(&self, timeout: Option<Duration>, more: impl Fn() -> bool) -> Result<()> {
+    fn poll_for_commit(&self, timeout: Option<Duration>, is_ready: impl Fn() -> bool) -> Result<()> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
             self.refresh(ScanMode::Poll)?;
-            let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            if more() || left == Some(Duration::ZERO) {
+            let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            if is_ready() || remaining == Some(Duration::ZERO) {
                 return Ok(());
             }
-            thread::sleep(left.map_or(FOLLOWER_POLL_INTERVAL, |left| left.min(FOLLOWER_POLL_INTERVAL)));
+            thread::sleep(
+                remaining.map_or(FOLLOWER_POLL_INTERVAL, |remaining| remaining.min(FOLLOWER_POLL_INTERVAL)),
+            );
         }
     }
 
-    /// What is committed of a stream, in its own frames and in those of others.
+    /// Returns the committed state of a stream, including any records it inherited as a fork.
     pub(crate) fn committed_stream(&self, stream: StreamId) -> Option<StreamState> {
-        let own = |stream: StreamId| {
+        let lookup = |stream: StreamId| {
             let state = self.appender.lock();
             state.sequencer.committed_stream(&stream, self.last_visible_seq())
         };
-        let mut state = own(stream);
-        if let Some((first, last)) = self.metadata.inherited(stream) {
-            inherit(&mut state, own(first).map_or(last.seq, |state| state.first_seq), last);
+        let mut state = lookup(stream);
+        if let Some((ancestor, fork_point)) = self.metadata.inherited(stream) {
+            inherit(&mut state, lookup(ancestor).map_or(fork_point.seq, |state| state.first_seq), fork_point);
         }
         state
     }
 }
 
-/// The work since the log was opened.
+/// Commit counters, accumulated since the log was opened.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) syncs: AtomicU64,
@@ -221,84 +225,85 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    /// A group was written. One thread at a time writes and counts, so that a plain addition loses nothing.
+    /// Counts a written group. Only one thread writes at a time, so no atomic read-modify-write is needed.
     pub(crate) fn record_group(&self, records: u64, bytes: u64) {
-        let add = |counter: &AtomicU64, more| {
-            counter.store(counter.load(Ordering::Relaxed) + more, Ordering::Relaxed);
+        let add = |counter: &AtomicU64, amount| {
+            counter.store(counter.load(Ordering::Relaxed) + amount, Ordering::Relaxed);
         };
         add(&self.groups, 1);
         add(&self.records, records);
         add(&self.bytes, bytes);
     }
 
-    pub(crate) fn record_syncs(&self, times: u64) {
-        self.syncs.fetch_add(times, Ordering::Relaxed);
+    pub(crate) fn record_syncs(&self, count: u64) {
+        self.syncs.fetch_add(count, Ordering::Relaxed);
     }
 }
 
-/// Owned by the handles alone, so that the last one to go closes the log.
+/// Closes the log when dropped. Only `Log` handles own it, so readers and threads do not keep the log open.
 pub(crate) struct LogOwner {
     pub(crate) inner: Arc<LogInner>,
     pub(crate) threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl LogOwner {
+    /// Commits pending batches, stops the background threads and releases the directory lock.
     pub(crate) fn close(&self) -> Result<()> {
         let log = &self.inner;
-        if let Err(forked) = log.appender.check_process() {
-            // The files are the parent's, and the threads never came along.
+        if let Err(error) = log.appender.check_process() {
+            // This is a forked child. The files belong to the parent, and the threads do not exist here.
             if let Some(mut threads) = self.threads.try_lock() {
                 std::mem::take(&mut *threads).into_iter().for_each(std::mem::forget);
             }
-            return Err(forked);
+            return Err(error);
         }
-        let here = thread::current().id();
+        let current_thread = thread::current().id();
         let mut threads = if in_waker() {
-            // The thread that closes it already may wait for this very thread, or be it.
+            // A close that is already in progress may be waiting for this thread, or running on it.
             let Some(threads) = self.threads.try_lock() else { return Ok(()) };
             threads
         } else {
             self.threads.lock()
         };
-        let outcome = match log.follower {
+        let result = match log.follower {
             Some(_) => Ok(false),
             None => stop_appending(log),
         };
-        let _ = log.compactor.closing_thread.set(here);
+        let _ = log.compactor.closing_thread.set(current_thread);
         log.maintenance.stop();
         log.appender.stop_committer();
-        for thread in threads.drain(..).filter(|thread| thread.thread().id() != here) {
+        for thread in threads.drain(..).filter(|thread| thread.thread().id() != current_thread) {
             // A thread that panicked has poisoned the log already.
             let _ = thread.join();
         }
-        let outcome = outcome.and_then(|running| if running { finish_clean_shutdown(log) } else { Ok(()) });
-        // What it writes now would come into a directory that may be another writer's soon.
+        let result = result.and_then(|was_open| if was_open { finish_clean_shutdown(log) } else { Ok(()) });
+        // No write may be in progress when the directory is unlocked, because another writer could take over.
         log.appender.await_leader();
         log.allocator.stop();
         log.appender.lock().stopped = Some(Error::Closed);
         {
-            // One that another thread runs ends at its next pause.
-            let _none_is_renamed = log.compactor.lock(log.storage());
-            // A checkpoint that was begun before is written to the end while the lock is held.
-            let _none_is_written = log.checkpointer.lock();
+            // A compaction on another thread stops at its next cancellation check.
+            let _compaction_guard = log.compactor.lock(log.storage());
+            // A checkpoint in progress must also finish before the directory is unlocked.
+            let _checkpoint_guard = log.checkpointer.lock();
             log.reserve.close();
             let lock = log.appender.lock().directory_lock.take();
             drop(lock);
         }
         log.watermarks.wake_waiters();
         log.observers.closed();
-        outcome
+        result
     }
 }
 
 impl Drop for LogOwner {
     fn drop(&mut self) {
-        // No caller is left to be told; the next open recovers what this could not finish.
+        // The error cannot be reported here. The next open recovers from an incomplete shutdown.
         let _ = self.close();
     }
 }
 
-/// Refuses new appends and commits what was submitted. False if the log was closed before.
+/// Rejects new appends and commits the submitted ones. Returns false if the log was already closed.
 fn stop_appending(log: &LogInner) -> Result<bool> {
     let Some(barrier) = log.appender.begin_close()? else { return Ok(false) };
     log.appender.request_commit(log, Caller::Close(&barrier));
@@ -306,31 +311,31 @@ fn stop_appending(log: &LogInner) -> Result<bool> {
     Ok(true)
 }
 
-/// The last words of a log that is being closed.
+/// Syncs the log, writes the final checkpoint and indexes, and releases unused space.
 fn finish_clean_shutdown(log: &LogInner) -> Result<()> {
     log.sync_all()?;
-    let appended = log.counters.groups.load(Ordering::Relaxed) > 0;
-    // One that another thread has begun holds what it was asked for, or gives it back.
+    let has_writes = log.counters.groups.load(Ordering::Relaxed) > 0;
+    // Wait for a concurrent checkpoint, which either satisfies the pending request or restores it.
     drop(log.checkpointer.lock());
     let trigger = &log.checkpoint_trigger;
-    let changed = !log.recovery_report.clean || appended || trigger.is_due();
-    if log.watermarks.committed() > 0 && changed || trigger.is_requested() {
+    let is_dirty = !log.recovery_report.clean || has_writes || trigger.is_due();
+    if log.watermarks.committed() > 0 && is_dirty || trigger.is_requested() {
         write_witness(log);
         log.checkpoint(true)?;
     }
     let active = log.appender.lock().target.active.take();
     if let Some(active) = active {
-        // What was preallocated and is not needed goes back; readers look at less than this.
-        let truncated = active.file.set_len(active.position);
-        truncated.map_err(|e| Error::io("truncate", active.segment.name(), e))?;
+        // Release the unused preallocated space. Readers never access bytes beyond this position.
+        let result = active.file.set_len(active.position);
+        result.map_err(|e| Error::io("truncate", active.segment.name(), e))?;
         log.segments.seal(active.segment);
     }
     log.unsynced.close();
-    // A failure costs nothing: the next session tries again.
+    // Reclaiming is best effort, because the next session retries it.
     let _ = log.reclaimer.finish(log);
     log.allocator.close(log.storage(), &log.segments(), &log.options);
     log.segments.store_indexes()?;
-    // Each session leaves a segment. The same goes for these.
+    // Every session starts a new segment, so small ones accumulate. Merging them is also best effort.
     let _ = log.compactor.merge_small_segments(log, false);
     log.reserve.refill();
     Ok(())

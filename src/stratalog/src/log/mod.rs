@@ -57,10 +57,25 @@ pub(crate) use stats::{
 };
 pub use write::{AppendOptions, Appended, PendingAppend};
 
-/// A log: appended to by many threads, read by many, each in its own time.
+/// A handle to an open write-ahead log.
 ///
-/// Clones are handles on the same log; it is closed when [`close`](Log::close) is called or the
-/// last handle goes.
+/// A log stores records in streams. Any number of threads can append and read concurrently, but only one
+/// process at a time can open a directory for writing. See the [crate documentation](crate) for a tutorial.
+///
+/// Cloning a `Log` is cheap and returns another handle to the same log. The log closes when the last handle
+/// is dropped. Call [`close`](Log::close) instead to find out whether the shutdown succeeded.
+///
+/// # Committed and durable records
+///
+/// A record is *committed* once it is visible to readers, and *durable* once it would survive a power loss.
+/// By default, records are made durable before they are committed. See [`Durability`](crate::Durability).
+///
+/// # Poisoning
+///
+/// After a failed sync the contents of the disk are unknown, so the log is *poisoned*: it can still be read,
+/// but all further writes fail with [`Error::Poisoned`]. Close and reopen the log to recover it.
+///
+/// # Examples
 ///
 /// ```
 /// use stratalog::{Batch, Log, SeqId, StreamId};
@@ -79,103 +94,175 @@ pub struct Log {
 }
 
 impl Log {
-    /// Opens the log in `directory` with default options: for writing, made if it isn't there,
-    /// recovered if it was not closed. See [`Options`].
+    /// Opens the log in `directory` for reading and writing, with the default [`Options`].
+    ///
+    /// Creates the log if it does not exist, and recovers it if it was not closed cleanly.
     ///
     /// # Errors
-    /// [`Error::Locked`] if a process has it open for writing, [`Error::NotALog`] if something
-    /// else lives there, [`Error::UnsupportedVersion`] if it is newer than this build, [`Error::Corrupt`] if
-    /// committed bytes after the checkpoint are damaged, [`Error::Io`]. Nothing is changed then.
+    ///
+    /// * [`Error::Locked`] if the log is already open for writing.
+    /// * [`Error::NotALog`] if the directory contains something other than a log.
+    /// * [`Error::UnsupportedVersion`] if the log uses a newer format.
+    /// * [`Error::Corrupt`] if committed data after the last checkpoint is corrupt.
+    /// * [`Error::Io`] if a file operation fails.
+    ///
+    /// A failed open leaves the log's contents unchanged.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use stratalog::{Batch, Log, StreamId};
+    /// # let dir = tempfile::tempdir()?;
+    /// let log = Log::open(dir.path())?;
+    /// log.append(StreamId::named("orders"), &Batch::one(b"created"))?;
+    /// log.close()?;
+    ///
+    /// let log = Log::open(dir.path())?;
+    /// assert_eq!(log.reader(..)?.count(), 1);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn open(directory: impl AsRef<std::path::Path>) -> Result<Log> {
         Options::default().open(directory)
     }
 
-    /// Opens the log in `directory` for reading only, also while another process writes: takes no
-    /// lock, changes nothing, recovers nothing. It shows what is known to be committed, and under
-    /// `Durability::Sync` that is what is known to be durable: the last commit shows once another
-    /// follows or the writer has been idle for a moment. [`refresh`](Log::refresh) shows more.
+    /// Opens the log in `directory` read-only. Another process may be writing to it.
+    ///
+    /// This takes no lock, modifies no files and performs no recovery. Call [`refresh`](Log::refresh) to see
+    /// later commits.
+    ///
+    /// Only records that are known to be committed are visible. If the writer uses `Durability::Sync`, its
+    /// last commit becomes visible once another commit follows, or after [`Options::idle_sync_delay`].
     ///
     /// # Errors
-    /// As [`open`](Log::open), but for the lock.
+    ///
+    /// Returns the same errors as [`open`](Log::open), except for [`Error::Locked`].
     pub fn open_read_only(directory: impl AsRef<std::path::Path>) -> Result<Log> {
         Options::default().open_read_only(directory)
     }
 
-    /// Commits what was submitted, makes all of it durable, leaves a clean checkpoint and gives
-    /// the directory free. Every later call on any handle fails with [`Error::Closed`]. Records
-    /// and readers that are held stay good for what they can already see.
+    /// Commits and syncs all submitted batches, writes a final checkpoint and unlocks the directory.
+    ///
+    /// Later operations on any handle fail with [`Error::Closed`], although closing again succeeds. Existing
+    /// records stay valid, and existing readers can still read the records that were visible to them.
     ///
     /// # Errors
-    /// What kept the log from being closed cleanly; it is closed all the same, and the next open
-    /// recovers it. Closing twice is no error.
+    ///
+    /// Returns the error that prevented a clean shutdown. The log is closed regardless, and the next open
+    /// recovers it.
     pub fn close(&self) -> Result<()> {
         self.owner.close()
     }
 
-    /// True after [`close`](Log::close), on every handle.
+    /// Returns whether the log was closed through any of its handles.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.inner().check_open().is_err()
     }
 
-    /// The id of the log; `None` in a log opened for reading only in which nothing was written yet. A
-    /// [snapshot](Log::snapshot) has one of its own once it was opened for writing.
+    /// Returns the unique ID of the log, or `None` for a read-only log that has never been written.
+    ///
+    /// A [snapshot](Log::snapshot) is assigned its own ID when it is first opened for writing.
     #[must_use]
     pub fn id(&self) -> Option<LogId> {
         match &self.inner().origin {
-            Some(copy) => copy.log_id(),
+            Some(origin) => origin.log_id(),
             None => self.inner().context.known_log_id(),
         }
     }
 
-    /// What the log is a copy of, if [`snapshot`](Log::snapshot) made it.
+    /// Returns the source of this log if it was created by [`snapshot`](Log::snapshot).
     #[must_use]
     pub fn origin(&self) -> Option<SnapshotOrigin> {
         self.inner().origin.as_ref().map(SnapshotOrigin::from_file)
     }
 
-    /// What opening found and did.
+    /// Returns the report of the recovery that ran when the log was opened.
     #[must_use]
     pub fn recovery(&self) -> &RecoveryReport {
         &self.inner().recovery_report
     }
 
-    /// Appends a batch to a stream and blocks until it is committed. All of it is in the log
-    /// after any crash, or nothing. An empty batch writes nothing.
+    /// Appends a batch to `stream` and blocks until it is committed.
+    ///
+    /// The batch is atomic: after a crash, the log contains either all of its records or none. Batches from
+    /// concurrent calls are written together and share one sync. Appending an empty batch does nothing.
     ///
     /// # Errors
-    /// [`Error::Limit`], [`Error::Exhausted`], [`Error::Closed`]: nothing was written.
-    /// [`Error::Io`]: it is not in the log as long as this log stays open; a crash soon after may
-    /// still bring it back, whole. [`Error::Poisoned`]: only opening the log again can tell.
+    ///
+    /// * [`Error::Limit`] if the batch or a record is too large, [`Error::Exhausted`] if no SeqIds are left,
+    ///   or [`Error::Closed`] if the log is closed. Nothing was written.
+    /// * [`Error::Io`] if a file operation fails. The batch does not become visible while the log stays open,
+    ///   but recovery may still find the complete batch.
+    /// * [`Error::Poisoned`] if the log is [poisoned](Log#poisoning). Reopen it to find out whether the batch
+    ///   was stored.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use stratalog::{Batch, Log, LogOffset, StreamId};
+    /// # let dir = tempfile::tempdir()?;
+    /// # let log = Log::open(dir.path())?;
+    /// let mut batch = Batch::new();
+    /// batch.push(b"debit");
+    /// batch.push(b"credit");
+    /// let appended = log.append(StreamId::named("ledger"), &batch)?;
+    /// assert!(appended.log_offsets().eq([LogOffset(1), LogOffset(2)]));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn append(&self, stream: StreamId, batch: &Batch) -> Result<Appended> {
         self.inner().appender.append(self.inner(), stream, batch, &AppendOptions::default())
     }
 
-    /// As [`append`](Log::append), under conditions: see [`AppendOptions`].
+    /// Appends a batch conditionally or idempotently. See [`AppendOptions`] for an example.
     ///
     /// # Errors
-    /// [`Error::SeqIdMismatch`], [`Error::Conflict`], [`Error::StaleSequence`], [`Error::SequenceGap`],
-    /// [`Error::Limit`], with nothing written, and as [`append`](Log::append).
+    ///
+    /// In addition to the errors of [`append`](Log::append), the following reject the batch before it is
+    /// written:
+    ///
+    /// * [`Error::SeqIdMismatch`], [`Error::Conflict`] or [`Error::SequenceGap`] if a condition is not met.
+    /// * [`Error::StaleSequence`] if the producer has already appended a later batch.
+    /// * [`Error::Limit`] if a new producer would exceed [`Options::max_producers`].
+    /// * [`Error::QueueFull`] if the queue is full and [`AppendOptions::fail_if_full`] is set.
     pub fn append_with(&self, stream: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
         self.inner().appender.append(self.inner(), stream, batch, options)
     }
 
-    /// As [`append`](Log::append) without the wait: the outcome is waited for, or awaited, later.
-    /// Blocks only while the queue is full. Where no sync is waited for (not `Durability::Sync`) the
-    /// batch may be committed when this returns.
+    /// Queues a batch for `stream` without waiting for it to be committed.
+    ///
+    /// Call [`PendingAppend::wait`] or `.await` the returned value to get the result. Batches are committed
+    /// in the order of submission. This method blocks while the [queue](Options::queue_bytes) is full. Unless
+    /// the log uses `Durability::Sync`, it may commit the batch immediately.
     ///
     /// # Errors
-    /// As [`append`](Log::append): before anything is written, or instead of the commit at once.
+    ///
+    /// Returns the same errors as [`append`](Log::append) if the batch is rejected or an immediate commit
+    /// fails. The [`PendingAppend`] reports any later error.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use stratalog::{Batch, Log, StreamId};
+    /// # let dir = tempfile::tempdir()?;
+    /// # let log = Log::open(dir.path())?;
+    /// # let orders = StreamId::named("orders");
+    /// // Both batches are in flight together, so they can share a sync.
+    /// let first = log.submit(orders, &Batch::one(b"created"))?;
+    /// let second = log.submit(orders, &Batch::one(b"paid"))?;
+    /// assert!(first.wait()?.first_seq_id < second.wait()?.first_seq_id);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn submit(&self, stream: StreamId, batch: &Batch) -> Result<PendingAppend> {
         self.inner().appender.submit(self.inner(), stream, batch, &AppendOptions::default())
     }
 
-    /// As [`submit`](Log::submit), under conditions: see [`AppendOptions`]. Batches that were
-    /// submitted before and are not committed yet count.
+    /// Queues a batch like [`submit`](Log::submit), with the given options.
+    ///
+    /// Conditions are evaluated as if all batches in flight were already committed.
     ///
     /// # Errors
-    /// As [`append_with`](Log::append_with) and [`submit`](Log::submit); [`Error::QueueFull`] with
-    /// [`AppendOptions::fail_if_full`].
+    ///
+    /// Returns the same errors as [`append_with`](Log::append_with).
     pub fn submit_with(
         &self,
         stream: StreamId,
@@ -185,125 +272,162 @@ impl Log {
         self.inner().appender.submit(self.inner(), stream, batch, options)
     }
 
-    /// Makes everything committed so far durable, whatever the durability.
+    /// Makes all committed records durable, regardless of the configured durability.
     ///
     /// # Errors
-    /// The failed sync; the log is then poisoned.
+    ///
+    /// Fails if the log is closed, read-only or poisoned. If the sync itself fails, returns [`Error::Io`] and
+    /// [poisons](Log#poisoning) the log.
     pub fn sync(&self) -> Result<()> {
         self.inner().appender.check_running()?;
         self.inner().sync_all()
     }
 
-    /// The newest committed SeqId; 0 if there is none.
+    /// Returns the last committed SeqId, or 0 if nothing has been committed.
     #[must_use]
     pub fn committed(&self) -> SeqId {
         SeqId(self.inner().last_visible_seq())
     }
 
-    /// Every SeqId up to this one survives a power cut.
+    /// Returns the SeqId up to which all records would survive a power loss.
     #[must_use]
     pub fn durable(&self) -> SeqId {
         SeqId(self.inner().watermarks.durable())
     }
 
-    /// The sequence number of the newest batch of a producer, batches on their way included; `None` if the
-    /// log knows none. It tells a producer that starts again how far it came, also after its records were
-    /// purged. In a log opened for reading only, it is what the checkpoint says.
+    /// Returns the sequence number of a producer's last batch, or `None` if the producer is unknown.
+    ///
+    /// A restarted producer can use this to resume. Batches that are in flight or already purged are
+    /// included. A read-only log returns the value stored in the checkpoint.
     #[must_use]
     pub fn last_sequence(&self, producer: ProducerId) -> Option<u64> {
         self.inner().appender.last_sequence(producer)
     }
 
-    /// Forgets the producers that appended nothing after `upto`, and returns how many they were. A retry of one of
-    /// them would be written again: forget only those that retry no more. This makes room for new ones, see
-    /// [`Options::max_producers`].
+    /// Forgets the producers that have not appended after `upto`, and returns how many were removed.
+    ///
+    /// Use this to stay below [`Options::max_producers`]. Only forget producers that will not retry, because
+    /// their retries would be appended as new batches.
     ///
     /// # Errors
-    /// [`Error::NotCommitted`], and as [`checkpoint`](Log::checkpoint): they may be known again after a crash then.
+    ///
+    /// Returns [`Error::NotCommitted`] if `upto` is not committed. Also fails if the
+    /// [checkpoint](Log::checkpoint) cannot be written, in which case the producers may reappear after a
+    /// crash.
     pub fn forget_producers(&self, upto: SeqId) -> Result<u64> {
         self.inner().forget_producers(upto)
     }
 
-    /// Lets SeqIds go on at `next`: for a log that continues another one. The next record gets that SeqId, or a
-    /// later one if the log writes a control record first. Those in between are never given out. If `next` is due
-    /// already, nothing happens.
+    /// Skips ahead to the SeqId `next`, so that this log can continue the numbering of another log.
+    ///
+    /// The next record is assigned `next`, or a later SeqId if the log first writes a control record. Skipped
+    /// SeqIds are never assigned. Does nothing if `next` is already the next SeqId.
     ///
     /// # Errors
-    /// [`Error::OutOfRange`] if `next` was given out already or skips past [`LogOffset::MAX_START`]; and as
-    /// [`append`](Log::append).
+    ///
+    /// Returns [`Error::OutOfRange`] if `next` was already assigned or would skip past
+    /// [`LogOffset::MAX_START`], in addition to the errors of [`append`](Log::append).
     pub fn continue_at(&self, next: SeqId) -> Result<()> {
         gap::continue_at(self, next)
     }
 
-    /// Lets the log_offsets of a stream go on at `next`: for a collection that moves here from another system. The
-    /// stream's next record gets exactly that log_offset. The stream must hold no record: a new one, or one of which
-    /// all is purged. Its cursors then stand before `next`. If `next` is due already, nothing happens.
+    /// Skips ahead to the log offset `next` in `stream`, typically to migrate a stream from another system.
     ///
-    /// No log_offset is above its SeqId, so SeqIds go on at `next` too if they were lower. A subscription that waits
-    /// for the stream's next record meanwhile stops with [`Error::Purged`]; subscribe again.
+    /// The stream must be new or fully purged. Its next record is assigned exactly `next`, and its cursors
+    /// move to just before that offset. Does nothing if `next` is already the stream's next log offset.
+    ///
+    /// A log offset never exceeds its record's SeqId, so SeqIds skip ahead too if necessary. A subscription
+    /// that is waiting for the stream's next record stops with [`Error::Purged`] and must be recreated.
     ///
     /// # Errors
-    /// [`Error::OutOfRange`] if `next` was given out already in this stream or skips past
-    /// [`LogOffset::MAX_START`]; [`Error::Invalid`] if the stream holds
-    /// records; [`Error::Limit`] if it has over 65,536 cursors; and as [`append`](Log::append).
+    ///
+    /// * [`Error::OutOfRange`] if `next` was already assigned or would skip past [`LogOffset::MAX_START`].
+    /// * [`Error::Invalid`] if the stream contains records.
+    /// * [`Error::Limit`] if the stream has more than 65,536 cursors.
+    /// * Any error of [`append`](Log::append).
     pub fn continue_stream_at(&self, stream: StreamId, next: LogOffset) -> Result<()> {
         gap::continue_stream_at(self, stream, next)
     }
 
-    /// Lets records have the time of the clock again. Times never decrease, so a clock that was once years ahead
-    /// pins all later records to its time: see [`LogStats::newest_unix_micros`]. After this call times decrease
-    /// once.
+    /// Resets the timestamp of future records to the system clock.
+    ///
+    /// Timestamps normally never decrease, so a clock that was once far ahead pins all later records to that
+    /// time (see [`LogStats::newest_unix_micros`]). This method lets timestamps step back once.
     ///
     /// # Errors
-    /// As [`checkpoint`](Log::checkpoint).
+    ///
+    /// Returns the same errors as [`checkpoint`](Log::checkpoint).
     pub fn reset_time(&self) -> Result<()> {
         self.inner().reset_time()
     }
 
-    /// One record; `None` if its SeqId is not committed yet.
+    /// Returns the record with the given SeqId, or `None` if no such record has been committed.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] if it is damaged, [`Error::Purged`] if its stream was purged,
-    /// [`Error::Gone`] if its segment was freed, or a repair cut it out.
+    ///
+    /// * [`Error::Corrupt`] if the record is corrupt.
+    /// * [`Error::Purged`] if the record was purged.
+    /// * [`Error::Gone`] if its segment was freed or a repair removed the record.
+    /// * [`Error::Io`] if reading fails, or [`Error::Closed`] if the log is closed.
     pub fn record(&self, seq_id: SeqId) -> Result<Option<Record>> {
         self.inner().check_open()?;
         read::read_record(self.inner(), seq_id)
     }
 
-    /// One record of a stream; `None` if its log_offset is not committed yet.
+    /// Returns the record at `log_offset` in `stream`, or `None` if it has not been committed.
     ///
     /// # Errors
-    /// As [`record`](Log::record).
+    ///
+    /// Returns the same errors as [`record`](Log::record).
     pub fn record_at(&self, stream: StreamId, log_offset: LogOffset) -> Result<Option<Record>> {
         let mut reader = self.stream_reader(stream, log_offset..=log_offset)?;
         reader.next_record()
     }
 
-    /// Reads the whole log, or a range of it, in order.
+    /// Returns a reader over the records of all streams in a range of SeqIds, in order.
     ///
-    /// Each record is returned once, in the stream it was appended to. Use [`Reader::with_forks`] to include the
-    /// records that forks have inherited.
+    /// Each record is returned once, in the stream it was appended to. Use [`Reader::with_forks`] to include
+    /// the records that forks have inherited.
     ///
     /// # Errors
-    /// [`Error::Closed`].
+    ///
+    /// Returns [`Error::Closed`] if the log is closed.
     pub fn reader(&self, range: impl RangeBounds<SeqId>) -> Result<Reader> {
         self.inner().check_open()?;
         Ok(Reader::for_log(Arc::clone(self.inner()), &range))
     }
 
-    /// Reads one stream, or a range of its log_offsets, in order.
+    /// Returns a reader over the records of `stream` in a range of log offsets, in order.
     ///
     /// # Errors
-    /// [`Error::Closed`].
+    ///
+    /// Returns [`Error::Closed`] if the log is closed.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use stratalog::{Batch, Log, LogOffset, StreamId};
+    /// # let dir = tempfile::tempdir()?;
+    /// # let log = Log::open(dir.path())?;
+    /// # let orders = StreamId::named("orders");
+    /// log.append(orders, &Batch::one(b"created"))?;
+    /// log.append(orders, &Batch::one(b"paid"))?;
+    ///
+    /// let mut reader = log.stream_reader(orders, LogOffset(2)..)?;
+    /// assert_eq!(reader.next_record()?.unwrap().payload, "paid");
+    /// assert!(reader.next_record()?.is_none());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn stream_reader(&self, stream: StreamId, range: impl RangeBounds<LogOffset>) -> Result<Reader> {
         self.inner().check_open()?;
         Ok(Reader::for_stream(Arc::clone(self.inner()), stream, &range))
     }
 
-    /// Reads what one stream has in a range of SeqIds, in order.
+    /// Returns a reader over the records of `stream` in a range of SeqIds, in order.
     ///
     /// # Errors
-    /// [`Error::Closed`].
+    ///
+    /// Returns [`Error::Closed`] if the log is closed.
     pub fn stream_reader_by_seq_id(
         &self,
         stream: StreamId,
@@ -313,13 +437,20 @@ impl Log {
         Ok(Reader::for_stream_by_seq(Arc::clone(self.inner()), stream, &range))
     }
 
-    /// Returns the SeqId of the first record appended at or after `unix_micros` (microseconds since 1970) that a
-    /// stream or one of its forks can still read, or the next SeqId if there is none.
+    /// Returns the SeqId of the first record appended at or after a time, or the next SeqId if there is none.
     ///
-    /// This searches the index of one segment, then skips purged batches one by one.
+    /// The time is in microseconds since the Unix epoch. Only records that a stream or one of its forks can
+    /// still read are considered. This searches the index of one segment, then skips purged batches one by
+    /// one.
     ///
-    /// Times never decrease, but where [`reset_time`](Log::reset_time) was called: records before that may be passed
-    /// though they are dated later.
+    /// The search assumes that timestamps never decrease, so it may miss records that were appended before a
+    /// call to [`reset_time`](Log::reset_time).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if reading fails, or [`Error::Closed`]. Corrupt records are skipped.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use stratalog::{Batch, Log, StreamId};
@@ -332,75 +463,85 @@ impl Log {
     /// assert_eq!(last_hour.count(), 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    ///
-    /// # Errors
-    /// As reading, but for damage: what can't be read is passed.
     pub fn first_seq_id_since(&self, unix_micros: i64) -> Result<SeqId> {
         read::first_seq_id_since(self, unix_micros)
     }
 
-    /// As [`first_seq_id_since`](Log::first_seq_id_since), the log_offset of a stream's first record. Costs a look
-    /// into the index of each segment from that instant on, up to the one that has it. In a log opened for reading
-    /// only, if there is none, as [`stream`](Log::stream).
+    /// Returns the log offset of the first record appended to `stream` at or after a time, or the next log
+    /// offset if there is none.
+    ///
+    /// The time is in microseconds since the Unix epoch. This checks the index of each segment from that time
+    /// onwards until it finds a record. If there is none, a read-only log also calls [`stream`](Log::stream).
     ///
     /// # Errors
-    /// As [`first_seq_id_since`](Log::first_seq_id_since).
+    ///
+    /// Returns the same errors as [`first_seq_id_since`](Log::first_seq_id_since).
     pub fn first_log_offset_since(&self, stream: StreamId, unix_micros: i64) -> Result<LogOffset> {
         read::first_log_offset_since(self, stream, unix_micros)
     }
 
-    /// In a log opened for reading only, looks for what was committed since; true if anything was.
+    /// Updates a read-only log with the writer's latest commits, and returns whether there were any.
+    ///
+    /// A writable log is always up to date and returns `false`.
     ///
     /// # Errors
-    /// As [`open_read_only`](Log::open_read_only).
+    ///
+    /// Returns the same errors as [`open_read_only`](Log::open_read_only).
     pub fn refresh(&self) -> Result<bool> {
         self.inner().check_open()?;
         self.inner().refresh(ScanMode::Poll)
     }
 
-    /// In a log opened for reading only, the number of records after the committed ones that are whole in
-    /// the files, but that nothing witnesses to be durable yet. A writer at work does so a moment later. After
-    /// a crash of the writer, they come back when the log is opened for writing. 0 in any other log.
+    /// Returns the number of complete records that a read-only log hides because they may not be durable.
+    ///
+    /// A running writer confirms such records shortly. If the writer has crashed, they are recovered when the
+    /// log is next opened for writing. A writable log always returns 0.
     ///
     /// # Errors
-    /// As [`refresh`](Log::refresh).
+    ///
+    /// Returns the same errors as [`refresh`](Log::refresh).
     pub fn unconfirmed_records(&self) -> Result<u64> {
         stats::unconfirmed_records(self)
     }
 
-    /// Figures of one stream; `None` if it never got a record.
+    /// Returns statistics about the committed records of `stream`, or `None` if it has never had a record.
     ///
-    /// They count what is committed. In a log that is open for writing, they come from memory. In a log opened for
-    /// reading only, the call reads what the stream got since the newest checkpoint.
+    /// A writable log serves this from memory. A read-only log reads the records appended to the stream since
+    /// the last checkpoint.
     ///
     /// # Errors
-    /// In a log opened for reading only, as reading.
+    ///
+    /// Fails only if the log is read-only and those records cannot be read.
     pub fn stream(&self, stream: StreamId) -> Result<Option<StreamStats>> {
         stats::stream_stats(self, stream)
     }
 
-    /// Figures of every stream, sorted by id, as [`stream`](Log::stream). Takes memory for each stream; in a
-    /// log opened for reading only, reads everything that was committed since the newest checkpoint.
+    /// Returns statistics for every stream, sorted by ID.
+    ///
+    /// A read-only log reads all records committed since the last checkpoint.
     ///
     /// # Errors
-    /// In a log opened for reading only, as reading.
+    ///
+    /// Fails only if the log is read-only and those records cannot be read.
     pub fn streams(&self) -> Result<Vec<StreamStats>> {
         stats::all_stream_stats(self)
     }
 
-    /// The stream of a name, as [`StreamId::named`] has it. The log stores the name, so that
-    /// [`stream_names`](Log::stream_names) lists it. It is durable with the next checkpoint, which follows soon. A
-    /// UUID is no name, and is not stored.
+    /// Registers a stream name and returns its ID, which equals [`StreamId::named(name)`](StreamId::named).
+    ///
+    /// Registration is only needed for [`stream_names`](Log::stream_names) to list the name. The name becomes
+    /// durable with the next checkpoint, which this method schedules. Names that parse as UUIDs are not
+    /// stored.
     ///
     /// # Errors
-    /// [`Error::OutOfRange`] for an empty name, [`Error::Limit`] for one over 255 bytes, and as
-    /// [`append`](Log::append).
+    ///
+    /// Returns [`Error::OutOfRange`] if the name is empty and [`Error::Limit`] if it exceeds 255 bytes. Also
+    /// fails if the log is closed, read-only or poisoned.
     pub fn name_stream(&self, name: &str) -> Result<StreamId> {
         metadata::name_stream(self, name)
     }
 
-    /// The names that streams were given, by their ids. In a log opened for reading only, those of the newest
-    /// checkpoint.
+    /// Returns the registered stream names by ID. A read-only log returns the names in the last checkpoint.
     #[must_use]
     pub fn stream_names(&self) -> BTreeMap<StreamId, String> {
         let state = self.inner().metadata.read();
@@ -408,23 +549,33 @@ impl Log {
         names.map(|(name, _)| (StreamId::named(name), name.to_owned())).collect()
     }
 
-    /// Begins the stream `target` with the records of `source` from a log_offset on. They have the same log_offsets,
-    /// SeqIds, times and bytes, and none is copied: this costs as much as moving a cursor. From then on each of the two
-    /// goes its own way. What one purges or deletes, the other still has.
+    /// Creates the stream `target` as a fork of `source`, and returns the last log offset that they share.
     ///
-    /// Returns the last log_offset that both have. The next record of `target` gets the one after it. What the source
-    /// was purged of, the target does not have either: it then begins later than at `from`. If the source never got a
-    /// record, neither did the target, and it can be forked to again.
+    /// The fork inherits the unpurged records of `source` starting at `from`, with the same log offsets,
+    /// SeqIds, timestamps and payloads. No data is copied, so forking costs about as much as moving a cursor.
+    /// Afterwards the streams are independent: appending to, purging or deleting one does not affect the
+    /// other. If `source` has never had a record, `target` stays empty and can be the target of another fork.
     ///
-    /// **Cursors** of the source are copied, all of them: the new stream has the same consumers, each of which has
-    /// applied as much of it. One that is missing could cost records, as purges would not wait for it. One too many
-    /// only holds space, until it is dropped. A cursor before `from` stands right before `from`.
+    /// All cursors of `source` are copied, so that purging the fork cannot remove records that a consumer
+    /// still needs. Drop any that are unnecessary. A cursor that is behind `from` is moved to just before
+    /// `from`.
     ///
-    /// **Subscriptions** to `target` that wait for its first record get all of them. One that began before what the
-    /// target is purged of stops with [`Error::Purged`]; subscribe again.
+    /// Subscriptions that are waiting for the first record of `target` receive the inherited records. A
+    /// subscription that starts before the fork's purge point stops with [`Error::Purged`] and must be
+    /// recreated.
     ///
-    /// [`reader`](Log::reader) and [`record`](Log::record) find a record in the stream to which it was appended, and
-    /// only until that is purged. [`Reader::with_forks`](crate::Reader::with_forks) returns it for each fork as well.
+    /// [`reader`](Log::reader) and [`record`](Log::record) return a record only for the stream it was
+    /// appended to, and only until that stream purges it. [`Reader::with_forks`] also returns it for each
+    /// fork.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::StreamExists`] if `target` equals `source`, has a cursor or has ever had a record.
+    /// * [`Error::OutOfRange`] if `from` is beyond the next log offset of `source`.
+    /// * [`Error::Limit`] if `source` has more than 65,536 cursors, or forks would nest more than 1,000 deep.
+    /// * Any error of [`append`](Log::append).
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use stratalog::{Batch, Log, LogOffset, StreamId};
@@ -433,202 +584,261 @@ impl Log {
     /// let (draft, published) = (StreamId::named("draft"), StreamId::named("published"));
     /// log.append(draft, &Batch::one(b"hello"))?;
     /// log.fork(draft, published, LogOffset(1))?;
-    /// log.append(draft, &Batch::one(b"an afterthought"))?;
+    /// log.append(draft, &Batch::one(b"world"))?;
     /// assert_eq!(log.stream_reader(published, ..)?.count(), 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    ///
-    /// # Errors
-    /// [`Error::StreamExists`] if `target` ever had a record or has a cursor, `source` itself included;
-    /// [`Error::OutOfRange`] if `from` comes after the log_offset that is due in the source; [`Error::Limit`] if the
-    /// source has over 65,536 cursors; and as [`append`](Log::append).
     pub fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
         fork::fork(self, source, target, from)
     }
 
-    /// Drops a stream: every record of it, and its cursors. Its numbers go on where they were if it is
-    /// appended to again.
+    /// Deletes all records and cursors of `stream`.
+    ///
+    /// Log offsets are not reused: a later append continues after the last deleted record.
     ///
     /// # Errors
-    /// As [`purge`](Log::purge), but for `Held`.
+    ///
+    /// Returns the same errors as [`purge`](Log::purge), except that cursors never block a deletion.
     pub fn delete_stream(&self, stream: StreamId) -> Result<()> {
         purge::delete_stream(self, stream)
     }
 
-    /// Says that the consumer `name` has applied everything of a stream up to `seq_id`; makes the
-    /// cursor if it is new. Returns when that is as durable as an append would be, so many calls
-    /// share one sync. Nothing is written if it stands there already.
+    /// Records that the consumer `name` has processed `stream` up to and including `seq_id`.
+    ///
+    /// Creates the cursor if it does not exist, and does nothing if it is already at `seq_id`. The update is
+    /// committed like an append: it has the same durability, and concurrent calls share one sync.
     ///
     /// # Errors
-    /// [`Error::NotCommitted`] if `seq_id` is not committed yet; [`Error::CursorDirection`] if it is before
-    /// the cursor (see [`rollback_cursor`](Log::rollback_cursor)); [`Error::OutOfRange`] for an empty name;
-    /// [`Error::Limit`] for a name
-    /// over 255 bytes; [`Error::Purged`] for a place below the purge point, for a new cursor or one that retention
-    /// passed; and as [`append`](Log::append).
+    ///
+    /// * [`Error::NotCommitted`] if `seq_id` is not committed.
+    /// * [`Error::CursorDirection`] if the cursor is past `seq_id`. See
+    ///   [`rollback_cursor`](Log::rollback_cursor).
+    /// * [`Error::Purged`] if `seq_id` is before the purge point.
+    /// * [`Error::OutOfRange`] if the name is empty, or [`Error::Limit`] if it exceeds 255 bytes.
+    /// * Any error of [`append`](Log::append).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use stratalog::{Batch, Log, StreamId};
+    /// # let dir = tempfile::tempdir()?;
+    /// # let log = Log::open(dir.path())?;
+    /// # let orders = StreamId::named("orders");
+    /// let appended = log.append(orders, &Batch::one(b"created"))?;
+    /// assert_eq!(log.backlog(orders, "billing"), 1);
+    ///
+    /// log.advance_cursor(orders, "billing", appended.first_seq_id)?;
+    /// assert_eq!(log.backlog(orders, "billing"), 0);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn advance_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
         cursors::advance_cursor(self, stream, name, seq_id)
     }
 
-    /// Sets a cursor back, so that its consumer gets the records after `seq_id` again.
+    /// Moves a cursor back, so that its consumer receives the records after `seq_id` again.
     ///
     /// # Errors
-    /// [`Error::CursorNotFound`], [`Error::Purged`] below the purge point, [`Error::CursorDirection`] if `seq_id` is
-    /// after the cursor; and as [`append`](Log::append).
+    ///
+    /// * [`Error::CursorNotFound`] if the cursor does not exist.
+    /// * [`Error::CursorDirection`] if `seq_id` is ahead of the cursor.
+    /// * [`Error::Purged`] if `seq_id` is before the purge point.
+    /// * Any error of [`append`](Log::append).
     pub fn rollback_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
         cursors::rollback_cursor(self, stream, name, seq_id)
     }
 
-    /// Drops a cursor, which then holds up no purge any more; false if there was none.
+    /// Removes a cursor, so that it no longer blocks purges. Returns whether the cursor existed.
     ///
     /// # Errors
-    /// As [`append`](Log::append).
+    ///
+    /// Returns the same errors as [`append`](Log::append).
     pub fn drop_cursor(&self, stream: StreamId, name: &str) -> Result<bool> {
         cursors::drop_cursor(self, stream, name)
     }
 
-    /// A cursor, if it exists.
+    /// Returns the cursor `name` of `stream`, if it exists.
     #[must_use]
     pub fn cursor(&self, stream: StreamId, name: &str) -> Option<Cursor> {
         self.inner().metadata.cursor(stream, name).map(|point| Cursor::from_point(stream, name, point))
     }
 
-    /// The cursors of a stream, by name.
+    /// Returns the cursors of `stream`, sorted by name.
     #[must_use]
     pub fn stream_cursors(&self, stream: StreamId) -> Vec<Cursor> {
         let state = self.inner().metadata.read();
         state.stream_cursors(&stream).map(|(name, point)| Cursor::from_point(stream, name, point)).collect()
     }
 
-    /// Every cursor, by stream and name.
+    /// Returns all cursors, sorted by stream and name.
     #[must_use]
     pub fn cursors(&self) -> Vec<Cursor> {
         let state = self.inner().metadata.read();
-        let all = state.cursors().filter(|(stream, ..)| *stream != StreamId::NAMES);
-        all.map(|(stream, name, point)| Cursor::from_point(stream, name, point)).collect()
+        let cursors = state.cursors().filter(|(stream, ..)| *stream != StreamId::NAMES);
+        cursors.map(|(stream, name, point)| Cursor::from_point(stream, name, point)).collect()
     }
 
-    /// The cursors that [`Options::retention_past_cursors`] passed: their consumers lost records. Each is here until its
-    /// consumer has advanced it to the purge point of its stream or further. Costs a look at every cursor.
+    /// Returns the cursors whose consumers lost records to [`Options::retention_past_cursors`].
+    ///
+    /// A cursor is listed until it is advanced to at least its stream's purge point. This scans all cursors.
     #[must_use]
     pub fn overrun_cursors(&self) -> Vec<OverrunCursor> {
         retention::overrun_cursors(self)
     }
 
-    /// How many records of a stream the cursor `name` has not passed; without such a cursor, how
-    /// many there are. Costs two look-ups. In a log opened for reading only, as of the newest
-    /// checkpoint.
+    /// Returns the number of records in `stream` after the cursor `name`, without reading them.
+    ///
+    /// If the cursor does not exist, all unpurged records are counted. A read-only log counts only the
+    /// records up to the last checkpoint.
     #[must_use]
     pub fn backlog(&self, stream: StreamId, name: &str) -> u64 {
-        let newest = self.cached_stream_stats(stream).map_or(0, |stats| stats.last_log_offset.0);
-        newest.saturating_sub(self.inner().metadata.consumed_point(stream, name).log_offset)
+        let last_offset = self.cached_stream_stats(stream).map_or(0, |stats| stats.last_log_offset.0);
+        last_offset.saturating_sub(self.inner().metadata.consumed_point(stream, name).log_offset)
     }
 
-    /// The streams in which the cursor `name` has at least `at_least` records after it, sorted by
-    /// id, each with the first of them. A stream without such a cursor counts with all it has. A first record that can't
-    /// be read has time 0.
+    /// Returns the backlog of each stream that has at least `min_records` records after the cursor `name`.
     ///
-    /// Costs a read for each stream that is named. The first call for a name looks at every stream; so does each one in
-    /// a log opened for reading only, and for more than 16 names.
+    /// The result is sorted by stream ID. If a stream has no such cursor, all its unpurged records are
+    /// counted.
+    ///
+    /// This reads one record per returned stream. The first call for a name also scans all streams to build
+    /// an index. At most 16 names are indexed, and none in a read-only log; other names need a scan on every
+    /// call.
     ///
     /// # Errors
-    /// [`Error::Closed`].
-    pub fn backlogs(&self, name: &str, at_least: u64) -> Result<Vec<Backlog>> {
-        cursors::backlogs(self, name, at_least)
+    ///
+    /// Returns [`Error::Closed`] if the log is closed.
+    pub fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
+        cursors::backlogs(self, name, min_records)
     }
 
-    /// Purges a stream's records up to a SeqId: they can't be read any more, and a segment in which
-    /// no stream has anything left gives its space back at once. Returns how far the stream is
-    /// purged, which may be further by an earlier call.
+    /// Purges the records of `stream` up to and including `upto`, and returns the stream's purge point.
+    ///
+    /// Purged records can no longer be read. Segments without live records are freed immediately, and
+    /// [compaction](Log::compact) reclaims the remaining space. The purge point never moves back, so it may
+    /// be beyond `upto` after an earlier purge.
     ///
     /// # Errors
-    /// [`Error::BlockedByCursor`] if a cursor of the stream stands before `upto`; [`Error::NotCommitted`] if `upto` is
-    /// not committed yet; and as [`append`](Log::append). An error of the system while space is
-    /// given back leaves the purge as it is; the next one tries again.
+    ///
+    /// * [`Error::BlockedByCursor`] if a cursor of the stream has not reached `upto`.
+    /// * [`Error::NotCommitted`] if `upto` is not committed.
+    /// * [`Error::Io`] if freeing segments fails. The records stay purged, and the next purge tries again.
+    /// * Any error of [`append`](Log::append).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use stratalog::{Batch, Log, StreamId};
+    /// # let dir = tempfile::tempdir()?;
+    /// # let log = Log::open(dir.path())?;
+    /// # let orders = StreamId::named("orders");
+    /// let first = log.append(orders, &Batch::one(b"created"))?;
+    /// log.append(orders, &Batch::one(b"paid"))?;
+    ///
+    /// log.purge(orders, first.first_seq_id)?;
+    /// assert_eq!(log.stream_reader(orders, ..)?.count(), 1);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn purge(&self, stream: StreamId, upto: SeqId) -> Result<PurgePoint> {
         purge::purge(self, stream, upto)
     }
 
-    /// Purges what every cursor of the stream has passed; `None` if it has no cursor: then nothing
-    /// is purged.
+    /// Purges `stream` up to its slowest cursor, and returns the purge point.
+    ///
+    /// If the stream has no cursors, this purges nothing and returns `None`.
     ///
     /// # Errors
-    /// As [`purge`](Log::purge), but for `Held`.
+    ///
+    /// Returns the same errors as [`purge`](Log::purge), except for [`Error::BlockedByCursor`].
     pub fn purge_consumed(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
         purge::purge_consumed(self, stream)
     }
 
-    /// Purges once what `retention` does not keep, of one stream or of all. Never passes a cursor. Returns how many
-    /// records went. To have it done all the time, see [`Options::retention_up_to_cursors`].
+    /// Applies a retention policy once, and returns the number of records purged.
+    ///
+    /// The policy applies to `stream`, or to all streams if that is `None`. It never purges past a cursor. To
+    /// apply a policy continuously, use [`Options::retention_up_to_cursors`].
     ///
     /// # Errors
-    /// [`Error::OutOfRange`] for a limit of 0, [`Error::Invalid`] for a limit of the whole log on one stream; and as
-    /// [`purge`](Log::purge), but for `Held`.
+    ///
+    /// * [`Error::OutOfRange`] if a limit is zero.
+    /// * [`Error::Invalid`] if [`Retention::max_log_bytes`] is combined with a single stream.
+    /// * Any error of [`purge`](Log::purge), except for [`Error::BlockedByCursor`].
     pub fn apply_retention(&self, retention: &Retention, stream: Option<StreamId>) -> Result<u64> {
         retention::apply_retention(self, retention, stream)
     }
 
-    /// How far a stream was purged; `None` if it never was.
+    /// Returns the position up to which `stream` is purged, or `None` if it has never been purged.
     #[must_use]
     pub fn purge_point(&self, stream: StreamId) -> Option<PurgePoint> {
         self.inner().metadata.read().purge_point(&stream).map(PurgePoint::from_point)
     }
 
-    /// Rewrites segments without their dead records, and gives the space back: purged records, those of deleted
-    /// streams, and what the log wrote about itself. All others stay as they are, with their numbers and times.
-    /// Neighbours of which little is left become one segment.
+    /// Rewrites segments to reclaim the space of purged, deleted and obsolete control records.
     ///
-    /// With the default options, nothing of a record that was purged before the call is left in any file of the log,
-    /// unless the report names one. The log can be appended to, read and purged meanwhile. A reader keeps an old file
-    /// on the disk, without a name, for as long as it stands in it.
+    /// Live records keep their SeqIds, log offsets and timestamps. Small adjacent segments are merged.
+    /// Appends, reads and purges can run concurrently, but a replaced file occupies disk space until its
+    /// readers have moved on.
+    ///
+    /// With the default options, records purged before the call no longer exist in any file of the log,
+    /// except for files listed in the report. See [`CompactOptions`] for an example.
     ///
     /// # Errors
-    /// [`Error::OutOfRange`] for an option, and as [`purge`](Log::purge). After an error of the system the log goes
-    /// on; what was rewritten by then stays so.
+    ///
+    /// Returns [`Error::OutOfRange`] if an option is invalid, in addition to the errors of
+    /// [`purge`](Log::purge). If a rewrite fails, the log remains usable and completed rewrites are kept.
     pub fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
         compaction::compact(self, options)
     }
 
-    /// Writes a checkpoint now: recovery after a crash begins after what is committed here.
+    /// Writes a checkpoint, so that crash recovery only has to scan the records committed after this call.
+    ///
+    /// The log also writes checkpoints automatically. See [`Options::checkpoint_bytes`].
     ///
     /// # Errors
-    /// The I/O error reported by the operating system; an earlier checkpoint then stays in force.
+    ///
+    /// Returns [`Error::Io`] if writing fails, in which case the previous checkpoint remains valid. Also
+    /// fails if the log is closed, read-only or poisoned.
     pub fn checkpoint(&self) -> Result<()> {
         self.inner().appender.check_running()?;
         self.inner().checkpoint(false)
     }
 
-    /// Does now what the log's own threads would do, for a log opened with
-    /// [`Maintenance::Caller`](crate::Maintenance::Caller): commits what was submitted, readies the next segment,
-    /// writes the checkpoint and the indexes that are due, syncs under
-    /// [`Durability::SyncEvery`](crate::Durability::SyncEvery), gives back the space of what was purged, compacts,
-    /// and leaves the witness of an idle moment. Harmless beside threads.
+    /// Runs pending background work on the calling thread.
+    ///
+    /// Call this periodically if the log uses [`Maintenance::Caller`](crate::Maintenance::Caller). It commits
+    /// submitted batches, preallocates the next segment, writes checkpoints and indexes, applies retention,
+    /// reclaims space, compacts and syncs. It is also safe to call while background threads are running.
     ///
     /// # Errors
-    /// [`Error::Closed`], [`Error::Poisoned`], and the system's; what could not be done stays due.
+    ///
+    /// Returns [`Error::Closed`], [`Error::Poisoned`] or [`Error::Io`]. The next call retries unfinished
+    /// work.
     pub fn run_maintenance(&self) -> Result<()> {
         maintenance::run_maintenance(self)
     }
 
-    /// Figures of the log now. Cheap: from memory, without a call of the operating system. In a log opened
-    /// for reading only, the checkpoint is the one that was there when it was opened.
-    /// [`directory_stats`](Log::directory_stats) and [`streams`](Log::streams) cost more and tell more.
+    /// Returns the current statistics of the log without performing any I/O.
+    ///
+    /// A read-only log reports the checkpoint that it loaded when it was opened. For more detail at a higher
+    /// cost, see [`directory_stats`](Log::directory_stats) and [`streams`](Log::streams).
     #[must_use]
     pub fn stats(&self) -> LogStats {
         stats::log_stats(self)
     }
 
-    /// What lies in the directory of the log. Costs a listing, a look at each file, and a look at each frame
-    /// in the index of its segment; without an index, the headers of all frames are read. In a log opened
-    /// for reading only, also a scan of everything after the newest checkpoint.
+    /// Returns statistics about the files in the log's directory.
+    ///
+    /// This opens every file and reads each segment's index, or its frame headers if it has no index. A
+    /// read-only log also scans all data after the last checkpoint.
     ///
     /// # Errors
-    /// [`Error::Closed`]; [`Error::Corrupt`] if a segment's header is damaged, or what is scanned;
-    /// [`Error::Io`].
+    ///
+    /// Returns [`Error::Corrupt`] if a segment header or the scanned data is corrupt, [`Error::Io`] if
+    /// reading fails, and [`Error::Closed`] if the log is closed.
     pub fn directory_stats(&self) -> Result<DirectoryStats> {
         stats::directory_stats(self)
     }
 
-    /// The options it was opened with.
     pub(crate) fn options(&self) -> &Options {
         &self.inner().options
     }
@@ -637,58 +847,57 @@ impl Log {
         &self.owner.inner
     }
 
-    /// A number that cannot be predicted, and so names what it is used for.
+    /// Returns an unpredictable number that is suitable for generating IDs.
     pub(crate) fn random(&self) -> u64 {
         self.inner().storage().random()
     }
 
-    /// Tells `observer` of every commit from now on, for as long as it lives. A log opened for reading
-    /// only commits nothing: there, [`refresh`](Log::refresh) finds what is new.
+    /// Notifies `observer` of every commit until it is dropped. A read-only log never commits, so it must be
+    /// polled with [`refresh`](Log::refresh) instead.
     pub(crate) fn observe(&self, observer: Weak<dyn CommitObserver>) {
         self.inner().observers.add(observer);
     }
 
-    /// Refuses a forked child of the process that has the log open for writing.
+    /// Fails in a forked child of the process that opened the log for writing.
     pub(crate) fn check_process(&self) -> Result<()> {
         self.inner().appender.check_process()
     }
 
-    /// True for a log that was opened for reading only.
     pub(crate) fn is_read_only(&self) -> bool {
         self.inner().follower.is_some()
     }
 
-    /// The log_offset of the last record up to a SeqId; 0 if there is none.
+    /// Returns the log offset of the stream's last record at or before `seq_id`, or 0 if there is none.
     pub(crate) fn log_offset_at(&self, stream: StreamId, seq_id: SeqId) -> Result<LogOffset> {
         stats::committed_offset_at(self, stream, seq_id)
     }
 
-    /// Figures of one stream, from memory. In a log opened for reading only, as old as its newest checkpoint.
+    /// Returns a stream's statistics from memory. In a read-only log, they date from the last checkpoint.
     pub(crate) fn cached_stream_stats(&self, stream: StreamId) -> Option<StreamStats> {
         let state = self.inner().committed_stream(stream)?;
         (state.next_log_offset > 1).then(|| StreamStats::from_state(stream, state))
     }
 
-    /// The SeqId of a committed record; of the purge point, if it was purged. `None` if it is not committed.
+    /// Returns the SeqId of a committed record, or the SeqId of the purge point if the record was purged.
     pub(crate) fn seq_id_at(&self, stream: StreamId, log_offset: LogOffset) -> Option<SeqId> {
         stats::seq_id_at(self, stream, log_offset)
     }
 
-    /// Refuses a place in a stream before its purge point.
+    /// Fails if `seq_id` is before the stream's purge point.
     pub(crate) fn check_not_purged(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
         self.inner().metadata.check_not_purged(stream, seq_id)
     }
 
-    /// Whether a purge up to `upto` would free a segment or come close to it: the purge point and
-    /// `upto` stand in different segments.
+    /// Returns whether `upto` is in a later segment than the purge point, so that a purge might free a
+    /// segment.
     pub(crate) fn purge_crosses_segment(&self, stream: StreamId, upto: SeqId) -> bool {
         let log = self.inner();
         let segments = log.segments();
-        let place = |seq: u64| segments.partition_point(|segment| segment.base() <= seq);
-        place(log.metadata.purge_point(stream).seq) < place(upto.0)
+        let segment_index = |seq: u64| segments.partition_point(|segment| segment.base() <= seq);
+        segment_index(log.metadata.purge_point(stream).seq) < segment_index(upto.0)
     }
 
-    /// Whether a stream has records in frames of others.
+    /// Returns whether the stream has inherited records from another stream.
     pub(crate) fn is_fork(&self, stream: StreamId) -> bool {
         self.inner().metadata.inherited(stream).is_some()
     }

@@ -6,22 +6,24 @@ use crate::segment::{OpenSegment, Segment};
 use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use crate::sync::{Condvar, Instant, Mutex};
 
-/// Both only grow. Under `Durability::Sync` durable moves first, and `committed <= durable`. Otherwise
-/// committed moves first.
+/// The last committed and last durable SeqIds.
+///
+/// Neither ever decreases. Under `Durability::Sync`, `durable` advances first, so `committed <= durable`. In
+/// the other modes, `committed` advances first.
 #[derive(Debug)]
 pub(crate) struct AtomicWatermarks {
     committed: AtomicU64,
     durable: AtomicU64,
-    tail_moved: TailNotifier,
+    notifier: TailNotifier,
 }
 
 impl AtomicWatermarks {
-    /// After recovery: everything that was found is committed and synced.
+    /// Creates the watermarks of a recovered log, in which everything up to `last_seq` is durable.
     pub(crate) fn new(last_seq: u64) -> Self {
         AtomicWatermarks {
             committed: AtomicU64::new(last_seq),
             durable: AtomicU64::new(last_seq),
-            tail_moved: TailNotifier::default(),
+            notifier: TailNotifier::default(),
         }
     }
 
@@ -33,104 +35,106 @@ impl AtomicWatermarks {
         self.durable.load(Ordering::Acquire)
     }
 
-    /// A sync that covers everything up to `seq` succeeded.
+    /// Records a successful sync of everything up to `seq`.
     pub(crate) fn advance_durable(&self, seq: u64) {
         self.durable.fetch_max(seq, Ordering::AcqRel);
     }
 
-    /// Everything before `next_seq` is committed: readers see it in `segment`, up to `end_position` of `open`. What
-    /// would move backwards is refused, and so is what is not durable where that `is_promised`.
+    /// Makes the records before `next_seq`, which end at `end_position` in the segment, visible to readers.
+    ///
+    /// Fails if the watermark would move backwards, or if `require_durable` is set and the records are
+    /// unsynced.
     pub(crate) fn publish(
         &self,
         segment: &Segment,
         (open, end_position): (&OpenSegment, u64),
         next_seq: u64,
-        is_promised: bool,
+        require_durable: bool,
     ) -> Result<(), &'static str> {
         if next_seq <= self.committed.load(Ordering::Relaxed) {
-            return Err("a commit ends before the one before it");
+            return Err("attempted to move the commit watermark backwards");
         }
-        if is_promised && next_seq > self.durable.load(Ordering::Relaxed) + 1 {
-            return Err("a commit ends after what is durable");
+        if require_durable && next_seq > self.durable.load(Ordering::Relaxed) + 1 {
+            return Err("attempted to commit records that are not durable");
         }
         segment.grow(open, next_seq, end_position);
         self.committed.store(next_seq - 1, Ordering::Release);
-        self.tail_moved.notify();
+        self.notifier.notify();
         Ok(())
     }
 
-    /// What a follower saw of its writer.
+    /// Stores the watermarks that a follower read from the writer's files.
     pub(crate) fn set(&self, committed: u64, durable: u64) {
         self.durable.store(durable, Ordering::Release);
         self.committed.store(committed, Ordering::Release);
     }
 
-    /// Blocks until `done` or the time is over.
-    pub(crate) fn wait(&self, timeout: Option<Duration>, done: impl Fn() -> bool) {
-        self.tail_moved.wait(timeout, done);
+    /// Blocks until `condition` holds or the timeout expires. The condition is rechecked after each commit.
+    pub(crate) fn wait(&self, timeout: Option<Duration>, condition: impl Fn() -> bool) {
+        self.notifier.wait(timeout, condition);
     }
 
-    /// The log was closed: nothing will move any more.
+    /// Wakes all waiters, so that they notice that the log has closed.
     pub(crate) fn wake_waiters(&self) {
-        self.tail_moved.notify();
+        self.notifier.notify();
     }
 }
 
-/// Readers at the tail.
+/// Wakes readers that are waiting at the end of the log. Notifying takes no lock if there are none.
 #[derive(Debug, Default)]
 struct TailNotifier {
-    waiting: AtomicUsize,
+    waiters: AtomicUsize,
     lock: Mutex<()>,
-    moved: Condvar,
+    condvar: Condvar,
 }
 
 impl TailNotifier {
-    /// Called after the change that waiters look for.
+    /// Wakes all waiters. Must be called after the change that they are waiting for.
     fn notify(&self) {
-        // Pairs with the fence in `wait`: either this load sees the waiter, or the waiter's look
-        // at the condition sees the change.
+        // Pairs with the fence in `wait`: either this load sees the waiter, or the waiter sees the change
+        // when it checks its condition.
         fence(Ordering::SeqCst);
-        if self.waiting.load(Ordering::Relaxed) > 0 {
+        if self.waiters.load(Ordering::Relaxed) > 0 {
             drop(self.lock.lock());
-            self.moved.notify_all();
+            self.condvar.notify_all();
         }
     }
 
-    /// Blocks until `done` or the time is over.
-    fn wait(&self, timeout: Option<Duration>, done: impl Fn() -> bool) {
+    /// Blocks until `condition` holds or the timeout expires.
+    fn wait(&self, timeout: Option<Duration>, condition: impl Fn() -> bool) {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut guard = self.lock.lock();
-        self.waiting.fetch_add(1, Ordering::Relaxed);
+        self.waiters.fetch_add(1, Ordering::Relaxed);
         fence(Ordering::SeqCst);
-        while !done() {
+        while !condition() {
             match deadline {
-                None => self.moved.wait(&mut guard),
+                None => self.condvar.wait(&mut guard),
                 Some(deadline) => {
-                    if self.moved.wait_until(&mut guard, deadline).timed_out() {
+                    if self.condvar.wait_until(&mut guard, deadline).timed_out() {
                         break;
                     }
                 }
             }
         }
-        self.waiting.fetch_sub(1, Ordering::Relaxed);
+        self.waiters.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// Wakes one background thread; a call while it is busy is not lost.
+/// Wakes a background thread. A notification sent while the thread is busy is kept for its next wait.
 #[derive(Debug, Default)]
 pub(crate) struct MaintenanceSignal {
     notified: Mutex<bool>,
-    changed: Condvar,
+    condvar: Condvar,
     stopped: AtomicBool,
 }
 
 impl MaintenanceSignal {
     pub(crate) fn notify(&self) {
         *self.notified.lock() = true;
-        self.changed.notify_one();
+        self.condvar.notify_one();
     }
 
-    /// For good.
+    /// Tells the thread to exit.
     pub(crate) fn stop(&self) {
         self.stopped.store(true, Ordering::SeqCst);
         self.notify();
@@ -140,15 +144,15 @@ impl MaintenanceSignal {
         self.stopped.load(Ordering::SeqCst)
     }
 
-    /// Blocks until called or until the time is over.
+    /// Blocks until a notification arrives or the timeout expires.
     pub(crate) fn wait(&self, timeout: Option<Duration>) {
-        let mut called = self.notified.lock();
-        if !*called {
+        let mut notified = self.notified.lock();
+        if !*notified {
             match timeout {
-                Some(timeout) => drop(self.changed.wait_for(&mut called, timeout)),
-                None => self.changed.wait(&mut called),
+                Some(timeout) => drop(self.condvar.wait_for(&mut notified, timeout)),
+                None => self.condvar.wait(&mut notified),
             }
         }
-        *called = false;
+        *notified = false;
     }
 }

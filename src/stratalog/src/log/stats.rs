@@ -21,62 +21,62 @@ pub use crate::log::maintenance::retention::{OverrunCursor, RetentionStats};
 pub use crate::log::recovery::apply::{RecoveryReport, TornTail};
 pub use crate::log::snapshot::{SnapshotOrigin, SnapshotReport};
 
-/// Figures of a log at one moment, all from memory. See [`Log::stats`].
+/// A snapshot of a log's in-memory statistics, returned by [`Log::stats`].
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct LogStats {
-    /// How far the log has come.
+    /// The last appended, committed and durable SeqIds.
     pub watermarks: Watermarks,
-    /// Bytes of batches that wait for their commit.
+    /// The size of the batches waiting to be committed, in bytes.
     pub queued_bytes: u64,
-    /// The work of all commits since the log was opened.
+    /// Commit counters since the log was opened.
     pub commits: CommitStats,
-    /// Segments that hold records.
+    /// The number of non-empty segments.
     pub segments: usize,
-    /// Segments whose file is open or mapped: at most 1,024, and those in which a reader stands.
+    /// The number of segments whose file is open or mapped: at most 1,024, plus those in use by readers.
     pub open_segments: usize,
-    /// Generation of the newest checkpoint; 0 before the first.
+    /// The generation of the last checkpoint, or 0 if there is none.
     pub checkpoint_generation: u64,
-    /// Bytes committed since the newest checkpoint: what recovery would scan.
+    /// The number of bytes committed since the last checkpoint, which recovery would have to scan.
     pub bytes_since_checkpoint: u64,
-    /// What retention dropped.
+    /// Statistics about the records purged by retention.
     pub retention: RetentionStats,
-    /// What it compacted by itself.
+    /// Statistics about background compaction.
     pub compaction: CompactionStats,
-    /// Producers of which the last batch is remembered: at most
+    /// The number of tracked producers, which is limited by
     /// [`Options::max_producers`](crate::Options::max_producers).
     pub producers: u64,
-    /// The time of the newest frame, in microseconds since 1970: no later one gets an earlier time, wherever the
-    /// clock is. See [`Log::reset_time`].
+    /// The latest timestamp assigned, in microseconds since the Unix epoch. New records never get an earlier
+    /// timestamp, even if the clock steps back. See [`Log::reset_time`].
     pub newest_unix_micros: i64,
-    /// The last failure of background work that will be tried again.
+    /// The last error of a background task that will be retried.
     pub background_error: Option<String>,
 }
 
-/// How far a log has come: `committed <= appended`, and `durable <= appended`.
+/// The progress of a log's writes. Neither `committed` nor `durable` exceeds `appended`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Watermarks {
-    /// The newest committed SeqId.
+    /// The last committed SeqId.
     pub committed: SeqId,
-    /// Every SeqId up to here survives a power cut. In a log opened for reading only, as far as the files
-    /// witness it.
+    /// The SeqId up to which all records would survive a power loss. In a read-only log, this is a lower
+    /// bound.
     pub durable: SeqId,
-    /// The newest SeqId that a batch has. The commit of those after `committed` is under way.
+    /// The last assigned SeqId. Records after `committed` are still in flight.
     pub appended: SeqId,
 }
 
-/// The work of all commits since the log was opened.
+/// Commit counters, accumulated since the log was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct CommitStats {
-    /// Groups written.
+    /// The number of groups written. A group consists of the batches that were committed together.
     pub groups: u64,
-    /// Records in them.
+    /// The number of records written.
     pub records: u64,
-    /// Bytes of frames in them.
+    /// The number of bytes written, including frame headers.
     pub bytes: u64,
-    /// Syncs of segments and of the directory.
+    /// The number of segment and directory syncs.
     pub syncs: u64,
 }
 
@@ -85,9 +85,9 @@ pub(crate) fn log_stats(log: &Log) -> LogStats {
     let inner = log.inner();
     let (appended, queued_bytes, producers, newest_unix_micros) = {
         let state = inner.appender.lock();
-        let numbers = &state.sequencer;
-        let appended = SeqId(numbers.next_seq).previous();
-        (appended, state.queued_bytes, numbers.producers.count(), numbers.last_micros)
+        let sequencer = &state.sequencer;
+        let appended = SeqId(sequencer.next_seq).previous();
+        (appended, state.queued_bytes, sequencer.producers.count(), sequencer.last_micros)
     };
     let (counters, segments) = (&inner.counters, inner.segments());
     let background_error = inner.background_error.lock().clone();
@@ -113,97 +113,97 @@ pub(crate) fn log_stats(log: &Log) -> LogStats {
     }
 }
 
-/// The files of a log, and what they say. See [`Log::directory_stats`].
+/// Statistics about the files of a log, returned by [`Log::directory_stats`].
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct DirectoryStats {
-    /// As [`LogStats::watermarks`](crate::stats::LogStats::watermarks); in a log opened for reading only,
-    /// `appended` is the newest SeqId that is whole in the files: see [`Log::unconfirmed_records`].
+    /// The last appended, committed and durable SeqIds. In a read-only log, `appended` is the last complete
+    /// record in the files. See [`Log::unconfirmed_records`].
     pub watermarks: Watermarks,
-    /// Segments that hold records, oldest first.
+    /// The non-empty segments, oldest first.
     pub segments: Vec<SegmentStats>,
-    /// The newest checkpoint; `None` before the first.
+    /// The last checkpoint, if there is one.
     pub checkpoint: Option<CheckpointStats>,
-    /// Bytes after the newest checkpoint: what recovery would scan.
+    /// The number of bytes after the last checkpoint, which recovery would have to scan.
     pub bytes_since_checkpoint: u64,
-    /// Checkpoints that could not be used, and why.
+    /// An error message for each unusable checkpoint.
     pub corrupt_checkpoints: Vec<String>,
-    /// The segment that was made ready for the next roll.
+    /// The file preallocated for the next segment.
     pub spare: Option<FileStats>,
     /// The file that holds space for purges and recovery on a full volume.
     pub reserve: Option<FileStats>,
-    /// The recycled files pool: freed segments that become the next ones.
+    /// The files of freed segments that are kept for reuse.
     pub recycled: Vec<FileStats>,
-    /// Index files, oldest first.
+    /// The index files, oldest first.
     pub indexes: Vec<FileStats>,
-    /// Files with what a recovery or a repair cut out or copied aside.
+    /// The files that preserve data removed or replaced by recovery or repair.
     pub quarantined: Vec<FileStats>,
-    /// Names that are not the log's.
+    /// The names of files that do not belong to the log.
     pub foreign: Vec<String>,
 }
 
-/// Figures of a segment.
+/// Statistics about a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SegmentStats {
-    /// The file.
+    /// The file name.
     pub name: String,
-    /// The first SeqId it may hold.
+    /// The start of the segment's SeqId range (inclusive).
     pub first_seq_id: SeqId,
-    /// The SeqId after its last one.
+    /// The end of the segment's SeqId range (exclusive).
     pub end_seq_id: SeqId,
-    /// Bytes of the file.
+    /// The file size in bytes.
     pub file_bytes: u64,
-    /// Bytes up to the end of its last committed frame; those after it are preallocated.
+    /// The number of bytes up to the end of the last committed frame. The rest of the file is preallocated.
     pub used_bytes: u64,
-    /// Bytes of batches with at least one record that is not purged, and of the control records after
-    /// them. Damaged bytes count as live.
+    /// The size in bytes of the batches that contain an unpurged record, and of the control records after
+    /// them. Corrupt bytes count as live.
     pub live_bytes: u64,
-    /// Bytes of all other frames.
+    /// The size in bytes of all other frames.
     pub dead_bytes: u64,
-    /// A compaction would free something of it: some of its records are purged.
+    /// Whether the segment contains purged records that compaction would remove.
     pub any_purged: bool,
-    /// It was written again without its dead records, or holds what were several segments.
+    /// Whether the segment was produced by compaction or by merging segments.
     pub compacted: bool,
-    /// Streams that have a record in it which is not purged.
+    /// The number of streams with unpurged records in the segment.
     pub live_streams: u64,
-    /// One of those streams: the segment stays at least as long as its record. `None` if nothing is live:
-    /// then the next purge removes the segment, or the next roll if it is the last one.
+    /// A stream that prevents the segment from being freed. If there is none, the next purge frees the
+    /// segment, or the next segment roll does if this is the last segment.
     pub pinned_by: Option<SegmentPin>,
 }
 
-/// What keeps a segment.
+/// The stream and cursor that prevent a segment from being freed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SegmentPin {
-    /// A stream with live records in it.
+    /// A stream with live records in the segment.
     pub stream: StreamId,
-    /// The cursor of the stream with the smallest SeqId. `None` if the stream has no cursor: then only
-    /// [`Log::purge`] and [`Log::delete_stream`] drop its records.
+    /// The name of the stream's slowest cursor. If the stream has no cursors, use [`Log::purge`] or
+    /// [`Log::delete_stream`] to remove its records.
     pub cursor: Option<String>,
 }
 
-/// A checkpoint, as its file says.
+/// Information about a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CheckpointStats {
-    /// The file.
+    /// The checkpoint file.
     pub file: FileStats,
-    /// Counts checkpoints, from 1.
+    /// The checkpoint's sequence number, starting at 1.
     pub generation: u64,
-    /// Everything up to this SeqId was durable when it was written.
+    /// The SeqId up to which the log was durable when the checkpoint was written.
     pub last_seq_id: SeqId,
-    /// It was written when the log was closed.
+    /// Whether the checkpoint was written during a clean shutdown.
     pub clean: bool,
 }
 
-/// A file of a log.
+/// The name and size of a file in the log's directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FileStats {
-    /// Its name in the directory.
+    /// The file name.
     pub name: String,
-    /// Its size.
+    /// The file size in bytes.
     pub bytes: u64,
 }
 
@@ -213,28 +213,28 @@ pub(crate) fn directory_stats(log: &Log) -> Result<DirectoryStats> {
     inner.check_open()?;
     let storage = inner.storage();
     let listing = DirectoryListing::read(storage)?;
-    let loaded = checkpoint::load(storage, inner.context.read_mode, &listing)?;
+    let checkpoints = checkpoint::load(storage, inner.context.read_mode, &listing)?;
     let (watermarks, bytes_since_checkpoint) = if log.is_read_only() {
-        scan_after(log, loaded.newest.as_ref(), &listing)?
+        scan_tail(log, checkpoints.newest.as_ref(), &listing)?
     } else {
         (log.stats().watermarks, inner.checkpoint_trigger.bytes())
     };
     let mut stats = DirectoryStats {
         watermarks,
-        segments: segment_stats(log.inner())?,
+        segments: all_segment_stats(inner)?,
         bytes_since_checkpoint,
-        corrupt_checkpoints: loaded.corrupt.iter().map(ToString::to_string).collect(),
+        corrupt_checkpoints: checkpoints.corrupt.iter().map(ToString::to_string).collect(),
         reserve: file_stats(storage, names::RESERVE)?,
         foreign: listing.foreign,
         ..DirectoryStats::default()
     };
-    if let Some(head) = loaded.newest.map(|newest| newest.head) {
-        let name = names::CHECKPOINTS[(head.generation % 2) as usize];
+    if let Some(header) = checkpoints.newest.map(|newest| newest.head) {
+        let name = names::CHECKPOINTS[(header.generation % 2) as usize];
         stats.checkpoint = file_stats(storage, name)?.map(|file| CheckpointStats {
             file,
-            generation: head.generation,
-            last_seq_id: SeqId(head.next_seq).previous(),
-            clean: head.clean,
+            generation: header.generation,
+            last_seq_id: SeqId(header.next_seq).previous(),
+            clean: header.clean,
         });
     }
     if listing.spare {
@@ -253,25 +253,26 @@ pub(crate) fn directory_stats(log: &Log) -> Result<DirectoryStats> {
     Ok(stats)
 }
 
-/// How far the files of another writer have come, and their bytes after the checkpoint.
-fn scan_after(
+/// Scans a read-only log from its checkpoint. Returns the writer's watermarks and the number of bytes
+/// scanned.
+fn scan_tail(
     log: &Log,
     checkpoint: Option<&Checkpoint>,
     listing: &DirectoryListing,
 ) -> Result<(Watermarks, u64)> {
     let inner = log.inner();
     let start = checkpoint.map_or(ScanStart::FIRST, ScanStart::from_checkpoint);
-    let scanned = Scan::new(&inner.context, &listing.segments, None, ScanMode::Poll, start).run(start)?;
+    let scan = Scan::new(&inner.context, &listing.segments, None, ScanMode::Poll, start).run(start)?;
     let committed = log.committed();
     let watermarks = Watermarks {
         committed,
-        durable: SeqId(scanned.end.durable).min(committed),
-        appended: SeqId(scanned.end.next_seq).previous().max(committed),
+        durable: SeqId(scan.end.durable).min(committed),
+        appended: SeqId(scan.end.next_seq).previous().max(committed),
     };
-    Ok((watermarks, scanned.bytes))
+    Ok((watermarks, scan.bytes))
 }
 
-/// `None` if it is gone: names come and go while a writer is at work.
+/// Returns `None` if the file does not exist, since a running writer may remove it at any time.
 fn file_stats(storage: &dyn Storage, name: &str) -> Result<Option<FileStats>> {
     let file = match storage.open(name, Access::Read) {
         Ok(file) => file,
@@ -282,34 +283,34 @@ fn file_stats(storage: &dyn Storage, name: &str) -> Result<Option<FileStats>> {
     Ok(Some(FileStats { name: name.to_owned(), bytes }))
 }
 
-fn segment_stats(log: &LogInner) -> Result<Vec<SegmentStats>> {
-    let mut all = Vec::new();
+fn all_segment_stats(log: &LogInner) -> Result<Vec<SegmentStats>> {
+    let mut segments = Vec::new();
     for segment in log.segments().iter().filter(|segment| !segment.is_empty()) {
-        match one_segment(log, segment) {
-            // A purge freed it meanwhile, and may have removed its file.
+        match segment_stats(log, segment) {
+            // A concurrent purge freed the segment and may have removed its file.
             _ if segment.is_freed() => {}
             Err(error) if error.is_not_found() => {
-                // Beside a writer, the news may not have come here yet.
+                // A follower may not have seen the writer's latest changes yet.
                 log.refresh(ScanMode::Poll)?;
-                // It has become a part of another.
-                return if log.is_replaced(segment)? { segment_stats(log) } else { Err(error) };
+                // Start over if compaction has merged the segment into another one.
+                return if log.is_replaced(segment)? { all_segment_stats(log) } else { Err(error) };
             }
-            stats => all.push(stats?),
+            stats => segments.push(stats?),
         }
     }
-    Ok(all)
+    Ok(segments)
 }
 
-fn one_segment(log: &LogInner, segment: &Segment) -> Result<SegmentStats> {
+fn segment_stats(log: &LogInner, segment: &Segment) -> Result<SegmentStats> {
     let open = segment.open_uncached()?;
     let file = file_ops::open(log.storage(), segment.name())?;
     let file_bytes = file_ops::size(file.as_ref(), segment.name())?;
     let used_bytes = open.end().map_or_else(|| open.data_end(), |end| Ok(end.position))?.min(file_bytes);
     let usage = open.usage(|stream| log.metadata.read().live_ranges(stream))?;
-    let controls = log.metadata.read();
-    let holder = usage.holder.map(|stream| SegmentPin {
+    let control_state = log.metadata.read();
+    let pinned_by = usage.holder.map(|stream| SegmentPin {
         stream,
-        cursor: controls.slowest_cursor(&stream).map(|(name, _)| name.to_owned()),
+        cursor: control_state.slowest_cursor(&stream).map(|(name, _)| name.to_owned()),
     });
     Ok(SegmentStats {
         name: segment.name().to_owned(),
@@ -322,21 +323,22 @@ fn one_segment(log: &LogInner, segment: &Segment) -> Result<SegmentStats> {
         compacted: open.header.compacted,
         live_streams: usage.live_streams,
         any_purged: usage.any_dead,
-        pinned_by: holder,
+        pinned_by,
     })
 }
 
-/// Figures of a stream.
+/// Statistics about a stream, returned by [`Log::stream`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StreamStats {
-    /// The stream.
+    /// The stream ID.
     pub stream: StreamId,
-    /// log_offset of its newest record: the number of records it ever got.
+    /// The log offset of the last record. Unless offsets were skipped, this is the number of records ever
+    /// added.
     pub last_log_offset: LogOffset,
-    /// SeqId of its first record, purged or not.
+    /// The SeqId of the first record, even if it has been purged.
     pub first_seq_id: SeqId,
-    /// SeqId of its newest record.
+    /// The SeqId of the last record.
     pub last_seq_id: SeqId,
 }
 
@@ -357,23 +359,23 @@ pub(crate) fn stream_stats(log: &Log, stream: StreamId) -> Result<Option<StreamS
         return Ok(log.cached_stream_stats(stream));
     }
     let metadata = &log.inner().metadata;
-    let (known, next_seq) = metadata.hint(stream);
-    let mut state = known.filter(|state| state.next_log_offset > 1);
+    let (hint, next_seq) = metadata.hint(stream);
+    let mut state = hint.filter(|state| state.next_log_offset > 1);
     for record in log.stream_reader_by_seq_id(stream, SeqId(next_seq)..)? {
         let record = match record {
             Err(Error::Purged { .. }) => continue,
             other => other?,
         };
-        take(&mut state, record.log_offset, record.seq_id);
+        include_record(&mut state, record.log_offset, record.seq_id);
     }
-    pass_purged(&mut state, metadata.purge_point(stream));
-    if let Some((first, last)) = metadata.inherited(stream) {
-        let first = match metadata.hint(first).0 {
-            Some(known) => known.first_seq,
-            // What came since the checkpoint is read, as above.
-            None => log.stream_reader(stream, ..)?.peek_position()?.map_or(last.seq, |(seq, _)| seq),
+    include_purged(&mut state, metadata.purge_point(stream));
+    if let Some((ancestor, fork_point)) = metadata.inherited(stream) {
+        let first_seq = match metadata.hint(ancestor).0 {
+            Some(hint) => hint.first_seq,
+            // The ancestor is newer than the checkpoint, so read the first record instead.
+            None => log.stream_reader(stream, ..)?.peek_position()?.map_or(fork_point.seq, |(seq, _)| seq),
         };
-        inherit(&mut state, first, last);
+        inherit(&mut state, first_seq, fork_point);
     }
     Ok(state.map(|state| StreamStats::from_state(stream, state)))
 }
@@ -385,42 +387,42 @@ pub(crate) fn all_stream_stats(log: &Log) -> Result<Vec<StreamStats>> {
     }
     let metadata = &log.inner().metadata;
     let (table, next_seq) = metadata.hints();
-    let mut newer = StreamStates::default();
+    let mut updates = StreamStates::default();
     for record in log.reader(SeqId(next_seq)..)? {
         let record = record?;
         let id = record.stream;
-        let mut state = newer.get(&id).copied().or_else(|| table.find(&id));
+        let mut state = updates.get(&id).copied().or_else(|| table.find(&id));
         state = state.filter(|state| state.next_log_offset > 1);
-        take(&mut state, record.log_offset, record.seq_id);
-        newer.extend(state.map(|state| (id, state)));
+        include_record(&mut state, record.log_offset, record.seq_id);
+        updates.extend(state.map(|state| (id, state)));
     }
-    for (id, purged) in metadata.read().purge_points() {
-        let mut state = newer.get(&id).copied().or_else(|| table.find(&id));
-        pass_purged(&mut state, purged);
-        newer.extend(state.map(|state| (id, state)));
+    for (id, purge_point) in metadata.read().purge_points() {
+        let mut state = updates.get(&id).copied().or_else(|| table.find(&id));
+        include_purged(&mut state, purge_point);
+        updates.extend(state.map(|state| (id, state)));
     }
     let forks: Vec<_> = metadata.read().forks().fork_points().collect();
-    for (id, last) in forks {
-        let known = |id: &StreamId| newer.get(id).copied().or_else(|| table.find(id));
-        let first = metadata.inherited(id).and_then(|(first, _)| known(&first));
-        let mut state = known(&id);
-        inherit(&mut state, first.map_or(last.seq, |known| known.first_seq), last);
-        newer.extend(state.map(|state| (id, state)));
+    for (id, fork_point) in forks {
+        let lookup = |id: &StreamId| updates.get(id).copied().or_else(|| table.find(id));
+        let ancestor = metadata.inherited(id).and_then(|(ancestor, _)| lookup(&ancestor));
+        let mut state = lookup(&id);
+        inherit(&mut state, ancestor.map_or(fork_point.seq, |ancestor| ancestor.first_seq), fork_point);
+        updates.extend(state.map(|state| (id, state)));
     }
-    let all = streams::merge(&newer, &table);
-    Ok(all.into_iter().map(|(id, state)| StreamStats::from_state(id, state)).collect())
+    let states = streams::merge(&updates, &table);
+    Ok(states.into_iter().map(|(id, state)| StreamStats::from_state(id, state)).collect())
 }
 
 /// Implements [`Log::unconfirmed_records`].
 pub(crate) fn unconfirmed_records(log: &Log) -> Result<u64> {
     let inner = log.inner();
     inner.check_open()?;
-    let Some(place) = &inner.follower else { return Ok(0) };
-    let start = *place.lock();
+    let Some(position) = &inner.follower else { return Ok(0) };
+    let start = *position.lock();
     let listing = DirectoryListing::read(inner.storage())?;
-    let scanned = Scan::new(&inner.context, &listing.segments, None, ScanMode::Poll, start).run(start)?;
-    let visible = scanned.end.durable.max(scanned.end.committed);
-    Ok((scanned.end.next_seq - 1).saturating_sub(visible))
+    let scan = Scan::new(&inner.context, &listing.segments, None, ScanMode::Poll, start).run(start)?;
+    let visible = scan.end.durable.max(scan.end.committed);
+    Ok((scan.end.next_seq - 1).saturating_sub(visible))
 }
 
 /// Implements [`Log::log_offset_at`].
@@ -435,47 +437,47 @@ pub(crate) fn committed_offset_at(log: &Log, stream: StreamId, seq_id: SeqId) ->
     let next = log.stream_reader_by_seq_id(stream, seq_id.next()..)?.peek_position()?;
     match next {
         Some((_, log_offset)) => Ok(LogOffset(log_offset).previous()),
-        None => Ok(log.stream(stream)?.map_or(LogOffset(0), |known| known.last_log_offset)),
+        None => Ok(log.stream(stream)?.map_or(LogOffset(0), |stats| stats.last_log_offset)),
     }
 }
 
-/// Implements [`Log::all_cached_stream_stats`].
+/// Returns the statistics of every stream from memory, sorted by ID.
 pub(crate) fn all_cached_stream_stats(log: &Log) -> Vec<StreamStats> {
     let inner = log.inner();
-    let mut all = inner.appender.lock().sequencer.committed_streams(inner.last_visible_seq());
+    let mut states = inner.appender.lock().sequencer.committed_streams(inner.last_visible_seq());
     let forks: Vec<_> = inner.metadata.read().forks().fork_points().map(|(id, _)| id).collect();
     for id in forks {
-        let held = all.binary_search_by_key(&id, |(id, _)| *id).ok().and_then(|k| all.get_mut(k));
-        if let Some(((_, held), state)) = held.zip(inner.committed_stream(id)) {
-            *held = state;
+        let entry = states.binary_search_by_key(&id, |(id, _)| *id).ok().and_then(|i| states.get_mut(i));
+        if let Some(((_, entry), state)) = entry.zip(inner.committed_stream(id)) {
+            *entry = state;
         }
     }
-    all.into_iter().map(|(id, state)| StreamStats::from_state(id, state)).collect()
+    states.into_iter().map(|(id, state)| StreamStats::from_state(id, state)).collect()
 }
 
 /// Implements [`Log::seq_id_at`].
 pub(crate) fn seq_id_at(log: &Log, stream: StreamId, log_offset: LogOffset) -> Option<SeqId> {
-    let purged = log.inner().metadata.purge_point(stream);
-    if log_offset.0 <= purged.log_offset {
-        return Some(SeqId(purged.seq));
+    let purge_point = log.inner().metadata.purge_point(stream);
+    if log_offset.0 <= purge_point.log_offset {
+        return Some(SeqId(purge_point.seq));
     }
-    let numbers = log.stream_reader(stream, log_offset..=log_offset).and_then(|mut one| one.peek_position());
-    match numbers {
-        Ok(numbers) => numbers.map(|(seq, _)| SeqId(seq)),
-        // Damaged or gone is committed as well, and its SeqId is no later than this.
+    match log.stream_reader(stream, log_offset..=log_offset).and_then(|mut reader| reader.peek_position()) {
+        Ok(position) => position.map(|(seq, _)| SeqId(seq)),
+        // A corrupt or removed record was committed too, so the watermark is an upper bound for its SeqId.
         Err(_) => Some(log.committed()),
     }
 }
 
-/// A record of a stream was read.
-fn take(state: &mut Option<StreamState>, log_offset: LogOffset, seq_id: SeqId) {
+/// Extends `state` to end at the given record.
+fn include_record(state: &mut Option<StreamState>, log_offset: LogOffset, seq_id: SeqId) {
     let first_seq = state.map_or(seq_id.0, |state| state.first_seq);
     *state = Some(StreamState { next_log_offset: log_offset.next().0, first_seq, last_seq: seq_id.0 });
 }
 
-/// What was purged since the checkpoint was not read.
-fn pass_purged(state: &mut Option<StreamState>, purged: Point) {
-    if purged.log_offset > 0 && state.is_none_or(|state| state.next_log_offset <= purged.log_offset) {
-        take(state, LogOffset(purged.log_offset), SeqId(purged.seq));
+/// Extends `state` to the purge point, since readers skip the records purged after the checkpoint.
+fn include_purged(state: &mut Option<StreamState>, purge_point: Point) {
+    if purge_point.log_offset > 0 && state.is_none_or(|state| state.next_log_offset <= purge_point.log_offset)
+    {
+        include_record(state, LogOffset(purge_point.log_offset), SeqId(purge_point.seq));
     }
 }

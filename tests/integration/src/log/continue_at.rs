@@ -110,7 +110,7 @@ fn numbers_never_go_back() {
     log.continue_stream_at(stream(2), LogOffset(1)).unwrap();
     assert_eq!(log.committed(), before, "what is due already writes nothing");
     let holds = log.continue_stream_at(stream(1), LogOffset(9)).unwrap_err();
-    assert!(holds.to_string().contains("found those from log_offset 1 on"), "{holds}");
+    assert!(holds.to_string().contains("records starting at log offset 1;"), "{holds}");
     assert_eq!(log.append(stream(1), &batch(5, 1, 9)).unwrap().first_log_offset, LogOffset(6));
 }
 

@@ -1,14 +1,16 @@
 //! Allocates segment files by preallocating a *spare* file or recycling the file of a freed segment.
 //!
-//! Freed segments, whose files make the next ones.
+//! Recycling is crash-safe because it proceeds in this order:
 //!
-//! Crash order: the segment is freed, durably so (see `purge`); its file gets a `.free` name, and that is
-//! durable; it gets the name of the spare; a new header goes into it, with a new salt, and is synced; it gets
-//! the name of a segment, and that is durable; then frames go into it. Cut off anywhere: opening the log
-//! removes what has a `.free` name, takes or replaces the spare, and finds a segment without frames.
+//! 1. The segment is durably recorded as freed.
+//! 2. Its file is renamed to `*.free`, and the directory is synced.
+//! 3. The file is renamed to [`SPARE`].
+//! 4. A header with a new salt is written and synced.
+//! 5. The file is renamed to its new segment name, and the directory is synced before any frame is written.
 //!
-//! What the file held before stands in it until it is written over. No frame of that is valid any more: a
-//! frame's checksum begins with the salt and the position.
+//! After a crash at any step, recovery deletes the `.free` file, adopts or replaces the spare, or finds an
+//! empty segment. Old frames remain in the file until they are overwritten, but they are no longer valid,
+//! because a frame's checksum is seeded with the salt and the frame's position.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -25,28 +27,27 @@ use crate::storage::{Access, Storage, StorageFile, file_ops, read_full};
 use crate::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use crate::sync::{OrderedMutex, OrderedMutexGuard};
 
-/// The first segment of a log that never had one: small, so that opening and small logs are cheap.
+/// The size of the first segment if there is no spare. It is small to keep opening and small logs cheap.
 const INITIAL_SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Each next segment may be this much larger, up to the size asked for.
+/// The factor by which successive segments grow until they reach the configured size.
 const GROWTH_FACTOR: u64 = 4;
 
-/// So many segments are looked at to see whether a spare fits the log.
+/// The number of recent segments that [`shrink_spare`] uses to estimate the size of the log.
 const MAX_SEGMENTS_SAMPLED: usize = 64;
 
-/// The most that are kept.
 const MAX_RECYCLED_FILES: usize = 4;
 
-/// The spare, and the files that may become the next one.
+/// Owns the spare file and the pool of recycled files.
 #[derive(Debug)]
 pub(crate) struct SegmentAllocator {
     spare: OrderedMutex<Option<SpareFile>>,
-    /// The log was closed. Set while the slot is held.
+    /// Set under the `spare` lock when the log closes.
     stopped: AtomicBool,
     pub(crate) recycled: RecycledFiles,
 }
 
-/// The place of the one spare. The file has the name [`SPARE`] for as long as this is held.
+/// Exclusive access to the spare file and to the file name [`SPARE`].
 pub(crate) type SpareSlot<'a> = OrderedMutexGuard<'a, Option<SpareFile>>;
 
 impl SegmentAllocator {
@@ -62,25 +63,25 @@ impl SegmentAllocator {
         self.spare.lock()
     }
 
-    /// A spare of `capacity` bytes, made now if none is ready.
+    /// Takes a spare file of `capacity` bytes, creating one if none is ready.
     pub(crate) fn allocate(
         &self,
         slot: &mut SpareSlot<'_>,
         storage: &dyn Storage,
         capacity: u64,
     ) -> Result<SpareFile> {
-        let ready = slot.take_if(|spare| spare.capacity >= capacity);
-        let spare = match ready.or_else(|| self.recycled.take(storage, capacity)) {
+        let existing = slot.take_if(|spare| spare.capacity >= capacity);
+        let spare = match existing.or_else(|| self.recycled.take(storage, capacity)) {
             Some(spare) => spare.truncate(capacity),
             None => self.create_spare(storage, capacity)?,
         };
-        // A smaller one has lost its name to this one.
+        // If the slot held a smaller spare, the new file has replaced it on disk.
         **slot = None;
         Ok(spare)
     }
 
-    /// Checks that appends may have a segment of `capacity` bytes. Preallocated files are deleted if that is in
-    /// doubt, because their space is then better used as headroom.
+    /// Checks that there is space for a new data segment of `capacity` bytes. If space is short, preallocated
+    /// files are deleted to provide headroom.
     pub(crate) fn check_space(
         &self,
         slot: &mut SpareSlot<'_>,
@@ -95,7 +96,7 @@ impl SegmentAllocator {
         let is_allocated = slot.as_ref().is_some_and(|spare| spare.capacity >= capacity);
         match reserve.check_segment(capacity, is_allocated, segments) {
             Err(_) if self.discard(slot, storage) => reserve.check_segment(capacity, false, segments),
-            checked => checked,
+            result => result,
         }
     }
 
@@ -105,7 +106,7 @@ impl SegmentAllocator {
         self.recycled.truncate(storage, 0) || had_spare
     }
 
-    /// Gives back a spare that was a segment before: what was purged may be left in it.
+    /// Deletes the spare if it is a recycled file, because it may still contain purged records.
     pub(crate) fn remove_recycled(&self, storage: &dyn Storage) -> Result<()> {
         let mut slot = self.spare.lock();
         if slot.as_ref().is_some_and(|spare| spare.recycled) {
@@ -115,8 +116,9 @@ impl SegmentAllocator {
         Ok(())
     }
 
-    /// Makes the next spare, if there is none, and returns its capacity: where the disk has no room for `capacity`,
-    /// that is less. `None` if there was one, or if the log was closed.
+    /// Preallocates the next spare and returns its size, which is less than `capacity` if space is short.
+    ///
+    /// Returns `None` if a spare already exists or the log is closed.
     pub(crate) fn preallocate(&self, storage: &dyn Storage, mut capacity: u64) -> Result<Option<u64>> {
         let mut slot = self.spare.lock();
         if slot.is_some() || self.stopped.load(Ordering::Relaxed) {
@@ -135,14 +137,14 @@ impl SegmentAllocator {
         Ok(slot.as_ref().map(|spare| spare.capacity))
     }
 
-    /// From here on, no file gets the name of the spare.
+    /// Prevents further allocations, so that the directory can be unlocked.
     pub(crate) fn stop(&self) {
         let mut slot = self.spare.lock();
         self.stopped.store(true, Ordering::Relaxed);
         *slot = None;
     }
 
-    /// The log is closed. What stays for the next session is a spare that fits the log.
+    /// Deletes the recycled files and shrinks the spare, which is kept for the next session.
     pub(crate) fn close(&self, storage: &dyn Storage, segments: &[Arc<Segment>], options: &Options) {
         self.recycled.truncate(storage, 0);
         if let Some(spare) = self.spare.lock().take()
@@ -152,67 +154,72 @@ impl SegmentAllocator {
         }
     }
 
-    /// Makes a file of zeros named [`SPARE`], durable but for its name: what is of another length after a power cut
-    /// would not pass for a file of the log. Recycled files give way where the disk is full.
+    /// Creates a zeroed file named [`SPARE`], deleting the recycled files if the disk is full.
+    ///
+    /// The file is synced before it is renamed, because recovery would not recognize a spare of the wrong
+    /// length.
     fn create_spare(&self, storage: &dyn Storage, capacity: u64) -> Result<SpareFile> {
-        let make = || AtomicFile::create(storage, SPARE, capacity)?.commit();
-        let file = match make() {
-            Err(error) if is_allocation_failure(&error) && self.recycled.truncate(storage, 0) => make(),
-            made => made,
+        let create = || AtomicFile::create(storage, SPARE, capacity)?.commit();
+        let file = match create() {
+            Err(error) if is_allocation_failure(&error) && self.recycled.truncate(storage, 0) => create(),
+            result => result,
         }?;
         Ok(SpareFile { file, capacity, recycled: false })
     }
 }
 
-/// A file that carries no name of a segment yet: zeros, or what was a segment before.
+/// A preallocated file that will become the next segment.
 #[derive(Debug)]
 pub(crate) struct SpareFile {
     pub(crate) file: Arc<dyn StorageFile>,
     pub(crate) capacity: u64,
-    /// It was a segment before: its bytes mean nothing.
+    /// Whether the file contains stale data from a freed segment instead of zeros.
     pub(crate) recycled: bool,
 }
 
 impl SpareFile {
-    /// The segment was planned before the spare was, and frames have their places in it: what is more would never be
-    /// used. A failure costs that room and nothing else.
+    /// Shrinks the file to the capacity that was chosen when the segment's first frame was staged.
+    ///
+    /// Any excess would never be used. Errors are ignored, because they only waste that space.
     pub(crate) fn truncate(self, capacity: u64) -> SpareFile {
-        let is_cut = capacity < self.capacity && self.file.set_len(capacity).is_ok();
-        if is_cut { SpareFile { capacity, ..self } } else { self }
+        let truncated = capacity < self.capacity && self.file.set_len(capacity).is_ok();
+        if truncated { SpareFile { capacity, ..self } } else { self }
     }
 }
 
-/// The spare that an earlier session left, if it is of use; otherwise it is removed.
+/// Returns the spare left by an earlier session, or deletes it if it is unusable.
 pub(crate) fn adopt_spare(
     storage: &dyn Storage,
     options: &Options,
     segments: &[Arc<Segment>],
 ) -> Option<SpareFile> {
-    let adopted =
+    let spare =
         reopen_spare(storage, options).and_then(|spare| shrink_spare(storage, spare, segments, options));
-    if adopted.is_none() {
+    if spare.is_none() {
         let _ = storage.remove(SPARE);
     }
-    adopted
+    spare
 }
 
-/// It will be written over, so it must be ours alone: a copy of the directory may have the same file, or holes in it.
+/// Reopens the spare for exclusive use. In a copied directory, the file may be hard-linked or sparse.
 fn reopen_spare(storage: &dyn Storage, options: &Options) -> Option<SpareFile> {
-    // Before blocks are reserved for it: it may be a hole of terabytes.
+    // Check the size before allocating blocks, because a sparse file could be terabytes long.
     let capacity = storage.open(SPARE, Access::Read).ok()?.size().ok()?;
     if !(MIN_SEGMENT_BYTES..=options.segment_bytes).contains(&capacity) {
         return None;
     }
     let file = storage.reclaim(SPARE, SPARE).ok()??;
-    let mut head = [0; SEGMENT_HEADER_BYTES];
-    read_full(file.as_ref(), &mut head, 0).ok()?;
-    // The header of a segment was durable before its file could come here.
-    let recycled = head.iter().any(|byte| *byte != 0);
+    let mut header = [0; SEGMENT_HEADER_BYTES];
+    read_full(file.as_ref(), &mut header, 0).ok()?;
+    // A segment's header is durable before its file can be recycled, so a zeroed header means a new file.
+    let recycled = header.iter().any(|byte| *byte != 0);
     (options.recycles() || !recycled).then_some(SpareFile { file, capacity, recycled })
 }
 
-/// A spare that is no larger than the newest segments together: it is cut, or `None` where not enough is left for a
-/// first segment. So short sessions leave no room for what never comes.
+/// Limits the spare to the total size of the recent segments, so that a small log does not keep a large
+/// spare.
+///
+/// Returns `None` if the result would be smaller than an initial segment.
 fn shrink_spare(
     storage: &dyn Storage,
     spare: SpareFile,
@@ -235,77 +242,79 @@ fn shrink_spare(
     fits.then_some(SpareFile { capacity, ..spare })
 }
 
-/// Capacity of the first segment of this session.
+/// Returns the capacity of the session's first segment.
 pub(crate) fn initial_capacity(spare: Option<&SpareFile>, segment_bytes: u64) -> u64 {
     spare.map_or(INITIAL_SEGMENT_BYTES.min(segment_bytes), |spare| spare.capacity)
 }
 
-fn capacity_after(capacity: u64, most: u64) -> u64 {
-    capacity.saturating_mul(GROWTH_FACTOR).clamp(MIN_SEGMENT_BYTES, most)
+fn capacity_after(capacity: u64, max: u64) -> u64 {
+    capacity.saturating_mul(GROWTH_FACTOR).clamp(MIN_SEGMENT_BYTES, max)
 }
 
-/// How large the next segments are. Each is planned as it gets its first frame, maybe long before it is begun.
+/// Chooses segment sizes. A size is fixed when the segment's first frame is staged, before its file exists.
 #[derive(Debug)]
 pub(crate) struct CapacityPlan {
     next: u64,
-    /// What was asked for, or less where the disk is full.
+    /// The current size limit: `segment_bytes`, or less while space is short.
     max: u64,
     segment_bytes: u64,
 }
 
 impl CapacityPlan {
-    pub(crate) fn new(first: u64, segment_bytes: u64) -> Self {
-        CapacityPlan { next: first, max: segment_bytes, segment_bytes }
+    pub(crate) fn new(initial: u64, segment_bytes: u64) -> Self {
+        CapacityPlan { next: initial, max: segment_bytes, segment_bytes }
     }
 
-    /// The capacity of a segment whose first frame has `len` bytes.
+    /// Returns the capacity for a new segment whose first frame is `len` bytes long.
     pub(crate) fn next_capacity(&mut self, len: u64) -> u64 {
         let capacity = self.next.max(DATA_START + len);
         self.next = capacity_after(self.next, self.max);
         capacity
     }
 
-    /// What a spare is to have, after a segment of this capacity. It tries again for more than there was room for.
+    /// Returns the size to preallocate after a segment of `capacity` bytes. This ignores `max`, so that
+    /// segments can grow again when space becomes available.
     pub(crate) fn spare_capacity(&self, capacity: u64) -> u64 {
         capacity_after(capacity, self.segment_bytes).max(self.next)
     }
 
-    /// A spare was made. It has less than was `wanted` where the disk is full.
-    pub(crate) fn record_allocation(&mut self, capacity: u64, wanted: u64) {
-        if capacity < wanted {
+    /// Records the size of a new spare, which is less than `requested` if space is short.
+    pub(crate) fn record_allocation(&mut self, capacity: u64, requested: u64) {
+        if capacity < requested {
             (self.next, self.max) = (capacity, capacity);
         } else {
             (self.next, self.max) = (self.next.max(capacity), self.segment_bytes);
         }
     }
 
-    /// There was no room for a segment, the newest of which was to have `capacity` bytes.
+    /// Reduces the segment size after an allocation failure. `capacity` is the size of the last planned
+    /// segment.
     pub(crate) fn record_failure(&mut self, capacity: u64) {
         self.next = reduced_capacity(self.next.min(capacity));
         self.max = self.next;
     }
 }
 
-/// What to try where there is no room for a segment of this capacity.
+/// Returns the size to try after failing to allocate `capacity` bytes.
 pub(crate) fn reduced_capacity(capacity: u64) -> u64 {
     (capacity / GROWTH_FACTOR).max(MIN_SEGMENT_BYTES)
 }
 
-/// There is no room for a file of this size; for a smaller one there may be.
+/// Returns whether `error` indicates that allocating a smaller file might succeed.
 pub(crate) fn is_allocation_failure(error: &Error) -> bool {
     matches!(error, Error::Io { source, .. }
         if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge))
 }
 
-/// Files of freed segments, under names that an open removes.
+/// A pool of files from freed segments. Recovery deletes any that are left behind.
 #[derive(Debug)]
 pub(crate) struct RecycledFiles {
     files: OrderedMutex<Vec<(String, SpareFile)>>,
-    /// Compactions under way. They leave nothing of what was purged, so meanwhile no file is kept.
+    /// The number of running compactions. They must erase all purged records, so they suspend recycling.
     suspended: AtomicU32,
 }
 
-/// While it is there, no file is recycled.
+/// Suspends recycling until it is dropped.
 pub(crate) struct SuspendGuard<'a>(&'a AtomicU32);
 
 impl Drop for SuspendGuard<'_> {
@@ -323,65 +332,71 @@ impl Default for RecycledFiles {
     }
 }
 
-/// How many files are worth keeping beside so many segments: fewer than those. So a log takes no more than
-/// twice what is live in it, and one that is purged as a whole gives everything back.
+/// Returns the maximum pool size for a log with the given number of segments.
+///
+/// Keeping fewer files than segments limits the log to twice its live size, and lets a fully purged log
+/// release all of its space.
 pub(crate) fn recycle_limit(segments: usize) -> usize {
     MAX_RECYCLED_FILES.min(segments.saturating_sub(1))
 }
 
 impl RecycledFiles {
-    /// Gives back all files, and keeps none until the guard goes.
+    /// Deletes all pooled files and suspends recycling until the guard is dropped.
     pub(crate) fn suspend(&self, storage: &dyn Storage) -> SuspendGuard<'_> {
         self.suspended.fetch_add(1, Ordering::SeqCst);
         self.truncate(storage, 0);
         SuspendGuard(&self.suspended)
     }
 
-    /// Keeps the file of a segment that was freed, durably so, and that is on no list any more, if it has
-    /// `wanted` bytes and fewer than `most` are kept. True if it did, and its name is gone.
+    /// Moves a segment's file into the pool if it is `capacity` bytes long and the pool has fewer than `max`
+    /// files.
+    ///
+    /// The segment must be durably freed and removed from the segment list. Returns false if the caller still
+    /// has to delete the file.
     pub(crate) fn try_recycle(
         &self,
         storage: &dyn Storage,
         segment: &mut Arc<Segment>,
-        wanted: u64,
-        most: usize,
+        capacity: u64,
+        max: usize,
     ) -> Result<bool> {
-        if self.files.lock().len() >= most {
+        if self.files.lock().len() >= max {
             return Ok(false);
         }
-        // A reader that has the segment may read on; any other use of its file is found by the storage.
-        if Arc::get_mut(segment).is_none_or(|segment| !segment.prepare_for_recycling(wanted)) {
+        // A reader may still hold the segment. `Storage::reclaim` detects all other users of the file.
+        if Arc::get_mut(segment).is_none_or(|segment| !segment.prepare_for_recycling(capacity)) {
             return Ok(false);
         }
-        let (name, kept_as) = (segment.name(), names::free(segment.base()));
-        // What goes wrong here goes wrong where it is removed, or costs a file that the next open removes.
-        let Ok(Some(file)) = storage.reclaim(name, &kept_as) else { return Ok(false) };
-        let fits = file.size().is_ok_and(|size| size == wanted);
-        // No byte of it changes before the old name is gone for good.
+        let (name, free_name) = (segment.name(), names::free(segment.base()));
+        // An error here either recurs when the caller deletes the file, or leaves a file for recovery to
+        // delete.
+        let Ok(Some(file)) = storage.reclaim(name, &free_name) else { return Ok(false) };
+        let fits = file.size().is_ok_and(|size| size == capacity);
+        // The file must not be modified until the rename is durable.
         let durable = fits && storage.sync_directory().is_ok();
-        let mut kept = self.files.lock();
+        let mut files = self.files.lock();
         if durable && self.suspended.load(Ordering::SeqCst) == 0 {
-            kept.push((kept_as, SpareFile { file, capacity: wanted, recycled: true }));
+            files.push((free_name, SpareFile { file, capacity, recycled: true }));
         } else {
-            drop(kept);
-            storage.remove(&kept_as).map_err(|e| Error::io("remove", &kept_as, e))?;
+            drop(files);
+            storage.remove(&free_name).map_err(|e| Error::io("remove", &free_name, e))?;
         }
         Ok(true)
     }
 
-    /// Gives back all but so many; false if there were no more. A failure leaves a file for the next open.
-    pub(crate) fn truncate(&self, storage: &dyn Storage, few: usize) -> bool {
-        let mut kept = self.files.lock();
-        let few = few.min(kept.len());
-        let mut some = false;
-        for (name, _) in kept.drain(few..) {
-            let _ = storage.remove(&name);
-            some = true;
+    /// Deletes all but `len` files, and returns whether the pool shrank. Recovery retries failed deletions.
+    pub(crate) fn truncate(&self, storage: &dyn Storage, len: usize) -> bool {
+        let mut files = self.files.lock();
+        if files.len() <= len {
+            return false;
         }
-        some
+        for (name, _) in files.drain(len..) {
+            let _ = storage.remove(&name);
+        }
+        true
     }
 
-    /// Names one of them as the spare; the last one that came, whose pages may be in memory still.
+    /// Takes the most recently added file, whose pages may still be cached, and renames it to [`SPARE`].
     pub(crate) fn take(&self, storage: &dyn Storage, capacity: u64) -> Option<SpareFile> {
         let (name, spare) = self.files.lock().pop_if(|(_, spare)| spare.capacity >= capacity)?;
         storage.rename(&name, SPARE).is_ok().then_some(spare)
@@ -395,13 +410,13 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn segments_grow_up_to_what_there_is_room_for() {
+    fn capacity_adapts_to_available_space() {
         let mut plan = CapacityPlan::new(MIB, 64 * MIB);
         let next = |plan: &mut CapacityPlan| [0; 2].map(|_| plan.next_capacity(100) / MIB);
         assert_eq!((next(&mut plan), next(&mut plan), next(&mut plan)), ([1, 4], [16, 64], [64, 64]));
         plan.record_allocation(4 * MIB, 64 * MIB);
         assert_eq!(next(&mut plan), [4, 4]);
-        assert_eq!(plan.spare_capacity(4 * MIB), 16 * MIB, "more is tried again");
+        assert_eq!(plan.spare_capacity(4 * MIB), 16 * MIB, "preallocation should try a larger size again");
         plan.record_allocation(16 * MIB, 16 * MIB);
         assert_eq!(next(&mut plan), [16, 64]);
         plan.record_failure(16 * MIB);

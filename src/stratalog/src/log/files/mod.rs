@@ -13,11 +13,12 @@ use crate::log::lock_order;
 use crate::segment::Segment;
 use crate::sync::{OrderedMutex, OrderedRwLock};
 
+/// The segments of a log, ordered by their first SeqId (the *base*).
 #[derive(Debug)]
 pub(crate) struct SegmentList {
-    /// Replaced as a whole, so that readers take a snapshot and no lock while they read.
+    /// Copied on write, so that readers can use a snapshot without holding the lock.
     list: OrderedRwLock<Arc<Vec<Arc<Segment>>>>,
-    /// Sealed in this session, and without an index file yet.
+    /// Segments that were sealed in this session and have no index file yet.
     unindexed: OrderedMutex<Vec<Arc<Segment>>>,
 }
 
@@ -33,41 +34,42 @@ impl SegmentList {
         Arc::clone(&self.list.read())
     }
 
-    /// The SeqId after the newest one that a segment shows; 0 if none shows any. An empty segment says nothing: it may
-    /// begin after SeqIds that are not passed over yet.
+    /// Returns the SeqId after the last visible record, or 0 if there is none.
+    ///
+    /// Empty segments are ignored, because they may start after a gap that is not committed yet.
     pub(crate) fn end_seq(&self) -> u64 {
         let list = self.list.read();
-        let mut ends = list.iter().rev().map(|segment| (segment.base(), segment.visible_end_seq()));
-        ends.find(|(base, end)| end > base).map_or(0, |(_, end)| end)
+        let mut ranges = list.iter().rev().map(|segment| (segment.base(), segment.visible_end_seq()));
+        ranges.find(|(base, end)| end > base).map_or(0, |(_, end)| end)
     }
 
-    /// Where the last segment's committed frames end: its base, and the position.
+    /// Returns the base of the last segment and the file position at which its committed frames end.
     pub(crate) fn end(&self) -> (u64, u64) {
         let list = self.list.read();
         list.last()
             .map_or((1, DATA_START), |last| (last.base(), last.end().map_or(DATA_START, |end| end.position)))
     }
 
-    /// Adds the segment that is appended to from now on. The one before it is sealed.
+    /// Adds a new active segment and seals the previous one.
     pub(crate) fn push(&self, segment: Arc<Segment>) {
         let mut list = self.list.write();
-        let mut grown = Vec::with_capacity(list.len() + 1);
-        // An empty one has the base of the next, or SeqIds from there on were passed over.
-        let holds_any = |held: &&Arc<Segment>| held.base() < segment.base().min(held.end_seq());
-        grown.extend(list.iter().filter(holds_any).cloned());
-        if let Some(sealed) = grown.last() {
+        let mut new_list = Vec::with_capacity(list.len() + 1);
+        // Drop empty segments. They either have the same base as the new segment or precede a gap.
+        let has_records = |existing: &&Arc<Segment>| existing.base() < segment.base().min(existing.end_seq());
+        new_list.extend(list.iter().filter(has_records).cloned());
+        if let Some(sealed) = new_list.last() {
             self.unindexed.lock().push(Arc::clone(sealed));
         }
-        grown.push(segment);
-        *list = Arc::new(grown);
+        new_list.push(segment);
+        *list = Arc::new(new_list);
     }
 
-    /// Puts another list in its place, and returns the old one.
+    /// Replaces the list and returns the old one.
     pub(crate) fn replace(&self, segments: Vec<Arc<Segment>>) -> Arc<Vec<Arc<Segment>>> {
         std::mem::replace(&mut *self.list.write(), Arc::new(segments))
     }
 
-    /// Takes freed segments off the list. Readers that hold them continue.
+    /// Removes freed segments. Readers that hold them can continue to read.
     pub(crate) fn remove(&self, freed: &[Arc<Segment>]) {
         let is_freed = |segment: &Arc<Segment>| freed.iter().any(|freed| Arc::ptr_eq(freed, segment));
         freed.iter().for_each(|segment| segment.set_freed());
@@ -76,18 +78,18 @@ impl SegmentList {
         self.unindexed.lock().retain(|segment| !is_freed(segment));
     }
 
-    /// Puts one segment in the place of those that it was made of. Readers that hold them continue.
-    pub(crate) fn replace_merged(&self, parts: &[Arc<Segment>], joined: &Arc<Segment>) {
+    /// Replaces `parts` with the segment they were merged into. Readers that hold them can continue to read.
+    pub(crate) fn replace_merged(&self, parts: &[Arc<Segment>], merged: &Arc<Segment>) {
         let is_part = |segment: &Arc<Segment>| parts.iter().any(|part| Arc::ptr_eq(part, segment));
         let mut list = self.list.write();
-        let mut shorter: Vec<_> = list.iter().filter(|segment| !is_part(segment)).cloned().collect();
-        let place = shorter.partition_point(|segment| segment.base() < joined.base());
-        shorter.insert(place, Arc::clone(joined));
-        *list = Arc::new(shorter);
+        let mut new_list: Vec<_> = list.iter().filter(|segment| !is_part(segment)).cloned().collect();
+        let index = new_list.partition_point(|segment| segment.base() < merged.base());
+        new_list.insert(index, Arc::clone(merged));
+        *list = Arc::new(new_list);
         self.unindexed.lock().retain(|segment| !is_part(segment));
     }
 
-    /// Nothing is appended to the segment any more.
+    /// Queues a segment that will receive no more appends for indexing.
     pub(crate) fn seal(&self, segment: Arc<Segment>) {
         self.unindexed.lock().push(segment);
     }

@@ -1,13 +1,13 @@
-//! Disk space that appends may not use, so that a full volume can be emptied again.
+//! Disk space that appends may not use, so that the log can recover from a full volume.
 //!
 //! Freeing space takes space: recovery rewrites the unsynced tail, a purge writes control records and two
 //! checkpoints, and compaction copies a segment's live records. Two things provide it:
 //!
-//! * The *reserve file* holds a few megabytes that other programs cannot take. An operation that runs out of space
-//!   deletes it, retries, and then allocates as much of it as fits. Its content is never read, so it needs no
-//!   crash ordering.
-//! * *Headroom* is free space for rewriting two segments. A segment for appends is allocated only if the reserve
-//!   file is complete and the headroom remains.
+//! * The *reserve file* holds a few megabytes that other programs cannot take. An operation that runs out of
+//!   space deletes it, retries, and then allocates as much of it as fits. Its content is never read, so it
+//!   needs no crash ordering.
+//! * *Headroom* is free space for rewriting two segments. A segment for appends is allocated only if the
+//!   reserve file is complete and the headroom remains.
 //!
 //! Both are disabled on a storage that does not report its [`Space`].
 
@@ -31,20 +31,21 @@ const STEP_BYTES: u64 = 16 << 10;
 /// A segment takes at most this fraction of the volume, which keeps the headroom proportionate.
 const SEGMENTS_PER_VOLUME: u64 = 32;
 
-/// Space is low when fewer segments than this would fit.
-const LOW_SEGMENTS: u64 = 6;
+/// Space is considered low when fewer than this many segments would fit.
+const LOW_SPACE_SEGMENTS: u64 = 6;
 
+/// Manages the reserve file and enforces the headroom.
 #[derive(Debug)]
 pub(crate) struct SpaceReserve {
     storage: Arc<dyn Storage>,
     /// Size of the volume when the log was opened. `None` disables the reserve.
     volume_bytes: Option<u64>,
     segment_bytes: u64,
-    /// An innermost lock.
+    /// No other lock of the log is acquired while this one is held.
     file: Mutex<ReserveFile>,
-    /// The volume has filled up since maintenance last looked for space to reclaim.
+    /// Set when the volume fills up, to make maintenance reclaim space.
     reclaim_requested: AtomicBool,
-    /// A control-only segment was started, so its predecessor can be freed.
+    /// Set when a control-only segment is started, since its predecessor can then be freed.
     control_segment_started: AtomicBool,
 }
 
@@ -52,14 +53,14 @@ pub(crate) struct SpaceReserve {
 struct ReserveFile {
     bytes: u64,
     target_bytes: u64,
-    /// Operations that are using the space. The file is not reallocated until they finish.
+    /// The number of operations using the reserved space. The file is not reallocated until they finish.
     borrowers: usize,
-    /// The directory may belong to another writer by now.
+    /// Set when the log closes, after which the directory may belong to another writer.
     closed: bool,
 }
 
 impl SpaceReserve {
-    /// A reserve that does nothing, for a read-only log.
+    /// Creates a disabled reserve for a read-only log.
     pub(crate) fn disabled(storage: Arc<dyn Storage>, segment_bytes: u64) -> Self {
         SpaceReserve {
             storage,
@@ -91,7 +92,7 @@ impl SpaceReserve {
         reserve
     }
 
-    /// The configured segment size, limited to suit the volume.
+    /// Returns the configured segment size, limited to a fraction of the volume.
     pub(crate) fn segment_bytes(&self) -> u64 {
         self.segment_bytes
     }
@@ -103,7 +104,7 @@ impl SpaceReserve {
         self.file.lock().target_bytes = round_down(target.min(volume / 4));
     }
 
-    /// Whether `error` is a lack of space that the reserve may remedy.
+    /// Returns whether `error` is an out-of-space error that releasing the reserve may resolve.
     pub(crate) fn can_recover_from(&self, error: &Error) -> bool {
         self.volume_bytes.is_some() && error.is_out_of_space()
     }
@@ -112,17 +113,17 @@ impl SpaceReserve {
     pub(crate) fn with_fallback<T>(&self, mut operation: impl FnMut() -> Result<T>) -> Result<T> {
         match operation() {
             Err(error) if self.can_recover_from(&error) => {}
-            outcome => return outcome,
+            result => return result,
         }
         {
             let mut file = self.file.lock();
             file.borrowers += 1;
             self.release(&mut file);
         }
-        let outcome = operation();
+        let result = operation();
         self.file.lock().borrowers -= 1;
         self.refill();
-        outcome
+        result
     }
 
     /// Grows the file as close to its target as possible. Returns false if there was not enough space.
@@ -152,31 +153,33 @@ impl SpaceReserve {
         file.bytes >= file.target_bytes
     }
 
-    /// Errors are ignored here because the operation that needs the space reports its own.
+    /// Deletes the reserve file. Errors are ignored, because the operation that needs the space reports its
+    /// own.
     fn release(&self, file: &mut ReserveFile) {
         if file.closed {
             return;
         }
         // Unlinking alone frees nothing while another process has the file open, and a journaling file system
         // reuses blocks only after a commit.
-        if let Ok(open) = self.storage.open(RESERVE, Access::Write) {
-            let _ = open.set_len(0).and_then(|()| open.sync());
+        if let Ok(handle) = self.storage.open(RESERVE, Access::Write) {
+            let _ = handle.set_len(0).and_then(|()| handle.sync());
         }
         let _ = self.storage.remove(RESERVE);
         file.bytes = 0;
     }
 
-    /// Checks that appends may have a new segment of `capacity` bytes after `segments`. If `is_allocated`, its file
-    /// exists already.
+    /// Checks that adding a data segment of `capacity` bytes leaves the reserve file and the headroom intact.
+    ///
+    /// `is_allocated` indicates that the segment's file already exists.
     pub(crate) fn check_segment(
         &self,
         capacity: u64,
         is_allocated: bool,
         segments: &[Arc<Segment>],
     ) -> Result<()> {
-        let has_headroom = |left: u64| {
+        let has_headroom = |free_bytes: u64| {
             // Recovery may have to copy a batch that is larger than a regular segment.
-            if left >= (2 * self.segment_bytes).max(capacity.saturating_sub(BASE_BYTES / 2)) {
+            if free_bytes >= (2 * self.segment_bytes).max(capacity.saturating_sub(BASE_BYTES / 2)) {
                 return true;
             }
             // A small log never needs more than its own size.
@@ -184,7 +187,11 @@ impl SpaceReserve {
                 let file = file_ops::open(self.storage.as_ref(), segment.name());
                 file.and_then(|file| file_ops::size(file.as_ref(), segment.name())).unwrap_or(0)
             };
-            [capacity].into_iter().chain(segments.iter().map(size)).try_fold(left, u64::checked_sub).is_some()
+            [capacity]
+                .into_iter()
+                .chain(segments.iter().map(size))
+                .try_fold(free_bytes, u64::checked_sub)
+                .is_some()
         };
         let needed = if is_allocated { 0 } else { capacity };
         if self.refill() && self.available().checked_sub(needed).is_some_and(has_headroom) {
@@ -194,7 +201,8 @@ impl SpaceReserve {
         Err(error.in_directory(|| self.storage.name()))
     }
 
-    /// Reduces `capacity` until appends may have a segment of that size. Returns `None` if no size is allowed.
+    /// Reduces `capacity` until a data segment of that size fits. Returns `None` if even the minimum does
+    /// not.
     pub(crate) fn fit_segment(&self, mut capacity: u64, segments: &[Arc<Segment>]) -> Option<u64> {
         while self.check_segment(capacity, false, segments).is_err() {
             if capacity <= MIN_SEGMENT_BYTES {
@@ -205,12 +213,12 @@ impl SpaceReserve {
         Some(capacity)
     }
 
-    /// Whether the volume is so nearly full that dead records should be reclaimed without delay.
+    /// Returns whether the volume is nearly full, so that garbage should be reclaimed immediately.
     pub(crate) fn is_low(&self) -> bool {
-        self.available() < LOW_SEGMENTS * self.segment_bytes
+        self.available() < LOW_SPACE_SEGMENTS * self.segment_bytes
     }
 
-    /// Whether a copy of `bytes` fits and still leaves space for concurrent control records.
+    /// Returns whether a copy of `bytes` fits and still leaves space for concurrent control records.
     pub(crate) fn can_copy(&self, bytes: u64) -> bool {
         let file = self.file.lock();
         bytes + 2 * MIN_SEGMENT_BYTES <= self.available().saturating_add(file.bytes)
@@ -236,7 +244,7 @@ impl SpaceReserve {
         self.control_segment_started.swap(false, Ordering::Relaxed)
     }
 
-    /// Leaves the file alone from now on.
+    /// Prevents further changes to the reserve file.
     pub(crate) fn close(&self) {
         self.file.lock().closed = true;
     }

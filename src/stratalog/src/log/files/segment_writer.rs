@@ -1,4 +1,6 @@
-//! Writing a segment anew.
+//! Writes complete segment files, for example during compaction and repair.
+//!
+//! A rewritten segment uses *witnesses*, frames without records, to mark its end and any lost records.
 
 use std::sync::Arc;
 
@@ -11,22 +13,22 @@ use crate::segment::scan::raw_records;
 use crate::storage::atomic_file::{AtomicFile, PausedFile};
 use crate::storage::{Storage, StorageFile, file_ops};
 
-/// Bytes handed to the file at once.
+/// The buffer size at which frames are flushed to the file.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// A segment that gets its name once it is whole and synced.
+/// Writes a segment to a temporary file, which is renamed once it is complete and synced.
 pub(crate) struct SegmentWriter<'a> {
     storage: &'a dyn Storage,
     file: AtomicFile<'a>,
     header: SegmentHeader,
-    /// Bytes of the file as it was created.
+    /// The preallocated file size in bytes.
     capacity: u64,
-    /// Where `pending` goes.
+    /// The file position of the first byte in `buffer`.
     position: u64,
-    pending: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
-/// A segment that is written on later. Nothing removes it by itself.
+/// The state of a paused [`SegmentWriter`]. Dropping it does not delete the temporary file.
 #[derive(Debug)]
 pub(crate) struct PausedWriter {
     file: PausedFile,
@@ -36,107 +38,110 @@ pub(crate) struct PausedWriter {
 }
 
 impl<'a> SegmentWriter<'a> {
-    /// Makes what was written so far durable, so that the last sync has little to do.
+    /// Syncs the data written so far, which keeps the final sync short.
     pub(crate) fn sync_chunk(&mut self) -> Result<()> {
         self.flush()?;
         self.file.sync()
     }
 
-    /// Leaves the file as it is, with what was flushed.
+    /// Pauses writing and keeps the temporary file. Unflushed data is discarded.
     pub(crate) fn pause(self) -> PausedWriter {
-        let SegmentWriter { file, header, capacity: room, position, .. } = self;
-        PausedWriter { file: file.pause(), header, capacity: room, position }
+        let SegmentWriter { file, header, capacity, position, .. } = self;
+        PausedWriter { file: file.pause(), header, capacity, position }
     }
 
     pub(crate) fn resume(storage: &'a dyn Storage, paused: PausedWriter) -> Self {
-        let PausedWriter { file, header, capacity: room, position } = paused;
+        let PausedWriter { file, header, capacity, position } = paused;
         let file = AtomicFile::resume(storage, file);
-        SegmentWriter { storage, file, header, capacity: room, position, pending: Vec::new() }
+        SegmentWriter { storage, file, header, capacity, position, buffer: Vec::new() }
     }
 
-    /// `room` is how much space is taken at first: as much as will be needed, if that is known.
-    pub(crate) fn create(storage: &'a dyn Storage, header: &SegmentHeader, room: u64) -> Result<Self> {
-        let room = room.max(DATA_START);
-        let file = AtomicFile::create(storage, &names::segment(header.base), room)?;
+    /// Creates the file and preallocates `capacity` bytes, which should be the final size if that is known.
+    pub(crate) fn create(storage: &'a dyn Storage, header: &SegmentHeader, capacity: u64) -> Result<Self> {
+        let capacity = capacity.max(DATA_START);
+        let file = AtomicFile::create(storage, &names::segment(header.base), capacity)?;
         file.write_at(&header.encode(), 0)?;
         Ok(SegmentWriter {
             storage,
             file,
             header: *header,
-            capacity: room,
+            capacity,
             position: DATA_START,
-            pending: Vec::new(),
+            buffer: Vec::new(),
         })
     }
 
-    /// Adds a frame: its checksum is made for the place where it stands now.
+    /// Appends a frame, computing its checksum for the new position.
     pub(crate) fn write_frame(
         &mut self,
         header: &FrameHeader,
         table: impl Iterator<Item = RecordEntry>,
         body: &[u8],
     ) -> Result<()> {
-        let position = self.position + self.pending.len() as u64;
-        header.encode_into(table, frame::seed(self.header.salt, position), &mut self.pending);
-        self.pending.extend_from_slice(body);
-        if self.pending.len() >= BUFFER_BYTES { self.flush() } else { Ok(()) }
+        let position = self.position + self.buffer.len() as u64;
+        header.encode_into(table, frame::seed(self.header.salt, position), &mut self.buffer);
+        self.buffer.extend_from_slice(body);
+        if self.buffer.len() >= BUFFER_BYTES { self.flush() } else { Ok(()) }
     }
 
-    /// Adds the frame `content` of another segment as it is.
+    /// Copies a whole frame from another segment.
     pub(crate) fn copy_frame(&mut self, header: &FrameHeader, content: &[u8]) -> Result<()> {
         let (table, body) = header.split(content);
         self.write_frame(header, frame::entries(table), body)
     }
 
-    /// Adds the records of a frame that are `wanted`, by their number in it: the whole frame, or each unbroken
-    /// run of them as a frame of its own. The note has the number after the last record, and goes with the last
-    /// run. Are the others `lost`, a compacted segment says so.
+    /// Copies the records of a frame whose indexes satisfy `keep`. Each contiguous run becomes one frame.
+    ///
+    /// The producer sequence has the index after the last record, and is attached to the last run. If
+    /// `mark_lost` is set, the omitted records are [recorded as lost](Self::record_loss).
     pub(crate) fn copy_records(
         &mut self,
         header: &FrameHeader,
         content: &[u8],
-        wanted: impl Fn(u32) -> bool,
-        lost: bool,
+        keep: impl Fn(u32) -> bool,
+        mark_lost: bool,
     ) -> Result<()> {
-        if (0..header.count + u32::from(header.has_producer)).all(&wanted) {
+        if (0..header.count + u32::from(header.has_producer)).all(&keep) {
             return self.copy_frame(header, content);
         }
-        let all: Vec<(u32, RecordEntry, &[u8])> = (0..)
+        let entries: Vec<(u32, RecordEntry, &[u8])> = (0..)
             .zip(raw_records(header, content))
-            .map(|(number, (_, entry, bytes))| (number, entry, bytes))
+            .map(|(index, (_, entry, bytes))| (index, entry, bytes))
             .collect();
-        let (records, note) = all.split_at((header.count as usize).min(all.len()));
-        let note = note.first().filter(|(number, ..)| wanted(*number));
-        let last = records.iter().rev().map(|(number, ..)| *number).find(|number| wanted(*number));
-        for run in records.chunk_by(|a, b| wanted(a.0) == wanted(b.0)) {
+        let (records, producer) = entries.split_at((header.count as usize).min(entries.len()));
+        let producer = producer.first().filter(|(index, ..)| keep(*index));
+        let last = records.iter().rev().map(|(index, ..)| *index).find(|index| keep(*index));
+        for run in records.chunk_by(|a, b| keep(a.0) == keep(b.0)) {
             let (Some((first, ..)), Some((end, ..))) = (run.first(), run.last()) else { continue };
             let first_seq = header.first_seq + u64::from(*first);
-            if !wanted(*first) {
-                if lost {
+            if !keep(*first) {
+                if mark_lost {
                     self.record_loss(first_seq, first_seq + run.len() as u64, header.unix_micros)?;
                 }
                 continue;
             }
-            let note = note.filter(|_| Some(*end) == last);
-            let parts = || run.iter().chain(note);
-            let body: Vec<u8> = parts().flat_map(|(_, _, bytes)| bytes.iter().copied()).collect();
-            // Control records have no log_offset.
-            let before = if header.kind == Kind::Batch { u64::from(*first) } else { 0 };
-            let part = FrameHeader {
-                has_producer: note.is_some(),
+            let producer = producer.filter(|_| Some(*end) == last);
+            let run_entries = || run.iter().chain(producer);
+            let body: Vec<u8> = run_entries().flat_map(|(_, _, bytes)| bytes.iter().copied()).collect();
+            // Control records have no log offset.
+            let offset_delta = if header.kind == Kind::Batch { u64::from(*first) } else { 0 };
+            let run_header = FrameHeader {
+                has_producer: producer.is_some(),
                 count: run.len() as u32,
                 body_bytes: body.len() as u32,
                 first_seq,
-                first_log_offset: header.first_log_offset + before,
+                first_log_offset: header.first_log_offset + offset_delta,
                 ..*header
             };
-            self.write_frame(&part, parts().map(|(_, entry, _)| *entry), &body)?;
+            self.write_frame(&run_header, run_entries().map(|(_, entry, _)| *entry), &body)?;
         }
         Ok(())
     }
 
-    /// Damage took the SeqIds `first..end`. In a segment that was rewritten by a repair alone, all that is missing
-    /// is lost; in a compacted one, what a witness says.
+    /// Records that the SeqIds `first..end` were lost to corruption.
+    ///
+    /// Only a compacted segment needs this marker, to distinguish lost records from purged ones. In any other
+    /// segment, every missing record is lost.
     pub(crate) fn record_loss(&mut self, first: u64, end: u64, unix_micros: i64) -> Result<()> {
         if self.header.compacted && first < end {
             self.write_frame(&FrameHeader::loss(first, end, unix_micros), [].into_iter(), &[])?;
@@ -145,35 +150,35 @@ impl<'a> SegmentWriter<'a> {
     }
 
     pub(crate) fn flush(&mut self) -> Result<()> {
-        self.file.write_at(&self.pending, self.position)?;
-        self.position += self.pending.len() as u64;
-        self.pending.clear();
+        self.file.write_at(&self.buffer, self.position)?;
+        self.position += self.buffer.len() as u64;
+        self.buffer.clear();
         Ok(())
     }
 
-    /// Ends a rewritten segment with a witness of its end, then as [`finish`](Self::finish).
+    /// Writes the trailer of a rewritten segment, then calls [`finish`](Self::finish).
     pub(crate) fn close(mut self, unix_micros: i64) -> Result<()> {
-        self.end(unix_micros)?;
+        self.write_trailer(unix_micros)?;
         self.finish().map(drop)
     }
 
-    /// As [`close`](Self::close), but the file gets its name later.
+    /// Writes the trailer and syncs the file, but leaves it to the caller to rename it.
     pub(crate) fn close_uncommitted(mut self, unix_micros: i64) -> Result<AtomicFile<'a>> {
-        self.end(unix_micros)?;
+        self.write_trailer(unix_micros)?;
         self.sync().map(|(file, _)| file)
     }
 
-    /// The header of a compacted segment follows the witness once more: without it nobody would know how many
-    /// segments are in it.
-    fn end(&mut self, unix_micros: i64) -> Result<()> {
+    /// Writes a witness that marks the end of the segment. A compacted segment also gets a backup of its
+    /// header, which is the only record of the range of segments that it replaces.
+    fn write_trailer(&mut self, unix_micros: i64) -> Result<()> {
         self.write_frame(&FrameHeader::witness(self.header.end, unix_micros), [].into_iter(), &[])?;
         if self.header.compacted {
-            self.pending.extend_from_slice(&self.header.encode());
+            self.buffer.extend_from_slice(&self.header.encode());
         }
         Ok(())
     }
 
-    /// Makes the segment durable, then its name. Returns the file and where its frames end.
+    /// Syncs and durably renames the file. Returns the file and the position at which its frames end.
     pub(crate) fn finish(self) -> Result<(Arc<dyn StorageFile>, u64)> {
         let storage = self.storage;
         let (file, end) = self.sync()?;

@@ -1,7 +1,7 @@
-//! The files that hold something not yet durable, where no append waits for a sync.
+//! Tracks segment files with unsynced data, for the durability modes in which appends do not sync.
 //!
-//! The file that was written to stays open until all of it is on the disk. The system tells that file of a write that
-//! failed, and one that is opened later only perhaps.
+//! Each file stays open until it is fully synced. The kernel reliably reports a writeback error only to
+//! descriptors that were open when the error occurred.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,178 +14,181 @@ use crate::segment::Segment;
 use crate::storage::StorageFile;
 use crate::sync::{OrderedMutex, OrderedMutexGuard};
 
-/// A disk takes its requests in order, and the file system's journal waits for what it is about: a sync or a
-/// rename beside a sync of a whole segment waits for most of it. Between pieces it is their turn.
+/// Files are flushed in chunks of this size. Flushing a whole segment at once would fill the disk's queue and
+/// stall concurrent syncs and renames.
 const SYNC_CHUNK_BYTES: u64 = 2 << 20;
 
-/// The most files that wait for a sync. The next segment waits for the oldest one's.
+/// When this many files are unsynced, starting a new segment blocks until the oldest file is synced.
 const MAX_UNSYNCED_FILES: usize = 16;
 
+/// The segment files that may contain unsynced data.
 #[derive(Debug)]
 pub(crate) struct UnsyncedFiles {
-    /// One sync at a time. It takes long, so an append that begins a segment waits for it only if too many wait.
-    syncing: OrderedMutex<()>,
-    files: OrderedMutex<Files>,
+    /// Serializes syncs. It is separate from `state`, so that starting a segment rarely waits for a sync.
+    sync_lock: OrderedMutex<()>,
+    state: OrderedMutex<State>,
 }
 
 #[derive(Debug, Default)]
-struct Files {
-    /// Oldest first. All but the last one are sealed.
-    written: VecDeque<UnsyncedFile>,
-    /// After a sync that failed, the next one of the same file may succeed and mean nothing.
-    failed: Option<Error>,
+struct State {
+    /// The files, oldest first. All but the last are sealed.
+    queue: VecDeque<UnsyncedFile>,
+    /// The first sync error. It is permanent, because a retry could succeed even though data was lost.
+    error: Option<Error>,
 }
 
 #[derive(Debug, Clone)]
 struct UnsyncedFile {
     segment: Arc<Segment>,
     file: Arc<dyn StorageFile>,
-    /// Up to here it is on the disk.
-    synced: u64,
-    /// What a failed write left was cut off, and that is not on the disk.
-    cut: bool,
+    /// The file position up to which data has been flushed to disk.
+    synced_bytes: u64,
+    /// Whether the file was truncated after a failed write, and the truncation has not been synced.
+    truncated: bool,
 }
 
 impl Default for UnsyncedFiles {
     fn default() -> Self {
         UnsyncedFiles {
-            syncing: OrderedMutex::new(lock_order::SYNC, ()),
-            files: OrderedMutex::new(lock_order::UNSYNCED, Files::default()),
+            sync_lock: OrderedMutex::new(lock_order::SYNC, ()),
+            state: OrderedMutex::new(lock_order::UNSYNCED, State::default()),
         }
     }
 }
 
 impl UnsyncedFiles {
-    /// Takes the file of a segment that was begun.
+    /// Starts tracking the file of a new segment.
     pub(crate) fn push(&self, segment: Arc<Segment>, file: Arc<dyn StorageFile>) {
-        self.files.lock().written.push_back(UnsyncedFile { segment, file, synced: 0, cut: false });
+        self.state.lock().queue.push_back(UnsyncedFile { segment, file, synced_bytes: 0, truncated: false });
     }
 
-    /// Before another file takes the place of a segment in which nothing was committed; `None` if there is no such segment. A
-    /// sync of the first file would fail once it has no name, so there is none meanwhile.
+    /// Blocks syncs while the file of the empty segment at `base` is replaced, because syncing an unlinked
+    /// file would fail. Returns `None` if there is no such segment.
     pub(crate) fn begin_replace(&self, base: u64) -> Option<ReplaceGuard<'_>> {
-        let is_there = self.files.lock().written.back().is_some_and(|newest| newest.segment.base() == base);
-        is_there.then(|| ReplaceGuard { unsynced: self, _none_is_synced: self.syncing.lock() })
+        let exists = self.state.lock().queue.back().is_some_and(|newest| newest.segment.base() == base);
+        exists.then(|| ReplaceGuard { unsynced: self, _sync_guard: self.sync_lock.lock() })
     }
 
-    /// The newest file was cut: its next sync is due, whatever else is durable.
+    /// Records that the newest file was truncated, so it needs a sync even if all its records are durable.
     pub(crate) fn mark_truncated(&self, base: u64) {
-        let mut files = self.files.lock();
-        if let Some(newest) = files.written.back_mut().filter(|newest| newest.segment.base() == base) {
-            newest.cut = true;
+        let mut state = self.state.lock();
+        if let Some(newest) = state.queue.back_mut().filter(|newest| newest.segment.base() == base) {
+            newest.truncated = true;
         }
     }
 
-    /// Whether so many wait that they should be synced before a segment has to wait for it.
+    /// Returns whether a background sync should start, to keep the queue from filling up.
     pub(crate) fn should_sync(&self) -> bool {
-        self.files.lock().written.len() > MAX_UNSYNCED_FILES / 2
+        self.state.lock().queue.len() > MAX_UNSYNCED_FILES / 2
     }
 
-    /// Syncs the oldest ones until there is room for another file. Returns the number of syncs.
+    /// Syncs the oldest files until the queue can accept another. Returns the number of syncs.
     pub(crate) fn sync_excess(&self, watermarks: &AtomicWatermarks) -> Result<u64> {
-        if self.files.lock().oldest_beyond(MAX_UNSYNCED_FILES - 1)?.is_none() {
+        if self.state.lock().oldest_over_limit(MAX_UNSYNCED_FILES - 1)?.is_none() {
             return Ok(0);
         }
         self.sync(watermarks, MAX_UNSYNCED_FILES - 1)
     }
 
-    /// Makes everything durable that is committed now. Returns the number of syncs.
-    ///
-    /// # Errors
-    /// Of a file that could not be synced: each call fails from then on.
+    /// Makes all committed records durable, and returns the number of syncs. After an error, every call
+    /// fails.
     pub(crate) fn sync_all(&self, watermarks: &AtomicWatermarks) -> Result<u64> {
         self.sync(watermarks, 0)
     }
 
-    /// The log is closed: nothing is written any more.
+    /// Waits for a running sync, then closes all files.
     pub(crate) fn close(&self) {
-        let _none_is_synced = self.syncing.lock();
-        self.files.lock().written.clear();
+        let _sync_guard = self.sync_lock.lock();
+        self.state.lock().queue.clear();
     }
 
-    /// Syncs files, oldest first, until only `few` are left, or the one that is appended to. Files that come meanwhile
-    /// don't count: where appends are faster than the disk, there would be no end.
-    fn sync(&self, watermarks: &AtomicWatermarks, few: usize) -> Result<u64> {
-        let newest = self.files.lock().written.back().map(|newest| newest.segment.base());
-        let mut one_at_a_time = self.syncing.lock();
+    /// Syncs files, oldest first, until only `max_files` or the active file remain.
+    ///
+    /// Files added during the call are ignored, so that it finishes even if appends outpace the disk.
+    fn sync(&self, watermarks: &AtomicWatermarks, max_files: usize) -> Result<u64> {
+        let newest = self.state.lock().queue.back().map(|newest| newest.segment.base());
+        let mut sync_guard = self.sync_lock.lock();
         let mut syncs = 0;
         loop {
-            let oldest = self.files.lock().oldest_beyond(few)?;
+            let oldest = self.state.lock().oldest_over_limit(max_files)?;
             let Some(mut oldest) = oldest.filter(|oldest| Some(oldest.segment.base()) <= newest) else {
                 return Ok(syncs);
             };
             let end_seq = oldest.segment.end_seq();
-            // An empty one may begin after SeqIds of which nothing says yet that they were passed over.
-            let holds_more = end_seq > oldest.segment.base() && end_seq > watermarks.durable() + 1;
-            if holds_more || oldest.cut {
+            // An empty segment must not advance the watermark, because it may follow an uncommitted gap.
+            let has_unsynced_records = end_seq > oldest.segment.base() && end_seq > watermarks.durable() + 1;
+            if has_unsynced_records || oldest.truncated {
                 syncs += 1;
                 if let Err(error) = oldest.sync() {
                     let error = Error::io("sync", oldest.segment.name(), error);
-                    self.files.lock().failed = Some(error.clone());
+                    self.state.lock().error = Some(error.clone());
                     return Err(error);
                 }
-                if holds_more {
+                if has_unsynced_records {
                     watermarks.advance_durable(end_seq - 1);
                 }
             }
-            if !self.files.lock().take_synced(&oldest, end_seq) {
+            if !self.state.lock().finish_sync(&oldest, end_seq) {
                 return Ok(syncs);
             }
-            if few == 0 {
-                // An append may wait for room, and there may be enough by now.
-                one_at_a_time.bump();
+            if max_files == 0 {
+                // Yield the lock to an append that may be blocked in `sync_excess`.
+                sync_guard.bump();
             }
         }
     }
 }
 
-/// Dropped before it is [`finish`](Self::finish), it leaves the first file to be synced.
+/// Blocks syncs while a file is replaced. Unless [`finish`](Self::finish) is called, the old file stays
+/// queued.
 pub(crate) struct ReplaceGuard<'a> {
     unsynced: &'a UnsyncedFiles,
-    _none_is_synced: OrderedMutexGuard<'a, ()>,
+    _sync_guard: OrderedMutexGuard<'a, ()>,
 }
 
 impl ReplaceGuard<'_> {
-    /// The other file has the name.
+    /// Stops tracking the old file after it has been replaced.
     pub(crate) fn finish(self) {
-        self.unsynced.files.lock().written.pop_back();
+        self.unsynced.state.lock().queue.pop_back();
     }
 }
 
-impl Files {
-    /// The oldest file, if there are more than `few`.
-    fn oldest_beyond(&self, few: usize) -> Result<Option<UnsyncedFile>> {
-        match &self.failed {
+impl State {
+    /// Returns the oldest file if there are more than `max_files`.
+    fn oldest_over_limit(&self, max_files: usize) -> Result<Option<UnsyncedFile>> {
+        match &self.error {
             Some(error) => Err(error.clone()),
-            None => Ok(self.written.front().filter(|_| self.written.len() > few).cloned()),
+            None => Ok(self.queue.front().filter(|_| self.queue.len() > max_files).cloned()),
         }
     }
 
-    /// Drops the oldest file, which was synced up to `end_seq`; false if it is still appended to, or was
-    /// meanwhile, or was cut: what follows it is not durable without the rest of it.
-    fn take_synced(&mut self, oldest: &UnsyncedFile, end_seq: u64) -> bool {
-        let is_cut_since = self.written.front().is_some_and(|front| front.cut && !oldest.cut);
-        let is_sealed = self.written.len() > 1 && oldest.segment.end_seq() == end_seq && !is_cut_since;
-        if is_sealed {
-            self.written.pop_front();
-        } else if let Some(front) = self.written.front_mut() {
-            // There is no second cut: the next frame begins another segment.
-            (front.synced, front.cut) = (oldest.synced, is_cut_since);
+    /// Records that the oldest file was synced up to `end_seq`, and dequeues it if it is complete.
+    ///
+    /// Returns false if the file is still active or was modified during the sync. Later files cannot be
+    /// considered durable until the rest of this one is.
+    fn finish_sync(&mut self, oldest: &UnsyncedFile, end_seq: u64) -> bool {
+        let newly_truncated = self.queue.front().is_some_and(|front| front.truncated && !oldest.truncated);
+        let is_complete = self.queue.len() > 1 && oldest.segment.end_seq() == end_seq && !newly_truncated;
+        if is_complete {
+            self.queue.pop_front();
+        } else if let Some(front) = self.queue.front_mut() {
+            // A file is truncated at most once, because the next frame starts a new segment.
+            (front.synced_bytes, front.truncated) = (oldest.synced_bytes, newly_truncated);
         }
-        is_sealed
+        is_complete
     }
 }
 
 impl UnsyncedFile {
-    /// Everything that readers see of it is durable then.
+    /// Makes all visible records in the file durable.
     fn sync(&mut self) -> io::Result<()> {
         let end = self.segment.end().map_or(0, |end| end.position);
-        while self.synced + SYNC_CHUNK_BYTES < end {
-            self.file.flush_range(self.synced, self.synced + SYNC_CHUNK_BYTES)?;
-            self.synced += SYNC_CHUNK_BYTES;
+        while self.synced_bytes + SYNC_CHUNK_BYTES < end {
+            self.file.flush_range(self.synced_bytes, self.synced_bytes + SYNC_CHUNK_BYTES)?;
+            self.synced_bytes += SYNC_CHUNK_BYTES;
         }
         self.file.sync()?;
-        self.synced = end;
+        self.synced_bytes = end;
         Ok(())
     }
 }
@@ -203,15 +206,15 @@ mod tests {
     use crate::storage::{Mapping, MemoryStorage, Storage};
     use crate::sync::atomic::{AtomicU64, Ordering};
 
-    /// A file that counts its syncs, of which the one with number `failing` fails.
+    /// A file that counts syncs and fails the sync with number `fail_at`, counting from 1.
     #[derive(Debug)]
-    struct Counted {
+    struct MockFile {
         syncs: Arc<AtomicU64>,
-        failing: u64,
-        takes: Duration,
+        fail_at: u64,
+        latency: Duration,
     }
 
-    impl StorageFile for Counted {
+    impl StorageFile for MockFile {
         fn size(&self) -> io::Result<u64> {
             Ok(0)
         }
@@ -225,49 +228,49 @@ mod tests {
             Ok(())
         }
         fn sync(&self) -> io::Result<()> {
-            std::thread::sleep(self.takes);
-            let failed = self.syncs.fetch_add(1, Ordering::Relaxed) + 1 == self.failing;
-            if failed { Err(ErrorKind::Other.into()) } else { Ok(()) }
+            std::thread::sleep(self.latency);
+            let should_fail = self.syncs.fetch_add(1, Ordering::Relaxed) + 1 == self.fail_at;
+            if should_fail { Err(ErrorKind::Other.into()) } else { Ok(()) }
         }
         fn map(&self, _: u64) -> io::Result<Option<Mapping>> {
             Ok(None)
         }
     }
 
-    /// Segments of ten records each, and how often their files were synced.
-    fn written(segments: u64, failing: u64) -> (UnsyncedFiles, Arc<AtomicU64>) {
-        slowly_written(segments, failing, Duration::ZERO)
+    /// Returns a queue of segments with ten records each, and their shared sync counter.
+    fn setup(segments: u64, fail_at: u64) -> (UnsyncedFiles, Arc<AtomicU64>) {
+        setup_with_latency(segments, fail_at, Duration::ZERO)
     }
 
-    /// As [`written`], where each sync `takes` so long.
-    fn slowly_written(segments: u64, failing: u64, takes: Duration) -> (UnsyncedFiles, Arc<AtomicU64>) {
+    fn setup_with_latency(segments: u64, fail_at: u64, latency: Duration) -> (UnsyncedFiles, Arc<AtomicU64>) {
         let (files, syncs) = (UnsyncedFiles::default(), Arc::default());
-        for (segment, file) in numbered(0..segments, &syncs, failing, takes) {
+        for (segment, file) in mock_segments(0..segments, &syncs, fail_at, latency) {
             files.push(segment, file);
         }
         (files, syncs)
     }
 
-    fn numbered(
-        numbers: Range<u64>,
+    fn mock_segments(
+        indexes: Range<u64>,
         syncs: &Arc<AtomicU64>,
-        failing: u64,
-        takes: Duration,
+        fail_at: u64,
+        latency: Duration,
     ) -> Vec<(Arc<Segment>, Arc<dyn StorageFile>)> {
         let storage: Arc<dyn Storage> = Arc::new(MemoryStorage::new());
         let context = LogContext::new(storage, None, ReadMode::Positioned);
-        let one = |base| {
+        let create = |base| {
             let segment = Segment::sealed(&context, base, base + 10);
             segment.set_end(base + 10, Some(FileEnd { salt: 1, position: 5 * SYNC_CHUNK_BYTES }));
-            let file: Arc<dyn StorageFile> = Arc::new(Counted { syncs: Arc::clone(syncs), failing, takes });
+            let file: Arc<dyn StorageFile> =
+                Arc::new(MockFile { syncs: Arc::clone(syncs), fail_at, latency });
             (Arc::new(segment), file)
         };
-        numbers.map(|n| one(n * 10 + 1)).collect()
+        indexes.map(|n| create(n * 10 + 1)).collect()
     }
 
     #[test]
-    fn the_oldest_files_make_room_and_all_become_durable_in_order() {
-        let (files, syncs) = written(40, 0);
+    fn files_are_synced_oldest_first() {
+        let (files, syncs) = setup(40, 0);
         let watermarks = AtomicWatermarks::new(0);
         assert!(files.should_sync());
         assert_eq!(files.sync_excess(&watermarks).unwrap(), 40 - (MAX_UNSYNCED_FILES as u64 - 1));
@@ -276,12 +279,12 @@ mod tests {
         assert_eq!(files.sync_all(&watermarks).unwrap(), MAX_UNSYNCED_FILES as u64 - 1);
         assert_eq!((watermarks.durable(), syncs.load(Ordering::Relaxed)), (400, 40));
         assert!(!files.should_sync());
-        assert_eq!(files.sync_all(&watermarks).unwrap(), 0, "nothing was written since");
+        assert_eq!(files.sync_all(&watermarks).unwrap(), 0, "a second sync should do nothing");
     }
 
     #[test]
-    fn an_append_that_needs_room_does_not_wait_until_all_files_are_synced() {
-        let (files, syncs) = slowly_written(40, 0, Duration::from_millis(20));
+    fn sync_excess_does_not_wait_for_sync_all() {
+        let (files, syncs) = setup_with_latency(40, 0, Duration::from_millis(20));
         let watermarks = AtomicWatermarks::new(0);
         std::thread::scope(|scope| {
             scope.spawn(|| files.sync_all(&watermarks).unwrap());
@@ -289,29 +292,32 @@ mod tests {
                 std::thread::yield_now();
             }
             files.sync_excess(&watermarks).unwrap();
-            let synced = syncs.load(Ordering::Relaxed);
-            assert!((40 - MAX_UNSYNCED_FILES as u64..40).contains(&synced), "after {synced} of 40 syncs");
+            let count = syncs.load(Ordering::Relaxed);
+            assert!(
+                (40 - MAX_UNSYNCED_FILES as u64..40).contains(&count),
+                "returned after {count} of 40 syncs"
+            );
         });
         assert_eq!(watermarks.durable(), 400);
     }
 
     #[test]
-    fn a_sync_ends_though_more_is_always_written() {
-        const MORE: usize = 500;
-        let (files, _) = slowly_written(MAX_UNSYNCED_FILES as u64, 0, Duration::from_millis(1));
+    fn sync_all_finishes_under_continuous_writes() {
+        const EXTRA_FILES: usize = 500;
+        let (files, _) = setup_with_latency(MAX_UNSYNCED_FILES as u64, 0, Duration::from_millis(1));
         let watermarks = AtomicWatermarks::new(0);
-        let more = numbered(
-            MAX_UNSYNCED_FILES as u64..(MAX_UNSYNCED_FILES + MORE) as u64,
+        let extra_files = mock_segments(
+            MAX_UNSYNCED_FILES as u64..(MAX_UNSYNCED_FILES + EXTRA_FILES) as u64,
             &Arc::default(),
             0,
             Duration::from_millis(1),
         );
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {
-                for (segment, file) in more {
+                for (segment, file) in extra_files {
                     files.sync_excess(&watermarks).unwrap();
                     files.push(segment, file);
-                    // It is filled.
+                    // Simulate the time it takes to fill the segment.
                     std::thread::sleep(Duration::from_millis(1));
                 }
             });
@@ -322,8 +328,8 @@ mod tests {
     }
 
     #[test]
-    fn after_a_sync_that_failed_none_is_tried_again() {
-        let (files, syncs) = written(5, 3);
+    fn failed_sync_is_not_retried() {
+        let (files, syncs) = setup(5, 3);
         let watermarks = AtomicWatermarks::new(0);
         for _ in 0..3 {
             assert!(files.sync_all(&watermarks).is_err() && files.sync_excess(&watermarks).is_err());

@@ -1,12 +1,7 @@
-//! What the log knows beside its records: cursors, purge points, forks, and which SeqIds have no segment
-//! any more. It changes by control records alone, in their order, when they are committed; a
-//! checkpoint may know of later ones than its place in the log, because to apply them again changes
-//! nothing.
+//! The state built from control records: cursors, purge points, forks and freed SeqId ranges.
 //!
-//! Streams that begin with records of others.
-//!
-//! No record is copied: those that a fork has from before stand in the frames of other streams. A fork of a fork
-//! names the same frames, so that nothing ever follows a chain.
+//! Control records are applied in log order when they commit. Replaying any suffix of them yields the same
+//! state, so a checkpoint may safely include records that come after its position in the log.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,12 +9,13 @@ use crate::format::control::{Control, Fork, Point};
 use crate::ids::StreamId;
 use crate::segment::{InheritedRange, LiveRanges};
 
+/// The result of applying all committed control records.
 #[derive(Debug, Default)]
 pub(crate) struct ControlState {
     cursors: BTreeMap<StreamId, BTreeMap<String, Point>>,
     cursor_count: usize,
     purged: HashMap<StreamId, Point>,
-    /// First SeqId and the one after the last; neither touch nor overlap.
+    /// The SeqId ranges that no longer have a segment, as `first -> end`. Ranges never touch or overlap.
     freed: BTreeMap<u64, u64>,
     forks: Forks,
 }
@@ -28,18 +24,18 @@ impl ControlState {
     pub(crate) fn apply(&mut self, control: &Control) {
         match control {
             Control::Advance { stream, name, to } => {
-                let held = self.cursors.get_mut(stream).and_then(|cursors| cursors.get_mut(name));
-                if let Some(held) = held {
-                    *held = (*held).max(*to);
+                let cursor = self.cursors.get_mut(stream).and_then(|cursors| cursors.get_mut(name));
+                if let Some(cursor) = cursor {
+                    *cursor = (*cursor).max(*to);
                 } else {
-                    // Also before the purge point, which may be that of a later record: retention passed it.
+                    // Do not clamp to the purge point, since a later purge may have overrun this cursor.
                     self.cursors.entry(*stream).or_default().insert(name.clone(), *to);
                     self.cursor_count += 1;
                 }
             }
             Control::Rollback { stream, name, to } => {
-                let held = self.cursors.entry(*stream).or_default().insert(name.clone(), *to);
-                self.cursor_count += usize::from(held.is_none());
+                let previous = self.cursors.entry(*stream).or_default().insert(name.clone(), *to);
+                self.cursor_count += usize::from(previous.is_none());
             }
             Control::Drop { stream, name } => {
                 let Some(cursors) = self.cursors.get_mut(stream) else { return };
@@ -60,28 +56,28 @@ impl ControlState {
     }
 
     fn purge(&mut self, stream: &StreamId, upto: Point) {
-        let held = self.purged.entry(*stream).or_default();
-        *held = (*held).max(upto);
-        self.forks.purge(stream, *held);
+        let point = self.purged.entry(*stream).or_default();
+        *point = (*point).max(upto);
+        self.forks.purge(stream, *point);
     }
 
     fn mark_freed(&mut self, mut first: u64, mut end: u64) {
-        while let Some((held, held_end)) = self.freed.range(..=end).next_back().map(|(a, b)| (*a, *b)) {
-            if held_end < first {
+        while let Some((&range_start, &range_end)) = self.freed.range(..=end).next_back() {
+            if range_end < first {
                 break;
             }
-            (first, end) = (first.min(held), end.max(held_end));
-            self.freed.remove(&held);
+            (first, end) = (first.min(range_start), end.max(range_end));
+            self.freed.remove(&range_start);
         }
         self.freed.insert(first, end);
     }
 
-    /// The SeqIds `first..end` were not freed, whatever was said.
+    /// Removes the SeqIds `first..end` from the freed ranges.
     pub(crate) fn unmark_freed(&mut self, first: u64, end: u64) {
-        let holes: Vec<(u64, u64)> = self.freed.range(..end).map(|(a, b)| (*a, *b)).collect();
-        for (held, held_end) in holes.into_iter().filter(|(_, held_end)| *held_end > first) {
-            self.freed.remove(&held);
-            for (a, b) in [(held, first), (end, held_end)] {
+        let ranges: Vec<(u64, u64)> = self.freed.range(..end).map(|(a, b)| (*a, *b)).collect();
+        for (range_start, range_end) in ranges.into_iter().filter(|(_, range_end)| *range_end > first) {
+            self.freed.remove(&range_start);
+            for (a, b) in [(range_start, first), (end, range_end)] {
                 if a < b {
                     self.freed.insert(a, b);
                 }
@@ -89,12 +85,12 @@ impl ControlState {
         }
     }
 
-    /// Sets every cursor and purge point of a stream no further than `most` says, and forgets forks that begin later.
-    pub(crate) fn clamp_points(&mut self, most: impl Fn(&StreamId, Point) -> Point) {
-        self.forks.clamp_points(&most);
-        self.purged.iter_mut().for_each(|(stream, point)| *point = most(stream, *point));
+    /// Applies `clamp` to every cursor and purge point, and drops fork parts that extend beyond the limit.
+    pub(crate) fn clamp_points(&mut self, clamp: impl Fn(&StreamId, Point) -> Point) {
+        self.forks.clamp_points(&clamp);
+        self.purged.iter_mut().for_each(|(stream, point)| *point = clamp(stream, *point));
         for (stream, cursors) in &mut self.cursors {
-            cursors.values_mut().for_each(|point| *point = most(stream, *point));
+            cursors.values_mut().for_each(|point| *point = clamp(stream, *point));
         }
     }
 
@@ -106,7 +102,7 @@ impl ControlState {
         self.cursors.get(stream).into_iter().flatten().map(|(name, point)| (name.as_str(), *point))
     }
 
-    /// Every cursor, by stream and name.
+    /// Returns all cursors, sorted by stream and name.
     pub(crate) fn cursors(&self) -> impl Iterator<Item = (StreamId, &str, Point)> {
         self.cursors.iter().flat_map(|(stream, cursors)| {
             cursors.iter().map(|(name, point)| (*stream, name.as_str(), *point))
@@ -117,12 +113,12 @@ impl ControlState {
         self.cursor_count
     }
 
-    /// The cursor that stands furthest back.
+    /// Returns the stream's cursor with the lowest position.
     pub(crate) fn slowest_cursor(&self, stream: &StreamId) -> Option<(&str, Point)> {
         self.stream_cursors(stream).min_by_key(|(_, point)| *point)
     }
 
-    /// Everything of the stream up to here is purged.
+    /// Returns the position of the stream's last purged record.
     pub(crate) fn purge_point(&self, stream: &StreamId) -> Option<Point> {
         self.purged.get(stream).copied()
     }
@@ -131,19 +127,19 @@ impl ControlState {
         self.purged.iter().map(|(stream, upto)| (*stream, *upto))
     }
 
-    /// Whether the stream has a cursor, or was ever purged or forked.
+    /// Returns whether the stream has a cursor, a purge point or inherited records.
     pub(crate) fn contains_stream(&self, stream: &StreamId) -> bool {
         self.cursors.contains_key(stream)
             || self.purged.contains_key(stream)
             || !self.forks.parts(stream).is_empty()
     }
 
-    /// What is still wanted of the records in a stream's frames.
+    /// Returns the records appended to `stream` that the stream or its forks can still read.
     pub(crate) fn live_ranges(&self, stream: &StreamId) -> LiveRanges {
         self.live_ranges_after(stream, |_| Point::default())
     }
 
-    /// The same, once each stream is purged up to a place.
+    /// Returns the live ranges that would remain if each stream were purged up to `upto(stream)`.
     pub(crate) fn live_ranges_after(
         &self,
         stream: &StreamId,
@@ -153,7 +149,7 @@ impl ControlState {
         LiveRanges { purged: purged(stream), forks: self.forks.inherited(stream, purged) }
     }
 
-    /// The same, of every stream that is purged: of all others everything is.
+    /// Returns the live ranges of every purged stream. All records of the other streams are live.
     pub(crate) fn all_live_ranges(&self) -> impl Iterator<Item = (StreamId, LiveRanges)> {
         self.purged.keys().map(|stream| (*stream, self.live_ranges(stream)))
     }
@@ -177,12 +173,12 @@ impl ControlState {
         &self.forks
     }
 
-    /// Where a stream's record with a log_offset stands, or is going to.
+    /// Returns the part of `stream` that contains, or will contain, the record at `log_offset`.
     pub(crate) fn part(&self, stream: &StreamId, log_offset: u64) -> StreamPart {
         self.forks.part(stream, |last| last.log_offset < log_offset)
     }
 
-    /// Where a stream's first record from a SeqId on stands, or is going to.
+    /// Returns the part of `stream` that contains, or will contain, its first record at or after `seq`.
     pub(crate) fn part_by_seq(&self, stream: &StreamId, seq: u64) -> StreamPart {
         self.forks.part(stream, |last| last.seq < seq)
     }
@@ -195,38 +191,38 @@ impl ControlState {
         !self.freed.is_empty()
     }
 
-    /// First SeqId and the one after the last of each.
+    /// Returns the freed SeqIds as half-open `(first, end)` ranges.
     pub(crate) fn freed_ranges(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.freed.iter().map(|(first, end)| (*first, *end))
     }
 
-    /// Whether the segment that began at `base` was freed.
+    /// Returns whether the segment that started at `base` was freed.
     pub(crate) fn is_freed(&self, base: u64) -> bool {
         self.freed_range_at(base).is_some()
     }
 
-    /// The freed SeqIds around `seq`: the first one, and the one after the last.
+    /// Returns the half-open freed range that contains `seq`.
     pub(crate) fn freed_range_at(&self, seq: u64) -> Option<(u64, u64)> {
         self.freed.range(..=seq).next_back().map(|(first, end)| (*first, *end)).filter(|(_, end)| seq < *end)
     }
 
-    /// Whether any of the SeqIds `first..end` was freed.
+    /// Returns whether any of the SeqIds `first..end` was freed.
     pub(crate) fn any_freed_in(&self, first: u64, end: u64) -> bool {
-        self.freed_range_at(first).is_some() || self.next_freed(first).is_some_and(|hole| hole < end)
+        self.freed_range_at(first).is_some() || self.next_freed(first).is_some_and(|start| start < end)
     }
 
-    /// Where the next freed SeqIds after `seq` begin.
+    /// Returns the start of the first freed range after `seq`.
     fn next_freed(&self, seq: u64) -> Option<u64> {
         self.freed.range(seq.saturating_add(1)..).next().map(|(first, _)| *first)
     }
 
-    /// Where a segment that begins at `base` ends at the latest: where the next one begins, or before
-    /// that where what followed it was freed.
+    /// Returns an upper bound for the end of the segment at `base`: the start of the next segment or the next
+    /// freed range, whichever comes first.
     pub(crate) fn segment_end(&self, base: u64, next: u64) -> u64 {
-        self.next_freed(base).map_or(next, |hole| hole.min(next))
+        self.next_freed(base).map_or(next, |start| start.min(next))
     }
 
-    /// All of it, as the control records that make it.
+    /// Encodes the state as a sequence of control records that recreates it.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         for (stream, name, to) in self.cursors() {
@@ -247,75 +243,79 @@ impl ControlState {
     }
 }
 
-/// The frames in which a run of a stream's records stands.
+/// A contiguous run of a stream's records, all of which were originally appended to the same stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StreamPart {
-    /// Of this stream.
+    /// The stream whose frames store the records.
     pub(crate) stream: StreamId,
     /// The last record of the run.
     pub(crate) upto: Point,
 }
 
 impl StreamPart {
-    /// What a stream has in frames of its own: everything after its other parts.
+    /// Returns the final, unbounded part, which holds the records appended to `stream` itself.
     pub(crate) fn own(stream: StreamId) -> StreamPart {
         StreamPart { stream, upto: Point::MAX }
     }
 }
 
+/// Tracks the records that forks have inherited.
+///
+/// A fork copies no records, but refers to the frames of its ancestors. A fork of a fork refers to each
+/// ancestor directly, so lookups never have to follow a chain.
 #[derive(Debug, Default)]
 pub(crate) struct Forks {
-    /// What each fork has in frames of others, oldest first, never none.
+    /// The inherited parts of each fork, oldest first. The lists are never empty.
     parts: HashMap<StreamId, Vec<StreamPart>>,
-    /// The forks that have records in the frames of a stream.
+    /// For each stream, the forks that refer to its frames.
     descendants: HashMap<StreamId, Vec<StreamId>>,
 }
 
 impl Forks {
-    /// The parts of a stream in frames of others.
+    /// Returns the inherited parts of a stream.
     pub(crate) fn parts(&self, stream: &StreamId) -> &[StreamPart] {
         self.parts.get(stream).map_or(&[], Vec::as_slice)
     }
 
-    /// The last record that a stream has in frames of others.
+    /// Returns the position of the stream's last inherited record.
     pub(crate) fn fork_point(&self, stream: &StreamId) -> Option<Point> {
         self.parts(stream).last().map(|part| part.upto)
     }
 
-    /// The same, of every fork.
+    /// Returns the fork point of every fork.
     pub(crate) fn fork_points(&self) -> impl Iterator<Item = (StreamId, Point)> {
         self.parts.iter().filter_map(|(stream, parts)| Some((*stream, parts.last()?.upto)))
     }
 
-    /// The part in which the first record stands that is not before a place. `is_before` says so of a last record.
+    /// Returns the first part whose last record does not satisfy `is_before`.
     pub(crate) fn part(&self, stream: &StreamId, is_before: impl Fn(Point) -> bool) -> StreamPart {
-        let found = self.parts(stream).iter().find(|part| !is_before(part.upto)).copied();
-        found.unwrap_or_else(|| StreamPart::own(*stream))
+        let part = self.parts(stream).iter().find(|part| !is_before(part.upto)).copied();
+        part.unwrap_or_else(|| StreamPart::own(*stream))
     }
 
-    /// A part of a stream, unless it is purged. They come in order, and one that is known changes nothing.
+    /// Adds an inherited part unless it is purged or already present. Parts must be added in order.
     pub(crate) fn add(&mut self, fork: &Fork, purged: Point) {
-        let known = self.fork_point(&fork.stream).map_or(0, |last| last.log_offset);
-        if fork.upto.log_offset > known.max(purged.log_offset) {
+        let last_offset = self.fork_point(&fork.stream).map_or(0, |last| last.log_offset);
+        if fork.upto.log_offset > last_offset.max(purged.log_offset) {
             self.descendants.entry(fork.source).or_default().push(fork.stream);
             let part = StreamPart { stream: fork.source, upto: fork.upto };
             self.parts.entry(fork.stream).or_default().push(part);
         }
     }
 
-    /// The stream is purged up to there.
+    /// Removes the parts of `stream` that end at or before `upto`.
     pub(crate) fn purge(&mut self, stream: &StreamId, upto: Point) {
         self.retain_parts(stream, |part| part.upto.log_offset > upto.log_offset);
     }
 
-    /// Forgets the parts of a stream that are not to be kept.
-    fn retain_parts(&mut self, stream: &StreamId, is_kept: impl Fn(&StreamPart) -> bool) {
+    /// Retains only the parts of `stream` that satisfy `keep`.
+    fn retain_parts(&mut self, stream: &StreamId, keep: impl Fn(&StreamPart) -> bool) {
         let Some(parts) = self.parts.get_mut(stream) else { return };
-        for gone in parts.extract_if(.., |part| !is_kept(part)) {
-            if let Some(heirs) = self.descendants.get_mut(&gone.stream) {
-                heirs.retain(|heir| heir != stream);
-                if heirs.is_empty() {
-                    self.descendants.remove(&gone.stream);
+        for removed in parts.extract_if(.., |part| !keep(part)) {
+            if let Some(forks) = self.descendants.get_mut(&removed.stream) {
+                forks.retain(|fork| fork != stream);
+                if forks.is_empty() {
+                    self.descendants.remove(&removed.stream);
                 }
             }
         }
@@ -324,47 +324,51 @@ impl Forks {
         }
     }
 
-    /// Forgets what no stream can have: `most` says how far each one came.
-    pub(crate) fn clamp_points(&mut self, most: impl Fn(&StreamId, Point) -> Point) {
+    /// Removes the parts that extend beyond the end of their stream, as determined by `clamp`.
+    pub(crate) fn clamp_points(&mut self, clamp: impl Fn(&StreamId, Point) -> Point) {
         let forks: Vec<StreamId> = self.parts.keys().copied().collect();
         for fork in forks {
-            self.retain_parts(&fork, |part| most(&fork, part.upto).log_offset == part.upto.log_offset);
+            self.retain_parts(&fork, |part| clamp(&fork, part.upto).log_offset == part.upto.log_offset);
         }
     }
 
-    /// The forks that have records in the frames of a stream, and the last one that each has there.
+    /// Returns the forks that refer to the frames of `stream`, each with the last record it inherited from
+    /// them.
     pub(crate) fn descendants(&self, stream: &StreamId) -> Vec<(StreamId, Point)> {
         let last = |fork| self.parts(fork).iter().find(|part| part.stream == *stream).map(|part| part.upto);
-        let heirs = self.descendants.get(stream).into_iter().flatten();
-        heirs.filter_map(|fork| Some((*fork, last(fork)?))).collect()
+        let forks = self.descendants.get(stream).into_iter().flatten();
+        forks.filter_map(|fork| Some((*fork, last(fork)?))).collect()
     }
 
-    /// What forks have in the frames of a stream. `purged` says how far each of them is purged.
+    /// Returns the ranges of `stream` that its forks can still read. `purged` returns a fork's purge point.
     pub(crate) fn inherited(
         &self,
         stream: &StreamId,
         purged: impl Fn(&StreamId) -> Point,
     ) -> Vec<InheritedRange> {
-        let heirs = self.descendants.get(stream).into_iter().flatten();
-        let inherited = heirs.filter_map(|fork| {
+        let forks = self.descendants.get(stream).into_iter().flatten();
+        let ranges = forks.filter_map(|fork| {
             let parts = self.parts(fork);
-            let k = parts.iter().position(|part| part.stream == *stream)?;
-            let before = k.checked_sub(1).and_then(|k| parts.get(k)).map_or(0, |part| part.upto.log_offset);
-            let first = before.max(purged(fork).log_offset) + 1;
-            let last = parts.get(k)?.upto.log_offset;
+            let index = parts.iter().position(|part| part.stream == *stream)?;
+            let previous_end = index
+                .checked_sub(1)
+                .and_then(|index| parts.get(index))
+                .map_or(0, |part| part.upto.log_offset);
+            let first = previous_end.max(purged(fork).log_offset) + 1;
+            let last = parts.get(index)?.upto.log_offset;
             (first <= last).then_some(InheritedRange { fork: *fork, first, last })
         });
-        InheritedRange::normalize(inherited.collect())
+        InheritedRange::normalize(ranges.collect())
     }
 
-    /// All of it, as the control records that make it, sorted by stream.
+    /// Returns the control records that recreate all forks, sorted by stream.
     pub(crate) fn to_records(&self) -> Vec<Fork> {
-        let of_each = self.parts.iter().flat_map(|(stream, parts)| {
+        let records = self.parts.iter().flat_map(|(stream, parts)| {
             parts.iter().map(|part| Fork { stream: *stream, source: part.stream, upto: part.upto })
         });
-        let mut all: Vec<Fork> = of_each.collect();
-        all.sort_unstable_by_key(|fork| (fork.stream, fork.upto));
-        all
+        let mut records: Vec<Fork> = records.collect();
+        records.sort_unstable_by_key(|fork| (fork.stream, fork.upto));
+        records
     }
 }
 
@@ -375,70 +379,70 @@ mod tests {
 
     const STREAM: StreamId = StreamId([1; 16]);
 
-    fn at(seq: u64) -> Point {
+    fn point(seq: u64) -> Point {
         Point { seq, log_offset: seq }
     }
 
     fn advance(name: &str, seq: u64) -> Control {
-        Control::Advance { stream: STREAM, name: name.into(), to: at(seq) }
+        Control::Advance { stream: STREAM, name: name.into(), to: point(seq) }
     }
 
-    fn applied(controls: &[Control]) -> ControlState {
+    fn state_from(controls: &[Control]) -> ControlState {
         let mut state = ControlState::default();
         controls.iter().for_each(|control| state.apply(control));
         state
     }
 
     #[test]
-    fn the_least_cursor_is_the_one_that_holds_a_purge() {
-        let state = applied(&[advance("a", 9), advance("b", 4), advance("b", 6), advance("a", 2)]);
-        assert_eq!(state.cursor(&STREAM, "a"), Some(at(9)));
-        assert_eq!(state.slowest_cursor(&STREAM), Some(("b", at(6))));
+    fn slowest_cursor_has_lowest_position() {
+        let state = state_from(&[advance("a", 9), advance("b", 4), advance("b", 6), advance("a", 2)]);
+        assert_eq!(state.cursor(&STREAM, "a"), Some(point(9)));
+        assert_eq!(state.slowest_cursor(&STREAM), Some(("b", point(6))));
     }
 
     #[test]
-    fn to_apply_a_run_twice_changes_nothing() {
+    fn replay_is_idempotent() {
         let name = || "a".to_owned();
-        let run = [
+        let controls = [
             advance("a", 9),
-            Control::Rollback { stream: STREAM, name: name(), to: at(3) },
+            Control::Rollback { stream: STREAM, name: name(), to: point(3) },
             advance("b", 4),
-            Control::Purge { stream: STREAM, upto: at(3) },
+            Control::Purge { stream: STREAM, upto: point(3) },
             Control::Drop { stream: STREAM, name: name() },
             advance("a", 5),
             Control::Freed { first: 1, end: 3 },
-            Control::Delete { stream: STREAM, upto: at(7) },
+            Control::Delete { stream: STREAM, upto: point(7) },
             advance("c", 8),
             Control::Drop { stream: STREAM, name: "c".into() },
             advance("c", 9),
-            // Retention passes the cursor.
-            Control::Purge { stream: STREAM, upto: at(12) },
+            // Retention overruns the cursor.
+            Control::Purge { stream: STREAM, upto: point(12) },
         ];
-        for cut in 0..run.len() {
-            let once = applied(&run);
-            let again: Vec<Control> = run.iter().chain(&run[cut..]).cloned().collect();
-            assert_eq!(applied(&again).encode(), once.encode(), "from {cut} on");
-            assert_eq!(applied(&again).cursor_count(), 1);
+        for start in 0..controls.len() {
+            let expected = state_from(&controls);
+            let replayed: Vec<Control> = controls.iter().chain(&controls[start..]).cloned().collect();
+            assert_eq!(state_from(&replayed).encode(), expected.encode(), "replay from record {start}");
+            assert_eq!(state_from(&replayed).cursor_count(), 1);
         }
     }
 
     #[test]
-    fn a_checkpoint_brings_it_back() {
-        let state = applied(&[
+    fn encode_round_trip() {
+        let state = state_from(&[
             advance("a", 9),
-            Control::Purge { stream: STREAM, upto: at(3) },
+            Control::Purge { stream: STREAM, upto: point(3) },
             Control::Freed { first: 1, end: 3 },
         ]);
-        let again = applied(&Control::decode_all(&state.encode()).unwrap());
-        assert_eq!(again.encode(), state.encode());
+        let decoded = state_from(&Control::decode_all(&state.encode()).unwrap());
+        assert_eq!(decoded.encode(), state.encode());
     }
 
     #[test]
-    fn freed_ranges_grow_together() {
+    fn adjacent_freed_ranges_merge() {
         let freed = |first, end| Control::Freed { first, end };
-        let state = applied(&[freed(1, 5), freed(9, 12), freed(5, 9), freed(20, 30), freed(22, 24)]);
+        let state = state_from(&[freed(1, 5), freed(9, 12), freed(5, 9), freed(20, 30), freed(22, 24)]);
         assert_eq!(state.freed.into_iter().collect::<Vec<_>>(), [(1, 12), (20, 30)]);
-        let state = applied(&[freed(5, 9), freed(20, 30)]);
+        let state = state_from(&[freed(5, 9), freed(20, 30)]);
         assert_eq!(state.freed_range_at(8), Some((5, 9)));
         assert_eq!(state.freed_range_at(9), None);
         assert_eq!(state.next_freed(5), Some(20));
@@ -447,8 +451,8 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_freed_splits_the_freed_ranges() {
-        let mut state = applied(&[
+    fn unmark_freed_splits_ranges() {
+        let mut state = state_from(&[
             Control::Freed { first: 1, end: 9 },
             Control::Freed { first: 12, end: 20 },
             Control::Freed { first: 30, end: 40 },

@@ -1,9 +1,4 @@
-//! What the log knows besides its records: cursors, purge points, streams.
-//!
-//! Names of streams. A stream's id is made from its name, so what is stored only leads back from id to name.
-//!
-//! Each name is a cursor of one stream that has no records. So checkpoints and followers know names as they know
-//! cursors. No frame says a name: it takes no SeqId, and the next checkpoint stores it.
+//! Log metadata: streams, producers, cursors, purge points and forks.
 
 pub(crate) mod control_state;
 pub(crate) mod cursors;
@@ -24,23 +19,24 @@ use crate::log::{Log, lock_order};
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{OrderedMutex, OrderedRwLock};
 
-/// Where a stream's records may be, as of the last checkpoint.
+/// The streams as of the last checkpoint, which let readers skip segments.
 #[derive(Debug, Default)]
 pub(crate) struct StreamHints {
     pub(crate) table: StreamTable,
-    /// Streams that are not in the table have nothing before this.
+    /// The first SeqId after the checkpoint. Streams that are not in the table have no earlier records.
     pub(crate) next_seq: u64,
 }
 
+/// The committed metadata of a log, and the locks that order changes to it.
 #[derive(Debug)]
 pub(crate) struct Metadata {
     control: OrderedRwLock<ControlState>,
-    /// Moves with every purge, for readers that hold no lock.
+    /// Incremented after every purge, so that readers can detect purges without locking.
     purge_epoch: AtomicU64,
-    /// Held while a cursor is made or set back, and while a stream is purged: one must not miss the other.
+    /// Held while purging and while creating or rolling back a cursor, so that a purge never misses a cursor.
     purge_lock: OrderedMutex<()>,
-    /// Shared while a cursor moves, and held alone while cursors are dropped: no record moves a cursor that is not
-    /// there any more.
+    /// Shared while moving a cursor and exclusive while dropping one, so that a move cannot recreate a
+    /// dropped cursor.
     cursor_lock: OrderedRwLock<()>,
     hints: OrderedRwLock<StreamHints>,
     backlog_index: OrderedMutex<BacklogIndex>,
@@ -70,7 +66,7 @@ impl Metadata {
         self.control.write()
     }
 
-    /// Takes the effect of control records that were committed, before any waiter is told.
+    /// Applies committed control records. Must be called before their tickets are completed.
     pub(crate) fn apply(&self, controls: &[(u64, Control)]) {
         if controls.is_empty() {
             return;
@@ -81,7 +77,7 @@ impl Metadata {
         self.bump_purge_epoch();
     }
 
-    /// Counts the purges; another number says that readers have to look again.
+    /// Returns a counter that changes whenever readers must reload their purge points.
     pub(crate) fn purge_epoch(&self) -> u64 {
         self.purge_epoch.load(Ordering::Acquire)
     }
@@ -90,40 +86,38 @@ impl Metadata {
         self.purge_epoch.fetch_add(1, Ordering::Release);
     }
 
-    /// Until the guard goes, no other thread makes a cursor, sets one back or purges.
+    /// Prevents other threads from purging, and from creating or rolling back cursors.
     pub(crate) fn lock_purges(&self) -> DeferMutexGuard<'_, ()> {
         deferred::lock(&self.purge_lock)
     }
 
-    /// Until the guard goes, no cursor is dropped. Comes before [`lock_purges`].
-    ///
-    /// [`lock_purges`]: Self::lock_purges
+    /// Prevents cursors from being dropped. Must be acquired before [`lock_purges`](Self::lock_purges).
     pub(crate) fn lock_cursors_shared(&self) -> impl Deref<Target = ()> {
         deferred::defer_while(self.cursor_lock.read())
     }
 
-    /// Until the guard goes, no cursor moves forward.
+    /// Prevents cursors from moving.
     pub(crate) fn lock_cursors_exclusive(&self) -> impl Deref<Target = ()> {
         deferred::defer_while(self.cursor_lock.write())
     }
 
-    /// How far a stream is purged.
+    /// Returns the stream's purge point, which is zero if it has never been purged.
     pub(crate) fn purge_point(&self, stream: StreamId) -> Point {
         self.control.read().purge_point(&stream).unwrap_or_default()
     }
 
-    /// Refuses a place in a stream before its purge point.
+    /// Fails if `seq_id` is before the stream's purge point.
     pub(crate) fn check_not_purged(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
-        let purged = self.purge_point(stream);
-        let is_purged = seq_id.0 < purged.seq && purged.log_offset > 0;
-        if is_purged { Err(self.purged_error(stream, purged)) } else { Ok(()) }
+        let purge_point = self.purge_point(stream);
+        let is_purged = seq_id.0 < purge_point.seq && purge_point.log_offset > 0;
+        if is_purged { Err(self.purged_error(stream, purge_point)) } else { Ok(()) }
     }
 
-    /// The error of what begins before the place up to which a stream is purged.
+    /// Builds the error for an access before the purge point `upto`.
     #[cold]
     pub(crate) fn purged_error(&self, stream: StreamId, upto: Point) -> Error {
-        let least = self.control.read().slowest_cursor(&stream).map(|(_, at)| at);
-        let past_cursor = least.is_some_and(|least| least.seq < upto.seq);
+        let slowest = self.control.read().slowest_cursor(&stream).map(|(_, point)| point);
+        let past_cursor = slowest.is_some_and(|slowest| slowest.seq < upto.seq);
         let (seq_id, log_offset) = (SeqId(upto.seq), LogOffset(upto.log_offset));
         Error::Purged { stream, seq_id, log_offset, past_cursor }
     }
@@ -132,44 +126,44 @@ impl Metadata {
         self.control.read().cursor(&stream, name)
     }
 
-    /// Up to here a consumer needs nothing any more.
+    /// Returns the cursor's position or the purge point, whichever is later.
     pub(crate) fn consumed_point(&self, stream: StreamId, name: &str) -> Point {
         let state = self.control.read();
-        let purged = state.purge_point(&stream).unwrap_or_default();
-        state.cursor(&stream, name).unwrap_or_default().max(purged)
+        let purge_point = state.purge_point(&stream).unwrap_or_default();
+        state.cursor(&stream, name).unwrap_or_default().max(purge_point)
     }
 
-    /// A stream as of the last checkpoint, and the SeqId after that checkpoint.
+    /// Returns the state of a stream in the last checkpoint, and the first SeqId after that checkpoint.
     pub(crate) fn hint(&self, stream: StreamId) -> (Option<StreamState>, u64) {
         let hints = self.hints.read();
         (hints.table.find(&stream), hints.next_seq)
     }
 
-    /// All streams as of the last checkpoint, and the SeqId after that checkpoint.
+    /// Returns the stream table of the last checkpoint, and the first SeqId after that checkpoint.
     pub(crate) fn hints(&self) -> (StreamTable, u64) {
         let hints = self.hints.read();
         (hints.table.clone(), hints.next_seq)
     }
 
-    /// A SeqId before which the stream has nothing in its own frames.
+    /// Returns a lower bound for the SeqIds of the stream's records, excluding inherited ones.
     pub(crate) fn first_seq_hint(&self, stream: &StreamId) -> u64 {
-        let (known, next_seq) = self.hint(*stream);
-        known.map_or(next_seq, |state| state.first_seq)
+        let (state, next_seq) = self.hint(*stream);
+        state.map_or(next_seq, |state| state.first_seq)
     }
 
-    /// What a stream has in frames of others: the first of those, and the last record.
+    /// Returns the oldest ancestor of a fork and the position of the fork's last inherited record.
     pub(crate) fn inherited(&self, stream: StreamId) -> Option<(StreamId, Point)> {
         let control = self.control.read();
         let parts = control.forks().parts(&stream);
         Some((parts.first()?.stream, parts.last()?.upto))
     }
 
-    /// In whose frames a stream's records from a log_offset on begin.
+    /// See [`ControlState::part`].
     pub(crate) fn part(&self, stream: StreamId, log_offset: u64) -> StreamPart {
         self.control.read().part(&stream, log_offset)
     }
 
-    /// As [`part`](Self::part), from a SeqId on.
+    /// See [`ControlState::part_by_seq`].
     pub(crate) fn part_by_seq(&self, stream: StreamId, seq: u64) -> StreamPart {
         self.control.read().part_by_seq(&stream, seq)
     }
@@ -180,10 +174,14 @@ impl Metadata {
 }
 
 /// Implements [`Log::name_stream`].
+///
+/// A stream's ID is derived from its name, so names are stored only for reverse lookups. Each name is kept as
+/// a cursor of the reserved stream [`StreamId::NAMES`], which checkpoints and followers treat like any other
+/// cursor. No control record is written: the name uses no SeqId and is persisted by the next checkpoint.
 pub(crate) fn name_stream(log: &Log, name: &str) -> Result<StreamId> {
     let (size, limit) = (name.len() as u64, MAX_CURSOR_NAME_BYTES as u64);
     if size == 0 {
-        return Err(Error::out_of_range("stream", "a name", "an empty one"));
+        return Err(Error::out_of_range("stream", "a name", "an empty string"));
     }
     if size > limit {
         return Err(Error::Limit { resource: Resource::StreamNameBytes, size, limit });
@@ -195,8 +193,8 @@ pub(crate) fn name_stream(log: &Log, name: &str) -> Result<StreamId> {
         return Ok(stream);
     }
     check_cursor_count(metadata)?;
-    let (stream_of_names, to) = (StreamId::NAMES, Point::default());
-    metadata.write().apply(&Control::Advance { stream: stream_of_names, name: name.to_owned(), to });
+    let control = Control::Advance { stream: StreamId::NAMES, name: name.to_owned(), to: Point::default() };
+    metadata.write().apply(&control);
     inner.checkpoint_trigger.request();
     inner.maintenance.notify();
     Ok(stream)

@@ -1,13 +1,7 @@
-//! The last batch of each producer, so that a retry writes nothing.
+//! Tracks the last batch of each producer, which makes retries idempotent.
 //!
-//! In memory stand only the producers that appended since the last checkpoint; all others are looked up in the
-//! checkpoint, in place. Three layers, newest first:
-//!
-//! * `live`: changed since the last freeze;
-//! * `frozen`: what the checkpoint being written adds;
-//! * `table`: the last checkpoint.
-//!
-//! None is forgotten unasked. Of a forgotten one, no later batch could be judged: it may be a retry.
+//! Producers are never evicted automatically, because a retry from an evicted producer would be
+//! indistinguishable from a new batch.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,15 +12,19 @@ use crate::format::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry, Produ
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::write::Appended;
 
-/// The last batch of each producer that changed; `None` if its only one was taken back.
+/// The last batch of each changed producer, or `None` if its only batch was rolled back.
 pub(crate) type LastBatches = HashMap<ProducerId, Option<ProducerEntry>, foldhash::fast::RandomState>;
 
+/// The producer table, in three layers that are searched from newest to oldest.
 #[derive(Debug, Default)]
 pub(crate) struct Producers {
+    /// Changes since the last checkpoint started.
     live: LastBatches,
+    /// Changes that are being written to a checkpoint.
     frozen: Option<Arc<LastBatches>>,
+    /// The last checkpoint, which is searched in place to save memory.
     table: ProducerTable,
-    /// Those that are known, in all layers.
+    /// The number of distinct producers in all layers.
     count: usize,
 }
 
@@ -40,28 +38,25 @@ impl Producers {
     }
 
     pub(crate) fn last_batch(&self, producer: &ProducerId) -> Option<ProducerEntry> {
-        let changed = self.live.get(producer).or_else(|| self.frozen.as_ref()?.get(producer));
-        changed.copied().unwrap_or_else(|| self.table.find(producer))
+        let entry = self.live.get(producer).or_else(|| self.frozen.as_ref()?.get(producer));
+        entry.copied().unwrap_or_else(|| self.table.find(producer))
     }
 
-    /// What the batch `note` got, if it is in the log already; `None` if it is a new one.
-    pub(crate) fn find_duplicate(
-        &self,
-        note: ProducerSequence,
-        stream: StreamId,
-    ) -> Result<Option<Appended>> {
-        let Some(last) = self.last_batch(&note.producer) else { return Ok(None) };
-        let producer = note.producer;
-        if note.sequence > last.id.sequence {
+    /// Returns the original result if the batch `id` is a retry, or `None` if it is new.
+    pub(crate) fn find_duplicate(&self, id: ProducerSequence, stream: StreamId) -> Result<Option<Appended>> {
+        let Some(last) = self.last_batch(&id.producer) else { return Ok(None) };
+        let producer = id.producer;
+        if id.sequence > last.id.sequence {
             return Ok(None);
         }
-        if note.sequence < last.id.sequence {
-            return Err(Error::StaleSequence { producer, last: last.id.sequence, found: note.sequence });
+        if id.sequence < last.id.sequence {
+            return Err(Error::StaleSequence { producer, last: last.id.sequence, found: id.sequence });
         }
         if last.stream != stream {
             return Err(Error::Invalid(format!(
-                "producer {producer} appended its batch {} to stream {}, a retry must go there: found {stream}",
-                note.sequence, last.stream
+                "cannot retry batch {} of producer {producer} on stream {stream}; \
+                 retry it on its original stream {}",
+                id.sequence, last.stream
             )));
         }
         Ok(Some(Appended {
@@ -71,63 +66,60 @@ impl Producers {
         }))
     }
 
-    /// Refuses the batch `note` unless the producer's newest one has the sequence number `expected`.
+    /// Fails unless the producer's last batch has the sequence number `expected`.
     pub(crate) fn check_last_sequence(
         &self,
-        note: Option<ProducerSequence>,
+        id: Option<ProducerSequence>,
         expected: Option<u64>,
     ) -> Result<()> {
-        let Some(note) = note else {
+        let Some(id) = id else {
             return Err(Error::Invalid(
-                "last_sequence needs a producer: name one with AppendOptions::producer".into(),
+                "last_sequence requires a producer; set one with AppendOptions::producer".into(),
             ));
         };
-        let last = self.last_batch(&note.producer).map(|last| last.id.sequence);
-        match last == expected {
-            true => Ok(()),
-            false => {
-                let producer = note.producer;
-                Err(Error::SequenceGap { producer, expected, last })
-            }
+        let last = self.last_batch(&id.producer).map(|last| last.id.sequence);
+        if last != expected {
+            return Err(Error::SequenceGap { producer: id.producer, expected, last });
         }
+        Ok(())
     }
 
-    /// Refuses a new producer where `limit` of them are known.
-    pub(crate) fn check_capacity(&self, note: ProducerSequence, limit: u64) -> Result<()> {
-        if self.count() < limit || self.last_batch(&note.producer).is_some() {
+    /// Fails if the producer is new and the table already has `limit` producers.
+    pub(crate) fn check_capacity(&self, id: ProducerSequence, limit: u64) -> Result<()> {
+        if self.count() < limit || self.last_batch(&id.producer).is_some() {
             return Ok(());
         }
         Err(Error::Limit { resource: Resource::Producers, size: self.count() + 1, limit })
     }
 
-    /// A producer appended. Returns what its last batch was before.
-    pub(crate) fn set(&mut self, produced: ProducerEntry) -> Option<ProducerEntry> {
-        let before = self.last_batch(&produced.id.producer);
-        self.count += usize::from(before.is_none());
-        self.live.insert(produced.id.producer, Some(produced));
-        before
+    /// Records a producer's last batch and returns the previous one.
+    pub(crate) fn set(&mut self, entry: ProducerEntry) -> Option<ProducerEntry> {
+        let previous = self.last_batch(&entry.id.producer);
+        self.count += usize::from(previous.is_none());
+        self.live.insert(entry.id.producer, Some(entry));
+        previous
     }
 
-    /// Takes back what was not committed.
-    pub(crate) fn restore(&mut self, producer: ProducerId, before: Option<ProducerEntry>) {
-        self.count -= usize::from(before.is_none());
-        self.live.insert(producer, before);
+    /// Rolls back a call to [`set`](Self::set).
+    pub(crate) fn restore(&mut self, producer: ProducerId, previous: Option<ProducerEntry>) {
+        self.count -= usize::from(previous.is_none());
+        self.live.insert(producer, previous);
     }
 
-    /// Sets the changes so far apart, for a checkpoint. It must be installed or thawed before the next freeze.
+    /// Freezes the current changes for a checkpoint. Call `install` or `thaw` before freezing again.
     pub(crate) fn freeze(&mut self) -> FrozenProducers {
-        let changed = Arc::new(std::mem::take(&mut self.live));
-        self.frozen = Some(Arc::clone(&changed));
-        FrozenProducers { changed, table: self.table.clone() }
+        let changes = Arc::new(std::mem::take(&mut self.live));
+        self.frozen = Some(Arc::clone(&changes));
+        FrozenProducers { changes, table: self.table.clone() }
     }
 
-    /// The checkpoint is durable: its table stands for what was frozen.
+    /// Replaces the frozen changes with the table of the completed checkpoint.
     pub(crate) fn install(&mut self, table: ProducerTable) {
         self.table = table;
         self.frozen = None;
     }
 
-    /// The checkpoint was not written: what was frozen counts as changed again.
+    /// Merges the frozen changes back after a failed checkpoint.
     pub(crate) fn thaw(&mut self) {
         if let Some(frozen) = self.frozen.take() {
             for (producer, last) in frozen.iter() {
@@ -140,13 +132,14 @@ impl Producers {
         &self.table
     }
 
-    /// As a checkpoint holds them. Only while nothing is frozen.
+    /// Encodes all producers in the checkpoint format. Must not be called while changes are frozen.
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
         encode(&self.live, &self.table, out);
     }
 
-    /// Forgets those whose last batch begins at `seq` or before; `table` is the table without them. Only while
-    /// nothing is frozen.
+    /// Removes the producers whose last batch starts at or before `seq`.
+    ///
+    /// `table` is the current table without those producers. Must not be called while changes are frozen.
     pub(crate) fn forget(&mut self, seq: u64, table: ProducerTable) {
         self.live.retain(|_, last| last.is_some_and(|last| last.first_seq > seq));
         self.count = table.len() + self.live.keys().filter(|id| table.find(id).is_none()).count();
@@ -154,38 +147,38 @@ impl Producers {
     }
 }
 
-/// Producers as a checkpoint will hold them.
+/// A snapshot of the producers, to be written to a checkpoint.
 #[derive(Debug)]
 pub(crate) struct FrozenProducers {
-    changed: Arc<LastBatches>,
+    changes: Arc<LastBatches>,
     table: ProducerTable,
 }
 
 impl FrozenProducers {
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
-        encode(&self.changed, &self.table, out);
+        encode(&self.changes, &self.table, out);
     }
 }
 
-/// Sorted by producer, each once.
-fn encode(changed: &LastBatches, table: &ProducerTable, out: &mut Vec<u8>) {
-    let mut changed: Vec<_> = changed.iter().collect();
-    changed.sort_unstable_by_key(|(producer, _)| *producer);
-    out.reserve((table.len() + changed.len()) * PRODUCER_ENTRY_BYTES);
-    let mut changed = changed.into_iter().peekable();
+/// Merges `changes` into `table` and encodes the result, sorted by producer ID.
+fn encode(changes: &LastBatches, table: &ProducerTable, out: &mut Vec<u8>) {
+    let mut changes: Vec<_> = changes.iter().collect();
+    changes.sort_unstable_by_key(|(producer, _)| *producer);
+    out.reserve((table.len() + changes.len()) * PRODUCER_ENTRY_BYTES);
+    let mut changes = changes.into_iter().peekable();
     let write = |last: &Option<ProducerEntry>, out: &mut Vec<u8>| {
         last.iter().for_each(|last| Control::Produced(*last).encode_into(out));
     };
-    for (producer, known) in table.sorted() {
-        while let Some((_, last)) = changed.next_if(|(changed, _)| **changed < producer) {
+    for (producer, encoded) in table.sorted() {
+        while let Some((_, last)) = changes.next_if(|(id, _)| **id < producer) {
             write(last, out);
         }
-        match changed.next_if(|(changed, _)| **changed == producer) {
+        match changes.next_if(|(id, _)| **id == producer) {
             Some((_, last)) => write(last, out),
-            None => out.extend_from_slice(known),
+            None => out.extend_from_slice(encoded),
         }
     }
-    changed.for_each(|(_, last)| write(last, out));
+    changes.for_each(|(_, last)| write(last, out));
 }
 
 #[cfg(test)]
@@ -193,9 +186,9 @@ fn encode(changed: &LastBatches, table: &ProducerTable, out: &mut Vec<u8>) {
 mod tests {
     use super::*;
 
-    fn produced(producer: u8, first_seq: u64) -> ProducerEntry {
-        let note = ProducerSequence { producer: ProducerId([producer; 16]), sequence: first_seq };
-        ProducerEntry { id: note, stream: StreamId([9; 16]), first_seq, first_log_offset: 1, count: 1 }
+    fn entry(producer: u8, first_seq: u64) -> ProducerEntry {
+        let id = ProducerSequence { producer: ProducerId([producer; 16]), sequence: first_seq };
+        ProducerEntry { id, stream: StreamId([9; 16]), first_seq, first_log_offset: 1, count: 1 }
     }
 
     fn table(producers: &Producers) -> ProducerTable {
@@ -205,32 +198,32 @@ mod tests {
     }
 
     #[test]
-    fn a_producer_is_found_in_every_layer_and_counted_once() {
-        let mut first = Producers::default();
+    fn lookup_and_count_span_all_layers() {
+        let mut initial = Producers::default();
         for n in [1, 3, 5] {
-            first.set(produced(n, u64::from(n)));
+            initial.set(entry(n, u64::from(n)));
         }
-        let mut producers = Producers::new(table(&first));
-        assert_eq!(producers.set(produced(3, 10)), Some(produced(3, 3)));
-        producers.set(produced(4, 11));
+        let mut producers = Producers::new(table(&initial));
+        assert_eq!(producers.set(entry(3, 10)), Some(entry(3, 3)));
+        producers.set(entry(4, 11));
         let frozen = producers.freeze();
-        producers.set(produced(1, 12));
-        producers.set(produced(6, 13));
+        producers.set(entry(1, 12));
+        producers.set(entry(6, 13));
         let last = |producers: &Producers| {
             [1, 2, 3, 4, 5, 6]
                 .map(|n| producers.last_batch(&ProducerId([n; 16])).map_or(0, |last| last.first_seq))
         };
         assert_eq!((last(&producers), producers.count()), ([12, 0, 10, 11, 5, 13], 5));
-        // What is taken back while a checkpoint is written, as if it had never been.
+        // Roll back a live and a frozen batch while the checkpoint is in progress.
         producers.restore(ProducerId([6; 16]), None);
         producers.restore(ProducerId([4; 16]), None);
         assert_eq!((last(&producers), producers.count()), ([12, 0, 10, 0, 5, 0], 3));
         producers.thaw();
         assert_eq!((last(&producers), producers.count()), ([12, 0, 10, 0, 5, 0], 3));
         assert_eq!(last(&Producers::new(table(&producers))), last(&producers));
-        let mut written = Vec::new();
-        frozen.encode_into(&mut written);
-        assert_eq!(written.len(), 4 * PRODUCER_ENTRY_BYTES);
+        let mut bytes = Vec::new();
+        frozen.encode_into(&mut bytes);
+        assert_eq!(bytes.len(), 4 * PRODUCER_ENTRY_BYTES);
 
         producers.forget(5, table(&producers).filtered(|last| last.first_seq > 5));
         assert_eq!((last(&producers), producers.count()), ([12, 0, 10, 0, 0, 0], 2));

@@ -1,4 +1,5 @@
-//! Hiding records. The segments in which nothing is left are given back in `maintenance::reclaim`.
+//! Purging and deleting streams. This hides records; [`reclaim`] then frees the segments without live
+//! records.
 
 use crate::error::{Error, Result};
 use crate::format::control::{Control, Point};
@@ -8,18 +9,18 @@ use crate::log::inner::LogInner;
 use crate::log::maintenance::reclaim;
 use crate::log::metadata::cursors::log_offset_at;
 
-/// How far a stream was purged.
+/// The position up to which a stream has been purged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct PurgePoint {
-    /// Everything of the stream up to here is gone.
+    /// All records of the stream up to and including this SeqId are purged.
     pub seq_id: SeqId,
-    /// The log_offset of the last record that is gone; 0 if there was none.
+    /// The log offset of the last purged record, or 0 if there is none.
     pub log_offset: LogOffset,
 }
 
 impl PurgePoint {
-    /// A purge point, for a backend that you write. To purge, see [`Log::purge`].
+    /// Creates a value for a custom backend to return. To purge records, use [`Log::purge`].
     #[must_use]
     pub const fn new(seq_id: SeqId, log_offset: LogOffset) -> Self {
         PurgePoint { seq_id, log_offset }
@@ -37,16 +38,16 @@ pub(crate) fn purge(log: &Log, stream: StreamId, upto: SeqId) -> Result<PurgePoi
     if upto > log.committed() {
         return Err(Error::NotCommitted { seq_id: upto, committed: log.committed() });
     }
-    let excluded = inner.metadata.lock_purges();
-    let least = inner.metadata.read().slowest_cursor(&stream).map(|(name, at)| (name.to_owned(), at));
-    if let Some((cursor, at)) = least.filter(|(_, at)| at.seq < upto.0) {
-        return Err(Error::BlockedByCursor { stream, cursor, current: SeqId(at.seq), requested: upto });
+    let guard = inner.metadata.lock_purges();
+    let slowest = inner.metadata.read().slowest_cursor(&stream).map(|(name, point)| (name.to_owned(), point));
+    if let Some((cursor, point)) = slowest.filter(|(_, point)| point.seq < upto.0) {
+        return Err(Error::BlockedByCursor { stream, cursor, current: SeqId(point.seq), requested: upto });
     }
     if inner.metadata.purge_point(stream).seq < upto.0 {
         let log_offset = log_offset_at(inner, stream, upto)?;
         write_purge(inner, stream, Point { seq: upto.0, log_offset })?;
     }
-    drop(excluded);
+    drop(guard);
     reclaim::reclaim_space(inner)?;
     Ok(PurgePoint::from_point(inner.metadata.purge_point(stream)))
 }
@@ -55,11 +56,11 @@ pub(crate) fn purge(log: &Log, stream: StreamId, upto: SeqId) -> Result<PurgePoi
 pub(crate) fn purge_consumed(log: &Log, stream: StreamId) -> Result<Option<PurgePoint>> {
     let inner = log.inner();
     inner.appender.check_running()?;
-    let excluded = inner.metadata.lock_purges();
-    let least = inner.metadata.read().slowest_cursor(&stream).map(|(_, at)| at);
-    let Some(least) = least else { return Ok(None) };
-    write_purge(inner, stream, least)?;
-    drop(excluded);
+    let guard = inner.metadata.lock_purges();
+    let slowest = inner.metadata.read().slowest_cursor(&stream).map(|(_, point)| point);
+    let Some(slowest) = slowest else { return Ok(None) };
+    write_purge(inner, stream, slowest)?;
+    drop(guard);
     reclaim::reclaim_space(inner)?;
     Ok(Some(PurgePoint::from_point(inner.metadata.purge_point(stream))))
 }
@@ -68,19 +69,19 @@ pub(crate) fn purge_consumed(log: &Log, stream: StreamId) -> Result<Option<Purge
 pub(crate) fn delete_stream(log: &Log, stream: StreamId) -> Result<()> {
     let inner = log.inner();
     inner.appender.check_running()?;
-    let excluded = (inner.metadata.lock_cursors_exclusive(), inner.metadata.lock_purges());
-    let empty = last_assigned_offset(inner, stream) <= inner.metadata.purge_point(stream).log_offset;
-    let no_cursor = inner.metadata.read().slowest_cursor(&stream).is_none();
-    if !(empty && no_cursor) {
-        // How far it reaches is known once it has its place in the log.
+    let guard = (inner.metadata.lock_cursors_exclusive(), inner.metadata.lock_purges());
+    let has_records = last_assigned_offset(inner, stream) > inner.metadata.purge_point(stream).log_offset;
+    let has_cursors = inner.metadata.read().slowest_cursor(&stream).is_some();
+    if has_records || has_cursors {
+        // `upto` is filled in under the write lock, so that it covers concurrent appends.
         let delete = Control::Delete { stream, upto: Point::default() };
         inner.appender.commit_control(inner, delete)?;
     }
-    drop(excluded);
+    drop(guard);
     reclaim::reclaim_space(inner)
 }
 
-/// The newest log_offset given out in a stream, committed or on its way.
+/// Returns the last log offset assigned in a stream, including records in flight.
 pub(crate) fn last_assigned_offset(log: &LogInner, stream: StreamId) -> u64 {
     log.appender.stream(stream).map_or(0, |state| state.next_log_offset - 1)
 }
@@ -92,31 +93,32 @@ fn write_purge(log: &LogInner, stream: StreamId, upto: Point) -> Result<()> {
     }
 }
 
-/// What purges a stream up to a place; `None` if it is purged so far.
+/// Returns the control record that purges a stream up to `upto`, or `None` if it is already purged that far.
 pub(crate) fn purge_record(log: &LogInner, stream: StreamId, upto: Point) -> Result<Option<Control>> {
     if upto.log_offset <= log.metadata.purge_point(stream).log_offset {
         return Ok(None);
     }
-    // The last record that goes, not a place after it: a cursor that stands there has lost nothing.
-    let upto = Point { seq: seq_of(log, stream, upto)?, ..upto };
+    // Use the exact SeqId of the last purged record. With a later one, a cursor at that record would look
+    // overrun.
+    let upto = Point { seq: resolve_seq(log, stream, upto)?, ..upto };
     Ok(Some(Control::Purge { stream, upto }))
 }
 
-/// The SeqId of the record at a point, found from there backwards; the point's own if that record can't be
-/// read.
-fn seq_of(log: &LogInner, stream: StreamId, point: Point) -> Result<u64> {
-    let least = log.metadata.purge_point(stream).seq;
+/// Searches backwards for the SeqId of the record at `point.log_offset`. Returns `point.seq` if it is
+/// unreadable.
+fn resolve_seq(log: &LogInner, stream: StreamId, point: Point) -> Result<u64> {
+    let purged_seq = log.metadata.purge_point(stream).seq;
     let part = log.metadata.part(stream, point.log_offset);
     let segments = log.segments();
-    let before = segments.iter().rev().skip_while(|segment| segment.base() > point.seq);
-    for segment in before.take_while(|segment| segment.end_seq() > least) {
+    let candidates = segments.iter().rev().skip_while(|segment| segment.base() > point.seq);
+    for segment in candidates.take_while(|segment| segment.end_seq() > purged_seq) {
         match segment.seq_of(&part.stream, point.log_offset) {
             Ok(Some(seq)) => return Ok(seq),
             Ok(None) | Err(Error::Corrupt(_)) => {}
             Err(error) if error.is_not_found() && segment.is_freed() => {}
-            // It has become a part of another.
+            // Start over if compaction has merged the segment into another one.
             Err(error) if error.is_not_found() && log.is_replaced(segment)? => {
-                return seq_of(log, stream, point);
+                return resolve_seq(log, stream, point);
             }
             Err(error) => return Err(error),
         }

@@ -1,11 +1,4 @@
-//! The next log_offset of every stream.
-//!
-//! In memory stand only the streams that changed since the last checkpoint; all others are
-//! looked up in the checkpoint, in place. Three layers, newest first:
-//!
-//! * `live`: changed since the last freeze;
-//! * `frozen`: what the checkpoint being written adds;
-//! * `table`: the last checkpoint.
+//! Tracks the next log offset and the SeqId range of every stream.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -14,15 +7,20 @@ use crate::format::checkpoint::{StreamState, StreamTable};
 use crate::format::control::Point;
 use crate::ids::StreamId;
 
-/// Looked up twice for every append; the hash is seeded, as the names of streams may come from an attacker.
+/// Stream states by ID. The hasher is fast because each append does two lookups, and randomly seeded because
+/// stream IDs may be untrusted.
 pub(crate) type StreamStates = HashMap<StreamId, StreamState, foldhash::fast::RandomState>;
 
+/// The stream table, in three layers that are searched from newest to oldest.
 #[derive(Debug, Default)]
 pub(crate) struct Streams {
+    /// Changes since the last checkpoint started.
     live: StreamStates,
+    /// Changes that are being written to a checkpoint.
     frozen: Option<Arc<StreamStates>>,
+    /// The last checkpoint, which is searched in place to save memory.
     table: StreamTable,
-    /// Those that may have more after their cursors than when it was asked last. Nothing is noted until then.
+    /// Streams whose backlog may have grown. `None` until [`take_dirty`](Self::take_dirty) enables tracking.
     dirty: Option<HashSet<StreamId, foldhash::fast::RandomState>>,
 }
 
@@ -39,65 +37,67 @@ impl Streams {
             .or_else(|| self.table.find(stream))
     }
 
-    /// The log_offset due in a stream.
+    /// Returns the log offset that the stream's next record will be assigned.
     pub(crate) fn next_log_offset(&self, stream: &StreamId) -> u64 {
         self.find(stream).map_or(1, |state| state.next_log_offset)
     }
 
-    /// `count` records of a stream got the numbers from `first_seq` and `first_log_offset` on.
+    /// Adds `count` records to a stream, starting at `first_log_offset` and `first_seq`.
     pub(crate) fn advance(&mut self, stream: &StreamId, first_log_offset: u64, first_seq: u64, count: u64) {
-        let before = self.find(stream);
-        self.advance_from(before, stream, first_log_offset, first_seq, count);
+        let previous = self.find(stream);
+        self.advance_from(previous, stream, first_log_offset, first_seq, count);
     }
 
-    /// As [`advance`](Self::advance), for a caller that has looked up the stream already.
+    /// Like [`advance`](Self::advance), but takes the stream's previous state to save a lookup.
     pub(crate) fn advance_from(
         &mut self,
-        before: Option<StreamState>,
+        previous: Option<StreamState>,
         stream: &StreamId,
         first_log_offset: u64,
         first_seq: u64,
         count: u64,
     ) {
-        let known = before.filter(|state| state.next_log_offset > 1);
+        let existing = previous.filter(|state| state.next_log_offset > 1);
         self.mark_dirty(stream);
         self.live.insert(
             *stream,
             StreamState {
                 next_log_offset: first_log_offset + count,
-                first_seq: known.map_or(first_seq, |state| state.first_seq),
+                first_seq: existing.map_or(first_seq, |state| state.first_seq),
                 last_seq: first_seq + count - 1,
             },
         );
     }
 
-    /// Notes that a stream may have more after one of its cursors than before.
+    /// Records that a backlog of the stream may have grown.
     pub(crate) fn mark_dirty(&mut self, stream: &StreamId) {
-        if let Some(grown) = &mut self.dirty {
-            grown.insert(*stream);
+        if let Some(dirty) = &mut self.dirty {
+            dirty.insert(*stream);
         }
     }
 
-    /// The streams noted since the last call, and notes them from now on. `None` at the first call.
+    /// Returns the streams marked dirty since the last call. The first call enables tracking and returns
+    /// `None`.
     pub(crate) fn take_dirty(&mut self) -> Option<HashSet<StreamId, foldhash::fast::RandomState>> {
         self.dirty.replace(HashSet::default())
     }
 
-    /// The stream holds nothing, and goes on at `next_log_offset`: as if the one before that had been given to
-    /// SeqId `seq`, and all were purged.
+    /// Skips ahead to `next_log_offset`, as if the stream's last record had the preceding offset and SeqId
+    /// `seq`.
     pub(crate) fn continue_at(&mut self, stream: &StreamId, next_log_offset: u64, seq: u64) {
-        let known = self.find(stream).filter(|state| state.next_log_offset > 1);
-        let first_seq = known.map_or(seq, |state| state.first_seq);
+        let existing = self.find(stream).filter(|state| state.next_log_offset > 1);
+        let first_seq = existing.map_or(seq, |state| state.first_seq);
         self.live.insert(*stream, StreamState { next_log_offset, first_seq, last_seq: seq });
     }
 
-    /// Takes back an advance that was not committed: the stream is as it was before.
-    pub(crate) fn restore(&mut self, stream: &StreamId, before: Option<StreamState>) {
-        // A stream that had nothing is kept as such: what was frozen may know the advance.
-        self.live.insert(*stream, before.unwrap_or(StreamState::EMPTY));
+    /// Rolls a stream back to its previous state.
+    pub(crate) fn restore(&mut self, stream: &StreamId, previous: Option<StreamState>) {
+        // Insert an empty state instead of removing the entry, because the frozen layer may contain the
+        // change.
+        self.live.insert(*stream, previous.unwrap_or(StreamState::EMPTY));
     }
 
-    /// Sets the changes so far apart, for a checkpoint. `None` while one is being written.
+    /// Freezes the current changes for a checkpoint. Returns `None` if a checkpoint is already in progress.
     pub(crate) fn freeze(&mut self) -> Option<(Arc<StreamStates>, StreamTable)> {
         if self.frozen.is_some() {
             return None;
@@ -107,13 +107,13 @@ impl Streams {
         Some((frozen, self.table.clone()))
     }
 
-    /// The checkpoint is durable: its table stands for what was frozen.
+    /// Replaces the frozen changes with the table of the completed checkpoint.
     pub(crate) fn install(&mut self, table: StreamTable) {
         self.table = table;
         self.frozen = None;
     }
 
-    /// The checkpoint was not written: what was frozen counts as changed again.
+    /// Merges the frozen changes back after a failed checkpoint.
     pub(crate) fn thaw(&mut self) {
         if let Some(frozen) = self.frozen.take() {
             for (stream, state) in frozen.iter() {
@@ -126,29 +126,31 @@ impl Streams {
         &self.table
     }
 
-    /// Every stream, sorted.
+    /// Returns all streams, sorted by ID.
     pub(crate) fn all(&self) -> Vec<(StreamId, StreamState)> {
-        let mut newest = self.frozen.as_deref().cloned().unwrap_or_default();
-        newest.extend(self.live.iter());
-        merge(&newest, &self.table)
+        let mut changes = self.frozen.as_deref().cloned().unwrap_or_default();
+        changes.extend(self.live.iter());
+        merge(&changes, &self.table)
     }
 }
 
-/// A table with newer states laid over it; streams that never got a record are left out.
-pub(crate) fn merge(newer: &StreamStates, table: &StreamTable) -> Vec<(StreamId, StreamState)> {
-    let mut merged: Vec<_> = newer.iter().map(|(stream, state)| (*stream, *state)).collect();
-    merged.extend(table.iter().filter(|(stream, _)| !newer.contains_key(stream)));
+/// Overlays `changes` on `table` and sorts the result by ID, omitting streams that have never had a record.
+pub(crate) fn merge(changes: &StreamStates, table: &StreamTable) -> Vec<(StreamId, StreamState)> {
+    let mut merged: Vec<_> = changes.iter().map(|(stream, state)| (*stream, *state)).collect();
+    merged.extend(table.iter().filter(|(stream, _)| !changes.contains_key(stream)));
     merged.retain(|(_, state)| state.next_log_offset > 1);
     merged.sort_unstable_by_key(|(stream, _)| *stream);
     merged
 }
 
-/// A fork has records of others up to `last`. The numbers of its own frames go on after that.
-pub(crate) fn inherit(state: &mut Option<StreamState>, first_seq: u64, last: Point) {
-    let next_log_offset = last.log_offset + 1;
+/// Extends the state of a fork with its inherited records, which range from `first_seq` to `fork_point`.
+pub(crate) fn inherit(state: &mut Option<StreamState>, first_seq: u64, fork_point: Point) {
+    let next_log_offset = fork_point.log_offset + 1;
     *state = match *state {
-        Some(own) if own.next_log_offset > next_log_offset => Some(StreamState { first_seq, ..own }),
-        _ => Some(StreamState { next_log_offset, first_seq, last_seq: last.seq }),
+        Some(current) if current.next_log_offset > next_log_offset => {
+            Some(StreamState { first_seq, ..current })
+        }
+        _ => Some(StreamState { next_log_offset, first_seq, last_seq: fork_point.seq }),
     };
 }
 
@@ -157,17 +159,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_taken_back_is_given_out_again() {
+    fn restore_overrides_frozen_changes() {
         let mut streams = Streams::default();
         streams.advance(&StreamId([1; 16]), 1, 10, 2);
-        let before = streams.find(&StreamId([1; 16]));
+        let previous = streams.find(&StreamId([1; 16]));
         streams.advance(&StreamId([1; 16]), 3, 12, 5);
         streams.advance(&StreamId([2; 16]), 1, 17, 5);
         let _frozen = streams.freeze();
         streams.restore(&StreamId([2; 16]), None);
-        streams.restore(&StreamId([1; 16]), before);
+        streams.restore(&StreamId([1; 16]), previous);
         for _ in 0..2 {
-            assert_eq!(streams.find(&StreamId([1; 16])), before);
+            assert_eq!(streams.find(&StreamId([1; 16])), previous);
             assert_eq!(streams.next_log_offset(&StreamId([2; 16])), 1);
             assert_eq!(streams.all().len(), 1);
             streams.thaw();
@@ -175,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_found_in_every_layer() {
+    fn lookup_spans_live_and_frozen_layers() {
         let mut streams = Streams::default();
         streams.advance(&StreamId([1; 16]), 1, 1, 2);
         assert!(streams.freeze().is_some());

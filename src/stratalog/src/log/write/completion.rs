@@ -1,4 +1,4 @@
-//! What became of a group, told once to all its waiters.
+//! Delivers the result of a group commit to the threads and futures that are waiting for it.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -7,7 +7,9 @@ use crate::error::{Error, Result};
 use crate::log::deferred::{call_unlocked, wake};
 use crate::sync::Gate;
 
-/// One for a group, however many wait: threads are woken by one call, and appending allocates nothing.
+/// The result of a group, shared by all its tickets.
+///
+/// Sharing it avoids an allocation per append, and lets a single notification wake all blocked threads.
 #[derive(Debug, Default)]
 pub(crate) struct GroupCompletion {
     state: Gate<State>,
@@ -16,12 +18,12 @@ pub(crate) struct GroupCompletion {
 #[derive(Debug, Default)]
 struct State {
     outcome: Option<Outcome>,
-    sleepers: usize,
-    /// Each at the place that its ticket was given.
+    blocked_threads: usize,
+    /// The wakers of pending futures, indexed by [`Ticket::waker_index`].
     wakers: Vec<Option<Waker>>,
 }
 
-/// SeqIds below `next_seq` are committed; what keeps the others from it.
+/// A group can partially succeed: SeqIds below `next_seq` are committed, and the rest failed with `error`.
 #[derive(Debug)]
 struct Outcome {
     next_seq: u64,
@@ -29,7 +31,7 @@ struct Outcome {
 }
 
 impl Outcome {
-    fn of(&self, seq: u64) -> Result<()> {
+    fn result_for(&self, seq: u64) -> Result<()> {
         match &self.error {
             Some(error) if seq >= self.next_seq => Err(error.clone()),
             _ => Ok(()),
@@ -38,16 +40,16 @@ impl Outcome {
 }
 
 impl GroupCompletion {
-    /// Wakes all waiters. The first outcome stays.
+    /// Stores the result and wakes all waiters. Only the first call has an effect.
     pub(crate) fn complete(&self, next_seq: u64, error: Option<Error>) {
         let mut state = self.state.lock();
         if state.outcome.is_some() {
             return;
         }
         state.outcome = Some(Outcome { next_seq, error });
-        let (sleepers, wakers) = (state.sleepers, std::mem::take(&mut state.wakers));
+        let (blocked_threads, wakers) = (state.blocked_threads, std::mem::take(&mut state.wakers));
         drop(state);
-        if sleepers > 0 {
+        if blocked_threads > 0 {
             self.state.notify_all();
         }
         if !wakers.is_empty() {
@@ -55,11 +57,11 @@ impl GroupCompletion {
         }
     }
 
-    /// As new, if nobody holds it but the caller.
+    /// Resets the completion for another group, or allocates a new one if a ticket still refers to it.
     pub(crate) fn reuse(mut this: Arc<Self>) -> Arc<Self> {
         match Arc::get_mut(&mut this) {
-            Some(outcome) => {
-                *outcome.state.get_mut() = State::default();
+            Some(completion) => {
+                *completion.state.get_mut() = State::default();
                 this
             }
             None => Arc::default(),
@@ -67,45 +69,46 @@ impl GroupCompletion {
     }
 }
 
-/// The right to hear whether one SeqId was committed.
+/// A handle for waiting until a SeqId has been committed or has failed.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     group: Arc<GroupCompletion>,
     seq: u64,
-    waker: Option<usize>,
+    waker_index: Option<usize>,
 }
 
 impl Ticket {
     pub(crate) fn new(group: &Arc<GroupCompletion>, seq: u64) -> Self {
-        Ticket { group: Arc::clone(group), seq, waker: None }
+        Ticket { group: Arc::clone(group), seq, waker_index: None }
     }
 
     pub(crate) fn try_result(&self) -> Option<Result<()>> {
-        self.group.state.lock().outcome.as_ref().map(|outcome| outcome.of(self.seq))
+        self.group.state.lock().outcome.as_ref().map(|outcome| outcome.result_for(self.seq))
     }
 
-    /// Blocks until there is an outcome.
+    /// Blocks until the group completes.
     pub(crate) fn wait(&self) -> Result<()> {
         let mut state = self.group.state.lock();
         loop {
             if let Some(outcome) = &state.outcome {
-                return outcome.of(self.seq);
+                return outcome.result_for(self.seq);
             }
-            state.sleepers += 1;
+            state.blocked_threads += 1;
             state = self.group.state.wait(state);
-            state.sleepers -= 1;
+            state.blocked_threads -= 1;
         }
     }
 
-    /// The outcome, or `waker` is called when there is one; only the last one given is.
+    /// Returns the result if the group has completed. Otherwise registers `waker`, replacing the previous
+    /// one.
     pub(crate) fn poll(&mut self, waker: &Waker) -> Option<Result<()>> {
         let mut state = self.group.state.lock();
         if let Some(outcome) = &state.outcome {
-            return Some(outcome.of(self.seq));
+            return Some(outcome.result_for(self.seq));
         }
-        let place = *self.waker.get_or_insert(state.wakers.len());
-        match state.wakers.get_mut(place) {
-            Some(held) => *held = Some(waker.clone()),
+        let index = *self.waker_index.get_or_insert(state.wakers.len());
+        match state.wakers.get_mut(index) {
+            Some(slot) => *slot = Some(waker.clone()),
             None => state.wakers.push(Some(waker.clone())),
         }
         None

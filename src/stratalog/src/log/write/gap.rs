@@ -1,10 +1,10 @@
-//! Numbers that go on further up, in a log or stream that continues another one.
+//! Skips SeqIds and log offsets, so that a log or stream can continue the numbering of another.
 //!
-//! The SeqIds in between count as freed. What comes next begins a segment, and the first record of that segment
-//! names them. So recovery finds both or neither: a segment after a gap that nothing explains is not reached.
+//! The skipped SeqIds form a *gap*. A new segment starts after the gap, and its first frame marks them as
+//! freed. This is atomic, because recovery does not continue into a segment after an unexplained gap.
 //!
-//! A stream is begun in the same frame. Its log_offsets up to there count as purged, and as those of records that
-//! had freed SeqIds. For the rest of the log, nothing is new about it.
+//! To skip log offsets, the same frame marks them as purged. The stream then looks as if it had records in
+//! the freed range, so the rest of the log needs no special handling.
 
 use std::sync::Arc;
 
@@ -23,11 +23,11 @@ pub(crate) fn continue_at(log: &Log, next: SeqId) -> Result<()> {
     let state = log.inner().appender.lock_running()?;
     check_jump("SeqId", state.sequencer.next_seq, next.0)?;
     drop(state);
-    skip(log, |state| {
-        let due = state.sequencer.next_seq;
-        // The record that says so takes the last one before `next`, if one is left for it.
-        let end = next.0.saturating_sub(1).max(due + 1);
-        Ok((next.0 > due).then_some(Gap { end, stream_start: None }))
+    skip_ahead(log, |state| {
+        let current = state.sequencer.next_seq;
+        // The control record takes the SeqId just before `next`, unless that would leave the gap empty.
+        let end = next.0.saturating_sub(1).max(current + 1);
+        Ok((next.0 > current).then_some(Gap { end, stream_start: None }))
     })
 }
 
@@ -35,16 +35,16 @@ pub(crate) fn continue_at(log: &Log, next: SeqId) -> Result<()> {
 pub(crate) fn continue_stream_at(log: &Log, stream: StreamId, next: LogOffset) -> Result<()> {
     log.inner().appender.check_running()?;
     let metadata = &log.inner().metadata;
-    let _excluded = (metadata.lock_cursors_shared(), metadata.lock_purges());
-    skip(log, |state| {
-        let due = state.sequencer.streams.next_log_offset(&stream);
-        check_jump("log_offset", due, next.0)?;
-        let purged = metadata.purge_point(stream).log_offset;
-        if next.0 > due && purged + 1 < due {
+    let _guards = (metadata.lock_cursors_shared(), metadata.lock_purges());
+    skip_ahead(log, |state| {
+        let current = state.sequencer.streams.next_log_offset(&stream);
+        check_jump("log_offset", current, next.0)?;
+        let purged_offset = metadata.purge_point(stream).log_offset;
+        if next.0 > current && purged_offset + 1 < current {
             return Err(Error::Invalid(format!(
-                "log_offset {next}: expected a stream without records, found those from log_offset {} on in \
-                     stream {stream}; purge or delete them first",
-                purged + 1
+                "cannot continue stream {stream} at log offset {next}: it has records starting at \
+                 log offset {}; purge or delete them first",
+                purged_offset + 1
             )));
         }
         let cursors = metadata.read().stream_cursors(&stream).count();
@@ -53,61 +53,60 @@ pub(crate) fn continue_stream_at(log: &Log, stream: StreamId, next: LogOffset) -
             return Err(Error::Limit { resource: Resource::StreamCursors, size, limit });
         }
         let end = next.0.max(state.sequencer.next_seq + 1);
-        Ok((next.0 > due).then_some(Gap { end, stream_start: Some((stream, next.0)) }))
+        Ok((next.0 > current).then_some(Gap { end, stream_start: Some((stream, next.0)) }))
     })
 }
 
-fn skip(log: &Log, plan: impl Fn(&WriteState) -> Result<Option<Gap>>) -> Result<()> {
+/// Durably commits the gap that `plan` computes under the write lock. `plan` returns `None` if no gap is
+/// needed.
+fn skip_ahead(log: &Log, plan: impl Fn(&WriteState) -> Result<Option<Gap>>) -> Result<()> {
     let inner = log.inner();
     inner.appender.check_running()?;
-    let is_due = || plan(&inner.appender.lock()).map(|gap| gap.is_none());
+    let is_at_target = || plan(&inner.appender.lock()).map(|gap| gap.is_none());
     loop {
-        if is_due()? {
-            // What was given out last may be taken back.
+        if is_at_target()? {
+            // The check included batches in flight, which may still be rolled back.
             inner.appender.flush(inner)?;
             inner.appender.check_running()?;
-            if is_due()? {
-                // An earlier call may have failed after it had passed them over.
+            if is_at_target()? {
+                // An earlier call may have committed the gap and then failed before syncing it.
                 return inner.sync_all();
             }
         }
         prepare_gap(inner)?;
-        // A checkpoint of before must not know of what comes so much later.
-        let no_checkpoint = inner.checkpointer.lock();
-        let written = commit_gap(inner, &plan)?;
-        drop(no_checkpoint);
-        if written {
-            // From here on, damage to the record that explains the gap costs nothing.
+        // A checkpoint positioned before the gap must not include the gap's control records.
+        let checkpoint_guard = inner.checkpointer.lock();
+        let committed = commit_gap(inner, &plan)?;
+        drop(checkpoint_guard);
+        if committed {
+            // With a checkpoint, the gap survives even if its control record is later corrupted.
             return inner.checkpoint(false);
         }
     }
 }
 
-/// Whether the last segment holds nothing.
 fn is_last_segment_empty(segments: &[Arc<Segment>]) -> bool {
     segments.last().is_none_or(|last| last.end_seq() == last.base())
 }
 
-/// Checks that `next` is `due` or a permitted jump ahead. The limit is absolute, so repeated jumps cannot add up.
-fn check_jump(what: &'static str, due: u64, next: u64) -> Result<()> {
-    let most = due.max(LogOffset::MAX_START.0);
-    match (due..=most).contains(&next) {
-        true => Ok(()),
-        false => {
-            let expected = format_args!("{due}, which is due, to {most}");
-            Err(Error::out_of_range(what, expected, next))
-        }
+/// Checks that `next` equals `current` or is a permitted jump ahead. The limit is absolute, so repeated jumps
+/// cannot exhaust the number space.
+fn check_jump(name: &'static str, current: u64, next: u64) -> Result<()> {
+    let max = current.max(LogOffset::MAX_START.0);
+    if !(current..=max).contains(&next) {
+        return Err(Error::out_of_range(name, format_args!("{current} to {max}"), next));
     }
+    Ok(())
 }
 
-/// SeqIds from the one that is due to before `end` are passed over.
+/// A range of skipped SeqIds, from the next unassigned SeqId up to but excluding `end`.
 pub(crate) struct Gap {
     pub(crate) end: u64,
-    /// A stream, and the log_offset with which it goes on.
+    /// The stream whose log offsets are also skipped, and its next log offset.
     pub(crate) stream_start: Option<(StreamId, u64)>,
 }
 
-/// What the first frame after the gap says.
+/// Returns the control records for the first frame after the gap.
 fn gap_records(log: &LogInner, state: &WriteGuard<'_>, gap: &Gap) -> Vec<Control> {
     let mut controls = vec![Control::Freed { first: state.sequencer.next_seq, end: gap.end }];
     if let Some((stream, next)) = gap.stream_start {
@@ -120,24 +119,23 @@ fn gap_records(log: &LogInner, state: &WriteGuard<'_>, gap: &Gap) -> Vec<Control
     controls
 }
 
-/// A gap follows a record, and a checkpoint.
+/// Ensures that a record and a checkpoint precede the gap, as recovery requires.
 fn prepare_gap(log: &LogInner) -> Result<()> {
     if is_last_segment_empty(&log.segments()) {
-        // Without a segment before it that holds something, the one after it is not reached. This record is
-        // true, and changes nothing.
-        let none = Control::Drop { stream: StreamId::NIL, name: "none".to_owned() };
-        log.appender.commit_control(log, none)?;
+        // Recovery crosses a gap only from a non-empty segment, so write a control record that has no effect.
+        let noop = Control::Drop { stream: StreamId::NIL, name: "none".to_owned() };
+        log.appender.commit_control(log, noop)?;
     }
-    // Freed SeqIds are in a checkpoint, or a checkpoint is missing.
+    // Recovery treats freed SeqIds in a log without a checkpoint as a sign that the checkpoint was lost.
     if log.checkpointer.generation() == 0 { log.checkpoint(false) } else { Ok(()) }
 }
 
-/// Writes what is planned under the lock, and blocks until it is committed. False if there is nothing to write.
+/// Stages the planned gap and blocks until it is committed. Returns false if the caller must start over.
 fn commit_gap(log: &LogInner, plan: impl Fn(&WriteState) -> Result<Option<Gap>>) -> Result<bool> {
     let mut state = log.appender.lock_running()?;
     let Some(gap) = plan(&state)? else { return Ok(false) };
     if is_last_segment_empty(&log.segments()) {
-        // Another thread has begun a segment, and its write failed.
+        // Another thread started a segment and then failed to write to it.
         return Ok(false);
     }
     let controls = gap_records(log, &state, &gap);

@@ -1,10 +1,44 @@
 //! Group commit: one thread, the *leader*, writes and syncs the batches of all waiting threads.
 //!
-//! A thread stages its batch under the write lock and receives a [`Ticket`]. [`Caller::role`] then decides
-//! whether the thread leads, delegates the group to the background *committer* thread, or waits. The leader
-//! releases the lock during I/O, so that other threads can stage the next group in the meantime.
+//! A sync takes much longer than copying a batch, and about as long for many batches as for one. Batches that
+//! arrive during a sync are therefore collected into a *group*, which is committed with one write and one
+//! sync:
 //!
-//! Tickets complete after their group has been written and, under `Durability::Sync`, synced.
+//! ```text
+//! thread A:  stage a | write and sync [a] | return
+//! thread B:      stage b | wait ....................................| return
+//! thread C:          stage c | wait ................................| return
+//! committer:                              | write and sync [b, c]   |
+//! ```
+//!
+//! # The steps of an append
+//!
+//! 1. **Admit.** The thread takes the write lock, waits if the queue is full, and checks the append's
+//!    conditions.
+//! 2. **Stage.** It assigns SeqIds, encodes the batch into the staged group and receives a [`Ticket`].
+//! 3. **Lead or wait.** [`Caller::role`] decides whether the thread becomes the leader or waits on its
+//!    ticket.
+//! 4. **Write.** The leader takes the staged group and releases the lock, so that other threads can stage the
+//!    next group. It writes the frames, syncs them under `Durability::Sync`, and publishes them to readers.
+//! 5. **Complete.** The leader steps down and completes the group's tickets, which wakes the waiters.
+//!
+//! There is at most one leader, so at most two groups exist: one being written and one being staged. If no
+//! sync is required and the log is idle, [`WriteState::append_direct`] replaces steps 2 to 5.
+//!
+//! # Choosing the leader
+//!
+//! A thread that is about to block usually leads, because that saves a context switch. After one group it
+//! returns to its caller and leaves the next group to the *committer*, a background thread. The committer
+//! also leads for submitted batches that no thread is blocked on, and when it is worth
+//! [waiting](super::group_delay) for a larger group. In a log without background threads, the leader
+//! continues until nothing is staged.
+//!
+//! # Failures
+//!
+//! A failed write fails the rest of its group and also the staged group, whose SeqIds and file positions
+//! depend on it. Both are rolled back, and the next append starts a new segment. After a failed sync or a
+//! panic in the leader, the contents of the disk are unknown, so the log is *poisoned* and rejects all
+//! further writes.
 
 use std::mem;
 use std::sync::Arc;
@@ -29,12 +63,15 @@ use crate::log::write::{AppendOptions, Appended, PendingAppend};
 use crate::storage::ForkGuard;
 use crate::sync::{Condvar, OrderedMutex, OrderedMutexGuard, thread};
 
-/// Attempts to commit control records on a full volume. Two suffice unless appends resume and fill it in between.
+/// The maximum number of attempts to commit control records on a full volume. Two suffice unless appends
+/// resume and fill the volume again in between.
 const MAX_CONTROL_ATTEMPTS: u32 = 16;
 
-/// What became of a batch that was handed over.
+/// The result of [`Appender::enqueue`].
 enum Enqueued<'a> {
+    /// The batch was empty or has been written directly.
     Committed(Appended),
+    /// The batch is waiting for a group commit, and the write lock is still held.
     Staged(Appended, Ticket, WriteGuard<'a>),
 }
 
@@ -112,18 +149,17 @@ impl<'a> Caller<'a> {
 
 pub(crate) type WriteGuard<'a> = OrderedMutexGuard<'a, WriteState>;
 
-/// The write side of a log.
+/// Coordinates all writes to a log.
 ///
-/// Its lock is never held while a thread waits for a group. The leader takes the active segment out, so that
-/// others stage while it writes.
+/// The write lock is never held while a thread writes or waits for a group.
 #[derive(Debug)]
 pub(crate) struct Appender {
-    /// The process that may write. `None` in a log opened for reading only.
+    /// The process that opened the log for writing. `None` if the log is read-only.
     owner: Option<ForkGuard>,
     state: OrderedMutex<WriteState>,
-    /// The queue has room again.
+    /// Notified when a leader finishes, which frees queue capacity, and when the log is closed or poisoned.
     group_finished: Condvar,
-    /// There is work for the committer.
+    /// Wakes the committer.
     work_available: Condvar,
 }
 
@@ -138,8 +174,9 @@ impl Appender {
         self.state.lock()
     }
 
-    /// A forked child shares the files and has none of the threads. One of them may have had a lock, which nobody
-    /// will ever release: so this comes before any lock is taken.
+    /// Fails in a forked child process, which shares the parent's files but has none of its threads.
+    ///
+    /// Call this before taking any lock, because a lock held during the fork is never released in the child.
     pub(crate) fn check_process(&self) -> Result<()> {
         match self.owner {
             Some(owner) if !owner.is_same_process() => Err(Error::Forked { opened_by: owner.pid() }),
@@ -147,7 +184,7 @@ impl Appender {
         }
     }
 
-    /// For calls that write.
+    /// Acquires the write lock. Fails if the log is closed, read-only or poisoned.
     pub(crate) fn lock_running(&self) -> Result<WriteGuard<'_>> {
         self.check_process()?;
         let state = self.lock();
@@ -155,24 +192,25 @@ impl Appender {
         Ok(state)
     }
 
-    /// For what writes beside the appends: the directory is still ours, also while the log is being closed.
+    /// Acquires the write lock if the log still owns its directory. Maintenance uses this to write during
+    /// shutdown.
     pub(crate) fn lock_owned(&self) -> Result<WriteGuard<'_>> {
         self.check_process()?;
         let state = self.lock();
         if state.directory_lock.is_some() { Ok(state) } else { Err(Error::Closed) }
     }
 
-    /// For calls that write, but not at once.
+    /// Fails if the log does not accept writes.
     pub(crate) fn check_running(&self) -> Result<()> {
         self.lock_running().map(drop)
     }
 
-    /// What a stream has, with the batches whose commit is under way.
+    /// Returns the state of a stream, including batches in flight.
     pub(crate) fn stream(&self, stream: StreamId) -> Option<StreamState> {
         self.lock().sequencer.streams.find(&stream)
     }
 
-    /// The sequence number of the newest batch of a producer, with those whose commit is under way.
+    /// Returns the sequence number of a producer's last batch, including batches in flight.
     pub(crate) fn last_sequence(&self, producer: ProducerId) -> Option<u64> {
         self.lock().sequencer.producers.last_batch(&producer).map(|last| last.id.sequence)
     }
@@ -191,14 +229,14 @@ impl Appender {
         state
     }
 
-    /// Wakes the committer if no thread leads and it was not called yet.
+    /// Wakes the committer, unless there is a leader or a wakeup is already pending.
     fn wake_committer(&self, state: &mut WriteState) {
         if state.leader.request_wakeup() {
             self.work_available.notify_one();
         }
     }
 
-    /// Something is staged: a witness will be needed when the log falls idle.
+    /// Asks the committer to write a [witness](write_witness) when the log next becomes idle.
     pub(crate) fn request_witness(&self, state: &mut WriteState) {
         if !state.needs_witness {
             state.needs_witness = true;
@@ -206,15 +244,15 @@ impl Appender {
         }
     }
 
-    /// The committer ends, as the log is stopped.
+    /// Wakes the committer so that it exits. The maintenance signal must already be stopped.
     pub(crate) fn stop_committer(&self) {
-        // Under the lock, so that the committer has either seen the stop or hears the call.
+        // Taking the lock ensures that the committer is not between checking the stop flag and waiting.
         drop(self.lock());
         self.work_available.notify_all();
     }
 
-    /// Refuses new appends. What was submitted is committed when the ticket says so; `None` if the log was
-    /// closed before.
+    /// Rejects new appends and returns a ticket for all submitted batches, or `None` if the log is already
+    /// closed.
     pub(crate) fn begin_close(&self) -> Result<Option<Ticket>> {
         let mut state = self.lock();
         match &state.stopped {
@@ -228,12 +266,12 @@ impl Appender {
         Ok(Some(barrier))
     }
 
-    /// Acknowledges nothing any more.
+    /// Poisons the log, which fails all pending and future writes. Returns `error` with the directory added.
     pub(crate) fn poison(&self, log: &LogInner, error: Error) -> Error {
         let error = error.in_directory(|| log.storage().name());
         let mut state = self.lock();
         state.stopped = Some(error.poisoned());
-        // A leader completes its own group when it is back and sees why the log stopped.
+        // If there is a leader, it fails both groups when it reacquires the lock and sees the error.
         let next_seq = log.watermarks.committed() + 1;
         let staged = (!state.leader.has_leader()).then(|| state.discard_staged(next_seq));
         drop(state);
@@ -244,7 +282,7 @@ impl Appender {
         error
     }
 
-    /// Waits until no thread writes a group. After a poison, one may be at it still.
+    /// Blocks until there is no leader. A leader may still be writing after the log has been poisoned.
     pub(crate) fn await_leader(&self) {
         let mut state = self.lock();
         while state.leader.has_leader() {
@@ -252,7 +290,7 @@ impl Appender {
         }
     }
 
-    /// Blocks until the batch is committed.
+    /// Appends a batch and blocks until it is committed.
     pub(crate) fn append(
         &self,
         log: &LogInner,
@@ -284,12 +322,13 @@ impl Appender {
         Ok(PendingAppend { log: Arc::clone(log), ticket, appended })
     }
 
-    /// Writes a control record, and blocks until it is committed and applied. Its SeqId.
+    /// Writes a control record, blocks until it is committed and applied, and returns its SeqId.
     pub(crate) fn commit_control(&self, log: &LogInner, control: Control) -> Result<u64> {
         self.commit_controls(log, &[control], false)
     }
 
-    /// Commits control records in one group, in a new segment if `next_segment` is set. Returns the last SeqId.
+    /// Commits control records in one group, in a new segment if `new_segment` is set. Returns the last
+    /// SeqId.
     ///
     /// A group that finds the volume full fails as a whole. Control records are idempotent, so they are then
     /// staged again, without batches and with access to the reserve.
@@ -297,31 +336,31 @@ impl Appender {
         &self,
         log: &LogInner,
         controls: &[Control],
-        next_segment: bool,
+        new_segment: bool,
     ) -> Result<u64> {
         let mut attempts = 1;
         loop {
             let mut state = self.lock_running()?;
-            if next_segment {
+            if new_segment {
                 state.target.position = None;
             }
             self.request_witness(&mut state);
             let mut last = None;
             for control in controls {
-                let random = || log.storage().random() as u32;
-                last = Some(state.stage_control(control.clone(), FrameStamp::now(log), random)?);
+                let new_salt = || log.storage().random() as u32;
+                last = Some(state.stage_control(control.clone(), FrameStamp::now(log), new_salt)?);
             }
             let Some((seq, ticket)) = last else { return Ok(0) };
             match self.commit(log, &ticket, state) {
                 Err(error) if log.reserve.can_recover_from(&error) && attempts < MAX_CONTROL_ATTEMPTS => {
                     attempts += 1
                 }
-                outcome => return outcome.map(|()| seq),
+                result => return result.map(|()| seq),
             }
         }
     }
 
-    /// Whether appends are rejected because the volume was found full.
+    /// Returns whether appends are being rejected because the volume is full.
     pub(crate) fn is_volume_full(&self) -> bool {
         self.lock().target.volume_full
     }
@@ -329,27 +368,28 @@ impl Appender {
     /// Accepts appends again after the volume was full, if a segment for a frame of `bytes` can be allocated.
     #[cold]
     pub(crate) fn resume_appends(&self, log: &LogInner, bytes: u64) -> Result<WriteGuard<'_>> {
-        let first = allocator::initial_capacity(None, log.options.segment_bytes);
-        let capacity = log.reserve.fit_segment(first, &log.segments()).unwrap_or(MIN_SEGMENT_BYTES);
+        let initial = allocator::initial_capacity(None, log.options.segment_bytes);
+        let capacity = log.reserve.fit_segment(initial, &log.segments()).unwrap_or(MIN_SEGMENT_BYTES);
         let mut slot = log.allocator.lock_spare();
         *slot = Some(log.allocate_for_appends(&mut slot, capacity.max(DATA_START + bytes))?);
         drop(slot);
         let mut state = self.lock_running()?;
         state.target.volume_full = false;
-        state.target.capacity = CapacityPlan::new(first, log.options.segment_bytes);
-        state.target.capacity.record_allocation(capacity, first);
+        state.target.capacity = CapacityPlan::new(initial, log.options.segment_bytes);
+        state.target.capacity.record_allocation(capacity, initial);
         Ok(state)
     }
 
-    /// Blocks until everything staged so far is committed, or taken back.
+    /// Blocks until everything staged so far has been committed or rolled back.
     pub(crate) fn flush(&self, log: &LogInner) -> Result<()> {
         let mut state = self.lock_running()?;
         let ticket = state.stage_barrier();
-        let _either_way = self.commit(log, &ticket, state);
+        // A failure is reported to the owners of the affected batches.
+        let _ = self.commit(log, &ticket, state);
         Ok(())
     }
 
-    /// Commits a batch at once where that can be, and stages it elsewhere.
+    /// Admits a batch, then commits it directly if possible and stages it otherwise.
     fn enqueue(
         &self,
         log: &LogInner,
@@ -361,14 +401,14 @@ impl Appender {
         let (admission, mut state) = self.admit(log, stream, batch, options)?;
         let (appended, ticket) = match admission {
             Admission::Empty => return Ok(Enqueued::Committed(Appended::EMPTY)),
-            Admission::Retry(first, ticket) => (first, ticket),
+            Admission::Retry(appended, ticket) => (appended, ticket),
             Admission::New => {
                 let stamp = FrameStamp::now(log);
                 let direct =
                     options.producer.is_none().then(|| state.append_direct(log, stream, batch, stamp));
-                if let Some(outcome) = direct.flatten() {
+                if let Some(result) = direct.flatten() {
                     drop(state);
-                    let appended = outcome?;
+                    let appended = result?;
                     log.observers.committed([stream].into_iter());
                     return Ok(Enqueued::Committed(appended));
                 }
@@ -378,8 +418,10 @@ impl Appender {
         Ok(Enqueued::Staged(appended, ticket, state))
     }
 
-    /// Waits for room, and checks the options. A retry is not staged again: it waits for what is, the first
-    /// attempt included.
+    /// Waits for queue capacity and checks the append's conditions.
+    ///
+    /// A retry is not staged again. It receives a ticket for the original batch, which may still be in
+    /// flight.
     fn admit(
         &self,
         log: &LogInner,
@@ -443,7 +485,8 @@ impl Appender {
             match role {
                 Role::Lead => {
                     state = self.lead(log, state);
-                    // Threads that staged batches in the meantime rely on this leader to commit or delegate them.
+                    // Threads that staged batches in the meantime rely on this leader to commit or delegate
+                    // them.
                     while !has_committer && state.needs_leader() {
                         state = self.lead(log, state);
                     }
@@ -457,6 +500,7 @@ impl Appender {
                     state.wait(&self.group_finished);
                 }
             }
+            // Only an unassisted caller must keep going until its own ticket completes.
             if unassisted.is_none() {
                 break;
             }
@@ -467,32 +511,33 @@ impl Appender {
     /// Commits the staged group and completes its tickets. The lock is released during I/O and callbacks.
     fn lead<'a>(&'a self, log: &LogInner, mut state: WriteGuard<'a>) -> WriteGuard<'a> {
         state.leader.begin();
-        let process = self.check_process();
+        let process_check = self.check_process();
         let mut group = state.take_group();
         let mut active = state.target.active.take();
         drop(state);
 
+        // The leader now owns the group and the active segment, so it can write without the lock.
         let guard = PanicGuard { appender: self, group: &group };
-        let mut written = GroupWriter { log }.write_group(&mut active, &group, process);
-        log.metadata.apply(group.controls_before(written.next_seq));
+        let mut progress = GroupWriter { log }.write_group(&mut active, &group, process_check);
+        log.metadata.apply(group.controls_before(progress.next_seq));
         mem::forget(guard);
 
         let mut state = self.lock();
         let waiters = group.blocked_threads + state.group.blocked_threads;
         state.leader.end(waiters);
-        if let Some(time) = written.sync_time {
+        if let Some(time) = progress.sync_time {
             state.sync_time = (state.sync_time * 7 + time) / 8;
         }
         state.target.active = active;
         if let Some(error @ Error::Poisoned(_)) = &state.stopped {
-            // A sync in the background failed meanwhile: nothing is acknowledged any more.
-            written.next_seq = 0;
-            written.failure = Some(WriteFailure { error: error.clone(), poison: true });
+            // A background sync failed during the write, so nothing in this group may be acknowledged.
+            progress.next_seq = 0;
+            progress.failure = Some(WriteFailure { error: error.clone(), poison: true });
         }
         state.queued_bytes = state.queued_bytes.saturating_sub(group.bytes.len() as u64);
         let committed = log.watermarks.committed();
         state.sequencer.commit(committed, &mut group.streams);
-        if let Some(failure) = &mut written.failure {
+        if let Some(failure) = &mut progress.failure {
             failure.error = failure.error.clone().in_directory(|| log.storage().name());
             if log.reserve.can_recover_from(&failure.error) && !state.target.volume_full {
                 state.target.volume_full = true;
@@ -500,17 +545,18 @@ impl Appender {
                 log.maintenance.notify();
             }
         }
-        let failure = written.failure.as_ref();
+        let failure = progress.failure.as_ref();
         let staged = failure.map(|failure| state.roll_back(committed, failure));
         self.group_finished.notify_all();
         drop(state);
-        let error = written.failure.map(|failure| failure.error);
-        // A waker may close the log, and wait for a thread that waits for the other group.
-        let all_first = staged.is_some().then(|| deferred::defer_while(()));
-        for outcome in [Some(&group.completion), staged.as_ref()].into_iter().flatten() {
-            outcome.complete(written.next_seq, error.clone());
+        let error = progress.failure.map(|failure| failure.error);
+        // Complete both groups before running any waker. A waker may close the log, which joins threads that
+        // may be waiting for the second group.
+        let defer_wakers = staged.is_some().then(|| deferred::defer_while(()));
+        for completion in [Some(&group.completion), staged.as_ref()].into_iter().flatten() {
+            completion.complete(progress.next_seq, error.clone());
         }
-        drop(all_first);
+        drop(defer_wakers);
         log.observers.committed(group.streams.iter().copied());
         group.clear();
         let mut state = self.lock();
@@ -527,7 +573,7 @@ struct PanicGuard<'a> {
 
 impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
-        let error = Error::Internal("a thread panicked while it committed").poisoned();
+        let error = Error::Internal("a thread panicked during a group commit").poisoned();
         let mut state = self.appender.lock();
         state.leader.abandon();
         state.stopped = Some(error.clone());

@@ -1,32 +1,37 @@
-//! Which thread commits the next group, and how long it waits for more to come into it.
+//! Decides when to delay a group commit so that more threads can join it.
 //!
-//! Nothing is elected by vote: a thread that is about to wait leads, if no other does. That costs no switch
-//! between threads. With several waiters at a time it would be the wrong one: the first to return with its
-//! next batch would sync for itself alone, and all others would wait for that. Then the committer leads, and
-//! gives them a part of a sync's time to return: the *group delay*.
+//! Normally the first thread to stage a batch leads immediately. This works badly when several threads append
+//! in a loop: the first to return with another batch would sync alone, and all the others would wait for that
+//! sync.
+//!
+//! So after a group with several waiters, the same number is expected again, and the last one to arrive
+//! leads. If they do not all arrive within the *group delay*, a fraction of the average sync time, the
+//! committer leads instead. Delays during which no thread arrives are retried with exponential backoff.
 
 use std::time::Duration;
 
-/// With more waiters than this at a time, the committer leads.
+/// With more waiters than this, appending threads delegate to the committer even while the delay is backed
+/// off.
 const FEW_WAITERS: usize = 3;
 
-/// Of so many waiters half is enough: the others stage while those are synced.
+/// With at least this many waiters, the delay is skipped if half have arrived. The rest form the next group.
 const MANY_WAITERS: usize = 32;
 
-/// The group delay is one of so many parts of a sync's time.
+/// The group delay is the average sync time divided by this value.
 const SYNC_TIME_DIVISOR: u32 = 4;
 
+/// Tracks whether there is a leader, and how many threads to expect in the next group.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderState {
-    /// A thread is writing a group.
+    /// Whether a thread is writing a group.
     has_leader: bool,
-    /// The committer was called, and has not looked yet.
+    /// Whether the committer has been notified but has not checked for work yet.
     wakeup_pending: bool,
-    /// Threads that waited for the last group, or for the next one when the last one was complete.
+    /// The number of threads that were blocked on either group when the last commit finished.
     waiters: usize,
-    /// Once so many threads are in the group, the last of them leads: no other is waited for.
+    /// The number of blocked threads that ends the delay early. `None` if the next group is not delayed.
     expected_waiters: Option<usize>,
-    delay: DelayBackoff,
+    backoff: DelayBackoff,
 }
 
 impl LeaderState {
@@ -34,65 +39,65 @@ impl LeaderState {
         self.has_leader
     }
 
-    /// This thread takes the group.
+    /// Makes the calling thread the leader.
     pub(crate) fn begin(&mut self) {
         self.has_leader = true;
     }
 
-    /// Its group is complete. So many threads waited for it, or wait for the next one.
+    /// Steps down after a commit. `waiters` counts the threads blocked on the finished and the staged group.
     pub(crate) fn end(&mut self, waiters: usize) {
         self.has_leader = false;
         self.waiters = waiters;
-        self.expected_waiters = (waiters > 1 && self.delay.is_due()).then_some(waiters);
+        self.expected_waiters = (waiters > 1 && self.backoff.tick()).then_some(waiters);
     }
 
-    /// The leader panicked.
+    /// Steps down after a panic.
     pub(crate) fn abandon(&mut self) {
         self.has_leader = false;
     }
 
-    /// A thread is about to wait, the last one of `blocked` in the group: whether it leads.
+    /// Returns whether a thread that is about to block should lead. `blocked` includes that thread.
     pub(crate) fn should_lead(&mut self, blocked: usize, has_committer: bool) -> bool {
-        let all_here = self.expected_waiters.is_some_and(|awaited| blocked >= awaited);
-        if self.has_leader || (has_committer && self.expects_more() && !all_here) {
+        let all_arrived = self.expected_waiters.is_some_and(|expected| blocked >= expected);
+        if self.has_leader || (has_committer && self.expects_more() && !all_arrived) {
             return false;
         }
         if self.expected_waiters.take().is_some() {
-            self.delay.record(true);
+            self.backoff.record(true);
         }
         true
     }
 
-    /// Whether the committer has to be woken: no thread leads, and it was not called yet.
+    /// Returns whether the caller must wake the committer, and if so marks the wakeup as pending.
     pub(crate) fn request_wakeup(&mut self) -> bool {
-        let woken = !self.has_leader && !self.wakeup_pending;
-        self.wakeup_pending |= woken;
-        woken
+        let should_wake = !self.has_leader && !self.wakeup_pending;
+        self.wakeup_pending |= should_wake;
+        should_wake
     }
 
-    /// The committer looks for work.
+    /// Records that the committer is checking for work.
     pub(crate) fn clear_wakeup(&mut self) {
         self.wakeup_pending = false;
     }
 
-    /// Whether the committer gives others the chance to come into a group of `blocked` threads.
+    /// Returns whether the committer should let more threads join a group that has `blocked` waiters.
     pub(crate) fn should_delay(&self, blocked: usize) -> bool {
-        let enough = if self.waiters < MANY_WAITERS { self.waiters } else { self.waiters.div_ceil(2) };
-        self.expects_more() && blocked < enough
+        let target = if self.waiters < MANY_WAITERS { self.waiters } else { self.waiters.div_ceil(2) };
+        self.expects_more() && blocked < target
     }
 
-    /// How long the committer waits for more; `None` for not at all.
+    /// Returns how long the committer should wait for more threads, or `None` if it should not wait.
     pub(crate) fn group_delay(&self, blocked: usize, sync_time: Duration) -> Option<Duration> {
         let delay = sync_time / SYNC_TIME_DIVISOR;
         (blocked > 0 && !self.has_leader && self.expected_waiters.is_some() && !delay.is_zero())
             .then_some(delay)
     }
 
-    /// The group delay is over: `came` if any thread came meanwhile. Once all were there, the last one leads
-    /// and has learned that.
-    pub(crate) fn finish_delay(&mut self, came: bool) {
+    /// Records whether the group grew during the delay. Does nothing if all expected threads arrived, because
+    /// [`should_lead`](Self::should_lead) has then recorded the success.
+    pub(crate) fn finish_delay(&mut self, has_grown: bool) {
         if self.expected_waiters.take().is_some() {
-            self.delay.record(came);
+            self.backoff.record(has_grown);
         }
     }
 
@@ -101,24 +106,25 @@ impl LeaderState {
     }
 }
 
-/// How often the group delay is tried: not at all for longer and longer while no thread comes in it.
+/// Exponential backoff for unsuccessful delays, measured in groups.
 #[derive(Debug, Default)]
 struct DelayBackoff {
-    pause: u32,
-    left: u32,
+    interval: u32,
+    remaining: u32,
 }
 
 impl DelayBackoff {
     const MAX_BACKOFF: u32 = 63;
 
-    fn is_due(&mut self) -> bool {
-        self.left = self.left.saturating_sub(1);
-        self.left == 0
+    /// Counts one group and returns whether the next group should be delayed.
+    fn tick(&mut self) -> bool {
+        self.remaining = self.remaining.saturating_sub(1);
+        self.remaining == 0
     }
 
-    fn record(&mut self, paid: bool) {
-        self.pause = if paid { 0 } else { (self.pause * 2 + 1).min(Self::MAX_BACKOFF) };
-        self.left = self.pause + 1;
+    fn record(&mut self, succeeded: bool) {
+        self.interval = if succeeded { 0 } else { (self.interval * 2 + 1).min(Self::MAX_BACKOFF) };
+        self.remaining = self.interval + 1;
     }
 }
 
@@ -126,90 +132,90 @@ impl DelayBackoff {
 mod tests {
     use super::*;
 
-    const SYNC: Duration = Duration::from_micros(400);
+    const SYNC_TIME: Duration = Duration::from_micros(400);
 
-    /// An election after a group for which so many threads waited.
-    fn after(waiters: usize) -> LeaderState {
-        let mut election = LeaderState::default();
-        election.begin();
-        election.end(waiters);
-        election
+    /// Returns the state after committing a group with the given number of waiters.
+    fn after_commit(waiters: usize) -> LeaderState {
+        let mut state = LeaderState::default();
+        state.begin();
+        state.end(waiters);
+        state
     }
 
     #[test]
-    fn the_first_waiter_leads_and_the_others_wait() {
-        let mut election = LeaderState::default();
-        assert!(election.should_lead(1, true));
-        election.begin();
-        assert!(!election.should_lead(1, true) && !election.should_lead(2, true));
-        assert!(!election.request_wakeup(), "a thread leads: it looks at the group when it is back");
-        election.end(1);
-        assert!(election.should_lead(1, true));
+    fn first_waiter_leads() {
+        let mut state = LeaderState::default();
+        assert!(state.should_lead(1, true));
+        state.begin();
+        assert!(!state.should_lead(1, true) && !state.should_lead(2, true));
+        assert!(!state.request_wakeup(), "the leader is responsible for the next group");
+        state.end(1);
+        assert!(state.should_lead(1, true));
     }
 
     #[test]
-    fn the_committer_is_called_once_until_it_looks() {
-        let mut election = LeaderState::default();
-        assert!(election.request_wakeup() && !election.request_wakeup());
-        election.clear_wakeup();
-        assert!(election.request_wakeup());
+    fn committer_wakeups_are_coalesced() {
+        let mut state = LeaderState::default();
+        assert!(state.request_wakeup() && !state.request_wakeup());
+        state.clear_wakeup();
+        assert!(state.request_wakeup());
     }
 
     #[test]
-    fn with_several_waiters_the_last_one_to_return_leads() {
+    fn last_expected_waiter_leads() {
         for waiters in 2..MANY_WAITERS {
-            let mut election = after(waiters);
+            let mut state = after_commit(waiters);
             for blocked in 1..waiters {
                 assert!(
-                    !election.should_lead(blocked, true) && election.should_delay(blocked),
+                    !state.should_lead(blocked, true) && state.should_delay(blocked),
                     "{blocked} of {waiters}"
                 );
-                assert_eq!(election.group_delay(blocked, SYNC), Some(SYNC / SYNC_TIME_DIVISOR));
+                assert_eq!(state.group_delay(blocked, SYNC_TIME), Some(SYNC_TIME / SYNC_TIME_DIVISOR));
             }
-            assert!(!election.should_delay(waiters) && election.should_lead(waiters, true));
+            assert!(!state.should_delay(waiters) && state.should_lead(waiters, true));
         }
     }
 
     #[test]
-    fn without_a_committer_the_first_waiter_leads_whatever_was() {
+    fn first_waiter_always_leads_without_committer() {
         for waiters in 1..10 {
-            assert!(after(waiters).should_lead(1, false));
+            assert!(after_commit(waiters).should_lead(1, false));
         }
     }
 
     #[test]
-    fn half_of_many_waiters_are_enough() {
-        let election = after(MANY_WAITERS);
-        assert!(election.should_delay(MANY_WAITERS / 2 - 1) && !election.should_delay(MANY_WAITERS / 2));
+    fn large_group_is_not_delayed_once_half_full() {
+        let state = after_commit(MANY_WAITERS);
+        assert!(state.should_delay(MANY_WAITERS / 2 - 1) && !state.should_delay(MANY_WAITERS / 2));
     }
 
     #[test]
-    fn a_delay_in_which_no_thread_comes_is_tried_less_and_less_often() {
-        let mut election = after(2);
+    fn unsuccessful_delays_back_off_exponentially() {
+        let mut state = after_commit(2);
         let mut groups = Vec::new();
         for group in 0..200 {
-            if election.group_delay(1, SYNC).is_some() {
+            if state.group_delay(1, SYNC_TIME).is_some() {
                 groups.push(group);
-                election.finish_delay(false);
+                state.finish_delay(false);
             }
-            election.begin();
-            election.end(2);
+            state.begin();
+            state.end(2);
         }
-        let pauses: Vec<i32> = groups.windows(2).map(|two| two[1] - two[0]).collect();
-        assert_eq!(pauses, [2, 4, 8, 16, 32, 64, 64]);
-        while election.group_delay(1, SYNC).is_none() {
-            election.end(2);
+        let intervals: Vec<i32> = groups.windows(2).map(|pair| pair[1] - pair[0]).collect();
+        assert_eq!(intervals, [2, 4, 8, 16, 32, 64, 64]);
+        while state.group_delay(1, SYNC_TIME).is_none() {
+            state.end(2);
         }
-        election.finish_delay(true);
-        election.end(2);
-        assert!(election.group_delay(1, SYNC).is_some(), "one that paid is tried again at once");
+        state.finish_delay(true);
+        state.end(2);
+        assert!(state.group_delay(1, SYNC_TIME).is_some(), "a successful delay should reset the backoff");
     }
 
     #[test]
-    fn there_is_no_delay_for_nothing_and_none_where_a_sync_takes_no_time() {
-        let mut election = after(2);
-        assert_eq!((election.group_delay(0, SYNC), election.group_delay(1, Duration::ZERO)), (None, None));
-        election.begin();
-        assert_eq!(election.group_delay(1, SYNC), None);
+    fn delay_requires_waiters_sync_time_and_no_leader() {
+        let mut state = after_commit(2);
+        assert_eq!((state.group_delay(0, SYNC_TIME), state.group_delay(1, Duration::ZERO)), (None, None));
+        state.begin();
+        assert_eq!(state.group_delay(1, SYNC_TIME), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The write path, which stages, writes, syncs and publishes batches.
+//! The write path, which stages, writes, syncs and publishes batches. See [`group_commit`] for an overview.
 
 pub(crate) mod completion;
 pub(crate) mod fork;
@@ -21,19 +21,22 @@ use crate::log::inner::LogInner;
 use crate::log::write::completion::Ticket;
 use crate::log::write::group_commit::Caller;
 
-/// Conditions of an append, and the producer's own sequence number of the batch.
+/// Options that make an append conditional or idempotent.
 ///
-/// All of them are checked under the lock that assigns the numbers, so nothing comes in between.
+/// Conditions are checked atomically with the assignment of SeqIds, so no other append can intervene.
+///
+/// # Examples
 ///
 /// ```
 /// use stratalog::{AppendOptions, Batch, Log, LogOffset, ProducerId, StreamId};
 /// # let dir = tempfile::tempdir()?;
 /// # let log = Log::open(dir.path())?;
 /// # let stream = StreamId::from_u128(1);
-/// let once = AppendOptions::new().producer(ProducerId::from_u128(7), 1).first_log_offset(LogOffset(1));
-/// let first = log.append_with(stream, &Batch::one(b"once"), &once)?;
-/// // The acknowledgement was lost, so it is tried again: the same answer, and nothing is written.
-/// assert_eq!(log.append_with(stream, &Batch::one(b"once"), &once)?, first);
+/// let options = AppendOptions::new().producer(ProducerId::from_u128(7), 1).first_log_offset(LogOffset(1));
+/// let appended = log.append_with(stream, &Batch::one(b"paid"), &options)?;
+///
+/// // A retry returns the original result and writes nothing.
+/// assert_eq!(log.append_with(stream, &Batch::one(b"paid"), &options)?, appended);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -46,62 +49,64 @@ pub struct AppendOptions {
 }
 
 impl AppendOptions {
-    /// No conditions.
+    /// Returns the options for an unconditional append.
     #[must_use]
     pub fn new() -> Self {
         AppendOptions::default()
     }
 
-    /// Appends only if the first record gets this SeqId: nothing was appended in between, by anybody.
-    /// Otherwise [`Error::SeqIdMismatch`](crate::Error::SeqIdMismatch). The log's own control records take
-    /// SeqIds at any moment. A producer that submits several batches in a row uses
-    /// [`last_sequence`](AppendOptions::last_sequence) instead.
+    /// Requires the first record to be assigned this SeqId, or the append fails with
+    /// [`Error::SeqIdMismatch`].
+    ///
+    /// Appends to other streams and the log's control records also use SeqIds. To order the batches of one
+    /// producer, use [`last_sequence`](Self::last_sequence) instead.
     #[must_use]
     pub fn first_seq_id(mut self, first: SeqId) -> Self {
         self.first_seq_id = Some(first);
         self
     }
 
-    /// Appends only if the first record gets this log_offset: nobody else has appended to the
-    /// stream. Otherwise [`Error::Conflict`](crate::Error::Conflict).
+    /// Requires the first record to be assigned this log offset, or the append fails with
+    /// [`Error::Conflict`].
+    ///
+    /// Use this to detect concurrent appends to the same stream.
     #[must_use]
     pub fn first_log_offset(mut self, first: LogOffset) -> Self {
         self.first_log_offset = Some(first);
         self
     }
 
-    /// Names the producer and its sequence number of this batch. Sequence numbers ascend; gaps are
-    /// allowed.
+    /// Makes the append idempotent by tagging it with a producer ID and a sequence number.
     ///
-    /// If the producer appended this sequence number last, the first result is returned and nothing
-    /// is written; the other conditions are not checked. An earlier sequence number is refused with
-    /// [`Error::StaleSequence`](crate::Error::StaleSequence). A producer with several batches in flight
-    /// adds [`first_log_offset`](AppendOptions::first_log_offset), so that no batch is written without those
-    /// before it.
+    /// Sequence numbers must increase, but may have gaps. Repeating the producer's last sequence number
+    /// returns the original result, without writing the batch or checking other conditions. An earlier number
+    /// fails with [`Error::StaleSequence`]. A producer with several batches in flight should also set
+    /// [`first_log_offset`](Self::first_log_offset) or [`last_sequence`](Self::last_sequence), so that a
+    /// batch is never written without its predecessors.
     ///
-    /// The log remembers this of each producer, also after a restart, and refuses a new one where
-    /// [`Options::max_producers`](crate::Options::max_producers) are known:
-    /// [`Error::Limit`](crate::Error::Limit). [`Log::forget_producers`](crate::Log::forget_producers)
-    /// makes room.
+    /// Producers are remembered across restarts. Once there are
+    /// [`max_producers`](crate::Options::max_producers), new ones fail with [`Error::Limit`] until
+    /// [`Log::forget_producers`](crate::Log::forget_producers) is called.
     #[must_use]
     pub fn producer(mut self, producer: ProducerId, sequence: u64) -> Self {
         self.producer = Some(ProducerSequence { producer, sequence });
         self
     }
 
-    /// With [`producer`](AppendOptions::producer): appends only if the producer's newest batch has this
-    /// sequence number, or if the log knows no batch of it (`None`). Otherwise
-    /// [`Error::SequenceGap`](crate::Error::SequenceGap). A producer with several batches on their way
-    /// names the sequence number of the one before. Then none is in the log without those before it,
-    /// whichever stream they go to.
+    /// Requires the producer's last batch to have this sequence number, or the append fails with
+    /// [`Error::SequenceGap`].
+    ///
+    /// `None` requires the producer to be new. Passing the number of the preceding batch guarantees that no
+    /// batch is stored without its predecessors, even across streams. [`producer`](Self::producer) must also
+    /// be set.
     #[must_use]
     pub fn last_sequence(mut self, last: Option<u64>) -> Self {
         self.last_sequence = Some(last);
         self
     }
 
-    /// Fails with [`Error::QueueFull`](crate::Error::QueueFull) instead of waiting while
-    /// [`Options::queue_bytes`](crate::Options::queue_bytes) of other batches are staged.
+    /// Fails with [`Error::QueueFull`] instead of blocking when the [queue](crate::Options::queue_bytes) is
+    /// full.
     #[must_use]
     pub fn fail_if_full(mut self) -> Self {
         self.fail_if_full = true;
@@ -109,58 +114,59 @@ impl AppendOptions {
     }
 }
 
-/// The numbers a batch got: dense, in the order of its records.
+/// The consecutive SeqIds and log offsets assigned to the records of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Appended {
-    /// SeqId of the first record.
+    /// The SeqId of the first record.
     pub first_seq_id: SeqId,
-    /// log_offset of the first record in its stream.
+    /// The log offset of the first record in its stream.
     pub first_log_offset: LogOffset,
-    /// Records in the batch; 0 for an empty one, whose numbers mean nothing.
+    /// The number of records. If this is 0, the other fields are meaningless.
     pub count: u32,
 }
 
 impl Appended {
-    /// Of an empty batch.
+    /// The result of appending an empty batch.
     pub(crate) const EMPTY: Appended = Appended::new(SeqId(0), LogOffset(0), 0);
 
-    /// The numbers of a batch, for a backend that you write.
+    /// Creates a value for a custom backend to return.
     #[must_use]
     pub const fn new(first_seq_id: SeqId, first_log_offset: LogOffset, count: u32) -> Self {
         Appended { first_seq_id, first_log_offset, count }
     }
 
-    /// The SeqId of every record, in the order of the batch.
+    /// Returns the SeqIds of the records, in batch order.
     pub fn seq_ids(&self) -> impl ExactSizeIterator<Item = SeqId> + use<> {
         let first = self.first_seq_id.0;
-        (0..self.count).map(move |k| SeqId(first + u64::from(k)))
+        (0..self.count).map(move |i| SeqId(first + u64::from(i)))
     }
 
-    /// The log_offset of every record, in the order of the batch.
+    /// Returns the log offsets of the records, in batch order.
     pub fn log_offsets(&self) -> impl ExactSizeIterator<Item = LogOffset> + use<> {
         let first = self.first_log_offset.0;
-        (0..self.count).map(move |k| LogOffset(first + u64::from(k)))
+        (0..self.count).map(move |i| LogOffset(first + u64::from(i)))
     }
 
-    /// The SeqId of the last record, if there is one.
+    /// Returns the SeqId of the last record, or `None` if the batch was empty.
     #[must_use]
     pub fn last_seq_id(&self) -> Option<SeqId> {
-        let before = self.count.checked_sub(1)?;
-        Some(SeqId(self.first_seq_id.0 + u64::from(before)))
+        let last_index = self.count.checked_sub(1)?;
+        Some(SeqId(self.first_seq_id.0 + u64::from(last_index)))
     }
 }
 
-/// A submitted batch. Its numbers are known; whether it is committed is known when
-/// [`wait`](Self::wait) returns, or when it is awaited: it is a `Future` for any executor.
+/// A batch in flight, returned by [`Log::submit`](crate::Log::submit).
 ///
-/// In a log without threads of its own ([`Maintenance::Caller`](crate::Maintenance::Caller)), the thread that
-/// waits or polls commits the batch. A pending batch keeps the directory locked after the last handle of the
-/// log went. Dropping it does not take the batch back.
-#[must_use = "a batch is committed only when `wait` or `.await` says so"]
+/// Call [`wait`](Self::wait) to block until the batch is committed, or `.await` it on any executor. With
+/// [`Maintenance::Caller`](crate::Maintenance::Caller), the thread that waits or polls performs the commit,
+/// so polling may block.
+///
+/// Dropping a `PendingAppend` does not cancel the append.
+#[must_use = "the append may still fail; call `wait` or use `.await` to get its result"]
 pub struct PendingAppend {
     pub(crate) log: Arc<LogInner>,
-    /// `None` for a batch that is committed already.
+    /// `None` if the batch was committed during submission.
     pub(crate) ticket: Option<Ticket>,
     pub(crate) appended: Appended,
 }
@@ -169,8 +175,9 @@ impl PendingAppend {
     /// Blocks until the batch is committed.
     ///
     /// # Errors
-    /// Why it is not. After [`Error::Poisoned`] nobody can say whether recovery will find it;
-    /// after any other error it is not in the log as long as this log stays open.
+    ///
+    /// Returns the error that prevented the commit. After [`Error::Poisoned`], recovery may or may not find
+    /// the batch. After any other error, the batch does not become visible while the log stays open.
     pub fn wait(self) -> Result<Appended> {
         if let Some(ticket) = &self.ticket {
             self.log.appender.check_process()?;
@@ -180,16 +187,16 @@ impl PendingAppend {
         Ok(self.appended)
     }
 
-    /// The outcome, if there is one yet.
+    /// Returns the result without blocking, or `None` if the batch is still in flight.
     #[must_use]
     pub fn try_result(&self) -> Option<Result<Appended>> {
         match &self.ticket {
             None => Some(Ok(self.appended)),
-            Some(ticket) => ticket.try_result().map(|outcome| outcome.map(|()| self.appended)),
+            Some(ticket) => ticket.try_result().map(|result| result.map(|()| self.appended)),
         }
     }
 
-    /// The numbers the batch will have if it is committed.
+    /// Returns the SeqIds and log offsets that the batch will have if its commit succeeds.
     #[must_use]
     pub fn tentative(&self) -> Appended {
         self.appended
@@ -207,7 +214,7 @@ impl Future for PendingAppend {
             log.appender.request_commit(log, Caller::Wait(ticket));
         }
         match ticket.poll(context.waker()) {
-            Some(outcome) => Poll::Ready(outcome.map(|()| *appended)),
+            Some(result) => Poll::Ready(result.map(|()| *appended)),
             None => Poll::Pending,
         }
     }
@@ -224,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_seq_id_is_that_of_the_last_record() {
+    fn last_seq_id_matches_iterator() {
         for count in [0, 1, 2, 100] {
             let (first_seq_id, first_log_offset) = (SeqId(7), LogOffset(3));
             let appended = Appended { first_seq_id, first_log_offset, count };

@@ -1,7 +1,8 @@
-//! Batches that have their numbers and wait to be written: what the log's one lock protects.
+//! The state behind the write lock: SeqId assignment and the group that is waiting to be written.
 //!
-//! A direct append: where no sync is waited for, the thread that appends stores its batch in the segment. What
-//! a group costs besides the copy, a second copy and a hand-over, is most of a small append.
+//! *Staging* a batch assigns its SeqIds, log offsets and file position, and encodes it as a frame in the
+//! group's buffer. This involves no file I/O. An undo log allows the assignments to be rolled back if the
+//! write fails.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,10 +27,10 @@ use crate::log::write::{AppendOptions, Appended};
 use crate::options::Options;
 use crate::storage::StorageLock;
 
-/// A group keeps memory up to this for the next one.
+/// The maximum buffer capacity that is kept for reuse after a group has been written.
 const MAX_RETAINED_BUFFER_BYTES: usize = 8 << 20;
 
-/// Where the next frame goes.
+/// The segment and file position of the next frame. The segment's file may not exist yet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WritePosition {
     pub(crate) base: u64,
@@ -38,52 +39,56 @@ pub(crate) struct WritePosition {
     pub(crate) capacity: u64,
 }
 
-/// What is being written to, and what comes after it.
+/// The segment being written, and the sizing of future segments.
 #[derive(Debug)]
 pub(crate) struct WriteTarget {
-    /// `None` before the first append of this session and after a failed write: the next frame begins a
-    /// segment.
+    /// `None` if the next frame must start a new segment, such as after opening the log or after a failed
+    /// write.
     pub(crate) position: Option<WritePosition>,
     pub(crate) capacity: CapacityPlan,
-    /// `None` while a thread leads: it has the segment.
+    /// The segment that is open for writing. The leader takes it for the duration of a commit.
     pub(crate) active: Option<ActiveSegment>,
-    /// The volume is full: only control records are staged, in segments of the minimum size.
+    /// Whether the volume is full. If so, only control records are staged, in segments of the minimum size.
     pub(crate) volume_full: bool,
 }
 
-/// `committed < numbers.next_seq` at all times; what lies between is in a group.
+/// The state protected by the write lock.
+///
+/// Every SeqId between the commit watermark and `sequencer.next_seq` belongs to the staged group or the
+/// leader's.
 #[derive(Debug)]
 pub(crate) struct WriteState {
     pub(crate) sequencer: Sequencer,
     pub(crate) target: WriteTarget,
-    /// `None` once the log is closed, and in a log opened for reading only.
+    /// `None` if the log is closed or read-only.
     pub(crate) directory_lock: Option<Box<dyn StorageLock>>,
+    /// The staged group, which the next leader will write.
     pub(crate) group: CommitGroup,
-    /// A group's memory, to be used again.
+    /// A cleared group whose allocations can be reused.
     pub(crate) spare_group: Option<CommitGroup>,
-    /// Memory for the head of a direct append.
+    /// A reusable buffer for the frame header of a direct append.
     pub(crate) header_buffer: Vec<u8>,
-    /// Bytes in `group` and in the one being written.
+    /// The total size of the staged group and the group being written.
     pub(crate) queued_bytes: u64,
     pub(crate) leader: LeaderState,
-    /// What a sync takes, about.
+    /// An exponential moving average of the duration of a sync.
     pub(crate) sync_time: Duration,
-    /// Frames were written since the last witness.
+    /// Whether frames have been staged since the last [witness](super::group_commit::write_witness).
     pub(crate) needs_witness: bool,
-    /// Why nothing may be appended any more.
+    /// The error to return for writes if the log is closed, read-only or poisoned.
     pub(crate) stopped: Option<Error>,
 }
 
 impl WriteState {
     pub(crate) fn new(
-        numbers: Sequencer,
+        sequencer: Sequencer,
         capacity: CapacityPlan,
-        lock: Option<Box<dyn StorageLock>>,
+        directory_lock: Option<Box<dyn StorageLock>>,
     ) -> Self {
         WriteState {
-            sequencer: numbers,
+            sequencer,
             target: WriteTarget { position: None, capacity, active: None, volume_full: false },
-            directory_lock: lock,
+            directory_lock,
             group: CommitGroup::default(),
             spare_group: None,
             header_buffer: Vec::new(),
@@ -99,7 +104,7 @@ impl WriteState {
         self.stopped.clone().map_or(Ok(()), Err)
     }
 
-    /// No thread leads, and nothing is staged.
+    /// Returns whether there is no leader and nothing is staged.
     pub(crate) fn is_idle(&self) -> bool {
         !self.leader.has_leader() && self.group.is_empty()
     }
@@ -109,56 +114,58 @@ impl WriteState {
         !self.leader.has_leader() && !self.group.is_empty()
     }
 
-    /// Gives a batch its numbers and puts it into the group. Limits and conditions were checked.
+    /// Assigns SeqIds to a batch and adds it to the group. The caller must have checked limits and
+    /// conditions.
     pub(crate) fn stage(
         &mut self,
         stream: StreamId,
         batch: &Batch,
         options: &AppendOptions,
         stamp: FrameStamp,
-        random: impl FnOnce() -> u32,
+        new_salt: impl FnOnce() -> u32,
     ) -> Result<(Appended, Ticket)> {
         let count = batch.len() as u64;
-        let before = self.sequencer.streams.find(&stream);
-        let mut header = self.sequencer.batch_header(stream, batch, before, stamp)?;
+        let previous = self.sequencer.streams.find(&stream);
+        let mut header = self.sequencer.batch_header(stream, batch, previous, stamp)?;
         if options.producer.is_some() {
             header.has_producer = true;
             header.body_bytes += PRODUCER_SEQUENCE_BYTES as u32;
         }
         let FrameHeader { first_seq, first_log_offset, .. } = header;
-        let seed = self.reserve_frame(header.frame_bytes(), random);
-        let note = options.producer.map(|note| note.encode());
-        let entry = note.map(|note| RecordEntry::new(&note));
+        let seed = self.reserve_frame(header.frame_bytes(), new_salt);
+        let trailer = options.producer.map(|id| id.encode());
+        let entry = trailer.map(|bytes| RecordEntry::new(&bytes));
         header.encode_into(batch.table().iter().copied().chain(entry), seed, &mut self.group.bytes);
         self.group.bytes.extend_from_slice(batch.body());
-        self.group.bytes.extend_from_slice(note.as_ref().map_or(&[], |note| note.as_slice()));
+        self.group.bytes.extend_from_slice(trailer.as_ref().map_or(&[], |bytes| bytes.as_slice()));
 
-        let producer = options.producer.map(|note| {
+        let producer = options.producer.map(|id| {
             let count = header.count;
-            let produced = ProducerEntry { id: note, stream, first_seq, first_log_offset, count };
-            (note.producer, self.sequencer.producers.set(produced))
+            let entry = ProducerEntry { id, stream, first_seq, first_log_offset, count };
+            (id.producer, self.sequencer.producers.set(entry))
         });
-        let change = UndoEntry { first_seq, stream, before, producer };
-        self.sequencer.uncommitted.push_back(change);
+        let undo = UndoEntry { first_seq, stream, previous, producer };
+        self.sequencer.uncommitted.push_back(undo);
         self.group.records += count;
-        self.advance(before, stream, &header);
-        Ok((appended(&header), self.stage_barrier()))
+        self.advance(previous, stream, &header);
+        Ok((append_result(&header), self.stage_barrier()))
     }
 
-    /// The numbers in a header are given out.
-    pub(crate) fn advance(&mut self, before: Option<StreamState>, stream: StreamId, header: &FrameHeader) {
+    /// Advances the sequencer past the records described by `header`.
+    pub(crate) fn advance(&mut self, previous: Option<StreamState>, stream: StreamId, header: &FrameHeader) {
         let FrameHeader { first_seq, first_log_offset, count, .. } = *header;
         let count = u64::from(count);
-        self.sequencer.streams.advance_from(before, &stream, first_log_offset, first_seq, count);
+        self.sequencer.streams.advance_from(previous, &stream, first_log_offset, first_seq, count);
         self.sequencer.next_seq += count;
     }
 
-    /// Puts a control record into the group. A deletion is of everything before it.
+    /// Stages a control record and returns its SeqId. A deletion is extended to cover all records staged
+    /// before it.
     pub(crate) fn stage_control(
         &mut self,
         mut control: Control,
         stamp: FrameStamp,
-        random: impl FnOnce() -> u32,
+        new_salt: impl FnOnce() -> u32,
     ) -> Result<(u64, Ticket)> {
         self.sequencer.check_overflow(1, 1)?;
         let first_seq = self.sequencer.next_seq;
@@ -167,16 +174,16 @@ impl WriteState {
             let last_seq = self.sequencer.streams.find(stream).map_or(0, |state| state.last_seq);
             *upto = Point { seq: last_seq, log_offset };
         }
-        Ok((first_seq, self.stage_controls(control.stream(), [control], stamp, random)))
+        Ok((first_seq, self.stage_controls(control.stream(), [control], stamp, new_salt)))
     }
 
-    /// Puts control records into the group as one frame. There are SeqIds left for them.
+    /// Stages control records as one atomic frame. The caller must have checked that enough SeqIds remain.
     fn stage_controls(
         &mut self,
         stream: StreamId,
         controls: impl IntoIterator<Item = Control>,
         stamp: FrameStamp,
-        random: impl FnOnce() -> u32,
+        new_salt: impl FnOnce() -> u32,
     ) -> Ticket {
         let first_seq = self.sequencer.next_seq;
         let mut batch = Batch::new();
@@ -196,55 +203,52 @@ impl WriteState {
             first_log_offset: 0,
             unix_micros: self.sequencer.next_timestamp(stamp.now_micros),
         };
-        let seed = self.reserve_frame(header.frame_bytes(), random);
+        let seed = self.reserve_frame(header.frame_bytes(), new_salt);
         header.encode_into(batch.table().iter().copied(), seed, &mut self.group.bytes);
         self.group.bytes.extend_from_slice(batch.body());
         self.sequencer.next_seq += batch.len() as u64;
         self.stage_barrier()
     }
 
-    /// Puts a witness into the group, if the segment has room for one: it is a help, not a must.
+    /// Stages a witness. Returns false if the segment is full, since a witness does not justify a new
+    /// segment.
     pub(crate) fn stage_witness(&mut self, now_micros: i64) -> bool {
         let (next_seq, last_micros) = (self.sequencer.next_seq, self.sequencer.last_micros);
         let header = FrameHeader::witness(next_seq, now_micros.max(last_micros));
         let len = header.frame_bytes();
-        let Some(spot) = self.target.position.as_mut().filter(|spot| spot.position + len <= spot.capacity)
+        let Some(tail) = self.target.position.as_mut().filter(|tail| tail.position + len <= tail.capacity)
         else {
             return false;
         };
-        header.encode_into([].into_iter(), frame::seed(spot.salt, spot.position), &mut self.group.bytes);
-        spot.position += len;
+        header.encode_into([].into_iter(), frame::seed(tail.salt, tail.position), &mut self.group.bytes);
+        tail.position += len;
         self.queued_bytes += len;
         self.group.next_seq = next_seq;
         true
     }
 
-    /// A ticket of everything that is staged so far.
+    /// Returns a ticket that completes when everything staged so far has been committed.
     pub(crate) fn stage_barrier(&mut self) -> Ticket {
         self.ticket(self.sequencer.next_seq - 1)
     }
 
-    /// As [`stage_barrier`](Self::stage_barrier), of `seq` only: whatever becomes of what was staged after it.
-    fn stage_retry(&mut self, seq: SeqId) -> Ticket {
-        self.ticket(seq.0)
-    }
-
+    /// Returns a ticket for the staged group that succeeds if `seq` is committed, even if later records fail.
     fn ticket(&mut self, seq: u64) -> Ticket {
         self.group.next_seq = self.sequencer.next_seq;
         self.group.tickets += 1;
         Ticket::new(&self.group.completion, seq)
     }
 
-    /// Takes the room of a frame of `len` bytes, in a new segment if need be. The seed of its checksum.
-    fn reserve_frame(&mut self, len: u64, random: impl FnOnce() -> u32) -> u32 {
+    /// Reserves `len` bytes for a frame, in a new segment if necessary. Returns the frame's checksum seed.
+    fn reserve_frame(&mut self, len: u64, new_salt: impl FnOnce() -> u32) -> u32 {
         self.queued_bytes += len;
-        let next = self.target.position.filter(|spot| spot.position + len <= spot.capacity);
-        let spot = next.unwrap_or_else(|| self.roll(len, random()));
-        self.target.position = Some(WritePosition { position: spot.position + len, ..spot });
-        frame::seed(spot.salt, spot.position)
+        let current = self.target.position.filter(|tail| tail.position + len <= tail.capacity);
+        let tail = current.unwrap_or_else(|| self.roll(len, new_salt()));
+        self.target.position = Some(WritePosition { position: tail.position + len, ..tail });
+        frame::seed(tail.salt, tail.position)
     }
 
-    /// The next frame, of `len` bytes, begins a segment.
+    /// Plans a new segment whose first frame is `len` bytes long. The leader creates the file.
     fn roll(&mut self, len: u64, salt: u32) -> WritePosition {
         let base = self.sequencer.next_seq;
         let control_only = self.target.volume_full;
@@ -253,9 +257,9 @@ impl WriteState {
         } else {
             self.target.capacity.next_capacity(len)
         };
-        let (at, unix_micros) = (self.group.bytes.len(), self.sequencer.last_micros);
+        let (offset, unix_micros) = (self.group.bytes.len(), self.sequencer.last_micros);
         self.group.rolls.push(SegmentRoll {
-            offset: at,
+            offset,
             previous_end: base,
             base,
             salt,
@@ -266,25 +270,26 @@ impl WriteState {
         WritePosition { base, salt, position: DATA_START, capacity }
     }
 
-    /// Takes the group to be written.
+    /// Takes the staged group and replaces it with an empty one.
     pub(crate) fn take_group(&mut self) -> CommitGroup {
         let mut next = self.spare_group.take().unwrap_or_default();
         next.completion = GroupCompletion::reuse(next.completion);
         std::mem::replace(&mut self.group, next)
     }
 
-    /// Takes back what was not committed, after a failure. The waiters of what is staged have to be told.
+    /// Rolls back all uncommitted batches after a failure. The caller must complete the returned staged
+    /// group.
     pub(crate) fn roll_back(&mut self, committed: u64, failure: &WriteFailure) -> Arc<GroupCompletion> {
         if failure.poison {
             self.stopped = Some(failure.error.poisoned());
         } else if allocator::is_allocation_failure(&failure.error) {
-            let newest = self.target.position.map_or(u64::MAX, |spot| spot.capacity);
-            self.target.capacity.record_failure(newest);
+            let capacity = self.target.position.map_or(u64::MAX, |tail| tail.capacity);
+            self.target.capacity.record_failure(capacity);
         }
         self.discard_staged(committed + 1)
     }
 
-    /// Forgets everything that is not committed. Its numbers will be given out again, in a new segment.
+    /// Discards everything from `next_seq` onwards. Those SeqIds will be reassigned in a new segment.
     pub(crate) fn discard_staged(&mut self, next_seq: u64) -> Arc<GroupCompletion> {
         let staged = std::mem::take(&mut self.group);
         self.sequencer.roll_back(next_seq);
@@ -293,7 +298,8 @@ impl WriteState {
         staged.completion
     }
 
-    /// A batch that has nothing to be staged, as it is empty or a retry.
+    /// Admits a batch that needs no staging because it is empty or a retry. Returns `None` for any other
+    /// batch.
     pub(crate) fn check_empty_or_retry(
         &mut self,
         stream: StreamId,
@@ -303,13 +309,13 @@ impl WriteState {
         if batch.is_empty() {
             return Ok(Some(Admission::Empty));
         }
-        let Some(note) = options.producer else { return Ok(None) };
-        let Some(first) = self.sequencer.producers.find_duplicate(note, stream)? else { return Ok(None) };
-        let ticket = self.stage_retry(first.last_seq_id().unwrap_or_default());
-        Ok(Some(Admission::Retry(first, ticket)))
+        let Some(id) = options.producer else { return Ok(None) };
+        let Some(original) = self.sequencer.producers.find_duplicate(id, stream)? else { return Ok(None) };
+        let ticket = self.ticket(original.last_seq_id().unwrap_or_default().0);
+        Ok(Some(Admission::Retry(original, ticket)))
     }
 
-    /// What the caller expects to come next is what comes next, and a retry will be known.
+    /// Checks the conditions in `options`, and that the producer table has capacity for the producer.
     pub(crate) fn check_conditions(
         &self,
         stream: StreamId,
@@ -329,10 +335,14 @@ impl WriteState {
                 return Err(Error::Conflict { stream, expected, next });
             }
         }
-        options.producer.map_or(Ok(()), |note| self.sequencer.producers.check_capacity(note, max_producers))
+        options.producer.map_or(Ok(()), |id| self.sequencer.producers.check_capacity(id, max_producers))
     }
 
-    /// Commits a batch whose limits and conditions were checked; `None` if it has to go with a group.
+    /// Writes and commits an admitted batch under the write lock. Returns `None` if it must be staged
+    /// instead.
+    ///
+    /// This fast path applies when no sync is required and the log is idle. It avoids the extra copy and the
+    /// handoff of a group commit, which dominate the cost of a small append.
     pub(crate) fn append_direct(
         &mut self,
         log: &LogInner,
@@ -341,57 +351,60 @@ impl WriteState {
         stamp: FrameStamp,
     ) -> Option<Result<Appended>> {
         let len = batch.frame_bytes();
-        let alone = !log.syncs_each_group() && self.is_idle();
-        let spot = self.target.position.filter(|spot| spot.position + len as u64 <= spot.capacity)?;
-        if !alone {
+        let is_eligible = !log.syncs_each_group() && self.is_idle();
+        let tail = self.target.position.filter(|tail| tail.position + len as u64 <= tail.capacity)?;
+        if !is_eligible {
             return None;
         }
-        self.target.active.as_ref().filter(|active| active.position == spot.position)?;
-        let before = self.sequencer.streams.find(&stream);
-        let header = match self.sequencer.batch_header(stream, batch, before, stamp) {
+        self.target.active.as_ref().filter(|active| active.position == tail.position)?;
+        let previous = self.sequencer.streams.find(&stream);
+        let header = match self.sequencer.batch_header(stream, batch, previous, stamp) {
             Ok(header) => header,
             Err(error) => return Some(Err(error)),
         };
         self.header_buffer.clear();
-        let seed = frame::seed(spot.salt, spot.position);
+        let seed = frame::seed(tail.salt, tail.position);
         header.encode_into(batch.table().iter().copied(), seed, &mut self.header_buffer);
         let writer = GroupWriter { log };
-        let stored = self.target.active.as_mut().map(|active| {
+        let result = self.target.active.as_mut().map(|active| {
             active.write_frame(log, &self.header_buffer, batch.body())?;
             writer.publish(active, header.next_seq())
         })?;
-        if let Err(mut failure) = stored {
+        if let Err(mut failure) = result {
             failure.error = failure.error.in_directory(|| log.storage().name());
             let staged = self.roll_back(log.watermarks.committed(), &failure);
             staged.complete(0, Some(failure.error.clone()));
             return Some(Err(failure.error));
         }
         writer.record_write(u64::from(header.count), len as u64);
-        if let Some(spot) = &mut self.target.position {
-            spot.position += len as u64;
+        if let Some(tail) = &mut self.target.position {
+            tail.position += len as u64;
         }
-        self.advance(before, stream, &header);
-        Some(Ok(appended(&header)))
+        self.advance(previous, stream, &header);
+        Some(Ok(append_result(&header)))
     }
 
-    /// Puts a fork into the group: everything that the source has by now. `None` if there is nothing to say.
+    /// Stages a fork that inherits all records of `source`, including those in flight.
+    ///
+    /// Returns the last shared log offset, or `None` if there is nothing to write.
     pub(crate) fn stage_fork(
         &mut self,
         source: StreamId,
         target: StreamId,
         mut controls: Vec<Control>,
         stamp: FrameStamp,
-        random: impl FnOnce() -> u32,
+        new_salt: impl FnOnce() -> u32,
     ) -> Result<Option<(LogOffset, Ticket)>> {
-        let before = self.sequencer.streams.find(&target);
-        if before.is_some_and(|state| state.next_log_offset > 1) {
+        let previous = self.sequencer.streams.find(&target);
+        if previous.is_some_and(|state| state.next_log_offset > 1) {
             return Err(Error::StreamExists { stream: target });
         }
         let parts = controls.iter().take_while(|control| matches!(control, Control::Fork(_)));
-        let (count, last) = (parts.clone().count(), parts.last().map_or(0, |last| last.point().log_offset));
-        let own = self.sequencer.streams.find(&source).unwrap_or(StreamState::EMPTY);
-        let upto = Point { seq: own.last_seq, log_offset: own.next_log_offset - 1 };
-        if upto.log_offset > last {
+        let count = parts.clone().count();
+        let inherited_upto = parts.last().map_or(0, |part| part.point().log_offset);
+        let source_state = self.sequencer.streams.find(&source).unwrap_or(StreamState::EMPTY);
+        let upto = Point { seq: source_state.last_seq, log_offset: source_state.next_log_offset - 1 };
+        if upto.log_offset > inherited_upto {
             controls.insert(count, Control::Fork(Fork { stream: target, source, upto }));
         }
         if controls.is_empty() {
@@ -403,7 +416,7 @@ impl WriteState {
             self.sequencer.uncommitted.push_back(UndoEntry {
                 first_seq,
                 stream: target,
-                before,
+                previous,
                 producer: None,
             });
         }
@@ -412,19 +425,19 @@ impl WriteState {
                 self.sequencer.streams.continue_at(&target, part.upto.log_offset + 1, seq);
             }
         }
-        let ticket = self.stage_controls(target, controls, stamp, random);
+        let ticket = self.stage_controls(target, controls, stamp, new_salt);
         Ok(Some((LogOffset(upto.log_offset), ticket)))
     }
 
-    /// Puts the control records into the group, as the first frame of a segment that begins after the gap.
+    /// Stages `controls` as the first frame of a new segment that starts after the gap.
     pub(crate) fn stage_gap(
         &mut self,
         gap: &Gap,
         controls: Vec<Control>,
         stamp: FrameStamp,
-        random: impl FnOnce() -> u32,
+        new_salt: impl FnOnce() -> u32,
     ) -> Result<Ticket> {
-        let first = self.sequencer.next_seq;
+        let gap_start = self.sequencer.next_seq;
         let last = gap.end.saturating_add(controls.len() as u64).saturating_sub(1);
         if last > SeqId::MAX.0 {
             return Err(Error::Exhausted);
@@ -432,16 +445,16 @@ impl WriteState {
         self.sequencer.next_seq = gap.end;
         self.target.position = None;
         let stream = gap.stream_start.map_or(StreamId::NIL, |(stream, _)| stream);
-        let ticket = self.stage_controls(stream, controls, stamp, random);
+        let ticket = self.stage_controls(stream, controls, stamp, new_salt);
         if let Some(roll) = self.group.rolls.last_mut() {
-            roll.previous_end = first;
+            roll.previous_end = gap_start;
         }
         if let Some((_, next)) = gap.stream_start {
-            let before = self.sequencer.streams.find(&stream);
+            let previous = self.sequencer.streams.find(&stream);
             self.sequencer.uncommitted.push_back(UndoEntry {
                 first_seq: gap.end,
                 stream,
-                before,
+                previous,
                 producer: None,
             });
             self.sequencer.streams.continue_at(&stream, next, gap.end - 1);
@@ -450,8 +463,8 @@ impl WriteState {
     }
 }
 
-/// The numbers in a header, for the caller that appended.
-pub(crate) fn appended(header: &FrameHeader) -> Appended {
+/// Returns the append result for the batch described by `header`.
+fn append_result(header: &FrameHeader) -> Appended {
     Appended {
         first_seq_id: SeqId(header.first_seq),
         first_log_offset: LogOffset(header.first_log_offset),
@@ -459,16 +472,17 @@ pub(crate) fn appended(header: &FrameHeader) -> Appended {
     }
 }
 
-/// What a batch is to the log.
+/// The classification of an admitted batch.
 pub(crate) enum Admission {
-    /// Nothing to commit.
+    /// The batch has no records.
     Empty,
-    /// Its first attempt is in the log, or on its way.
+    /// The batch is a retry of one that is committed or in flight.
     Retry(Appended, Ticket),
+    /// The batch must be written.
     New,
 }
 
-/// The bytes that a batch takes in the queue.
+/// Returns the number of bytes that a batch occupies in the queue.
 pub(crate) fn queued_bytes(batch: &Batch, options: &AppendOptions) -> u64 {
     (batch.frame_bytes() + options.producer.map_or(0, |_| RECORD_ENTRY_BYTES + PRODUCER_SEQUENCE_BYTES))
         as u64
@@ -491,19 +505,18 @@ pub(crate) fn check_limits(batch: &Batch, options: &Options) -> Result<()> {
 /// Frames that will be written together, and the threads that wait for them.
 #[derive(Debug, Default)]
 pub(crate) struct CommitGroup {
-    /// Whole frames, one after the other.
+    /// The encoded frames.
     pub(crate) bytes: Vec<u8>,
-    /// Where in `bytes` a new segment begins.
+    /// The new segments that start within `bytes`, in order.
     pub(crate) rolls: Vec<SegmentRoll>,
-    /// What the waiters will hear, and how many they are.
     pub(crate) completion: Arc<GroupCompletion>,
+    /// The number of tickets issued. A group with tickets must be completed even if it has no frames.
     pub(crate) tickets: usize,
-    /// Of them, threads that do nothing else meanwhile.
+    /// The number of threads that are blocked in an append to this group.
     pub(crate) blocked_threads: usize,
-    /// The streams that got records, once they are committed: in the order of the batches, and several times, if
-    /// several did.
+    /// The stream of each committed batch, in order. The leader fills this in to notify observers.
     pub(crate) streams: Vec<StreamId>,
-    /// Control records and their SeqIds: applied when they are committed.
+    /// The control records to apply on commit, with their SeqIds.
     pub(crate) controls: Vec<(u64, Control)>,
     /// The SeqId after the last one in the group.
     pub(crate) next_seq: u64,
@@ -515,7 +528,7 @@ impl CommitGroup {
         self.bytes.is_empty() && self.tickets == 0
     }
 
-    /// The control records with a SeqId before `next_seq`.
+    /// Returns the control records with a SeqId below `next_seq`.
     pub(crate) fn controls_before(&self, next_seq: u64) -> &[(u64, Control)] {
         let committed = self.controls.partition_point(|(seq, _)| *seq < next_seq);
         self.controls.get(..committed).unwrap_or_default()
@@ -534,44 +547,44 @@ impl CommitGroup {
     }
 }
 
-/// A segment to be begun in the middle of a group.
+/// A switch to a new segment within a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentRoll {
-    /// The first byte of the group that goes into it.
+    /// The offset of the segment's first frame in the group's buffer.
     pub(crate) offset: usize,
-    /// The SeqId after the last one before it: lower than the base if SeqIds were passed over.
+    /// The end of the previous segment's SeqId range. This is below `base` if there is a gap.
     pub(crate) previous_end: u64,
     pub(crate) base: u64,
     pub(crate) salt: u32,
     pub(crate) capacity: u64,
     pub(crate) unix_micros: i64,
-    /// The segment is for control records on a full volume and may use the reserve.
+    /// Whether the segment holds only control records on a full volume, and may therefore use the reserve.
     pub(crate) control_only: bool,
 }
 
-/// What comes next in the log, in each stream and of each producer.
+/// Assigns SeqIds, log offsets and timestamps, and tracks the sequence numbers of producers.
 #[derive(Debug)]
 pub(crate) struct Sequencer {
     pub(crate) next_seq: u64,
     pub(crate) last_micros: i64,
     pub(crate) streams: Streams,
     pub(crate) producers: Producers,
-    /// What each batch changed that is not committed, in order.
+    /// The undo log, which has an entry for each batch in flight, in SeqId order.
     pub(crate) uncommitted: VecDeque<UndoEntry>,
-    /// Times that uncommitted numbers were taken back.
+    /// The number of rollbacks so far, which lets a checkpoint detect that its snapshot is stale.
     pub(crate) rollbacks: u64,
 }
 
-/// A stream, and the producer of the batch, as they were before the batch that begins at a SeqId.
+/// The state of a stream and a producer before the batch that starts at `first_seq`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UndoEntry {
     pub(crate) first_seq: u64,
     pub(crate) stream: StreamId,
-    pub(crate) before: Option<StreamState>,
+    pub(crate) previous: Option<StreamState>,
     pub(crate) producer: Option<(ProducerId, Option<ProducerEntry>)>,
 }
 
-/// What a frame says besides its records.
+/// The frame header fields that depend on the log's durability and clock.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FrameStamp {
     pub(crate) committed_when_written: bool,
@@ -590,15 +603,15 @@ impl FrameStamp {
 }
 
 impl Sequencer {
-    /// The header of a batch that is given the next numbers.
+    /// Builds the frame header for the next batch, without consuming its SeqIds.
     fn batch_header(
         &mut self,
         stream: StreamId,
         batch: &Batch,
-        before: Option<StreamState>,
+        previous: Option<StreamState>,
         stamp: FrameStamp,
     ) -> Result<FrameHeader> {
-        let first_log_offset = before.map_or(1, |state| state.next_log_offset);
+        let first_log_offset = previous.map_or(1, |state| state.next_log_offset);
         self.check_overflow(batch.len() as u64, first_log_offset)?;
         Ok(FrameHeader {
             kind: Kind::Batch,
@@ -614,56 +627,56 @@ impl Sequencer {
         })
     }
 
-    /// Whether there are so many numbers left.
+    /// Fails if `count` more records would exhaust the SeqIds or the stream's log offsets.
     fn check_overflow(&self, count: u64, first_log_offset: u64) -> Result<()> {
         let last = self.next_seq.checked_add(count - 1).filter(|last| *last <= SeqId::MAX.0);
         let next_offset = first_log_offset.checked_add(count).filter(|next| *next <= SeqId::MAX.0);
         if last.is_none() || next_offset.is_none() { Err(Error::Exhausted) } else { Ok(()) }
     }
 
-    /// The clock may step back, timestamps do not.
+    /// Returns a timestamp that never decreases, even if the clock steps back.
     fn next_timestamp(&mut self, now_micros: i64) -> i64 {
         self.last_micros = self.last_micros.max(now_micros);
         self.last_micros
     }
 
-    /// All up to SeqId `committed` is. Adds the streams that got records by that.
+    /// Discards the undo entries up to the SeqId `committed`, and adds their streams to `streams`.
     pub(crate) fn commit(&mut self, committed: u64, streams: &mut Vec<StreamId>) {
-        while let Some(change) = self.uncommitted.pop_front_if(|change| change.first_seq <= committed) {
-            streams.push(change.stream);
+        while let Some(undo) = self.uncommitted.pop_front_if(|undo| undo.first_seq <= committed) {
+            streams.push(undo.stream);
         }
     }
 
-    /// A stream with what is committed, where all up to SeqId `committed` is.
+    /// Returns the state of a stream as of the SeqId `committed`, ignoring batches in flight.
     pub(crate) fn committed_stream(&self, stream: &StreamId, committed: u64) -> Option<StreamState> {
-        let newest = self.streams.find(stream).filter(|state| state.last_seq >= committed);
-        let mut later = self.uncommitted.iter().filter(|change| change.first_seq > committed);
-        match newest.and_then(|_| later.find(|change| change.stream == *stream)) {
-            Some(change) => change.before,
+        let latest = self.streams.find(stream).filter(|state| state.last_seq >= committed);
+        let mut in_flight = self.uncommitted.iter().filter(|undo| undo.first_seq > committed);
+        match latest.and_then(|_| in_flight.find(|undo| undo.stream == *stream)) {
+            Some(undo) => undo.previous,
             None => self.streams.find(stream),
         }
     }
 
-    /// As [`committed_stream`](Self::committed_stream), for every stream, sorted.
+    /// Returns the state of every stream as of the SeqId `committed`, sorted by ID.
     pub(crate) fn committed_streams(&self, committed: u64) -> Vec<(StreamId, StreamState)> {
-        let mut all = self.streams.all();
-        // The first change of a stream comes last, and says what it had before all of them.
-        for change in self.uncommitted.iter().rev().take_while(|change| change.first_seq > committed) {
-            let held = all.binary_search_by_key(&change.stream, |(stream, _)| *stream);
-            if let Some((_, state)) = held.ok().and_then(|k| all.get_mut(k)) {
-                *state = change.before.unwrap_or(StreamState::EMPTY);
+        let mut states = self.streams.all();
+        // Undo in reverse order, so that each stream ends up in the state before its oldest batch in flight.
+        for undo in self.uncommitted.iter().rev().take_while(|undo| undo.first_seq > committed) {
+            let index = states.binary_search_by_key(&undo.stream, |(stream, _)| *stream);
+            if let Some((_, state)) = index.ok().and_then(|i| states.get_mut(i)) {
+                *state = undo.previous.unwrap_or(StreamState::EMPTY);
             }
         }
-        all.retain(|(_, state)| state.next_log_offset > 1);
-        all
+        states.retain(|(_, state)| state.next_log_offset > 1);
+        states
     }
 
-    /// From `next_seq` on, nothing is committed, and numbers will be given out again.
+    /// Undoes all assignments from `next_seq` onwards.
     pub(crate) fn roll_back(&mut self, next_seq: u64) {
-        while let Some(change) = self.uncommitted.pop_back_if(|change| change.first_seq >= next_seq) {
-            self.streams.restore(&change.stream, change.before);
-            if let Some((producer, known)) = change.producer {
-                self.producers.restore(producer, known);
+        while let Some(undo) = self.uncommitted.pop_back_if(|undo| undo.first_seq >= next_seq) {
+            self.streams.restore(&undo.stream, undo.previous);
+            if let Some((producer, last_batch)) = undo.producer {
+                self.producers.restore(producer, last_batch);
             }
         }
         self.next_seq = next_seq;
@@ -672,7 +685,7 @@ impl Sequencer {
 }
 
 #[cfg(test)]
-#[allow(clippy::expect_used)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::format::checkpoint::{self, CheckpointHeader};
@@ -686,8 +699,8 @@ mod tests {
 
     const LOG_ID: LogId = LogId([7; 16]);
 
-    /// A closed log in which `next_seq` and the stream's `next_log_offset` come next.
-    fn closed(next_seq: u64, next_log_offset: u64) -> MemoryStorage {
+    /// Builds a cleanly closed log with the given next SeqId and next log offset for `STREAM`.
+    fn closed_log(next_seq: u64, next_log_offset: u64) -> MemoryStorage {
         let storage = MemoryStorage::new();
         let header = SegmentHeader {
             log_id: LOG_ID,
@@ -701,15 +714,12 @@ mod tests {
             end: 0,
         };
         let write = |name: &str, bytes: &[u8]| {
-            storage
-                .create(name, bytes.len() as u64)
-                .and_then(|file| file.write_at(bytes, 0))
-                .expect("memory");
+            storage.create(name, bytes.len() as u64).and_then(|file| file.write_at(bytes, 0)).unwrap();
         };
         let mut segment = header.encode().to_vec();
         segment.resize(DATA_START as usize, 0);
         write(&names::segment(next_seq), &segment);
-        let head = CheckpointHeader {
+        let checkpoint_header = CheckpointHeader {
             log_id: LOG_ID,
             generation: 1,
             next_seq,
@@ -718,14 +728,14 @@ mod tests {
             last_micros: 0,
             clean: true,
         };
-        let known = StreamState { next_log_offset, first_seq: next_seq - 1, last_seq: next_seq - 1 };
-        let streams = [(STREAM, known)].into_iter().filter(|_| next_log_offset > 1);
-        write(names::CHECKPOINTS[1], &checkpoint::encode(&head, &[next_seq], streams, &[]));
+        let state = StreamState { next_log_offset, first_seq: next_seq - 1, last_seq: next_seq - 1 };
+        let streams = [(STREAM, state)].into_iter().filter(|_| next_log_offset > 1);
+        write(names::CHECKPOINTS[1], &checkpoint::encode(&checkpoint_header, &[next_seq], streams, &[]));
         storage
     }
 
     fn open(storage: &MemoryStorage) -> Log {
-        Options::new().open_storage(Arc::new(storage.clone())).expect("a made-up log")
+        Options::new().open_storage(Arc::new(storage.clone())).unwrap()
     }
 
     fn batch(records: usize) -> Batch {
@@ -735,42 +745,39 @@ mod tests {
     }
 
     #[test]
-    fn the_last_seq_id_is_given_out_once_and_none_after_it() {
-        let storage = closed(SeqId::MAX.0 - 2, 1);
+    fn writes_fail_after_seq_ids_are_exhausted() {
+        let storage = closed_log(SeqId::MAX.0 - 2, 1);
         let log = open(&storage);
-        assert_eq!(
-            log.append(STREAM, &batch(2)).expect("two are left").first_seq_id,
-            SeqId(SeqId::MAX.0 - 2)
-        );
+        assert_eq!(log.append(STREAM, &batch(2)).unwrap().first_seq_id, SeqId(SeqId::MAX.0 - 2));
         assert!(matches!(log.append(STREAM, &batch(2)), Err(Error::Exhausted)));
-        assert_eq!(log.append(STREAM, &batch(1)).expect("the last one").first_seq_id, SeqId::MAX);
+        assert_eq!(log.append(STREAM, &batch(1)).unwrap().first_seq_id, SeqId::MAX);
         for _ in 0..2 {
             assert!(matches!(log.append(STREAM, &batch(1)), Err(Error::Exhausted)));
             assert!(matches!(log.advance_cursor(STREAM, "reader", SeqId::MAX), Err(Error::Exhausted)));
             assert!(matches!(log.purge(STREAM, SeqId::MAX), Err(Error::Exhausted)));
-            log.checkpoint().expect("takes no number");
+            log.checkpoint().unwrap();
         }
         let read = |log: &Log| -> Vec<u64> {
-            let records = log.reader(SeqId(SeqId::MAX.0 - 2)..).expect("in range");
-            records.map(|record| record.expect("whole").seq_id.0).collect()
+            let records = log.reader(SeqId(SeqId::MAX.0 - 2)..).unwrap();
+            records.map(|record| record.unwrap().seq_id.0).collect()
         };
-        let all = [SeqId::MAX.0 - 2, SeqId::MAX.0 - 1, SeqId::MAX.0];
-        assert_eq!(read(&log), all);
-        let crashed = open(&storage.copy().expect("memory"));
-        assert_eq!(read(&crashed), all);
-        assert!(matches!(crashed.append(STREAM, &batch(1)), Err(Error::Exhausted)));
-        log.close().expect("nothing is left to do");
-        let again = open(&storage);
-        assert_eq!(read(&again), all);
-        assert!(matches!(again.append(STREAM, &batch(1)), Err(Error::Exhausted)));
+        let expected = [SeqId::MAX.0 - 2, SeqId::MAX.0 - 1, SeqId::MAX.0];
+        assert_eq!(read(&log), expected);
+        let recovered = open(&storage.copy().unwrap());
+        assert_eq!(read(&recovered), expected);
+        assert!(matches!(recovered.append(STREAM, &batch(1)), Err(Error::Exhausted)));
+        log.close().unwrap();
+        let reopened = open(&storage);
+        assert_eq!(read(&reopened), expected);
+        assert!(matches!(reopened.append(STREAM, &batch(1)), Err(Error::Exhausted)));
     }
 
     #[test]
-    fn the_last_log_offset_of_a_stream_stops_no_other_stream() {
-        // A stream has no more log_offsets than there are SeqIds.
-        let log = open(&closed(SeqId::MAX.0 - 1, LogOffset::MAX.0));
-        assert_eq!(log.append(STREAM, &batch(1)).expect("one is left").first_log_offset, LogOffset::MAX);
+    fn exhausted_stream_does_not_affect_other_streams() {
+        // A log offset never exceeds its SeqId, so the SeqIds must be nearly exhausted too.
+        let log = open(&closed_log(SeqId::MAX.0 - 1, LogOffset::MAX.0));
+        assert_eq!(log.append(STREAM, &batch(1)).unwrap().first_log_offset, LogOffset::MAX);
         assert!(matches!(log.append(STREAM, &batch(1)), Err(Error::Exhausted)));
-        log.append(StreamId::from_u128(2), &batch(1)).expect("another stream");
+        log.append(StreamId::from_u128(2), &batch(1)).unwrap();
     }
 }

@@ -1,14 +1,10 @@
-//! Frames into the active segment, and from one segment to the next.
+//! Writes frames to the active segment and rolls over to new segments.
 //!
-//! Crash order within a group: frames are written, then synced (`Durability::Sync`), then published to
-//! readers; waiters are told after that. A new segment is begun only when the one before it is durable
-//! (`Sync`), and gets its name, durably, before it holds a frame.
+//! Crash safety depends on the order of operations:
 //!
-//! Zeros that a group brings along for the groups after it.
-//!
-//! A block that was reserved and never written costs a sync more than its bytes: the file system's journal is
-//! written, too. So the group that reaches such blocks writes zeros into the next ones, and its one sync pays for
-//! all of them.
+//! * Frames are written, synced (under `Durability::Sync`), published to readers, and only then acknowledged.
+//! * Under `Durability::Sync`, a segment is durable before the next one is started.
+//! * A segment's header and file name are durable before its first frame is written.
 
 use std::io;
 use std::sync::Arc;
@@ -25,92 +21,92 @@ use crate::segment::{OpenSegment, Segment};
 use crate::storage::StorageFile;
 use crate::sync::Instant;
 
-/// Up to here a copy into the map is the cheaper write, where no sync follows each one.
+/// Unsynced writes up to this size go through the memory map, which is cheaper than a system call.
 const MAX_MAPPED_WRITE_BYTES: usize = 8 << 10;
 
-/// At a time, at most.
+/// The maximum size of a zero-fill.
 const MAX_FILL_BYTES: usize = 256 << 10;
 
-/// At a time, at least. What comes next is four times what there is: a short session writes few zeros.
+/// The minimum size of a zero-fill. Fills grow with the segment, so that short sessions write few zeros.
 const MIN_FILL_BYTES: u64 = 16 << 10;
 const FILL_GROWTH_FACTOR: u64 = 4;
 
-/// A group of more bytes than this brings no zeros: they would take longer than they save.
+/// Groups larger than this do not zero-fill, because it would cost more time than it saves.
 const LARGE_GROUP_BYTES: usize = 64 << 10;
 
-/// Files are written in blocks of this size, or of a part of it.
+/// Zero-fills end at a multiple of this size, to align with file system blocks.
 const BLOCK_BYTES: u64 = 4 << 10;
 
-/// Written by one call: the page cache then keeps them in large pieces, which are faster to write to and to read.
+/// The source of zero-fills. Filling in one call lets the page cache use large folios, which are faster.
 static ZEROS: [u8; MAX_FILL_BYTES] = [0; MAX_FILL_BYTES];
 
-/// How far a group came.
+/// The result of writing a group. A group that spans segments may be committed only in part.
 pub(crate) struct WriteProgress {
     /// The SeqId after the last one committed.
     pub(crate) next_seq: u64,
-    /// Bytes of the group up to there.
+    /// The number of bytes committed.
     pub(crate) bytes: usize,
-    /// How long the last sync took, if there was one.
+    /// The duration of the last sync, if there was one.
     pub(crate) sync_time: Option<Duration>,
     pub(crate) failure: Option<WriteFailure>,
 }
 
-/// Writes, syncs and publishes. One at a time does: the leader, or a direct append while no thread leads.
+/// Writes, syncs and publishes frames. It is used by one thread at a time: the leader or a direct append.
 pub(crate) struct GroupWriter<'a> {
     pub(crate) log: &'a LogInner,
 }
 
 impl GroupWriter<'_> {
-    /// Writes a group and makes it committed.
+    /// Writes and commits a group. If `process_check` failed, this is a forked child and nothing is written.
     pub(crate) fn write_group(
         &self,
         active: &mut Option<ActiveSegment>,
         group: &CommitGroup,
-        process: Result<()>,
+        process_check: Result<()>,
     ) -> WriteProgress {
         let next_seq = self.log.watermarks.committed() + 1;
-        let mut written = WriteProgress { next_seq, bytes: 0, sync_time: None, failure: None };
+        let mut progress = WriteProgress { next_seq, bytes: 0, sync_time: None, failure: None };
         if group.bytes.is_empty() {
-            written.next_seq = group.next_seq.max(written.next_seq);
-            return written;
+            progress.next_seq = group.next_seq.max(progress.next_seq);
+            return progress;
         }
-        if let Err(error) = process {
-            written.failure = Some(WriteFailure { error, poison: true });
-            return written;
+        if let Err(error) = process_check {
+            progress.failure = Some(WriteFailure { error, poison: true });
+            return progress;
         }
-        if let Err(failure) = self.write_parts(active, group, &mut written) {
-            written.failure = Some(failure);
+        if let Err(failure) = self.write_parts(active, group, &mut progress) {
+            progress.failure = Some(failure);
         }
-        self.record_write(group.records, written.bytes as u64);
-        written
+        self.record_write(group.records, progress.bytes as u64);
+        progress
     }
 
-    /// Writes the part of a group that goes into each segment.
+    /// Splits the group at segment boundaries and commits each part in turn.
     fn write_parts(
         &self,
         active: &mut Option<ActiveSegment>,
         group: &CommitGroup,
-        written: &mut WriteProgress,
+        progress: &mut WriteProgress,
     ) -> Result<(), WriteFailure> {
         let mut rolls = group.rolls.iter().peekable();
-        while written.bytes < group.bytes.len() {
-            let roll = rolls.next_if(|roll| roll.offset == written.bytes);
+        while progress.bytes < group.bytes.len() {
+            let roll = rolls.next_if(|roll| roll.offset == progress.bytes);
             if let Some(roll) = roll {
                 self.roll(active, roll)?;
             }
             let end = rolls.peek().map_or(group.bytes.len(), |roll| roll.offset);
             let next_seq = rolls.peek().map_or(group.next_seq, |roll| roll.previous_end);
-            let Some(part) = group.bytes.get(written.bytes..end).filter(|part| !part.is_empty()) else {
-                return Err(WriteFailure::internal("the segments of a group begin out of order"));
+            let Some(part) = group.bytes.get(progress.bytes..end).filter(|part| !part.is_empty()) else {
+                return Err(WriteFailure::internal("segment rolls are out of order"));
             };
-            let synced_in = self.write_part(active, part, next_seq, group);
-            written.sync_time = synced_in.map_err(|failure| failure.poison_if_gap(roll))?;
-            (written.bytes, written.next_seq) = (end, next_seq);
+            let result = self.write_part(active, part, next_seq, group);
+            progress.sync_time = result.map_err(|failure| failure.poison_if_gap(roll))?;
+            (progress.bytes, progress.next_seq) = (end, next_seq);
         }
         Ok(())
     }
 
-    /// Something was written; the checkpoint may be due.
+    /// Updates the counters after a write, and wakes the maintenance thread if a checkpoint is needed.
     pub(crate) fn record_write(&self, records: u64, bytes: u64) {
         self.log.counters.record_group(records, bytes);
         if self.log.checkpoint_trigger.add(bytes) {
@@ -118,6 +114,7 @@ impl GroupWriter<'_> {
         }
     }
 
+    /// Commits frames to the active segment. Returns the duration of the sync, if there was one.
     fn write_part(
         &self,
         active: &mut Option<ActiveSegment>,
@@ -126,58 +123,59 @@ impl GroupWriter<'_> {
         group: &CommitGroup,
     ) -> Result<Option<Duration>, WriteFailure> {
         let Some(active) = active else {
-            return Err(WriteFailure::internal("no segment to write to"));
+            return Err(WriteFailure::internal("no active segment"));
         };
         let sync = self.log.syncs_each_group();
-        let written = if sync {
+        let result = if sync {
             active.write_before_sync(part)
         } else {
             active.write_buffered(part, active.position, part.len())
         };
-        written.map_err(|e| active.roll_back_write(self.log, e))?;
+        result.map_err(|e| active.roll_back_write(self.log, e))?;
         active.position += part.len() as u64;
-        let mut synced_in = None;
+        let mut sync_time = None;
         if sync {
             self.log.counters.record_syncs(1);
-            let (begun, name) = (Instant::now(), active.segment.name());
+            let (start, name) = (Instant::now(), active.segment.name());
             active
                 .file
                 .sync()
                 .map_err(|e| WriteFailure { error: Error::io("sync", name, e), poison: true })?;
-            synced_in = Some(begun.elapsed());
+            sync_time = Some(start.elapsed());
             self.log.watermarks.advance_durable(next_seq - 1);
         }
         let controls = group.controls_before(next_seq);
         if controls.iter().any(|(_, control)| matches!(control, Control::Fork(_))) {
-            // Before its own records are seen: a reader would miss those that the fork has from before.
+            // Apply forks before publishing. Otherwise a reader could see a fork's own records first and skip
+            // the inherited ones.
             self.log.metadata.apply(controls);
         }
         self.publish(active, next_seq)?;
-        Ok(synced_in)
+        Ok(sync_time)
     }
 
-    /// What was written so far is committed: readers see it.
+    /// Makes the records before `next_seq` visible to readers.
     pub(crate) fn publish(&self, active: &ActiveSegment, next_seq: u64) -> Result<(), WriteFailure> {
-        let is_promised = self.log.syncs_each_group();
+        let require_durable = self.log.syncs_each_group();
         let watermarks = &self.log.watermarks;
-        let published =
-            watermarks.publish(&active.segment, (&active.open, active.position), next_seq, is_promised);
-        published.map_err(WriteFailure::internal)
+        let result =
+            watermarks.publish(&active.segment, (&active.open, active.position), next_seq, require_durable);
+        result.map_err(WriteFailure::internal)
     }
 
-    /// Begins a new segment.
+    /// Creates a new segment and makes it the active one.
     fn roll(&self, active: &mut Option<ActiveSegment>, roll: &SegmentRoll) -> Result<(), WriteFailure> {
-        let harmless = |error| WriteFailure { error, poison: false };
+        let recoverable = |error| WriteFailure { error, poison: false };
         let fatal =
             |operation, file: &str, e| WriteFailure { error: Error::io(operation, file, e), poison: true };
         let (log, storage) = (self.log, self.log.storage());
         let name = names::segment(roll.base);
         let syncs = log.unsynced.sync_excess(&log.watermarks);
         log.counters.record_syncs(syncs.map_err(|error| WriteFailure { error, poison: true })?);
-        let replaced = log.unsynced.begin_replace(roll.base);
-        // The slot is held until the file has its own name: no other may be put under this one.
+        let replace_guard = log.unsynced.begin_replace(roll.base);
+        // Hold the slot until the rename, so that no other file takes the spare's name in the meantime.
         let mut slot = log.allocator.lock_spare();
-        let take = || {
+        let allocate = || {
             if roll.control_only {
                 log.reserve.set_control_segment_started();
                 log.reserve.with_fallback(|| log.allocator.allocate(&mut slot, storage, roll.capacity))
@@ -185,7 +183,7 @@ impl GroupWriter<'_> {
                 log.allocate_for_appends(&mut slot, roll.capacity)
             }
         };
-        let spare = log.context.with_descriptor(take).map_err(harmless)?;
+        let spare = log.context.with_descriptor(allocate).map_err(recoverable)?;
         let file = spare.file;
         let header = SegmentHeader {
             log_id: log.context.writer_log_id(),
@@ -198,63 +196,63 @@ impl GroupWriter<'_> {
             recycled: spare.recycled,
             end: 0,
         };
-        file.write_at(&header.encode(), 0).map_err(|e| harmless(Error::io("write", SPARE, e)))?;
+        file.write_at(&header.encode(), 0).map_err(|e| recoverable(Error::io("write", SPARE, e)))?;
         file.sync().map_err(|e| fatal("sync", SPARE, e))?;
-        let named = storage.rename(SPARE, &name).map_err(|e| harmless(Error::io("rename", SPARE, e)));
-        named.map_err(|failure| failure.poison_if_gap(Some(roll)))?;
-        if let Some(replaced) = replaced {
-            replaced.finish();
+        let result = storage.rename(SPARE, &name).map_err(|e| recoverable(Error::io("rename", SPARE, e)));
+        result.map_err(|failure| failure.poison_if_gap(Some(roll)))?;
+        if let Some(replace_guard) = replace_guard {
+            replace_guard.finish();
         }
         drop(slot);
         storage.sync_directory().map_err(|e| fatal("sync directory", &storage.name(), e))?;
         log.counters.record_syncs(2);
 
-        let begun = Segment::open_active(&log.context, roll.base);
-        let (segment, open) = begun.map_err(|error| harmless(error).poison_if_gap(Some(roll)))?;
+        let (segment, open) = Segment::open_active(&log.context, roll.base)
+            .map_err(|error| recoverable(error).poison_if_gap(Some(roll)))?;
         let segment = Arc::new(segment);
         if !log.syncs_each_group() {
             log.unsynced.push(Arc::clone(&segment), Arc::clone(&file));
         }
         log.segments.push(Arc::clone(&segment));
-        // What was a segment before is written already, but for what may be left at its end.
-        let zeros = if spare.recycled {
+        // Nearly all blocks of a recycled file have been written before.
+        let zero_filler = if spare.recycled {
             ZeroFiller::DISABLED
         } else {
             ZeroFiller::new(file.as_ref(), spare.capacity)
         };
-        *active = Some(ActiveSegment { segment, open, file, position: DATA_START, zero_filler: zeros });
+        *active = Some(ActiveSegment { segment, open, file, position: DATA_START, zero_filler });
         log.maintenance.notify();
         Ok(())
     }
 }
 
-/// The active segment, written to by the leader; or under the lock of the write state, while no thread leads.
+/// The segment being appended to. The leader owns it during a commit; otherwise the write lock protects it.
 #[derive(Debug)]
 pub(crate) struct ActiveSegment {
     pub(crate) segment: Arc<Segment>,
     pub(crate) open: Arc<OpenSegment>,
     pub(crate) file: Arc<dyn StorageFile>,
     pub(crate) position: u64,
-    /// For the groups after this one.
     pub(crate) zero_filler: ZeroFiller,
 }
 
-/// Why a group or a batch was not committed.
+/// An error that prevented a commit.
 #[derive(Debug)]
 pub(crate) struct WriteFailure {
     pub(crate) error: Error,
-    /// Nothing can say any more what is on the disk.
+    /// Whether the log must be poisoned because the state of the disk is unknown.
     pub(crate) poison: bool,
 }
 
 impl WriteFailure {
-    /// A rule of this log was broken: it stops before anything is shown.
-    fn internal(what: &'static str) -> Self {
-        WriteFailure { error: Error::Internal(what), poison: true }
+    /// Reports a violated invariant, which poisons the log before readers can see inconsistent data.
+    fn internal(message: &'static str) -> Self {
+        WriteFailure { error: Error::Internal(message), poison: true }
     }
 
-    /// It came once the segment of this roll may have had its name. After SeqIds that were passed over, none of
-    /// those may be given out then: what gets them would be taken for freed.
+    /// Poisons the log if `roll` follows a gap. Use this once the new segment may exist on disk.
+    ///
+    /// A rollback would assign the skipped SeqIds to new records, which recovery could then treat as freed.
     fn poison_if_gap(mut self, roll: Option<&SegmentRoll>) -> Self {
         self.poison |= roll.is_some_and(|roll| roll.previous_end < roll.base);
         self
@@ -262,95 +260,103 @@ impl WriteFailure {
 }
 
 impl ActiveSegment {
-    /// Writes what a sync follows at once, and zeros after it where they are due.
+    /// Writes frames that are about to be synced, and zero-fills ahead of them if necessary.
     fn write_before_sync(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_at(bytes, self.position)?;
         self.zero_filler.write(self.file.as_ref(), bytes.len(), self.position + bytes.len() as u64);
         Ok(())
     }
 
-    /// Writes a part of `whole` bytes where no sync is waited for, the way that is cheaper for those. A few bytes in a page
-    /// that was just written cost less by a call, too: a store would make the system look after that page once more.
-    fn write_buffered(&self, bytes: &[u8], position: u64, whole: usize) -> io::Result<()> {
-        if whole <= MAX_MAPPED_WRITE_BYTES {
+    /// Writes part of an unsynced write of `total_len` bytes, through the memory map if the total is small.
+    ///
+    /// All parts use the same method, because a mapped write to a page that a system call has just written
+    /// would cause an extra page fault.
+    fn write_buffered(&self, bytes: &[u8], position: u64, total_len: usize) -> io::Result<()> {
+        if total_len <= MAX_MAPPED_WRITE_BYTES {
             self.file.store_at(bytes, position)
         } else {
             self.file.write_at(bytes, position)
         }
     }
 
-    /// No frame is written over what a failed write left: the next one begins a new segment, and where that
-    /// begins, this one ends. What it left is cut off, durably so. Where no sync is waited for, a follower would take a
-    /// whole frame for a committed one; and once the segment is freed, they would pass for records that were never
-    /// purged.
+    /// Truncates the data left by a failed write, and poisons the log if that fails too.
+    ///
+    /// The data is never overwritten, because the next frame starts a new segment. It must still be removed
+    /// durably: in the buffered modes, a follower would treat a complete frame as committed, and once the
+    /// segment is freed, leftover frames would look like records that were never purged.
     fn roll_back_write(&self, log: &LogInner, e: io::Error) -> WriteFailure {
-        let mut cut = self.file.set_len(self.position);
+        let mut result = self.file.set_len(self.position);
         if log.syncs_each_group() {
-            cut = cut.and_then(|()| self.file.sync());
+            result = result.and_then(|()| self.file.sync());
         } else {
-            // A sync here could take the news of a failure from one that is under way.
+            // Syncing here could consume a writeback error that a concurrent sync needs to see.
             log.unsynced.mark_truncated(self.segment.base());
         }
-        WriteFailure { error: Error::io("write", self.segment.name(), e), poison: cut.is_err() }
+        WriteFailure { error: Error::io("write", self.segment.name(), e), poison: result.is_err() }
     }
 
-    /// The head last: a follower takes a frame for whole once it stands there.
+    /// Writes a single frame. The header is written last, because it tells followers that the frame is
+    /// complete.
     pub(crate) fn write_frame(
         &mut self,
         log: &LogInner,
-        head: &[u8],
+        header: &[u8],
         body: &[u8],
     ) -> Result<(), WriteFailure> {
-        let whole = head.len() + body.len();
-        let stored = self
-            .write_buffered(body, self.position + head.len() as u64, whole)
-            .and_then(|()| self.write_buffered(head, self.position, whole));
-        stored.map_err(|e| self.roll_back_write(log, e))?;
-        self.position += (head.len() + body.len()) as u64;
+        let total_len = header.len() + body.len();
+        let result = self
+            .write_buffered(body, self.position + header.len() as u64, total_len)
+            .and_then(|()| self.write_buffered(header, self.position, total_len));
+        result.map_err(|e| self.roll_back_write(log, e))?;
+        self.position += (header.len() + body.len()) as u64;
         Ok(())
     }
 }
 
-/// What was written of the active segment, zeros included.
+/// Zero-fills blocks ahead of the writer, so that later syncs avoid a journal commit.
+///
+/// The first sync of a preallocated block also has to update the file system's journal. A group that reaches
+/// unwritten blocks therefore fills the following ones too, and pays that cost once for all of them.
 #[derive(Debug)]
 pub(crate) struct ZeroFiller {
-    /// Every block before this position was written.
-    written: u64,
-    /// Where the file ends.
+    /// The file position up to which all blocks have been written.
+    filled_upto: u64,
+    /// The file size in bytes.
     capacity: u64,
 }
 
 impl ZeroFiller {
-    /// For a file that gains nothing by zeros.
-    const DISABLED: ZeroFiller = ZeroFiller { written: u64::MAX, capacity: 0 };
+    /// A filler that writes nothing, for files that would not benefit.
+    const DISABLED: ZeroFiller = ZeroFiller { filled_upto: u64::MAX, capacity: 0 };
 
-    /// For a new file of `capacity` bytes that are synced group by group.
+    /// Creates a filler for a newly allocated file of `capacity` bytes.
     pub(crate) fn new(file: &dyn StorageFile, capacity: u64) -> ZeroFiller {
-        if file.needs_zero_fill() { ZeroFiller { written: 0, capacity } } else { ZeroFiller::DISABLED }
+        if file.needs_zero_fill() { ZeroFiller { filled_upto: 0, capacity } } else { ZeroFiller::DISABLED }
     }
 
-    /// Writes the zeros that a group of `len` bytes brings, which ends at `end`. After a failure there are no more: the
-    /// sync that follows decides about the group.
+    /// Zero-fills after a group of `len` bytes that ends at `end`, if necessary.
+    ///
+    /// An error only disables zero-filling. The sync that follows determines whether the group succeeds.
     pub(crate) fn write(&mut self, file: &dyn StorageFile, len: usize, end: u64) {
-        let due = self.due(len, end) as usize;
-        let zeros = ZEROS.get(..due).unwrap_or(&ZEROS);
+        let fill_len = self.next_fill(len, end) as usize;
+        let zeros = ZEROS.get(..fill_len).unwrap_or(&ZEROS);
         if !zeros.is_empty() && file.write_at(zeros, end).is_err() {
             *self = ZeroFiller::DISABLED;
         }
     }
 
-    /// How many they are; they count as written then.
-    fn due(&mut self, len: usize, end: u64) -> u64 {
-        if end <= self.written {
+    /// Returns the number of zeros to write after a group, and marks them as written.
+    fn next_fill(&mut self, len: usize, end: u64) -> u64 {
+        if end <= self.filled_upto {
             return 0;
         }
-        let most = if len > LARGE_GROUP_BYTES {
+        let max_len = if len > LARGE_GROUP_BYTES {
             0
         } else {
             end.saturating_mul(FILL_GROWTH_FACTOR).clamp(MIN_FILL_BYTES, MAX_FILL_BYTES as u64)
         };
-        self.written = ((end + most) / BLOCK_BYTES * BLOCK_BYTES).clamp(end, self.capacity.max(end));
-        self.written - end
+        self.filled_upto = ((end + max_len) / BLOCK_BYTES * BLOCK_BYTES).clamp(end, self.capacity.max(end));
+        self.filled_upto - end
     }
 }
 
@@ -363,17 +369,17 @@ mod tests {
     use crate::storage::MemoryStorage;
     use crate::{Batch, Maintenance, Options, StreamId};
 
-    /// Without threads: none of them has the active segment when a test wants it.
-    fn log(durability: Durability) -> Log {
+    /// Opens a log without background threads, so that tests can take the active segment.
+    fn open_log(durability: Durability) -> Log {
         let options = Options::new().durability(durability).maintenance(Maintenance::Caller);
         let log = options.open_storage(Arc::new(MemoryStorage::new())).unwrap();
         log.append(StreamId::from_u128(1), &Batch::one(b"before")).unwrap();
         log
     }
 
-    fn roll(at: usize, base: u64) -> SegmentRoll {
+    fn roll(offset: usize, base: u64) -> SegmentRoll {
         SegmentRoll {
-            offset: at,
+            offset,
             previous_end: base,
             base,
             salt: 1,
@@ -384,70 +390,70 @@ mod tests {
     }
 
     #[test]
-    fn a_group_whose_segments_begin_out_of_order_stops_the_log_and_shows_nothing() {
+    fn out_of_order_rolls_poison_the_log() {
         for rolls in [vec![roll(0, 2), roll(0, 3)], vec![roll(0, 2), roll(64, 3), roll(32, 4)]] {
-            let log = log(Durability::Sync);
+            let log = open_log(Durability::Sync);
             let mut group = CommitGroup::default();
             (group.bytes, group.rolls, group.next_seq) = (vec![0; 128], rolls, 9);
-            let written = GroupWriter { log: log.inner() }.write_group(&mut None, &group, Ok(()));
-            let failure = written.failure.unwrap();
+            let progress = GroupWriter { log: log.inner() }.write_group(&mut None, &group, Ok(()));
+            let failure = progress.failure.unwrap();
             assert!(failure.poison && matches!(failure.error, Error::Internal(_)), "{}", failure.error);
-            assert!(written.next_seq < group.next_seq && log.committed().0 < 4);
+            assert!(progress.next_seq < group.next_seq && log.committed().0 < 4);
         }
     }
 
     #[test]
-    fn nothing_is_published_backwards_or_before_it_is_durable() {
+    fn publish_rejects_stale_or_unsynced_seq_ids() {
         for durability in [Durability::Sync, Durability::Buffered] {
-            let log = log(durability);
-            let state = log.inner();
-            let writer = GroupWriter { log: state };
-            let active = state.appender.lock().target.active.take().unwrap();
+            let log = open_log(durability);
+            let inner = log.inner();
+            let writer = GroupWriter { log: inner };
+            let active = inner.appender.lock().target.active.take().unwrap();
             for (next_seq, allowed) in
                 [(0, false), (1, false), (2, true), (3, durability != Durability::Sync)]
             {
-                let published = writer.publish(&active, next_seq);
-                assert_eq!(published.is_ok(), allowed, "{next_seq} under {durability:?}");
-                assert!(published.err().is_none_or(|failure| failure.poison));
+                let result = writer.publish(&active, next_seq);
+                assert_eq!(result.is_ok(), allowed, "{next_seq} under {durability:?}");
+                assert!(result.err().is_none_or(|failure| failure.poison));
             }
-            state.appender.lock().target.active = Some(active);
+            inner.appender.lock().target.active = Some(active);
         }
     }
 
     const CAPACITY: u64 = 64 << 20;
 
-    fn zeros() -> ZeroFiller {
-        ZeroFiller { written: 0, capacity: CAPACITY }
+    fn new_filler() -> ZeroFiller {
+        ZeroFiller { filled_upto: 0, capacity: CAPACITY }
     }
 
     #[test]
-    fn blocks_that_were_written_get_no_zeros_again() {
-        let (mut zeros, mut end, mut written, mut times) = (zeros(), BLOCK_BYTES, BLOCK_BYTES, 0);
+    fn blocks_are_zero_filled_once() {
+        let (mut filler, mut end, mut filled_upto, mut fills) = (new_filler(), BLOCK_BYTES, BLOCK_BYTES, 0);
         while end + 5_000 < CAPACITY {
             end += 5_000;
-            let more = zeros.due(5_000, end);
-            assert_eq!(more > 0, end > written, "at {end}");
-            if more > 0 {
-                (written, times) = (end + more, times + 1);
+            let len = filler.next_fill(5_000, end);
+            assert_eq!(len > 0, end > filled_upto, "at position {end}");
+            if len > 0 {
+                (filled_upto, fills) = (end + len, fills + 1);
             }
-            assert!(written >= end && written <= CAPACITY);
+            assert!(filled_upto >= end && filled_upto <= CAPACITY);
         }
-        assert!(times < 2 * CAPACITY / MAX_FILL_BYTES as u64, "{times}");
+        assert!(fills < 2 * CAPACITY / MAX_FILL_BYTES as u64, "too many fills: {fills}");
     }
 
     #[test]
-    fn a_large_group_and_a_full_segment_get_none() {
-        assert!(zeros().due(LARGE_GROUP_BYTES + 1, 1 << 20) == 0);
-        assert!(zeros().due(5_000, CAPACITY) == 0);
-        assert_eq!(zeros().due(5_000, CAPACITY - 100), 100);
-        let mut none = ZeroFiller::DISABLED;
-        assert_eq!(none.due(5_000, 1 << 20), 0);
+    fn zero_fill_skips_large_groups_and_full_segments() {
+        assert!(new_filler().next_fill(LARGE_GROUP_BYTES + 1, 1 << 20) == 0);
+        assert!(new_filler().next_fill(5_000, CAPACITY) == 0);
+        assert_eq!(new_filler().next_fill(5_000, CAPACITY - 100), 100);
+        let mut disabled = ZeroFiller::DISABLED;
+        assert_eq!(disabled.next_fill(5_000, 1 << 20), 0);
     }
 
     #[test]
-    fn the_first_zeros_of_a_segment_are_few() {
-        let mut zeros = zeros();
-        assert!(zeros.due(300, BLOCK_BYTES + 300) <= FILL_GROWTH_FACTOR * (BLOCK_BYTES + 300));
-        assert!(zeros.due(300, 1 << 20) > MAX_FILL_BYTES as u64 - BLOCK_BYTES);
+    fn zero_fills_start_small() {
+        let mut filler = new_filler();
+        assert!(filler.next_fill(300, BLOCK_BYTES + 300) <= FILL_GROWTH_FACTOR * (BLOCK_BYTES + 300));
+        assert!(filler.next_fill(300, 1 << 20) > MAX_FILL_BYTES as u64 - BLOCK_BYTES);
     }
 }
