@@ -17,7 +17,7 @@ pub trait CommitObserver: Send + Sync {
     /// Called when records have been committed to `stream`.
     fn committed(&self, stream: StreamId);
 
-    /// Called once per group commit, even if it added no records to has_observers stream.
+    /// Called once per group commit, even if it added no records to any stream.
     fn log_advanced(&self);
 
     /// Called when the log is closed.
