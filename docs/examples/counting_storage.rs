@@ -1,8 +1,8 @@
-//! A storage of one's own: the real directory, counted.
+//! Implements a custom `Storage` that counts syncs and bytes written.
 //!
-//! A log reaches the disk through the trait `Storage` alone, so an implementation of it sees, changes or
-//! refuses every call. This one hands all of them on and counts syncs and written bytes, which shows
-//! group commit at work: producers that wait at the same time share a sync.
+//! A log performs all I/O through the `Storage` trait, so an implementation can observe, modify or reject any
+//! call. This one forwards to `DiskStorage`. Its output shows the effect of group commit: concurrent
+//! producers share a sync.
 //!
 //! ```sh
 //! cargo run --release --example counting_storage
@@ -29,21 +29,23 @@ fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     for producers in [1, 4, 16, 64] {
         let directory = tempfile::tempdir()?;
         let counts = Arc::new(Counts::default());
-        let storage = Counting { inner: DiskStorage::create(directory.path())?, counts: Arc::clone(&counts) };
+        let storage =
+            CountingStorage { inner: DiskStorage::create(directory.path())?, counts: Arc::clone(&counts) };
         let ingest = IngestOptions::new().open_storage(Arc::new(storage))?;
-        let (before, started, each) = (counts.now(), Instant::now(), 640 / producers);
+        let (before, started, batches_per_producer) = (counts.load(), Instant::now(), 640 / producers);
         thread::scope(|scope| {
-            let work = |producer: u128| {
+            let produce = |producer: u128| {
                 let collection = StreamId::from_u128(producer);
                 let record = OperationRecord::upsert("a").embedding(vec![0.5f32; 384]);
-                (0..each).try_for_each(|_| ingest.submit_embedding(collection, &record).map(drop))
+                (0..batches_per_producer)
+                    .try_for_each(|_| ingest.submit_embedding(collection, &record).map(drop))
             };
             let threads: Vec<_> =
-                (0..producers).map(|producer| scope.spawn(move || work(producer as u128))).collect();
+                (0..producers).map(|producer| scope.spawn(move || produce(producer as u128))).collect();
             threads.into_iter().try_for_each(|thread| thread.join().unwrap_or(Ok(())))
         })?;
-        let (syncs, bytes) = (counts.now().0 - before.0, counts.now().1 - before.1);
-        let batches = each * producers;
+        let (syncs, bytes) = (counts.load().0 - before.0, counts.load().1 - before.1);
+        let batches = batches_per_producer * producers;
         println!(
             "{producers:>9} {batches:>8} {syncs:>7} {:>12.1} {bytes:>14} {:>9.1?}",
             batches as f64 / syncs as f64,
@@ -61,24 +63,24 @@ struct Counts {
 }
 
 impl Counts {
-    fn now(&self) -> (u64, u64) {
+    fn load(&self) -> (u64, u64) {
         (self.syncs.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
     }
 }
 
 #[derive(Debug)]
-struct Counting {
+struct CountingStorage {
     inner: DiskStorage,
     counts: Arc<Counts>,
 }
 
-impl Counting {
-    fn counted(&self, inner: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
+impl CountingStorage {
+    fn wrap(&self, inner: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
         Arc::new(CountingFile { inner, counts: Arc::clone(&self.counts) })
     }
 }
 
-impl Storage for Counting {
+impl Storage for CountingStorage {
     fn name(&self) -> String {
         self.inner.name()
     }
@@ -92,11 +94,11 @@ impl Storage for Counting {
     }
 
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn StorageFile>> {
-        self.inner.create(name, len).map(|file| self.counted(file))
+        self.inner.create(name, len).map(|file| self.wrap(file))
     }
 
     fn open(&self, name: &str, access: Access) -> io::Result<Arc<dyn StorageFile>> {
-        self.inner.open(name, access).map(|file| self.counted(file))
+        self.inner.open(name, access).map(|file| self.wrap(file))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

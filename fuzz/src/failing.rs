@@ -64,7 +64,7 @@ pub struct Run {
 
 impl Run {
     pub fn new(options: Options) -> Run {
-        let storage = FaultyStorage::of(MemoryStorage::new());
+        let storage = FaultyStorage::wrap(MemoryStorage::new());
         Run {
             options,
             storage,
@@ -201,7 +201,7 @@ impl Run {
     fn crash(&mut self, argument: u8) {
         let image = self.storage.inner.copy().unwrap();
         (self.log, self.follower) = (None, None);
-        self.storage = FaultyStorage::of(image);
+        self.storage = FaultyStorage::wrap(image);
         self.check_recovery();
         if argument != 0 {
             self.storage.fail_nth(u64::from(argument & 127), argument & 128 != 0);

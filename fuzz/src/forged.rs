@@ -82,14 +82,14 @@ fn remove<T>(items: &mut Vec<T>, item: u16) {
 fn forge_checkpoint(bytes: &[u8], action: u8, item: u16, field: u8, kind: u8, value: u16) -> Vec<u8> {
     let mut forged = Checkpoint::parse(bytes);
     match action % 12 {
-        0 => mutate_at(&mut forged.head, 32 + 8 * usize::from(item % 6), kind, value),
+        0 => mutate_at(&mut forged.header, 32 + 8 * usize::from(item % 6), kind, value),
         1 => remove(&mut forged.bases, item),
         2 => {
             if let Some(base) = nth(&mut forged.bases, item) {
                 *base = mutate(*base, kind, value);
             }
         }
-        3 => forged.bases.push(mutate(forge::u64_at(&forged.head, 40), kind, value)),
+        3 => forged.bases.push(mutate(forge::u64_at(&forged.header, 40), kind, value)),
         4 => remove(&mut forged.streams, item),
         5 => {
             if let Some(stream) = nth(&mut forged.streams, item) {
@@ -115,7 +115,7 @@ fn forge_checkpoint(bytes: &[u8], action: u8, item: u16, field: u8, kind: u8, va
         8 => {
             if let Some(control) = nth(&mut forged.controls, item) {
                 match field % 5 {
-                    0 => control.what = kind % 8,
+                    0 => control.kind = kind % 8,
                     1 => control.seq = mutate(control.seq, kind, value),
                     2 => control.log_offset = mutate(control.log_offset, kind, value),
                     3 => control.stream = stream(value),
@@ -125,14 +125,14 @@ fn forge_checkpoint(bytes: &[u8], action: u8, item: u16, field: u8, kind: u8, va
         }
         9 => forged.controls.push(Control::freed(u64::from(item), mutate(u64::from(item), kind, value))),
         10 => forged.controls.push(Control {
-            what: field % 8,
+            kind: field % 8,
             count: 0,
             seq: mutate(1, kind, value),
             log_offset: u64::from(item),
             stream: stream(item),
             name: if field & 8 == 0 { Vec::new() } else { b"forged".to_vec() },
         }),
-        _ => forged.head[72] ^= 1,
+        _ => forged.header[72] ^= 1,
     }
     forged.bytes()
 }
@@ -140,10 +140,10 @@ fn forge_checkpoint(bytes: &[u8], action: u8, item: u16, field: u8, kind: u8, va
 fn forge_index(bytes: &[u8], action: u8, item: u16, field: u8, kind: u8, value: u16) -> Vec<u8> {
     let mut forged = Index::parse(bytes);
     match action % 8 {
-        0 => mutate_at(&mut forged.head, 32 + 8 * usize::from(item % 3), kind, value),
-        1 => remove(&mut forged.places, item),
+        0 => mutate_at(&mut forged.header, 32 + 8 * usize::from(item % 3), kind, value),
+        1 => remove(&mut forged.positions, item),
         2 => {
-            if let Some(entry) = nth(&mut forged.places, item) {
+            if let Some(entry) = nth(&mut forged.positions, item) {
                 entry.0 = mutate(u64::from(entry.0), kind, value) as u32;
             }
         }
@@ -170,7 +170,7 @@ fn forge_index(bytes: &[u8], action: u8, item: u16, field: u8, kind: u8, value: 
             }
         }
         _ => {
-            let frames = forged.places.iter().take(1 + usize::from(field % 4)).enumerate();
+            let frames = forged.positions.iter().take(1 + usize::from(field % 4)).enumerate();
             let frames = frames.map(|(i, (_, slot))| (i as u32, *slot)).collect::<Vec<_>>();
             if !frames.is_empty() {
                 let first_log_offset = mutate(1, kind, value);

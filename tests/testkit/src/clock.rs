@@ -1,5 +1,4 @@
-//! A storage in memory with a clock that is set by hand.
-#![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
+//! In-memory storage with a manually controlled clock.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +10,7 @@ use stratalog::storage::MemoryStorage;
 #[derive(Default)]
 pub struct Clock {
     now: AtomicI64,
-    opened: AtomicU64,
+    opens: AtomicU64,
 }
 
 pub type ClockedStorage = WrappedStorage<Clock, MemoryStorage>;
@@ -33,15 +32,15 @@ impl Clock {
         self.now.fetch_add(micros, Ordering::SeqCst);
     }
 
-    /// Files that were opened since the last call.
-    pub fn opened(&self) -> u64 {
-        self.opened.swap(0, Ordering::SeqCst)
+    /// Returns the number of files opened since the last call.
+    pub fn take_open_count(&self) -> u64 {
+        self.opens.swap(0, Ordering::SeqCst)
     }
 }
 
 impl Hooks for Clock {
     fn before(&self, operation: &str, _file: &str) -> io::Result<()> {
-        self.opened.fetch_add(u64::from(operation == "open"), Ordering::SeqCst);
+        self.opens.fetch_add(u64::from(operation == "open"), Ordering::SeqCst);
         Ok(())
     }
     fn unix_micros(&self) -> Option<i64> {

@@ -1,5 +1,4 @@
-//! A storage in memory whose calls fail on demand.
-#![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
+//! In-memory storage with fault injection.
 
 use std::io;
 use std::sync::Arc;
@@ -9,59 +8,61 @@ use super::wrapped::{Hooks, WrappedStorage};
 use parking_lot::Mutex;
 use stratalog::storage::{DirectoryEntry, MemoryStorage};
 
-/// What fails, and how. A failed write leaves half of its bytes.
+/// Hooks that inject I/O errors. A failed write still writes half of its bytes.
 #[derive(Debug, Default)]
 pub struct Faults {
-    /// Calls of this operation fail.
+    /// The operation that always fails, and its error.
     operation: Mutex<Option<(&'static str, io::ErrorKind)>>,
-    /// Of all calls, this one fails; counted from 1.
+    /// The number of the call that fails, starting at 1.
     nth: AtomicU64,
     calls: AtomicU64,
-    /// From the nth call on all fail: the machine is gone.
-    dead: AtomicBool,
-    stay_dead: AtomicBool,
+    /// Set once a permanent failure has occurred. All later calls fail.
+    offline: AtomicBool,
+    permanent: AtomicBool,
     syncs: AtomicU64,
-    /// The largest file there is room for; 0 is no limit.
-    room: AtomicU64,
-    special: Mutex<Vec<String>>,
+    /// The size of the largest file that can be created, or 0 for no limit.
+    max_file_bytes: AtomicU64,
+    special_files: Mutex<Vec<String>>,
 }
 
 pub type FaultyStorage = WrappedStorage<Faults, MemoryStorage>;
 
 impl FaultyStorage {
-    pub fn of(inner: MemoryStorage) -> Self {
+    pub fn wrap(inner: MemoryStorage) -> Self {
         WrappedStorage::new(Arc::new(inner), Faults::default())
     }
 }
 
 impl Default for FaultyStorage {
     fn default() -> Self {
-        FaultyStorage::of(MemoryStorage::new())
+        FaultyStorage::wrap(MemoryStorage::new())
     }
 }
 
 impl Faults {
-    /// What is listed under this name, if anything is, is no regular file from now on.
+    /// Makes directory listings report that `name` is not a regular file.
     pub fn make_special(&self, name: &str) {
-        self.special.lock().push(name.to_owned());
+        self.special_files.lock().push(name.to_owned());
     }
 
-    /// `operation` is one of [`Hooks`], `read` or `write out`.
+    /// Fails every call of `operation`, which is `read` or one of those listed under [`Hooks`].
     pub fn fail(&self, operation: &'static str, error: io::ErrorKind) {
         *self.operation.lock() = Some((operation, error));
     }
 
+    /// Undoes [`fail`](Self::fail).
     pub fn heal(&self) {
         *self.operation.lock() = None;
     }
 
-    pub fn fail_nth(&self, n: u64, stay_dead: bool) {
-        self.stay_dead.store(stay_dead, Ordering::SeqCst);
+    /// Fails call number `n` and, if `permanent` is set, every later call.
+    pub fn fail_nth(&self, n: u64, permanent: bool) {
+        self.permanent.store(permanent, Ordering::SeqCst);
         self.nth.store(n, Ordering::SeqCst);
     }
 
-    pub fn room_for(&self, bytes: u64) {
-        self.room.store(bytes, Ordering::SeqCst);
+    pub fn limit_file_size(&self, bytes: u64) {
+        self.max_file_bytes.store(bytes, Ordering::SeqCst);
     }
 
     pub fn calls(&self) -> u64 {
@@ -79,14 +80,14 @@ impl Hooks for Faults {
         if operation == "sync" {
             self.syncs.fetch_add(1, Ordering::SeqCst);
         }
-        if self.dead.load(Ordering::SeqCst) {
-            return Err(io::Error::other("injected: gone"));
+        if self.offline.load(Ordering::SeqCst) {
+            return Err(io::Error::other("injected: device offline"));
         }
         if n == self.nth.load(Ordering::SeqCst) {
-            self.dead.store(self.stay_dead.load(Ordering::SeqCst), Ordering::SeqCst);
+            self.offline.store(self.permanent.load(Ordering::SeqCst), Ordering::SeqCst);
             return Err(io::Error::other(format!("injected: {operation}")));
         }
-        let operation = if operation.starts_with("write out") { "write out" } else { operation };
+        let operation = if operation.starts_with("flush_range") { "flush_range" } else { operation };
         match *self.operation.lock() {
             Some((failing, error)) if failing == operation => {
                 Err(io::Error::new(error, format!("injected: {operation}")))
@@ -97,14 +98,14 @@ impl Hooks for Faults {
     fn read(&self, _bytes: usize) -> io::Result<()> {
         self.before("read", "")
     }
-    fn listed(&self, entries: &mut [DirectoryEntry]) {
-        let special = self.special.lock();
-        entries.iter_mut().for_each(|entry| entry.is_file = !special.contains(&entry.name));
+    fn after_list(&self, entries: &mut [DirectoryEntry]) {
+        let special_files = self.special_files.lock();
+        entries.iter_mut().for_each(|entry| entry.is_file = !special_files.contains(&entry.name));
     }
-    fn creating(&self, len: u64) -> io::Result<()> {
-        let room = self.room.load(Ordering::SeqCst);
-        if room > 0 && len > room {
-            return Err(io::Error::new(io::ErrorKind::StorageFull, "injected: no room"));
+    fn before_create(&self, len: u64) -> io::Result<()> {
+        let max_file_bytes = self.max_file_bytes.load(Ordering::SeqCst);
+        if max_file_bytes > 0 && len > max_file_bytes {
+            return Err(io::Error::new(io::ErrorKind::StorageFull, "injected: no space left"));
         }
         Ok(())
     }

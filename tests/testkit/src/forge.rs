@@ -1,6 +1,5 @@
-//! Files with right checksums and contents that no log writes: each is taken apart, changed, and put together
-//! again. See `docs/format.md` for what stands where.
-#![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
+//! Builds files with valid checksums but invalid contents, by parsing, editing and re-encoding real ones. The
+//! offsets follow the on-disk format specification.
 
 const VERSION: usize = 8;
 const CHECKSUM: usize = 12;
@@ -8,30 +7,30 @@ const SALT: usize = 56;
 const DATA_START: usize = 4096;
 const FRAME_HEADER: usize = 64;
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap())
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().unwrap())
 }
 
-pub fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap())
+pub fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap())
 }
 
-pub fn put(bytes: &mut [u8], at: usize, value: u64) {
-    bytes[at..at + 8].copy_from_slice(&value.to_le_bytes());
+pub fn put(bytes: &mut [u8], offset: usize, value: u64) {
+    bytes[offset..offset + 8].copy_from_slice(&value.to_le_bytes());
 }
 
-/// Makes the checksum of a checkpoint, an index or a segment's header (128 bytes) right.
+/// Recomputes the checksum of a checkpoint, an index or a 128-byte segment header.
 pub fn seal(bytes: &mut [u8]) {
-    // Each version begins it with another value.
+    // The initial value depends on the format version.
     let mut checksum = crc32fast::Hasher::new_with_initial(u32_at(bytes, VERSION).wrapping_sub(1));
     checksum.update(&bytes[CHECKSUM + 4..]);
     bytes[CHECKSUM..CHECKSUM + 4].copy_from_slice(&checksum.finalize().to_le_bytes());
 }
 
-/// A control record as it stands in a checkpoint or a frame.
+/// A control record, as stored in a checkpoint or a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Control {
-    pub what: u8,
+    pub kind: u8,
     pub count: u32,
     pub seq: u64,
     pub log_offset: u64,
@@ -46,11 +45,11 @@ pub const PRODUCED: u8 = 7;
 
 impl Control {
     pub fn freed(first: u64, end: u64) -> Control {
-        Control { what: FREED, count: 0, seq: first, log_offset: end, stream: [0; 16], name: Vec::new() }
+        Control { kind: FREED, count: 0, seq: first, log_offset: end, stream: [0; 16], name: Vec::new() }
     }
 
     fn encode_into(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&[self.what, 0]);
+        out.extend_from_slice(&[self.kind, 0]);
         out.extend_from_slice(&(self.name.len() as u16).to_le_bytes());
         out.extend_from_slice(&self.count.to_le_bytes());
         out.extend_from_slice(&self.seq.to_le_bytes());
@@ -69,10 +68,10 @@ pub struct Stream {
     pub last_seq: u64,
 }
 
-/// A checkpoint, taken apart.
+/// A parsed checkpoint file.
 #[derive(Debug, Clone)]
 pub struct Checkpoint {
-    pub head: [u8; 128],
+    pub header: [u8; 128],
     pub bases: Vec<u64>,
     pub streams: Vec<Stream>,
     pub controls: Vec<Control>,
@@ -80,23 +79,23 @@ pub struct Checkpoint {
 
 impl Checkpoint {
     pub fn parse(bytes: &[u8]) -> Checkpoint {
-        let (head, mut rest) = bytes.split_first_chunk::<128>().unwrap();
+        let (header, mut rest) = bytes.split_first_chunk::<128>().unwrap();
         let mut take = |len: usize| rest.split_off(..len).unwrap();
-        let bases = (0..u64_at(head, 80)).map(|_| u64_at(take(8), 0)).collect();
+        let bases = (0..u64_at(header, 80)).map(|_| u64_at(take(8), 0)).collect();
         let stream = |entry: &[u8]| Stream {
             id: entry[..16].try_into().unwrap(),
             next_log_offset: u64_at(entry, 16),
             first_seq: u64_at(entry, 24),
             last_seq: u64_at(entry, 32),
         };
-        let streams = (0..u64_at(head, 88)).map(|_| stream(take(40))).collect();
+        let streams = (0..u64_at(header, 88)).map(|_| stream(take(40))).collect();
         let mut controls = Vec::new();
         while !rest.is_empty() {
             let fixed = rest.split_off(..40).unwrap();
             let name_bytes = usize::from(u16::from_le_bytes([fixed[2], fixed[3]]));
             let name = rest.split_off(..name_bytes.next_multiple_of(8)).unwrap();
             controls.push(Control {
-                what: fixed[0],
+                kind: fixed[0],
                 count: u32_at(fixed, 4),
                 seq: u64_at(fixed, 8),
                 log_offset: u64_at(fixed, 16),
@@ -104,11 +103,11 @@ impl Checkpoint {
                 name: name[..name_bytes].to_vec(),
             });
         }
-        Checkpoint { head: *head, bases, streams, controls }
+        Checkpoint { header: *header, bases, streams, controls }
     }
 
     pub fn bytes(&self) -> Vec<u8> {
-        let mut out = self.head.to_vec();
+        let mut out = self.header.to_vec();
         for base in &self.bases {
             out.extend_from_slice(&base.to_le_bytes());
         }
@@ -119,9 +118,9 @@ impl Checkpoint {
             }
         }
         let before = out.len();
-        // Those of producers come last.
-        for of_producers in [false, true] {
-            let controls = self.controls.iter().filter(|control| (control.what == PRODUCED) == of_producers);
+        // Producer entries come last.
+        for is_producer in [false, true] {
+            let controls = self.controls.iter().filter(|control| (control.kind == PRODUCED) == is_producer);
             controls.for_each(|control| control.encode_into(&mut out));
         }
         let counts = [self.bases.len(), self.streams.len(), out.len() - before];
@@ -133,7 +132,7 @@ impl Checkpoint {
     }
 }
 
-/// A stream's frames in an index: log_offset less the first, and position / 8.
+/// The index entries of one stream. Each holds a relative log offset and a file position divided by 8.
 #[derive(Debug, Clone)]
 pub struct Run {
     pub stream: [u8; 16],
@@ -141,36 +140,36 @@ pub struct Run {
     pub frames: Vec<(u32, u32)>,
 }
 
-/// An index, taken apart.
+/// A parsed index file.
 #[derive(Debug, Clone)]
 pub struct Index {
-    pub head: [u8; 96],
-    pub places: Vec<(u32, u32)>,
+    pub header: [u8; 96],
+    pub positions: Vec<(u32, u32)>,
     pub runs: Vec<Run>,
 }
 
 impl Index {
     pub fn parse(bytes: &[u8]) -> Index {
-        let (head, mut rest) = bytes.split_first_chunk::<96>().unwrap();
+        let (header, mut rest) = bytes.split_first_chunk::<96>().unwrap();
         let pair = |bytes: &[u8]| (u32_at(bytes, 0), u32_at(bytes, 4));
-        let places = (0..u32_at(head, 60)).map(|_| pair(rest.split_off(..8).unwrap())).collect();
-        let entries: Vec<&[u8]> = (0..u32_at(head, 64)).map(|_| rest.split_off(..32).unwrap()).collect();
+        let positions = (0..u32_at(header, 60)).map(|_| pair(rest.split_off(..8).unwrap())).collect();
+        let entries: Vec<&[u8]> = (0..u32_at(header, 64)).map(|_| rest.split_off(..32).unwrap()).collect();
         let runs = entries.into_iter().map(|entry| Run {
             stream: entry[..16].try_into().unwrap(),
             first_log_offset: u64_at(entry, 16),
             frames: (0..u32_at(entry, 28)).map(|_| pair(rest.split_off(..8).unwrap())).collect(),
         });
         let runs = runs.collect();
-        Index { head: *head, places, runs }
+        Index { header: *header, positions, runs }
     }
 
     pub fn bytes(&self) -> Vec<u8> {
-        let mut out = self.head.to_vec();
+        let mut out = self.header.to_vec();
         let pair = |out: &mut Vec<u8>, (a, b): (u32, u32)| {
             out.extend_from_slice(&a.to_le_bytes());
             out.extend_from_slice(&b.to_le_bytes());
         };
-        self.places.iter().for_each(|place| pair(&mut out, *place));
+        self.positions.iter().for_each(|position| pair(&mut out, *position));
         let mut first = 0;
         for run in &self.runs {
             out.extend_from_slice(&run.stream);
@@ -179,57 +178,58 @@ impl Index {
             first += run.frames.len() as u32;
         }
         self.runs.iter().flat_map(|run| &run.frames).for_each(|frame| pair(&mut out, *frame));
-        for (at, count) in [(60, self.places.len()), (64, self.runs.len()), (68, first as usize)] {
-            out[at..at + 4].copy_from_slice(&(count as u32).to_le_bytes());
+        for (offset, count) in [(60, self.positions.len()), (64, self.runs.len()), (68, first as usize)] {
+            out[offset..offset + 4].copy_from_slice(&(count as u32).to_le_bytes());
         }
         seal(&mut out);
         out
     }
 }
 
-/// Bytes of the frame that `bytes` begin with, by what its header says; `None` if it says nonsense.
+/// Returns the length of the frame at the start of `bytes`, or `None` if its header is implausible.
 fn frame_bytes(bytes: &[u8]) -> Option<usize> {
-    let head = bytes.get(..FRAME_HEADER)?;
-    let entries = u64::from(u32_at(head, 8)) + u64::from(head[5] >> 1 & 1);
-    let len = usize::try_from(64 + entries * 8 + u64::from(u32_at(head, 12))).ok()?;
-    ((1..=3).contains(&head[4]) && len <= bytes.len()).then_some(len)
+    let header = bytes.get(..FRAME_HEADER)?;
+    let entries = u64::from(u32_at(header, 8)) + u64::from(header[5] >> 1 & 1);
+    let len = usize::try_from(64 + entries * 8 + u64::from(u32_at(header, 12))).ok()?;
+    ((1..=3).contains(&header[4]) && len <= bytes.len()).then_some(len)
 }
 
-/// Where the frames of a segment begin.
+/// Returns the byte offset of each frame in a segment.
 pub fn frames(segment: &[u8]) -> Vec<usize> {
-    let mut found = Vec::new();
-    let mut at = DATA_START;
-    while let Some(len) = segment.get(at..).and_then(frame_bytes) {
-        found.push(at);
-        at += len;
+    let mut offsets = Vec::new();
+    let mut offset = DATA_START;
+    while let Some(len) = segment.get(offset..).and_then(frame_bytes) {
+        offsets.push(offset);
+        offset += len;
     }
-    found
+    offsets
 }
 
-/// The kind of the frame at `at`, and where its first record begins.
-pub fn kind(segment: &[u8], at: usize) -> u8 {
-    segment[at + 4]
+/// Returns the kind of the frame at `offset`.
+pub fn kind(segment: &[u8], offset: usize) -> u8 {
+    segment[offset + 4]
 }
 
-pub fn body(segment: &[u8], at: usize) -> usize {
-    let head = &segment[at..];
-    at + FRAME_HEADER + 8 * (u32_at(head, 8) as usize + usize::from(head[5] >> 1 & 1))
+/// Returns the byte offset of the first record in the frame at `offset`.
+pub fn body(segment: &[u8], offset: usize) -> usize {
+    let header = &segment[offset..];
+    offset + FRAME_HEADER + 8 * (u32_at(header, 8) as usize + usize::from(header[5] >> 1 & 1))
 }
 
-/// Makes all checksums of the frame at `at` right, as far as it has the shape of one.
-pub fn seal_frame(segment: &mut [u8], at: usize) {
+/// Recomputes all checksums of the frame at `offset`. Does nothing if its header is implausible.
+pub fn seal_frame(segment: &mut [u8], offset: usize) {
     let salt = u32_at(segment, SALT);
-    let Some(len) = segment.get(at..).and_then(frame_bytes) else { return };
-    let frame = &mut segment[at..at + len];
-    let head = body(frame, 0);
-    let (head, mut rest) = frame.split_at_mut(head);
-    for entry in head[FRAME_HEADER..].chunks_exact_mut(8) {
+    let Some(len) = segment.get(offset..).and_then(frame_bytes) else { return };
+    let frame = &mut segment[offset..offset + len];
+    let header = body(frame, 0);
+    let (header, mut rest) = frame.split_at_mut(header);
+    for entry in header[FRAME_HEADER..].chunks_exact_mut(8) {
         let len = (u32_at(entry, 0) as usize).next_multiple_of(8).min(rest.len());
         let (record, after) = std::mem::take(&mut rest).split_at_mut(len);
         entry[4..].copy_from_slice(&crc32fast::hash(record).to_le_bytes());
         rest = after;
     }
-    let mut checksum = crc32fast::Hasher::new_with_initial(salt ^ (at / 8) as u32);
-    checksum.update(&head[4..]);
-    head[..4].copy_from_slice(&checksum.finalize().to_le_bytes());
+    let mut checksum = crc32fast::Hasher::new_with_initial(salt ^ (offset / 8) as u32);
+    checksum.update(&header[4..]);
+    header[..4].copy_from_slice(&checksum.finalize().to_le_bytes());
 }

@@ -1,4 +1,4 @@
-//! What several test files share: a plain model of a log, and ways to fill and read one.
+//! Shared test helpers, storage wrappers and the backend conformance suite.
 #![allow(missing_docs, clippy::unwrap_used)]
 
 pub mod clock;
@@ -11,49 +11,132 @@ pub mod wrapped;
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{Batch, Durability, Log, LogOffset, Options, Record, SeqId, StreamId};
+use stratalog::storage::{Access, Storage};
+use stratalog::{Batch, Durability, Log, LogOffset, Maintenance, Options, Record, SeqId, StreamId, check};
 
-/// Longer than anything here takes, also on a machine that is 20 times slower: a wait of this length hangs. Shorter
-/// than the time in which a mutant has to be found.
-pub const LONG: Duration = Duration::from_secs(40);
+/// Defines two tests that call the function `$name`: a quick one with the argument `$sample`, and an
+/// ignored one with the argument `$exhaustive`.
+#[macro_export]
+macro_rules! sampled_tests {
+    ($name:ident, sample = $sample:expr, exhaustive = $exhaustive:expr) => {
+        mod $name {
+            #[test]
+            fn sweep_sample() {
+                super::$name($sample);
+            }
 
-/// Blocks until the condition holds.
+            #[test]
+            #[ignore = "slow; run by .ci/run extended"]
+            fn sweep_exhaustive() {
+                super::$name($exhaustive);
+            }
+        }
+    };
+}
+
+/// The time after which a wait is considered hung. It allows for very slow machines, but must stay below the
+/// timeout for mutation tests.
+pub const TIMEOUT: Duration = Duration::from_secs(40);
+
+/// Polls until `condition` holds. Panics after [`TIMEOUT`].
 #[track_caller]
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LONG;
-    while !holds() {
-        assert!(Instant::now() < deadline, "never: {what}");
-        std::thread::sleep(Duration::from_millis(1));
+pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
+        thread::sleep(Duration::from_millis(1));
     }
 }
 
-/// Every name in a directory, with the content of the file.
+/// Runs `task` on another thread and returns its result. Panics after [`TIMEOUT`].
+#[track_caller]
+pub fn with_timeout<T: Send + 'static>(task: impl FnOnce() -> T + Send + 'static) -> T {
+    let (tx, rx) = mpsc::channel();
+    thread::spawn(move || tx.send(task()));
+    rx.recv_timeout(TIMEOUT).unwrap()
+}
+
+/// Spawns a thread that runs `task` on a clone of `handle`.
+pub fn spawn_with<H: Clone + Send + 'static, T: Send + 'static>(
+    handle: &H,
+    task: impl FnOnce(&H) -> T + Send + 'static,
+) -> JoinHandle<T> {
+    let handle = handle.clone();
+    thread::spawn(move || task(&handle))
+}
+
+/// Runs `task` on `count` threads, passing each its index, and waits for them all.
+pub fn run_threads(count: u64, task: impl Fn(u64) + Sync) {
+    let task = &task;
+    thread::scope(|scope| (0..count).for_each(|index| drop(scope.spawn(move || task(index)))));
+}
+
+/// Returns the paths under `path` that this process has open. Linux only.
+pub fn open_files(path: &Path) -> Vec<String> {
+    let descriptors = std::fs::read_dir("/proc/self/fd").unwrap();
+    let targets = descriptors.filter_map(|entry| std::fs::read_link(entry.unwrap().path()).ok());
+    targets.filter(|target| target.starts_with(path)).map(|target| target.display().to_string()).collect()
+}
+
+/// Returns this process's memory mappings of files under `path`. Linux only.
+pub fn mapped_files(path: &Path) -> Vec<String> {
+    let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
+    maps.lines().filter(|line| line.contains(path.to_str().unwrap())).map(str::to_owned).collect()
+}
+
+pub fn file_size(storage: &dyn Storage, name: &str) -> u64 {
+    storage.open(name, Access::Read).unwrap().size().unwrap()
+}
+
+pub fn read_file(storage: &dyn Storage, name: &str) -> Vec<u8> {
+    let file = storage.open(name, Access::Read).unwrap();
+    let mut bytes = vec![0; file.size().unwrap() as usize];
+    assert_eq!(file.read_at(&mut bytes, 0).unwrap(), bytes.len());
+    bytes
+}
+
+/// Returns the contents of every file in `storage`, by name.
+pub fn read_files(storage: &dyn Storage) -> BTreeMap<String, Vec<u8>> {
+    let entries = storage.list().unwrap();
+    entries.iter().map(|entry| (entry.name.clone(), read_file(storage, &entry.name))).collect()
+}
+
+/// Returns the names of the segment files, oldest first.
+pub fn segment_names(storage: &dyn Storage) -> Vec<String> {
+    let mut names: Vec<_> = storage.list().unwrap().into_iter().map(|entry| entry.name).collect();
+    names.retain(|name| name.ends_with(".segment"));
+    names.sort_unstable();
+    names
+}
+
+/// Returns the contents of every file in `directory`, by name. Subdirectories appear as empty files.
 pub fn files(directory: &Path) -> BTreeMap<String, Vec<u8>> {
     let entries = std::fs::read_dir(directory).unwrap().map(Result::unwrap);
     let read = |path| std::fs::read(path).unwrap_or_default();
     entries.map(|entry| (entry.file_name().into_string().unwrap(), read(entry.path()))).collect()
 }
 
-/// Removes a directory with all that is in it, though a log goes on making names there.
+/// Removes a directory tree, retrying while an open log creates files in it.
 pub fn remove_directory(path: &Path) {
-    until("the directory is gone", || std::fs::remove_dir_all(path).is_ok() || !path.exists());
+    wait_until("the directory is removed", || std::fs::remove_dir_all(path).is_ok() || !path.exists());
 }
 
 pub fn stream(n: u128) -> StreamId {
     StreamId::from_u128(n)
 }
 
-/// A payload that says which one it is, of the length asked for.
+/// Returns a payload of `len` bytes (at least 8) that starts with `record {n}`.
 pub fn payload(n: u64, len: usize) -> Vec<u8> {
     let mut bytes = format!("record {n} ").into_bytes();
     bytes.resize(len.max(8), (n % 251) as u8);
     bytes
 }
 
+/// Returns a batch of `count` payloads, numbered from `first`.
 pub fn batch(first: u64, count: u64, len: usize) -> Batch {
     let mut batch = Batch::new();
     for n in first..first + count {
@@ -62,41 +145,84 @@ pub fn batch(first: u64, count: u64, len: usize) -> Batch {
     batch
 }
 
-pub fn small() -> Options {
+/// Appends `count` 4 kB records, about 15 per small segment, and returns the last SeqId.
+pub fn fill(log: &Log, stream: StreamId, count: u64) -> SeqId {
+    (0..count).fold(SeqId(0), |_, n| log.append(stream, &batch(n, 1, 4_000)).unwrap().first_seq_id)
+}
+
+/// Returns options with 64 KiB segments and frequent checkpoints.
+pub fn small_options() -> Options {
     Options::new().segment_bytes(64 << 10).checkpoint_bytes(64 << 10)
 }
 
-pub fn buffered() -> Options {
-    small().durability(Durability::Buffered)
+/// Returns [`small_options`] with buffered durability.
+pub fn buffered_options() -> Options {
+    small_options().durability(Durability::Buffered)
 }
 
-pub fn open(options: &Options, storage: &MemoryStorage) -> Log {
-    options.open_storage(Arc::new(storage.clone()) as Arc<dyn Storage>).unwrap()
+/// Returns [`small_options`] without idle syncs.
+pub fn quiet_options() -> Options {
+    small_options().idle_sync_delay(Duration::from_secs(3600))
 }
 
-/// Held to the end of the process and never closed, as if the process that has it was killed.
+/// Returns [`small_options`] without background threads.
+pub fn manual_options() -> Options {
+    small_options().maintenance(Maintenance::Caller)
+}
+
+#[track_caller]
+pub fn open(options: &Options, storage: &(impl Storage + Clone + 'static)) -> Log {
+    options.open_storage(Arc::new(storage.clone())).unwrap()
+}
+
+#[track_caller]
+pub fn open_follower(options: &Options, storage: &(impl Storage + Clone + 'static)) -> Log {
+    options.open_storage_read_only(Arc::new(storage.clone())).unwrap()
+}
+
+/// Simulates a killed process by keeping `log` alive forever without closing it.
 pub fn abandon(log: Log) {
     static ABANDONED: Mutex<Vec<Log>> = Mutex::new(Vec::new());
     ABANDONED.lock().unwrap().push(log);
 }
 
-pub fn all(log: &Log) -> Vec<Record> {
+pub fn read_all(log: &Log) -> Vec<Record> {
     log.reader(..).unwrap().map(|record| record.unwrap()).collect()
 }
 
-pub fn all_of(log: &Log, stream: StreamId) -> Vec<Record> {
+pub fn read_stream(log: &Log, stream: StreamId) -> Vec<Record> {
     log.stream_reader(stream, ..).unwrap().map(|record| record.unwrap()).collect()
 }
 
-/// Dense SeqIds, dense log_offsets per stream, timestamps that never decrease.
+/// Returns the log offsets of the live records in `stream`.
+pub fn log_offsets(log: &Log, stream: StreamId) -> Vec<u64> {
+    let records = read_stream(log, stream);
+    assert!(!records.iter().any(|record| record.stream != stream));
+    records.iter().map(|record| record.log_offset.0).collect()
+}
+
+/// Asserts that `verify` finds no corruption.
+#[track_caller]
+pub fn assert_clean(storage: &dyn Storage) {
+    assert_clean_with(storage, "verification failed");
+}
+
+/// Like [`assert_clean`], but adds `context` to the panic message.
+#[track_caller]
+pub fn assert_clean_with(storage: &dyn Storage, context: &str) {
+    let report = check::verify(storage, &mut |_| {}).unwrap();
+    assert!(report.is_clean(), "{context}: {report:#?}");
+}
+
+/// Asserts that SeqIds and per-stream log offsets are contiguous and that timestamps never decrease.
 pub fn assert_well_formed(records: &[Record]) {
     let mut offsets = std::collections::HashMap::new();
     let mut time = i64::MIN;
     for (k, record) in records.iter().enumerate() {
         assert_eq!(record.seq_id, SeqId(k as u64 + 1));
-        let due = offsets.entry(record.stream).or_insert(0u64);
-        *due += 1;
-        assert_eq!(record.log_offset, LogOffset(*due));
+        let expected = offsets.entry(record.stream).or_insert(0u64);
+        *expected += 1;
+        assert_eq!(record.log_offset, LogOffset(*expected));
         assert!(record.unix_micros >= time);
         time = record.unix_micros;
     }

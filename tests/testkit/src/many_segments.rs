@@ -1,19 +1,17 @@
-//! A log of thousands of segments, made in no time.
-#![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
+//! Quickly builds logs with thousands of segments.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use stratalog::storage::{Access, DiskStorage, MemoryStorage, Storage};
+use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 use stratalog::{Batch, Durability, Maintenance, Options, StreamId};
 
-/// A directory where syncs cost nothing, if there is such a place.
+/// Returns a temporary directory, on tmpfs if available so that syncs are free.
 pub fn directory() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
 
-/// Fills a directory with a log as a killed writer leaves it, without a checkpoint. Each record has a segment of its
-/// own. It is made in memory first.
+/// Writes a log with one record per segment and no checkpoint, as a killed writer would leave it.
 pub fn fill(directory: &Path, segments: u64, record: impl Fn(u64) -> (StreamId, Vec<u8>)) {
     let memory = MemoryStorage::new();
     let options = Options::new().segment_bytes(64 << 10).checkpoint_bytes(1 << 40);
@@ -30,9 +28,7 @@ pub fn fill(directory: &Path, segments: u64, record: impl Fn(u64) -> (StreamId, 
     assert_eq!(log.stats().segments as u64, segments);
     let disk = DiskStorage::create(directory).unwrap();
     for entry in memory.list().unwrap() {
-        let file = memory.open(&entry.name, Access::Read).unwrap();
-        let mut bytes = vec![0; file.size().unwrap() as usize];
-        file.read_at(&mut bytes, 0).unwrap();
+        let bytes = crate::read_file(&memory, &entry.name);
         disk.create(&entry.name, 0).unwrap().write_at(&bytes, 0).unwrap();
     }
 }

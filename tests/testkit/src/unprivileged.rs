@@ -1,5 +1,4 @@
-//! Runs a program without privileges: as `nobody` if the tests run as root, and otherwise as the current user.
-#![allow(dead_code, unreachable_pub)]
+//! Runs a program without privileges: as `nobody` under root, and otherwise as the current user.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -18,7 +17,7 @@ pub fn set_mode(path: impl AsRef<Path>, mode: u32) {
     fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
 }
 
-/// A temporary directory that the unprivileged user cannot write to, with subdirectories that this user owns.
+/// A temporary directory that the unprivileged user cannot write to, with subdirectories that it owns.
 pub struct Sandbox {
     parent: tempfile::TempDir,
     program: PathBuf,
@@ -42,7 +41,7 @@ impl Sandbox {
             // `nobody` may not have access to the build directory.
             let copy = parent.path().join("program");
             if mode(&program) & 0o005 != 0o005 || fs::hard_link(&program, &copy).is_err() {
-                // Copying in this process could leak the descriptor to another test's child and cause ETXTBSY.
+                // Copying in-process could leak the descriptor to another test's child and cause ETXTBSY.
                 assert!(Command::new("cp").arg(&program).arg(&copy).status().unwrap().success());
                 set_mode(&copy, 0o755);
             }

@@ -1,5 +1,5 @@
-//! A storage around another one. Its hooks see every call: they hold it up, make it fail, or change its answer.
-#![allow(dead_code, unreachable_pub, clippy::unwrap_used, missing_debug_implementations)]
+//! A storage wrapper whose hooks can observe, block or fail any call.
+#![allow(missing_debug_implementations)]
 
 use std::io;
 use std::sync::Arc;
@@ -9,24 +9,24 @@ use parking_lot::{Condvar, Mutex};
 use stratalog::Result;
 use stratalog::storage::{Access, DirectoryEntry, Mapping, MemoryStorage, Storage, StorageFile, StorageLock};
 
-/// What happens around the calls. Operations are `list`, `create`, `open`, `rename`, `remove`,
-/// `sync directory`, `write`, `set_len`, `sync`, `write out START..END` and `map`.
+/// Callbacks that run around storage calls. The operations are `list`, `create`, `open`, `rename`, `remove`,
+/// `sync directory`, `write`, `set_len`, `sync`, `flush_range START..END` and `map`.
 pub trait Hooks: Send + Sync {
-    /// Called first. An error fails the call, which then does nothing but leave half of a write if
-    /// [`tears_writes`](Self::tears_writes).
+    /// Runs before the call. An error fails the call without performing it, except that half of a write is
+    /// applied if [`tears_writes`](Self::tears_writes) is set.
     fn before(&self, _operation: &str, _file: &str) -> io::Result<()> {
         Ok(())
     }
-    /// Called last, with a `!` at the end of the operation if it failed. An error fails the call, which has
-    /// its effect all the same.
+    /// Runs after the call, with `!` appended to `operation` if it failed. An error fails the call but does
+    /// not undo it.
     fn after(&self, _operation: &str, _file: &str) -> io::Result<()> {
         Ok(())
     }
     fn read(&self, _bytes: usize) -> io::Result<()> {
         Ok(())
     }
-    fn listed(&self, _entries: &mut [DirectoryEntry]) {}
-    fn creating(&self, _len: u64) -> io::Result<()> {
+    fn after_list(&self, _entries: &mut [DirectoryEntry]) {}
+    fn before_create(&self, _len: u64) -> io::Result<()> {
         Ok(())
     }
     fn tears_writes(&self) -> bool {
@@ -35,7 +35,7 @@ pub trait Hooks: Send + Sync {
     fn unix_micros(&self) -> Option<i64> {
         None
     }
-    /// A second writer may come while the first one only looks alive: it stands for a killed one.
+    /// Returns whether to skip the directory lock, so that a new writer can replace an abandoned one.
     fn lockless(&self) -> bool {
         false
     }
@@ -51,8 +51,8 @@ impl<H: Hooks + 'static, S: Storage + ?Sized> WrappedStorage<H, S> {
         WrappedStorage { inner, hooks: Arc::new(hooks) }
     }
 
-    fn run<T>(&self, operation: &str, name: &str, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        run(self.hooks.as_ref(), operation, name, act)
+    fn run<T>(&self, operation: &str, name: &str, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        run(self.hooks.as_ref(), operation, name, call)
     }
 
     fn file(&self, name: &str, file: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
@@ -64,12 +64,12 @@ fn run<T>(
     hooks: &dyn Hooks,
     operation: &str,
     name: &str,
-    act: impl FnOnce() -> io::Result<T>,
+    call: impl FnOnce() -> io::Result<T>,
 ) -> io::Result<T> {
     hooks.before(operation, name)?;
-    let outcome = act();
-    hooks.after(&format!("{operation}{}", if outcome.is_err() { "!" } else { "" }), name)?;
-    outcome
+    let result = call();
+    hooks.after(&format!("{operation}{}", if result.is_err() { "!" } else { "" }), name)?;
+    result
 }
 
 impl<H, S: ?Sized> Clone for WrappedStorage<H, S> {
@@ -105,11 +105,11 @@ impl<H: Hooks + 'static, S: Storage + ?Sized> Storage for WrappedStorage<H, S> {
     }
     fn list(&self) -> io::Result<Vec<DirectoryEntry>> {
         let mut entries = self.run("list", "", || self.inner.list())?;
-        self.hooks.listed(&mut entries);
+        self.hooks.after_list(&mut entries);
         Ok(entries)
     }
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn StorageFile>> {
-        let create = || self.hooks.creating(len).and_then(|()| self.inner.create(name, len));
+        let create = || self.hooks.before_create(len).and_then(|()| self.inner.create(name, len));
         self.run("create", name, create).map(|file| self.file(name, file))
     }
     fn open(&self, name: &str, access: Access) -> io::Result<Arc<dyn StorageFile>> {
@@ -139,8 +139,8 @@ struct WrappedFile<H> {
 }
 
 impl<H: Hooks> WrappedFile<H> {
-    fn run<T>(&self, operation: &str, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        run(self.hooks.as_ref(), operation, &self.name, act)
+    fn run<T>(&self, operation: &str, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        run(self.hooks.as_ref(), operation, &self.name, call)
     }
 }
 
@@ -160,15 +160,15 @@ impl<H: Hooks + 'static> StorageFile for WrappedFile<H> {
         Ok(bytes)
     }
     fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
-        let mut begun = false;
-        let outcome = self.run("write", || {
-            begun = true;
+        let mut attempted = false;
+        let result = self.run("write", || {
+            attempted = true;
             self.file.write_at(bytes, position)
         });
-        if !begun && self.hooks.tears_writes() {
+        if !attempted && self.hooks.tears_writes() {
             self.file.write_at(&bytes[..bytes.len() / 2], position)?;
         }
-        outcome
+        result
     }
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.run("set_len", || self.file.set_len(len))
@@ -177,7 +177,7 @@ impl<H: Hooks + 'static> StorageFile for WrappedFile<H> {
         self.run("sync", || self.file.sync())
     }
     fn flush_range(&self, start: u64, end: u64) -> io::Result<()> {
-        self.run(&format!("write out {start}..{end}"), || self.file.flush_range(start, end))
+        self.run(&format!("flush_range {start}..{end}"), || self.file.flush_range(start, end))
     }
     fn needs_zero_fill(&self) -> bool {
         self.file.needs_zero_fill()
@@ -187,87 +187,96 @@ impl<H: Hooks + 'static> StorageFile for WrappedFile<H> {
     }
 }
 
-/// Called with the operation and the file.
+/// A callback that receives the operation and the file name.
 pub type Hook = Arc<dyn Fn(&str, &str) -> io::Result<()> + Send + Sync>;
 
-pub fn nothing() -> Hook {
+pub fn no_hook() -> Hook {
     Arc::new(|_, _| Ok(()))
 }
 
-/// Two closures as hooks.
-pub struct Around {
+/// Hooks defined by a pair of closures.
+pub struct ClosureHooks {
     before: Hook,
     after: Hook,
     lockless: bool,
 }
 
-pub type HookedStorage = WrappedStorage<Around>;
+pub type HookedStorage = WrappedStorage<ClosureHooks>;
 
 impl HookedStorage {
     pub fn around(inner: Arc<dyn Storage>, before: Hook, after: Hook) -> HookedStorage {
-        WrappedStorage::new(inner, Around { before, after, lockless: false })
+        WrappedStorage::new(inner, ClosureHooks { before, after, lockless: false })
     }
 
     pub fn without_lock(inner: Arc<dyn Storage>) -> HookedStorage {
-        WrappedStorage::new(inner, Around { before: nothing(), after: nothing(), lockless: true })
+        WrappedStorage::new(inner, ClosureHooks { before: no_hook(), after: no_hook(), lockless: true })
     }
 }
 
-impl Hooks for Around {
+impl Hooks for ClosureHooks {
     fn before(&self, operation: &str, file: &str) -> io::Result<()> {
-        elsewhere(&self.before, operation, file)
+        run_on_thread(&self.before, operation, file)
     }
     fn after(&self, operation: &str, file: &str) -> io::Result<()> {
-        elsewhere(&self.after, operation, file)
+        run_on_thread(&self.after, operation, file)
     }
     fn lockless(&self) -> bool {
         self.lockless
     }
 }
 
-/// A hook does what another thread or process does meanwhile, so it runs on a thread of its own: it holds
-/// none of the locks of the one that it interrupts.
-fn elsewhere(hook: &Hook, operation: &str, file: &str) -> io::Result<()> {
+/// Runs `hook` on a new thread. Hooks simulate concurrent activity, so they must not appear to hold the locks
+/// of the calling thread.
+fn run_on_thread(hook: &Hook, operation: &str, file: &str) -> io::Result<()> {
     thread::scope(|scope| scope.spawn(|| hook(operation, file)).join())
-        .unwrap_or_else(|panicked| std::panic::resume_unwind(panicked))
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Holds up every thread that passes while it is shut.
+/// A barrier that blocks threads while it is closed. It starts open.
 #[derive(Default, Clone)]
-pub struct Gate(Arc<(Mutex<(bool, u32)>, Condvar)>);
+pub struct Gate {
+    state: Arc<Mutex<GateState>>,
+    opened: Arc<Condvar>,
+}
+
+#[derive(Default)]
+struct GateState {
+    closed: bool,
+    waiters: u32,
+}
 
 impl Gate {
-    pub fn shut(&self) {
-        self.0.0.lock().0 = true;
+    pub fn close(&self) {
+        self.state.lock().closed = true;
     }
 
     pub fn open(&self) {
-        self.0.0.lock().0 = false;
-        self.0.1.notify_all();
+        self.state.lock().closed = false;
+        self.opened.notify_all();
     }
 
+    /// Blocks until the gate is open.
     pub fn pass(&self) {
-        let mut state = self.0.0.lock();
-        state.1 += 1;
-        while state.0 {
-            self.0.1.wait(&mut state);
-        }
-        state.1 -= 1;
+        let mut state = self.state.lock();
+        state.waiters += 1;
+        self.opened.wait_while(&mut state, |state| state.closed);
+        state.waiters -= 1;
     }
 
-    /// The same storage, with writes that wait while the gate is shut.
-    pub fn before_writes(&self, storage: &MemoryStorage) -> Arc<HookedStorage> {
+    /// Wraps `storage` so that calls of `operation` block while the gate is closed.
+    pub fn before(&self, operation: &'static str, storage: &MemoryStorage) -> Arc<HookedStorage> {
         let gate = self.clone();
-        let before = move |operation: &str, _: &str| {
-            if operation == "write" {
+        let before = move |current: &str, _: &str| {
+            if current == operation {
                 gate.pass();
             }
             Ok(())
         };
-        Arc::new(HookedStorage::around(Arc::new(storage.clone()), Arc::new(before), nothing()))
+        Arc::new(HookedStorage::around(Arc::new(storage.clone()), Arc::new(before), no_hook()))
     }
 
-    pub fn wait_for_one(&self) {
-        super::until("a thread at the gate", || self.0.0.lock().1 > 0);
+    /// Waits until at least one thread is blocked at the gate.
+    pub fn wait_until_blocked(&self) {
+        crate::wait_until("a thread blocks at the gate", || self.state.lock().waiters > 0);
     }
 }

@@ -101,14 +101,14 @@ fn writes_abandoned_while_the_disk_stalls_are_not_written() {
     run_on_one_thread(async {
         let gate = wrapped::Gate::default();
         let options = IngestOptions::new().log(Options::new().queue_bytes(4096));
-        let log = options.open_storage(gate.before_writes(&MemoryStorage::with_system_clock())).unwrap();
+        let log = options.open_storage(gate.before("write", &MemoryStorage::with_system_clock())).unwrap();
         let (mut service, id) = (Running::over(log.clone(), |_| ()).await, new_id());
         let stall = async |_: &Running| {
-            gate.shut();
+            gate.close();
             for name in ["in flight", "queued"] {
                 let records = [ingest::OperationRecord::delete(name)];
                 drop(log.submit_async(id.parse().unwrap(), &records, &SubmitOptions::new()).unwrap());
-                gate.wait_for_one();
+                gate.wait_until_blocked();
             }
         };
         let written = abandon_writes(&mut service, &id, stall, || gate.open()).await;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 use stratalog::{Batch, Durability, Log, Options, SeqId, check};
-use testkit::small;
+use testkit::small_options;
 use testkit::wrapped::{Hook, HookedStorage};
 
 use super::support::{Sweep, append, assert_clean, options, stream, verify};
@@ -95,7 +95,7 @@ const WINDOWS: [(u64, u64); 9] = [(1, 1), (2, 2), (3, 3), (4, 4), (1, 2), (2, 3)
 /// Returns a writer, and a view of its storage that runs the writer whenever it is listed.
 fn racing_writer(window: (u64, u64), timing: Timing) -> (Log, ListCounter, HookedStorage) {
     let storage = MemoryStorage::new();
-    let log = testkit::open(&small(), &storage);
+    let log = testkit::open(&small_options(), &storage);
     churn(&log);
     churn(&log);
     let counter = ListCounter::new();
@@ -107,7 +107,7 @@ fn racing_writer(window: (u64, u64), timing: Timing) -> (Log, ListCounter, Hooke
 fn follower_catches_up_while_segments_are_freed() {
     for (window, timing) in cases() {
         let (log, counter, storage) = racing_writer(window, timing);
-        let follower = small().open_storage_read_only(Arc::new(storage)).unwrap();
+        let follower = small_options().open_storage_read_only(Arc::new(storage)).unwrap();
         churn(&log);
         let last = churn(&log);
         counter.start();
@@ -125,7 +125,7 @@ fn read_only_open_succeeds_while_segments_are_freed() {
         // The last record is not yet known to be durable.
         let last = SeqId(fill_segments(&log).0 - 1);
         counter.start();
-        let follower = small().open_storage_read_only(Arc::new(storage)).unwrap();
+        let follower = small_options().open_storage_read_only(Arc::new(storage)).unwrap();
         assert!(follower.committed() >= last, "{window:?} {timing:?}: {} of {last}", follower.committed());
     }
 }

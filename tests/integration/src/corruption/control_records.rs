@@ -9,7 +9,7 @@ use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{
     AppendOptions, Batch, Cursor, Log, LogOffset, ProducerId, PurgePoint, Record, SeqId, StreamId,
 };
-use testkit::LONG;
+use testkit::TIMEOUT;
 
 use super::support::{
     ScanResult, Sweep, append, append_records, assert_clean, file_names, fill, flip_bit, frames, open,
@@ -446,7 +446,7 @@ fn repair_rebuilds_metadata_without_checkpoints() {
 fn with_timeout<T: Send + 'static>(f: impl FnOnce() -> T + Send + 'static) -> T {
     let (tx, rx) = mpsc::channel();
     std::thread::spawn(move || tx.send(f()));
-    rx.recv_timeout(LONG).unwrap()
+    rx.recv_timeout(TIMEOUT).unwrap()
 }
 
 /// Returns a log without indexes in which the last of stream 1's three records (SeqIds 1 to 3) is corrupt.

@@ -188,7 +188,7 @@ fn checkpoint_with_impossible_seq_id_is_ignored() {
         let storage = original.copy().unwrap();
         forge_checkpoints(&storage, |checkpoint| {
             let control = Control::freed(seq, 1);
-            checkpoint.controls.push(Control { what: forge::PURGE, stream: [9; 16], ..control });
+            checkpoint.controls.push(Control { kind: forge::PURGE, stream: [9; 16], ..control });
         });
         assert!(!verify(&storage).is_clean(), "{seq}");
         assert_eq!(records_in(&storage), expected);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use stratalog::storage::{Access, MemoryStorage, Storage};
 use stratalog::{Batch, Log, Options, ReadMode};
-use testkit::{LONG, batch, small};
+use testkit::{TIMEOUT, batch, small_options};
 
 use super::support::{
     FrameSpan, Sweep, assert_only_lost, frames, open, options, read_all, segments, stream, write_at,
@@ -46,7 +46,7 @@ fn torn_record_of_fake_headers_is_recovered_quickly() {
     last.write_at(&[0; 64], position).unwrap();
     let (tx, rx) = std::sync::mpsc::channel();
     std::thread::spawn(move || tx.send(options.open_storage(Arc::new(crashed))));
-    let log = rx.recv_timeout(LONG).expect("recovery timed out").unwrap();
+    let log = rx.recv_timeout(TIMEOUT).expect("recovery timed out").unwrap();
     assert_eq!(log.committed().0, 3);
 }
 
@@ -76,7 +76,7 @@ fn huge_sparse_checkpoint_or_index_is_ignored() {
     for mode in [ReadMode::Mapped, ReadMode::Positioned] {
         for suffix in ["checkpoint-0", "checkpoint-1", ".index"] {
             let dir = tempfile::tempdir().unwrap();
-            let log = small().open(dir.path()).unwrap();
+            let log = small_options().open(dir.path()).unwrap();
             for n in 0..60 {
                 log.append(stream(1), &batch(n, 1, 4_000)).unwrap();
             }
@@ -90,9 +90,9 @@ fn huge_sparse_checkpoint_or_index_is_ignored() {
                     file.set_len(8 << 40).unwrap();
                 }
             }
-            let log = small().read_mode(mode).open(dir.path()).unwrap();
+            let log = small_options().read_mode(mode).open(dir.path()).unwrap();
             assert_eq!(read_all(&log).len(), 60);
-            assert_eq!(testkit::all_of(&log, stream(1)).len(), 60);
+            assert_eq!(testkit::read_stream(&log, stream(1)).len(), 60);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use stratalog::storage::{Access, MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{Durability, Log, Maintenance, Options, check};
-use testkit::wrapped::{HookedStorage, nothing};
+use testkit::wrapped::{HookedStorage, no_hook};
 
 use super::support::{
     Sweep, append_records, assert_clean, open, options, read_all, remove_checkpoints, repair, segments,
@@ -102,7 +102,7 @@ fn crash_while_freeing_segments_is_recoverable(sweep: &Sweep) {
                 Ok(())
             })
         };
-        let hooked = HookedStorage::around(Arc::new(storage.clone()), hook, nothing());
+        let hooked = HookedStorage::around(Arc::new(storage.clone()), hook, no_hook());
         let log = options.open_storage(Arc::new(hooked)).unwrap();
         append_records(&log, 2, 1);
         enabled.store(true, Ordering::SeqCst);
@@ -190,7 +190,7 @@ fn freed_merged_segment_does_not_supersede_its_sources() {
             failed_removals.fetch_add(1, Ordering::SeqCst);
             Err(std::io::Error::other("simulated power failure"))
         };
-        let storage = HookedStorage::around(disk.clone(), Arc::new(before), nothing());
+        let storage = HookedStorage::around(disk.clone(), Arc::new(before), no_hook());
         Options::new().maintenance(Maintenance::Caller).open_storage(Arc::new(storage)).unwrap()
     };
     // Add sessions until closing the log merges their segments.

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use stratalog::storage::{Access, SimulatedStorage, Storage, Survives};
 use stratalog::{Durability, Error, Log, Maintenance, Options};
-use testkit::wrapped::{HookedStorage, nothing};
-use testkit::{all, all_of, batch, stream};
+use testkit::wrapped::{HookedStorage, no_hook};
+use testkit::{batch, read_all, read_stream, stream};
 
 use super::support::{file_names, frames, read_file, segments, verify, write};
 
@@ -41,10 +41,10 @@ fn frame_with_different_salt_is_ignored() {
 
         assert!(verify(&storage).is_clean());
         let log = open(&storage);
-        assert_eq!(all(&log).len() as u64, batches, "stale frames were recovered");
+        assert_eq!(read_all(&log).len() as u64, batches, "stale frames were recovered");
         assert_eq!(log.recovery().torn_tail.as_ref().unwrap().position, end);
         log.append(stream(1), &batch(9, 1, 300)).unwrap();
-        assert_eq!(all(&log).len() as u64, batches + 1);
+        assert_eq!(read_all(&log).len() as u64, batches + 1);
     }
 }
 
@@ -87,9 +87,9 @@ fn torn_tail_is_truncated_after_interrupted_recovery() {
             }
             _ => Ok(()),
         };
-        let failing = HookedStorage::around(Arc::new(disk.clone()), Arc::new(before), nothing());
+        let failing = HookedStorage::around(Arc::new(disk.clone()), Arc::new(before), no_hook());
         options.open_storage(Arc::new(failing)).unwrap_err();
-        assert_eq!(all(&options.open_storage(Arc::new(disk.clone())).unwrap()).len(), 5);
+        assert_eq!(read_all(&options.open_storage(Arc::new(disk.clone())).unwrap()).len(), 5);
         let after = disk.after_power_cut(Survives::Nothing, 1);
         assert_eq!(read_file(&after, &name).len() as u64, torn.start, "after a failed {fault}");
     }
@@ -109,7 +109,7 @@ fn failed_write_in_freed_segment_is_ignored() {
             let failed = operation == "write" && fail_once.swap(false, Ordering::Relaxed);
             if failed { Err(io::Error::other("injected failure")) } else { Ok(()) }
         };
-        let storage = HookedStorage::around(Arc::new(disk.clone()), nothing(), Arc::new(after));
+        let storage = HookedStorage::around(Arc::new(disk.clone()), no_hook(), Arc::new(after));
         let options =
             Options::new().segment_bytes(64 << 10).maintenance(Maintenance::Caller).durability(durability);
         let log = options.open_storage(Arc::new(storage)).unwrap();
@@ -131,7 +131,7 @@ fn failed_write_in_freed_segment_is_ignored() {
             let after = disk.after_power_cut(Survives::Chance(128), seed);
             reappearances += u64::from(segments(&after)[0] == first);
             assert!(verify(&after).is_clean(), "{:?}", verify(&after));
-            assert!(all(&open(&after)).len() <= 2);
+            assert!(read_all(&open(&after)).len() <= 2);
         }
         assert!(reappearances > 20);
     }
@@ -149,7 +149,7 @@ fn failed_rollback_poisons_log() {
             if failed { Err(io::Error::other("injected failure")) } else { Ok(()) }
         };
         let disk = Arc::new(SimulatedStorage::new(5));
-        let storage = HookedStorage::around(disk, Arc::new(before), nothing());
+        let storage = HookedStorage::around(disk, Arc::new(before), no_hook());
         let options = Options::new().maintenance(Maintenance::Caller).durability(durability);
         let log = options.open_storage(Arc::new(storage)).unwrap();
         log.append(stream(1), &batch(0, 1, 9_000)).unwrap();
@@ -167,7 +167,7 @@ fn index_with_different_salt_is_ignored() {
         let storage = SimulatedStorage::new(seed);
         let log = open(&storage);
         (0..9).for_each(|n| assert!(log.append(stream(1), &batch(n, 2, len)).is_ok()));
-        let records = all(&log);
+        let records = read_all(&log);
         log.close().unwrap();
         (storage, records)
     };
@@ -176,6 +176,6 @@ fn index_with_different_salt_is_ignored() {
     assert_eq!(file_names(&other, ".index"), std::slice::from_ref(&name));
     write(&storage, &name, &read_file(&other, &name));
     let log = open(&storage);
-    assert_eq!(all(&log), records);
-    assert_eq!(all_of(&log, stream(1)), records);
+    assert_eq!(read_all(&log), records);
+    assert_eq!(read_stream(&log, stream(1)), records);
 }

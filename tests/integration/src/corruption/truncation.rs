@@ -173,7 +173,7 @@ fn truncated_witness_frame_is_repaired_without_loss() {
 #[test]
 fn records_in_reused_empty_segment_survive_crash() {
     let storage = MemoryStorage::new();
-    let log = testkit::open(&testkit::small(), &storage);
+    let log = testkit::open(&testkit::small_options(), &storage);
     let mut written = 0;
     while segments(&storage).len() < 2 {
         // The checkpoint marks earlier records as durable, so recovery does not rewrite them.
@@ -185,15 +185,15 @@ fn records_in_reused_empty_segment_survive_crash() {
     // Simulate losing the only frame of the new segment.
     let last = segments(&crashed).pop().unwrap();
     truncate(&crashed, &last, 4096);
-    let log = testkit::open(&testkit::small(), &crashed);
+    let log = testkit::open(&testkit::small_options(), &crashed);
     let expected = read_all(&log);
     assert_eq!(expected.len() as u64, written - 1);
     log.close().unwrap();
 
-    let log = testkit::open(&testkit::small(), &crashed);
+    let log = testkit::open(&testkit::small_options(), &crashed);
     log.append(stream(1), &testkit::batch(written - 1, 1, 900)).unwrap();
     let expected = read_all(&log);
     assert_eq!(expected.len() as u64, written);
     let second_crash = crashed.copy().unwrap();
-    assert_eq!(read_all(&testkit::open(&testkit::small(), &second_crash)), expected);
+    assert_eq!(read_all(&testkit::open(&testkit::small_options(), &second_crash)), expected);
 }

@@ -1,16 +1,44 @@
-//! What a crash, a power cut or a writer that recovers leaves to the next open and to followers.
+//! Tests for recovery from crashes and power cuts.
 
-mod exhaustive_power_cut;
+mod control_records;
+mod crash_points;
 mod follower;
-mod follower_sees_close_after_failed_write;
-mod follower_sees_rewritten_frames;
-mod follower_sees_two_recoveries;
-mod follower_shows_no_debris;
-mod follower_shows_no_failed_write;
-mod follower_takes_cursors_from_checkpoint;
 mod power_cut;
-mod power_cut_of_controls;
 mod recovery;
-mod recovery_cut_twice;
 mod simulated_disk;
-mod snapshot_cut_off;
+mod snapshot;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fastrand::Rng;
+use stratalog::storage::{SimulatedStorage, Survives};
+use stratalog::{Durability, Log, Maintenance, Options};
+use testkit::small_options;
+
+/// Returns options under which appends are not synced and no background threads run.
+fn unsynced_options() -> Options {
+    Options::new().segment_bytes(64 << 10).durability(Durability::Buffered).maintenance(Maintenance::Caller)
+}
+
+/// Opens a log whose idle sync fires often enough to be hit by random power cuts.
+fn try_open(storage: &SimulatedStorage, durability: Durability) -> stratalog::Result<Log> {
+    let options = small_options().durability(durability).idle_sync_delay(Duration::from_millis(2));
+    options.open_storage(Arc::new(storage.clone()))
+}
+
+/// Chooses how much unsynced data survives a power cut.
+fn random_survival(rng: &mut Rng) -> Survives {
+    match rng.u8(..6) {
+        0 => Survives::Nothing,
+        1 => Survives::Everything,
+        _ => Survives::Chance(rng.u8(..)),
+    }
+}
+
+/// Returns the seeds to test. Set `SEED` to run a single seed, or `ROUNDS` to override `rounds`.
+fn seeds(rounds: u64) -> Range<u64> {
+    let var = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
+    var("SEED").map_or(0..var("ROUNDS").unwrap_or(rounds), |seed| seed..seed + 1)
+}

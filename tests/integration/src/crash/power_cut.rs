@@ -1,45 +1,27 @@
-//! What was acknowledged survives a power cut at any storage call, and a second one in the
-//! recovery from the first.
+//! Tests that acknowledged records survive random power cuts, including cuts during recovery.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
 use std::time::Duration;
 
+use fastrand::Rng;
 use stratalog::storage::{SimulatedStorage, Survives};
 use stratalog::{Batch, Durability, Log, Options};
-use testkit::{all, assert_well_formed, payload, stream, until};
+use testkit::{assert_well_formed, open, payload, read_all, sampled_tests, stream, wait_until};
 
-struct Random(u64);
+use super::{random_survival, seeds, try_open};
 
-impl Random {
-    fn below(&mut self, n: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % n
-    }
-}
-
-fn options(durability: Durability) -> Options {
-    Options::new()
-        .segment_bytes(64 << 10)
-        .checkpoint_bytes(64 << 10)
-        .durability(durability)
-        .idle_sync_delay(Duration::from_millis(2))
-}
-
-fn open(storage: &SimulatedStorage, durability: Durability) -> stratalog::Result<Log> {
-    options(durability).open_storage(Arc::new(storage.clone()))
-}
-
-/// Payload `n` is record `n`: of any log of this program, record SeqId k holds payload k.
-fn program(storage: &SimulatedStorage, durability: Durability, seed: u64, acknowledged: &AtomicU64) {
-    let mut random = Random(seed);
-    let Ok(mut log) = open(storage, durability) else { return };
+/// Runs random operations. The record with SeqId `n` always holds payload `n`.
+fn run_workload(storage: &SimulatedStorage, durability: Durability, seed: u64, acknowledged: &AtomicU64) {
+    let mut rng = Rng::with_seed(seed);
+    let Ok(mut log) = try_open(storage, durability) else { return };
     let mut next = log.committed().0 + 1;
-    for _ in 0..random.below(40) {
-        match random.below(20) {
+    for _ in 0..rng.u64(..40) {
+        match rng.u64(..20) {
             0 => drop(log.checkpoint()),
             4 => {
-                // Submitted and not waited for: closing commits it.
+                // Closing the log must commit a batch that has no waiter.
                 let mut batch = Batch::new();
                 batch.push(&payload(next, 1_500));
                 let Ok(pending) = log.submit(stream(2), &batch) else { return };
@@ -50,35 +32,35 @@ fn program(storage: &SimulatedStorage, durability: Durability, seed: u64, acknow
                 }
                 acknowledged.store(next - 1, Ordering::SeqCst);
                 drop(log);
-                let Ok(again) = open(storage, durability) else { return };
-                log = again;
+                let Ok(reopened) = try_open(storage, durability) else { return };
+                log = reopened;
             }
             1 => {
-                let closed = log.close();
-                if closed.is_ok() && durability != Durability::Sync {
+                let result = log.close();
+                if result.is_ok() && durability != Durability::Sync {
                     acknowledged.store(next - 1, Ordering::SeqCst);
                 }
                 drop(log);
-                let Ok(again) = open(storage, durability) else { return };
-                log = again;
+                let Ok(reopened) = try_open(storage, durability) else { return };
+                log = reopened;
             }
-            2 => std::thread::sleep(Duration::from_millis(4)),
+            2 => thread::sleep(Duration::from_millis(4)),
             3 if log.sync().is_ok() => acknowledged.store(next - 1, Ordering::SeqCst),
             _ => {
                 let mut pending = Vec::new();
-                for _ in 0..1 + random.below(4) {
-                    let count = 1 + random.below(4);
+                for _ in 0..1 + rng.u64(..4) {
+                    let count = 1 + rng.u64(..4);
                     let mut batch = Batch::new();
-                    let len = [20, 500, 3_000, 9_000][random.below(4) as usize];
+                    let len = [20, 500, 3_000, 9_000][rng.usize(..4)];
                     (next..next + count).for_each(|n| batch.push(&payload(n, len)));
-                    match log.submit(stream(u128::from(random.below(3))), &batch) {
-                        Ok(submitted) => pending.push(submitted),
+                    match log.submit(stream(u128::from(rng.u64(..3))), &batch) {
+                        Ok(append) => pending.push(append),
                         Err(_) => return,
                     }
                     next += count;
                 }
-                for submitted in pending {
-                    match submitted.wait() {
+                for append in pending {
+                    match append.wait() {
                         Ok(appended) if durability == Durability::Sync => {
                             acknowledged.fetch_max(appended.last_seq_id().unwrap().0, Ordering::SeqCst);
                         }
@@ -89,89 +71,78 @@ fn program(storage: &SimulatedStorage, durability: Durability, seed: u64, acknow
             }
         }
     }
-    if random.below(2) == 0 && log.close().is_ok() {
+    if rng.u64(..2) == 0 && log.close().is_ok() {
         acknowledged.store(next - 1, Ordering::SeqCst);
     }
 }
 
-fn check(log: &Log, acknowledged: u64, what: &str) -> u64 {
-    let records: Vec<_> =
-        log.reader(..).unwrap().map(|r| r.unwrap_or_else(|error| panic!("{what}: {error}"))).collect();
+fn check_records(log: &Log, acknowledged: u64, context: &str) -> u64 {
+    let records: Vec<_> = log
+        .reader(..)
+        .unwrap()
+        .map(|record| record.unwrap_or_else(|error| panic!("{context}: {error}")))
+        .collect();
     assert_well_formed(&records);
-    assert!(records.len() as u64 >= acknowledged, "{what}: {} records of {acknowledged}", records.len());
+    assert!(records.len() as u64 >= acknowledged, "{context}: {} records of {acknowledged}", records.len());
     for record in &records {
-        let due = payload(record.seq_id.0, record.payload.len());
-        assert_eq!(record.payload, due, "{what}: SeqId {}", record.seq_id);
+        let expected = payload(record.seq_id.0, record.payload.len());
+        assert_eq!(record.payload, expected, "{context}: SeqId {}", record.seq_id);
     }
     records.len() as u64
 }
 
-fn survives(random: &mut Random) -> Survives {
-    match random.below(6) {
-        0 => Survives::Nothing,
-        1 => Survives::Everything,
-        _ => Survives::Chance(random.below(256) as u8),
-    }
-}
-
-fn round(seed: u64) {
-    let mut random = Random(seed);
+fn run_seed(seed: u64) {
+    let mut rng = Rng::with_seed(seed);
     let durability = [
         Durability::Sync,
         Durability::Sync,
         Durability::Buffered,
         Durability::SyncEvery(Duration::from_millis(3)),
-    ][random.below(4) as usize];
+    ][rng.usize(..4)];
     let mut storage = SimulatedStorage::new(seed);
-    let mut known = 0;
+    let mut durable = 0;
     for session in 0..4 {
-        let what = format!("seed {seed}, {durability:?}, session {session}");
-        // The cut may come while the last one is still being recovered from.
-        let acknowledged = Arc::new(AtomicU64::new(known));
-        storage.capture_at_call(
-            1 + random.below(if session == 0 { 400 } else { 250 }),
-            Arc::clone(&acknowledged),
-        );
+        let context = format!("seed {seed}, {durability:?}, session {session}");
+        // The power cut may interrupt recovery from the previous one.
+        let acknowledged = Arc::new(AtomicU64::new(durable));
+        storage
+            .capture_at_call(1 + rng.u64(..if session == 0 { 400 } else { 250 }), Arc::clone(&acknowledged));
         if session > 0 {
-            let log = open(&storage, durability).unwrap_or_else(|error| panic!("{what}: {error}"));
-            // What a recovered log shows is committed: the next cut must not take it back.
-            acknowledged.store(check(&log, known, &what), Ordering::SeqCst);
-            if random.below(2) == 0 {
-                std::mem::drop(log.close());
+            let log = try_open(&storage, durability).unwrap_or_else(|error| panic!("{context}: {error}"));
+            // Recovered records are committed, so they must survive the next power cut.
+            acknowledged.store(check_records(&log, durable, &context), Ordering::SeqCst);
+            if rng.u64(..2) == 0 {
+                drop(log.close());
             }
         }
-        program(&storage, durability, seed ^ (session * 0x77), &acknowledged);
-        let (left, at_cut) = storage
+        run_workload(&storage, durability, seed ^ (session * 0x77), &acknowledged);
+        let (image, acknowledged_at_cut) = storage
             .take_capture()
             .unwrap_or_else(|| (storage.after_kill(), acknowledged.load(Ordering::SeqCst)));
-        known = at_cut;
-        // Sometimes the process dies first, is started again, and only then the power goes.
+        durable = acknowledged_at_cut;
+        // Sometimes only the process dies, and unsynced data carries over to the next session.
         let seed = seed ^ (session << 32);
-        storage = if random.below(3) == 0 { left } else { left.after_power_cut(survives(&mut random), seed) };
+        storage =
+            if rng.u64(..3) == 0 { image } else { image.after_power_cut(random_survival(&mut rng), seed) };
     }
 }
 
-#[test]
-fn a_power_cut_at_any_call_takes_back_nothing_that_was_acknowledged() {
-    let first = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok());
-    let count = std::env::var("ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(800);
-    let (from, to) = first.map_or((0, count), |seed: u64| (seed, seed + 1));
-    for seed in from..to {
-        round(seed);
-    }
+fn acknowledged_records_survive(rounds: u64) {
+    seeds(rounds).for_each(run_seed);
 }
+sampled_tests!(acknowledged_records_survive, sample = 40, exhaustive = 800);
 
 #[test]
-fn without_a_sync_for_each_batch_the_log_syncs_soon_by_itself() {
+fn buffered_records_are_synced_in_background() {
     let (soon, never) = (Duration::from_millis(5), Duration::from_secs(3_600));
     for (durability, idle) in [(Durability::Buffered, soon), (Durability::SyncEvery(soon), never)] {
         let storage = SimulatedStorage::new(1);
         let options = Options::new().durability(durability).idle_sync_delay(idle);
-        let log = options.open_storage(Arc::new(storage.clone())).unwrap();
+        let log = open(&options, &storage);
         log.append(stream(1), &Batch::one(b"kept")).unwrap();
-        until("it is durable", || log.durable() == log.committed());
-        let left = storage.after_power_cut(Survives::Nothing, 1);
-        let again = options.open_storage(Arc::new(left)).unwrap();
-        assert_eq!(all(&again).len(), 1, "{durability:?}");
+        wait_until("the record is durable", || log.durable() == log.committed());
+        let image = storage.after_power_cut(Survives::Nothing, 1);
+        let reopened = options.open_storage(Arc::new(image)).unwrap();
+        assert_eq!(read_all(&reopened).len(), 1, "{durability:?}");
     }
 }

@@ -1,12 +1,19 @@
-//! A crash at any moment leaves a prefix of whole batches, and nothing acknowledged is missing.
+//! Tests that recovery yields a prefix of complete batches that includes every acknowledged one.
+
+use std::sync::Arc;
 
 use stratalog::SeqId;
-use stratalog::storage::{Access, MemoryStorage, Storage};
-use testkit::{all, assert_well_formed, batch, buffered, open, payload, small, stream};
+use stratalog::storage::{Access, MemoryStorage, SimulatedStorage, Storage, Survives};
+use testkit::{
+    assert_well_formed, batch, buffered_options, open, payload, read_all, read_file, sampled_tests,
+    segment_names, small_options, stream,
+};
+
+use super::unsynced_options;
 
 #[test]
-fn what_was_acknowledged_is_there_after_a_crash() {
-    for options in [small(), buffered()] {
+fn acknowledged_records_survive_crash() {
+    for options in [small_options(), buffered_options()] {
         let storage = MemoryStorage::new();
         let log = open(&options, &storage);
         for n in 0..600 {
@@ -15,121 +22,139 @@ fn what_was_acknowledged_is_there_after_a_crash() {
                 let crashed = storage.copy().unwrap();
                 let recovered = open(&options, &crashed);
                 assert!(!recovered.recovery().clean);
-                assert_eq!(all(&recovered), all(&log), "after batch {n}");
+                assert_eq!(read_all(&recovered), read_all(&log), "after batch {n}");
             }
         }
     }
 }
 
 #[test]
-fn a_log_that_crashes_again_and_again_loses_nothing() {
+fn repeated_crashes_lose_nothing() {
     let mut storage = MemoryStorage::new();
     let mut written = 0;
     for session in 0..40u64 {
-        let log = open(&if session % 2 == 0 { small() } else { buffered() }, &storage);
+        let log = open(&if session % 2 == 0 { small_options() } else { buffered_options() }, &storage);
         assert_eq!(log.committed(), SeqId(written));
         for n in 0..session * 3 {
             log.append(stream(u128::from(n % 2)), &batch(written, 1, 500)).unwrap();
             written += 1;
         }
-        let crashed = storage.copy().unwrap();
-        storage = crashed;
+        storage = storage.copy().unwrap();
     }
-    let log = open(&small(), &storage);
-    let records = all(&log);
+    let log = open(&small_options(), &storage);
+    let records = read_all(&log);
     assert_well_formed(&records);
     assert_eq!(records.len() as u64, written);
-    assert!(records.iter().enumerate().all(|(k, r)| r.payload == payload(k as u64, 500)));
+    assert!(records.iter().enumerate().all(|(k, record)| record.payload == payload(k as u64, 500)));
 }
 
 #[test]
-fn a_clean_close_leaves_nothing_to_recover() {
+fn clean_close_needs_no_recovery() {
     let storage = MemoryStorage::new();
-    let log = open(&small(), &storage);
+    let log = open(&small_options(), &storage);
     log.append(stream(1), &batch(0, 100, 900)).unwrap();
     log.close().unwrap();
-    let log = open(&small(), &storage);
+    let log = open(&small_options(), &storage);
     assert!(log.recovery().clean);
     assert_eq!(log.recovery().scanned_bytes, 0);
     assert_eq!(log.append(stream(1), &batch(100, 1, 9)).unwrap().first_log_offset.0, 101);
 }
 
-#[test]
-fn every_truncation_of_the_last_segment_leaves_a_prefix() {
+fn truncation_leaves_prefix(stride: usize) {
     let storage = MemoryStorage::new();
-    let log = open(&small(), &storage);
+    let log = open(&small_options(), &storage);
     for n in 0..12 {
         log.append(stream(1), &batch(n * 3, 3, 100 + n as usize)).unwrap();
     }
-    let whole = all(&log);
+    let expected = read_all(&log);
     let crashed = storage.copy().unwrap();
-    let name = crashed
-        .list()
-        .unwrap()
-        .into_iter()
-        .map(|e| e.name)
-        .filter(|n| n.ends_with(".segment"))
-        .max()
-        .unwrap();
+    let name = segment_names(&crashed).pop().unwrap();
     let size = crashed.open(&name, Access::Read).unwrap().size().unwrap().min(12_000);
     let mut prefixes = 0;
-    for len in (0..size).rev() {
-        let cut = crashed.copy().unwrap();
-        cut.open(&name, Access::Write).unwrap().set_len(len).unwrap();
-        match small().open_storage(std::sync::Arc::new(cut.clone())) {
+    for len in (0..size).rev().step_by(stride) {
+        let truncated = crashed.copy().unwrap();
+        truncated.open(&name, Access::Write).unwrap().set_len(len).unwrap();
+        match small_options().open_storage(Arc::new(truncated.clone())) {
             Ok(log) => {
-                let left = all(&log);
-                assert_eq!(left, whole[..left.len()], "cut at {len}");
-                assert_eq!(left.len() % 3, 0, "whole batches only, cut at {len}");
+                let recovered = read_all(&log);
+                assert_eq!(recovered, expected[..recovered.len()], "truncated to {len}");
+                assert_eq!(recovered.len() % 3, 0, "partial batch, truncated to {len}");
                 prefixes += 1;
                 log.append(stream(2), &batch(0, 1, 10)).unwrap();
             }
-            Err(error) => assert!(error.is_corruption(), "cut at {len}: {error}"),
+            Err(error) => assert!(error.is_corruption(), "truncated to {len}: {error}"),
         }
     }
-    assert!(prefixes > 1_000, "{prefixes}");
+    assert!(prefixes > 1_000 / stride, "{prefixes}");
 }
+sampled_tests!(truncation_leaves_prefix, sample = 37, exhaustive = 1);
 
 #[test]
-fn recovery_that_is_cut_off_and_run_again_comes_to_the_same() {
+fn recovery_is_idempotent() {
     let storage = MemoryStorage::new();
-    let log = open(&buffered(), &storage);
+    let log = open(&buffered_options(), &storage);
     for n in 0..300 {
         log.append(stream(u128::from(n % 3)), &batch(n, 1, 700)).unwrap();
     }
-    let due = all(&log);
+    let expected = read_all(&log);
     let mut crashed = storage.copy().unwrap();
     for _ in 0..5 {
-        // Recovered, and crashed again before anything was appended.
-        let again = open(&buffered(), &crashed);
-        assert_eq!(all(&again), due);
+        // Recover, then crash again before appending anything.
+        let recovered = open(&buffered_options(), &crashed);
+        assert_eq!(read_all(&recovered), expected);
         let copy = crashed.copy().unwrap();
-        drop(again);
+        drop(recovered);
         crashed = copy;
     }
 }
 
 #[test]
-fn whole_frames_of_an_earlier_use_of_a_file_are_never_read() {
+fn stale_frames_in_reused_file_are_ignored() {
     let old = MemoryStorage::new();
-    let log = open(&small(), &old);
+    let log = open(&small_options(), &old);
     for n in 0..20 {
         log.append(stream(1), &batch(n, 1, 300)).unwrap();
     }
     let old = old.copy().unwrap();
-    let segment = old.list().unwrap().into_iter().map(|e| e.name).find(|n| n.ends_with(".segment")).unwrap();
-    let source = old.open(&segment, Access::Read).unwrap();
-    let mut bytes = vec![0; source.size().unwrap() as usize];
-    source.read_at(&mut bytes, 0).unwrap();
+    let bytes = read_file(&old, &segment_names(&old)[0]);
 
-    // The file is used again: the next frame due stands right after the first new one.
+    // Reuse the file, so that a stale frame with the expected SeqId follows the first new frame.
     let storage = MemoryStorage::new();
     storage.create("spare", bytes.len() as u64).unwrap().write_at(&bytes, 0).unwrap();
-    // Another sequence of random numbers than the old log had.
+    // Advance the generator so that this log gets a different salt.
     storage.random();
-    let log = open(&small(), &storage);
+    let log = open(&small_options(), &storage);
     log.append(stream(1), &batch(0, 1, 300)).unwrap();
-    let recovered = open(&small(), &storage.copy().unwrap());
+    let recovered = open(&small_options(), &storage.copy().unwrap());
     assert_eq!(recovered.committed(), SeqId(1));
-    assert_eq!(all(&recovered), all(&log));
+    assert_eq!(read_all(&recovered), read_all(&log));
+}
+
+/// A recovery must not rely on data that an earlier, killed recovery wrote but did not sync.
+#[test]
+fn second_recovery_is_durable() {
+    let storage = SimulatedStorage::new(1);
+    let log = open(&unsynced_options(), &storage);
+    log.append(stream(1), &batch(1, 2, 300)).unwrap();
+    log.sync().unwrap();
+    log.append(stream(1), &batch(3, 2, 9_000)).unwrap();
+    log.append(stream(2), &batch(5, 1, 20)).unwrap();
+    let killed = storage.after_kill();
+    let mut crashes = 0;
+    for call in 1..80 {
+        let first = killed.after_kill();
+        first.crash_at_call(call);
+        drop(unsynced_options().open_storage(Arc::new(first.clone())));
+        let Some(second) = first.crashed() else { break };
+        let log = open(&unsynced_options(), &second);
+        assert_eq!(read_all(&log).len(), 5);
+        for seed in 0..30 {
+            let survives = [Survives::Nothing, Survives::Everything, Survives::Chance(128)][seed % 3];
+            let image = second.after_power_cut(survives, seed as u64);
+            let log = unsynced_options().open_storage(Arc::new(image)).unwrap();
+            assert_eq!(read_all(&log).len(), 5, "killed at call {call}, {survives:?}, seed {seed}");
+        }
+        crashes += 1;
+    }
+    assert!(crashes > 10, "{crashes}");
 }

@@ -10,7 +10,7 @@ use stratalog::{
     SeqId, Start, SubscribeOptions, SubscriptionState,
 };
 use testkit::faults::FaultyStorage;
-use testkit::{batch, buffered, open, small, stream, until};
+use testkit::{batch, buffered_options, open, small_options, stream, wait_until};
 
 use super::{
     DELIVERY_MODES, from_start, hub, ignore_disconnect, memory_log, noop, recv_seq_ids, seq_ids, setup,
@@ -56,7 +56,7 @@ fn subscription_resumes_from_cursor_after_restart() {
         let storage = MemoryStorage::new();
         let mut next_seq_id = 1;
         for session in 0..5 {
-            let log = open(&buffered(), &storage);
+            let log = open(&buffered_options(), &storage);
             let hub = hub(&log);
             let options = at_cursor().advance_cursor(true).delivery(delivery).max_batch_records(2);
             let (id, rx) = subscribe_channel(&hub, stream(1), options);
@@ -65,13 +65,13 @@ fn subscription_resumes_from_cursor_after_restart() {
             assert!(seen[0] >= next_seq_id, "session {session}: duplicate delivery");
             next_seq_id = last.0 + 1;
             assert_eq!(seen.last(), Some(&last.0));
-            until("the cursor advances", || cursor(&log) == last.0);
+            wait_until("the cursor advances", || cursor(&log) == last.0);
             assert_eq!(hub.status(&id).unwrap().failures, 0);
             hub.close();
             log.close().unwrap();
         }
         assert_eq!(
-            open(&buffered(), &storage).stream(stream(1)).unwrap().unwrap().last_log_offset,
+            open(&buffered_options(), &storage).stream(stream(1)).unwrap().unwrap().last_log_offset,
             LogOffset(25)
         );
     }
@@ -126,7 +126,7 @@ fn cursor_options_require_valid_cursor() {
 #[test]
 fn purge_follows_slowest_cursor() {
     let storage = MemoryStorage::new();
-    let log = open(&small().durability(Durability::Buffered), &storage);
+    let log = open(&small_options().durability(Durability::Buffered), &storage);
     log.advance_cursor(stream(1), "other", SeqId(0)).unwrap();
     let hub = hub(&log);
     let (id, rx) = subscribe_channel(&hub, stream(1), at_cursor().advance_cursor(true).purge(true));
@@ -142,7 +142,7 @@ fn purge_follows_slowest_cursor() {
     let before = first(&log);
     append(100);
     recv_seq_ids(&rx, 1);
-    until("segments are freed", || first(&log) > before);
+    wait_until("segments are freed", || first(&log) > before);
     assert_eq!(hub.status(&id).unwrap().failures, 0);
 }
 
@@ -266,7 +266,8 @@ fn only_one_subscription_can_advance_cursor() {
 fn failed_cursor_update_does_not_redeliver() {
     let storage = FaultyStorage::default();
     // Disable background threads so that the injected fault hits the cursor update.
-    let log = small().maintenance(Maintenance::Caller).open_storage(Arc::new(storage.clone())).unwrap();
+    let log =
+        small_options().maintenance(Maintenance::Caller).open_storage(Arc::new(storage.clone())).unwrap();
     let hub = hub(&log);
     let (tx, rx) = mpsc::channel();
     let mut is_first = true;
@@ -278,9 +279,9 @@ fn failed_cursor_update_does_not_redeliver() {
     };
     let id = hub.subscribe(stream(1), at_cursor().advance_cursor(true), consume).unwrap();
     let first = log.append(stream(1), &batch(0, 1, 20)).unwrap().first_seq_id.0;
-    until("the cursor update fails", || hub.status(&id).unwrap().failures == 1);
+    wait_until("the cursor update fails", || hub.status(&id).unwrap().failures == 1);
     let second = log.append(stream(1), &batch(1, 1, 20)).unwrap().first_seq_id.0;
-    until("the cursor advances", || {
+    wait_until("the cursor advances", || {
         log.cursor(stream(1), "indexer").is_some_and(|cursor| cursor.seq_id.0 == second)
     });
     assert_eq!(recv_seq_ids(&rx, 2), [first, second]);

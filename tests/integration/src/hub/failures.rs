@@ -5,7 +5,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use stratalog::{Delivery, PermanentError, PullOptions, SeqId, SubscribeOptions, SubscriptionState};
-use testkit::{LONG, batch, buffered, stream, until};
+use testkit::{TIMEOUT, batch, buffered_options, stream, wait_until};
 
 use super::{
     DELIVERY_MODES, from_start, hub, memory_log, recv_seq_ids, seq_ids, setup, subscribe_channel,
@@ -41,9 +41,9 @@ fn retry_delivers_same_batch_despite_new_records() {
         })
         .unwrap();
     for _ in 0..4 {
-        assert_eq!(rx.recv_timeout(LONG).unwrap(), [1, 2, 3]);
+        assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), [1, 2, 3]);
     }
-    assert_eq!(rx.recv_timeout(LONG).unwrap(), [4, 5, 6]);
+    assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), [4, 5, 6]);
     wait_for_state(&hub, &id, SubscriptionState::Tailing);
     let status = hub.status(&id).unwrap();
     assert_eq!((status.failures, status.delivered), (3, 6));
@@ -127,7 +127,7 @@ fn callback_panic_is_retried() {
             .unwrap();
         hub.append(stream(1), &batch(0, 1, 20)).unwrap();
         let newest = log.committed();
-        until("the batch is consumed", || hub.status(&id).unwrap().seq_id == newest);
+        wait_until("the batch is consumed", || hub.status(&id).unwrap().seq_id == newest);
         let status = hub.status(&id).unwrap();
         assert_eq!(status.failures, 2);
         assert_eq!(status.last_error.as_deref(), Some("the callback panicked: call 2"));
@@ -157,7 +157,7 @@ fn panic_in_callback_destructor_is_contained() {
                 if k % 2 == 0 { std::panic::resume_unwind(Box::new(PanicOnDrop)) } else { Ok(()) }
             })
             .unwrap();
-        until("the callback has run", || hub.status(&id).unwrap().lag_records == 0 || k % 2 == 0);
+        wait_until("the callback has run", || hub.status(&id).unwrap().lag_records == 0 || k % 2 == 0);
         if k == 1 {
             hub.unsubscribe(&id);
         }
@@ -182,7 +182,7 @@ fn failing_subscriptions_do_not_delay_others() {
         assert_eq!(recv_seq_ids(&rx, 1), [n + 1]);
     }
     let retrying = || hub.statuses().iter().filter(|s| s.state == SubscriptionState::Retrying).count();
-    until("all failing subscriptions back off", || retrying() == 40);
+    wait_until("all failing subscriptions back off", || retrying() == 40);
     assert!(hub.statuses().iter().all(|status| status.id == id || status.failures == 1));
 }
 
@@ -208,7 +208,7 @@ fn inline_failure_is_retried_without_failing_append() {
     healthy.store(true, Ordering::SeqCst);
     let mut seen = Vec::new();
     while seen.len() < 2 {
-        seen.extend(rx.recv_timeout(LONG).unwrap());
+        seen.extend(rx.recv_timeout(TIMEOUT).unwrap());
     }
     assert_eq!(seen, [1, 2]);
     // After recovering, delivery is inline again.
@@ -220,7 +220,7 @@ fn inline_failure_is_retried_without_failing_append() {
 #[test]
 fn corruption_stops_subscription_without_skipping() {
     let dir = tempfile::tempdir().unwrap();
-    let options = buffered();
+    let options = buffered_options();
     let log = options.open(dir.path()).unwrap();
     for n in 0..6 {
         log.append(stream(1), &batch(n, 1, 400)).unwrap();

@@ -10,8 +10,8 @@ use stratalog::storage::MemoryStorage;
 use stratalog::{
     AppendOptions, Delivery, Error, Hub, Record, SeqId, Start, SubscribeOptions, SubscriptionState,
 };
-use testkit::wrapped::{Gate, Hook, HookedStorage, nothing};
-use testkit::{LONG, batch, small, stream, until};
+use testkit::wrapped::{Gate, Hook, HookedStorage, no_hook};
+use testkit::{TIMEOUT, batch, small_options, stream, wait_until};
 
 use super::{hub, memory_log, seq_ids, setup, subscribe_channel, wait_for_state, with_timeout};
 
@@ -105,7 +105,7 @@ fn direct_log_appends_are_delivered() {
     let (log, hub) = setup();
     let calls = record_calls(&hub, inline());
     log.append(stream(1), &batch(0, 2, 20)).unwrap();
-    until("both records are delivered", || {
+    wait_until("both records are delivered", || {
         calls.lock().unwrap().iter().map(|(_, seen)| seen.len()).sum::<usize>() == 2
     });
     // `deliver` makes the delivery synchronous.
@@ -150,7 +150,7 @@ fn concurrent_hub_and_log_appends_are_delivered() {
             hub.append(stream(1), &batch(n, 1, 20)).unwrap();
         }
         other.join().unwrap();
-        until("all records are delivered", || {
+        wait_until("all records are delivered", || {
             calls.lock().unwrap().iter().map(|(_, seen)| seen.len()).sum::<usize>() == 40
         });
         let seen: Vec<_> = calls.lock().unwrap().iter().flat_map(|(_, seen)| seen.clone()).collect();
@@ -174,24 +174,24 @@ fn failed_append_does_not_lose_suppressed_wakeup() {
         }
         Ok(())
     });
-    let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), before, nothing());
-    let options = small().idle_sync_delay(Duration::from_secs(3_600));
+    let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), before, no_hook());
+    let options = small_options().idle_sync_delay(Duration::from_secs(3_600));
     let log = options.open_storage(Arc::new(storage)).unwrap();
     log.append(stream(2), &batch(0, 1, 20)).unwrap();
     let hub = hub(&log);
     let calls = record_calls(&hub, inline());
-    gate.shut();
+    gate.close();
     writes.store(0, Ordering::SeqCst);
     let first = log.submit(stream(1), &batch(0, 1, 20)).unwrap();
-    gate.wait_for_one();
+    gate.wait_until_blocked();
     let producer = hub.clone();
     let second = thread::spawn(move || producer.append(stream(1), &batch(1, 1, 20)));
-    until("the second append is in flight", || log.stats().watermarks.appended == SeqId(3));
+    wait_until("the second append is in flight", || log.stats().watermarks.appended == SeqId(3));
     gate.open();
     first.wait().unwrap();
     assert!(second.join().unwrap().is_err());
     // The first commit woke no worker, because the second append was expected to deliver its record.
-    until("the first is delivered", || calls.lock().unwrap().iter().any(|(_, seen)| seen == &[2]));
+    wait_until("the first is delivered", || calls.lock().unwrap().iter().any(|(_, seen)| seen == &[2]));
 }
 
 #[test]
@@ -212,11 +212,11 @@ fn append_waits_for_delivery_on_other_thread() {
         thread::spawn(move || hub.append(stream(1), &batch(n, 1, 20)).unwrap())
     };
     let first = spawn(0);
-    assert_eq!(entered_rx.recv_timeout(LONG).unwrap(), 1);
+    assert_eq!(entered_rx.recv_timeout(TIMEOUT).unwrap(), 1);
     let second = spawn(1);
-    until("both are committed", || log.committed() == SeqId(2));
+    wait_until("both are committed", || log.committed() == SeqId(2));
     release_tx.send(()).unwrap();
-    assert_eq!(entered_rx.recv_timeout(LONG).unwrap(), 2);
+    assert_eq!(entered_rx.recv_timeout(TIMEOUT).unwrap(), 2);
     assert_eq!(hub.status(&id).unwrap().seq_id.0, 1);
     assert!(!second.is_finished(), "returned before its record was consumed");
     release_tx.send(()).unwrap();
@@ -242,7 +242,7 @@ fn callback_can_append_to_own_stream() {
     with_timeout("append", move || producer.append(stream(1), &batch(0, 1, 20)).unwrap());
     let mut seen = Vec::new();
     while seen.len() < 5 {
-        seen.extend(rx.recv_timeout(LONG).unwrap());
+        seen.extend(rx.recv_timeout(TIMEOUT).unwrap());
     }
     assert_eq!(seen, [1, 2, 3, 4, 5]);
     hub.close();
@@ -278,7 +278,7 @@ fn cross_stream_appends_from_callbacks_do_not_deadlock() {
     for append in appends {
         append.join().unwrap();
     }
-    until("all records are delivered", || consumed.load(Ordering::SeqCst) == 4);
+    wait_until("all records are delivered", || consumed.load(Ordering::SeqCst) == 4);
     hub.close();
 }
 

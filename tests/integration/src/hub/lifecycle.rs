@@ -8,7 +8,7 @@ use std::time::Duration;
 use stratalog::{
     Delivery, Error, Hub, HubOptions, PullOptions, Record, SeqId, SubscribeOptions, SubscriptionState,
 };
-use testkit::{LONG, batch, buffered, stream, until};
+use testkit::{TIMEOUT, batch, buffered_options, stream, wait_until};
 
 use super::{
     DELIVERY_MODES, from_start, hub, memory_log, recv_seq_ids, setup, subscribe_channel, wait_for_state,
@@ -34,7 +34,7 @@ fn close_stops_and_drops_all_callbacks() {
         for n in 0..20 {
             log.append(stream(1), &batch(n, 1, 20)).unwrap();
         }
-        until("callbacks have run", || calls.load(Ordering::SeqCst) > 10);
+        wait_until("callbacks have run", || calls.load(Ordering::SeqCst) > 10);
         let retained_hub = (!dropped).then(|| hub.clone());
         let handle = hub;
         with_timeout("shutdown", move || if dropped { drop(handle) } else { handle.close() });
@@ -59,7 +59,7 @@ fn close_stops_and_drops_all_callbacks() {
 fn dropping_hub_releases_log() {
     let dir = tempfile::tempdir().unwrap();
     for n in 0..30 {
-        let log = buffered().open(dir.path()).unwrap();
+        let log = buffered_options().open(dir.path()).unwrap();
         let hub = Hub::new(log, HubOptions::new()).unwrap();
         let (_, rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
         hub.append(stream(1), &batch(n, 1, 20)).unwrap();
@@ -86,7 +86,7 @@ fn close_from_callback_does_not_deadlock() {
         drop(tx);
         let producer = hub.clone();
         with_timeout("append", move || producer.append(stream(1), &batch(0, 1, 20)).unwrap());
-        rx.recv_timeout(LONG).unwrap();
+        rx.recv_timeout(TIMEOUT).unwrap();
         // Outside a callback, `close` waits until all callbacks have been dropped.
         let handle = hub.clone();
         with_timeout("close", move || handle.close());
@@ -108,8 +108,8 @@ fn callback_can_drop_last_handle() {
     .unwrap();
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
     hub_tx.send(hub).unwrap();
-    rx.recv_timeout(LONG).unwrap();
-    assert!(rx.recv_timeout(LONG).is_err(), "the callback was not dropped");
+    rx.recv_timeout(TIMEOUT).unwrap();
+    assert!(rx.recv_timeout(TIMEOUT).is_err(), "the callback was not dropped");
     with_timeout("close", move || log.close().unwrap());
 }
 
@@ -127,8 +127,8 @@ fn callback_holding_hub_is_dropped_at_end() {
     .unwrap();
     drop(hub);
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
-    rx.recv_timeout(LONG).unwrap();
-    assert!(rx.recv_timeout(LONG).is_err());
+    rx.recv_timeout(TIMEOUT).unwrap();
+    assert!(rx.recv_timeout(TIMEOUT).is_err());
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn closing_log_closes_subscriptions() {
         })
         .unwrap();
     log.append(stream(2), &batch(0, 5, 20)).unwrap();
-    entered_rx.recv_timeout(LONG).unwrap();
+    entered_rx.recv_timeout(TIMEOUT).unwrap();
     let handle = log.clone();
     with_timeout("closing the log", move || handle.close().unwrap());
     for id in &ids {
@@ -207,7 +207,7 @@ fn no_callback_runs_after_unsubscribe() {
                 Ok(())
             })
             .unwrap();
-        rx.recv_timeout(LONG).unwrap();
+        rx.recv_timeout(TIMEOUT).unwrap();
         hub.unsubscribe(&id);
         let seen = transitions.load(Ordering::SeqCst);
         assert_eq!(seen % 2, 0, "round {round}: the callback is still running");
@@ -246,10 +246,10 @@ fn callback_can_unsubscribe_itself() {
                 .unwrap()
             }
         });
-        assert_eq!(rx.recv_timeout(LONG).unwrap(), 1);
+        assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), 1);
         // The callback is dropped after it returns, which disconnects the channel.
-        assert!(rx.recv_timeout(LONG).is_err(), "called again");
-        until("the ID is released", || hub.status(&id).is_none());
+        assert!(rx.recv_timeout(TIMEOUT).is_err(), "called again");
+        wait_until("the ID is released", || hub.status(&id).is_none());
     }
 }
 
@@ -274,9 +274,9 @@ fn mutual_unsubscribe_does_not_deadlock() {
             .unwrap();
         }
         log.append(stream(1), &batch(0, 3, 20)).unwrap();
-        rx.recv_timeout(LONG).expect("deadlock");
-        rx.recv_timeout(LONG).expect("deadlock");
-        until("both are removed", || hub.statuses().is_empty());
+        rx.recv_timeout(TIMEOUT).expect("deadlock");
+        rx.recv_timeout(TIMEOUT).expect("deadlock");
+        wait_until("both are removed", || hub.statuses().is_empty());
         assert_eq!(calls.load(Ordering::SeqCst), 2, "called again");
     }
 }
@@ -298,8 +298,8 @@ fn unsubscribe_cycle_does_not_deadlock() {
         .unwrap();
     }
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
-    (0..N).for_each(|_| rx.recv_timeout(LONG).expect("deadlock"));
-    until("all are removed", || hub.statuses().is_empty());
+    (0..N).for_each(|_| rx.recv_timeout(TIMEOUT).expect("deadlock"));
+    wait_until("all are removed", || hub.statuses().is_empty());
 }
 
 #[test]
@@ -344,7 +344,7 @@ fn unsubscribe_does_not_wait_for_backoff() {
     let backoff = Duration::from_secs(3600);
     let options = from_start().initial_backoff(backoff).max_backoff(backoff);
     let id = hub.subscribe(stream(1), options, |_| Err("injected".into())).unwrap();
-    until("the callback fails", || hub.status(&id).unwrap().failures == 1);
+    wait_until("the callback fails", || hub.status(&id).unwrap().failures == 1);
     let hub_clone = hub.clone();
     with_timeout("unsubscribe", move || hub_clone.unsubscribe(&id));
     assert!(hub.statuses().is_empty());
@@ -376,7 +376,7 @@ fn callback_can_reenter_hub() {
     })
     .unwrap();
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
-    let mut seen = (0..3).map(|_| rx.recv_timeout(LONG).unwrap()).collect::<Vec<_>>();
+    let mut seen = (0..3).map(|_| rx.recv_timeout(TIMEOUT).unwrap()).collect::<Vec<_>>();
     seen.sort_unstable();
     assert_eq!(seen, [("inner", 1), ("outer", 1), ("outer", 1)]);
     assert_eq!(hub.statuses().len(), 2);
@@ -416,7 +416,7 @@ fn concurrent_unsubscribes_wait_for_callback_drop() {
             let (hub, id) = (hub.clone(), id.clone());
             thread::spawn(move || hub.unsubscribe(&id))
         };
-        dropping_rx.recv_timeout(LONG).unwrap();
+        dropping_rx.recv_timeout(TIMEOUT).unwrap();
         hub.unsubscribe(&id);
         let was_dropped = dropped.load(Ordering::SeqCst);
         let _ = returned_tx.send(());

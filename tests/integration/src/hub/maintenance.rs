@@ -9,7 +9,7 @@ use stratalog::{
     Delivery, Durability, Hub, HubOptions, Log, LogOffset, Maintenance, PullOptions, Record, SeqId, Start,
     SubscribeOptions, SubscriptionState,
 };
-use testkit::{LONG, batch, buffered, open, small, stream, until};
+use testkit::{TIMEOUT, batch, buffered_options, open, small_options, stream, wait_until};
 
 use super::{
     from_start, hub, ignore_disconnect, memory_log, recv_seq_ids, seq_ids, subscribe_channel, wait_for_state,
@@ -18,7 +18,7 @@ use super::{
 
 #[test]
 fn control_records_complete_bounded_ranges() {
-    let log = open(&small(), &MemoryStorage::new());
+    let log = open(&small_options(), &MemoryStorage::new());
     log.append(stream(1), &batch(0, 3, 20)).unwrap();
     let hub = hub(&log);
     let subscribe_until = |end| hub.subscribe(stream(2), SubscribeOptions::new().end(SeqId(end)), |_| Ok(()));
@@ -38,7 +38,7 @@ fn control_records_complete_bounded_ranges() {
 #[test]
 fn records_committed_by_maintenance_are_delivered() {
     // Without background threads, only the checkpoint and the purge can commit these batches.
-    let log = open(&small().maintenance(Maintenance::Caller), &MemoryStorage::new());
+    let log = open(&small_options().maintenance(Maintenance::Caller), &MemoryStorage::new());
     let hub = hub(&log);
     let (tx, rx) = mpsc::channel();
     hub.subscribe(stream(1), from_start(), move |records| ignore_disconnect(tx.send(records.to_vec())))
@@ -90,7 +90,7 @@ fn fork_rewinds_subscription_position() {
     let id = hub.subscribe(stream(2), options, fail_second_record).unwrap();
     assert_eq!(hub.status(&id).unwrap().seq_id, SeqId(3));
     log.fork(stream(1), stream(2), LogOffset(1)).unwrap();
-    until("the second record fails", || hub.status(&id).unwrap().failures == 1);
+    wait_until("the second record fails", || hub.status(&id).unwrap().failures == 1);
     let status = hub.status(&id).unwrap();
     assert_eq!((status.seq_id, status.lag_records, status.delivered), (SeqId(1), 2, 1), "{status:?}");
 }
@@ -111,7 +111,7 @@ fn start_before_inherited_range_stops_subscription() {
 
 #[test]
 fn repeated_purge_does_not_stop_caught_up_subscription() {
-    let log = open(&small(), &MemoryStorage::new());
+    let log = open(&small_options(), &MemoryStorage::new());
     let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
     let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
     log.append(stream(1), &batch(0, 3, 20)).unwrap();
@@ -133,9 +133,9 @@ fn repeated_purge_does_not_stop_caught_up_subscription() {
 #[test]
 fn read_only_subscription_survives_segment_reclaim() {
     let storage = MemoryStorage::new();
-    let log = open(&small(), &storage);
+    let log = open(&small_options(), &storage);
     log.append(stream(2), &batch(0, 5, 4000)).unwrap();
-    let follower = small().open_storage_read_only(Arc::new(storage.clone())).unwrap();
+    let follower = small_options().open_storage_read_only(Arc::new(storage.clone())).unwrap();
     for n in 0..60 {
         log.append(stream(2), &batch(n, 1, 4000)).unwrap();
     }
@@ -152,7 +152,7 @@ fn read_only_subscription_survives_segment_reclaim() {
 #[test]
 fn read_only_log_is_polled() {
     let dir = tempfile::tempdir().unwrap();
-    let options = buffered().durability(Durability::Sync).idle_sync_delay(Duration::from_millis(5));
+    let options = buffered_options().durability(Durability::Sync).idle_sync_delay(Duration::from_millis(5));
     let writer = options.open(dir.path()).unwrap();
     writer.append(stream(1), &batch(0, 2, 20)).unwrap();
     let follower = Log::open_read_only(dir.path()).unwrap();
@@ -163,13 +163,13 @@ fn read_only_log_is_polled() {
     let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0))).unwrap();
     let mut pulled = Vec::new();
     while pulled.len() < 2 {
-        pulled.extend(seq_ids(&pull.next_batch(Some(LONG)).unwrap()));
+        pulled.extend(seq_ids(&pull.next_batch(Some(TIMEOUT)).unwrap()));
     }
     assert_eq!(
         (recv_seq_ids(&rx, 2), recv_seq_ids(&inline, 2), pulled),
         (vec![1, 2], vec![1, 2], vec![1, 2])
     );
-    let waiter = thread::spawn(move || seq_ids(&pull.next_batch(Some(LONG)).unwrap()));
+    let waiter = thread::spawn(move || seq_ids(&pull.next_batch(Some(TIMEOUT)).unwrap()));
     writer.append(stream(1), &batch(2, 1, 20)).unwrap();
     assert_eq!((recv_seq_ids(&rx, 1), recv_seq_ids(&inline, 1)), (vec![3], vec![3]));
     assert_eq!(with_timeout("a pull", move || waiter.join().unwrap()), [3]);
@@ -181,7 +181,7 @@ fn read_only_log_is_polled() {
 #[test]
 fn external_refresh_does_not_hide_commits() {
     let dir = tempfile::tempdir().unwrap();
-    let options = buffered().durability(Durability::Sync).idle_sync_delay(Duration::from_millis(1));
+    let options = buffered_options().durability(Durability::Sync).idle_sync_delay(Duration::from_millis(1));
     let writer = options.open(dir.path()).unwrap();
     writer.append(stream(1), &batch(0, 1, 20)).unwrap();
     let follower = Log::open_read_only(dir.path()).unwrap();
@@ -190,9 +190,9 @@ fn external_refresh_does_not_hide_commits() {
     let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0))).unwrap();
     for n in 1..20 {
         assert_eq!(recv_seq_ids(&rx, 1), [n]);
-        assert_eq!(seq_ids(&pull.next_batch(Some(LONG)).unwrap()), [n]);
+        assert_eq!(seq_ids(&pull.next_batch(Some(TIMEOUT)).unwrap()), [n]);
         writer.append(stream(1), &batch(n, 1, 20)).unwrap();
-        until("the record is visible", || {
+        wait_until("the record is visible", || {
             follower.refresh().unwrap();
             follower.committed().0 > n
         });

@@ -22,12 +22,12 @@ use stratalog::{
     ConsumeError, Delivery, Hub, HubOptions, Log, Record, SeqId, Start, StreamId, SubscribeOptions,
     SubscriptionId, SubscriptionState,
 };
-use testkit::{LONG, buffered, open, until};
+use testkit::{TIMEOUT, buffered_options, open, wait_until};
 
 const DELIVERY_MODES: [Delivery; 2] = [Delivery::Threaded, Delivery::Inline];
 
 fn memory_log() -> Log {
-    open(&buffered(), &MemoryStorage::new())
+    open(&buffered_options(), &MemoryStorage::new())
 }
 
 /// Returns an empty in-memory log and a hub for it.
@@ -73,21 +73,21 @@ fn seq_ids(records: &[Record]) -> Vec<u64> {
 fn recv_seq_ids(rx: &Receiver<Vec<Record>>, n: usize) -> Vec<u64> {
     let mut seen = Vec::new();
     while seen.len() < n {
-        let batch = rx.recv_timeout(LONG).unwrap_or_else(|_| panic!("{} of {n}: {seen:?}", seen.len()));
+        let batch = rx.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("{} of {n}: {seen:?}", seen.len()));
         seen.extend(seq_ids(&batch));
     }
     seen
 }
 
 fn wait_for_state(hub: &Hub, id: &SubscriptionId, state: SubscriptionState) {
-    until(&format!("{state:?}"), || hub.status(id).unwrap().state == state);
+    wait_until(&format!("{state:?}"), || hub.status(id).unwrap().state == state);
 }
 
 /// Runs `run` on another thread and panics if it does not finish in time.
 fn with_timeout<T: Send + 'static>(description: &str, run: impl FnOnce() -> T + Send + 'static) -> T {
     let (tx, rx) = mpsc::channel();
     let thread = thread::spawn(move || drop(tx.send(run())));
-    match rx.recv_timeout(LONG) {
+    match rx.recv_timeout(TIMEOUT) {
         Ok(value) => {
             thread.join().unwrap();
             value

@@ -8,7 +8,7 @@ use stratalog::{
     AppendOptions, Batch, Error, Hub, HubOptions, Log, LogOffset, ProducerId, PullOptions, Record, SeqId,
     SubscribeOptions, SubscriptionState,
 };
-use testkit::{batch, stream, until};
+use testkit::{batch, stream, wait_until};
 
 use super::{
     DELIVERY_MODES, from_start, hub, memory_log, noop, recv_seq_ids, seq_ids, setup, subscribe_channel,
@@ -228,7 +228,7 @@ fn range_boundaries() {
         assert!(matches!(result, Err(Error::NotCommitted { .. })), "{result:?}");
         let (id, rx) = subscribe_channel(&hub, stream(1), from_start().end(seq_id));
         assert_eq!(recv_seq_ids(&rx, 3), [1, 2, 3]);
-        until("the lag is zero", || hub.status(&id).unwrap().lag_records == 0);
+        wait_until("the lag is zero", || hub.status(&id).unwrap().lag_records == 0);
         hub.deliver(stream(1), seq_id);
         let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0)).end(seq_id)).unwrap();
         assert_eq!(pull.next_batch(None).unwrap().len(), 3);

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use stratalog::{Error, PullOptions, SeqId, Start};
-use testkit::{LONG, batch, stream, until};
+use testkit::{TIMEOUT, batch, stream, wait_until};
 
 use super::{hub, memory_log, seq_ids, setup, with_timeout};
 
@@ -81,7 +81,7 @@ fn future_is_woken_only_by_own_stream() {
     }
     assert_eq!(count.0.load(Ordering::SeqCst), 0);
     log.append(stream(1), &batch(0, 2, 20)).unwrap();
-    until("the pull is woken", || count.0.load(Ordering::SeqCst) > 0);
+    wait_until("the pull is woken", || count.0.load(Ordering::SeqCst) > 0);
     let Poll::Ready(batch) = next.as_mut().poll(&mut context) else { panic!("not ready") };
     assert_eq!(seq_ids(&batch.unwrap()), [101, 102]);
 }
@@ -101,7 +101,7 @@ fn idle_pulls_ignore_other_streams() {
     }
     assert_eq!(count.0.load(Ordering::SeqCst), 0);
     log.append(stream(500), &batch(0, 1, 20)).unwrap();
-    until("one pull is woken", || count.0.load(Ordering::SeqCst) == 1);
+    wait_until("one pull is woken", || count.0.load(Ordering::SeqCst) == 1);
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn next_batch_async_is_cancel_safe() {
             assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
             if n % 2 == 0 {
                 log.append(stream(1), &batch(n, 1, 20)).unwrap();
-                until("the pull is woken", || count.0.load(Ordering::SeqCst) > 0);
+                wait_until("the pull is woken", || count.0.load(Ordering::SeqCst) > 0);
             }
         }
         if n % 2 == 0 {
@@ -191,7 +191,7 @@ fn commit_racing_with_wait_wakes_pull() {
                 tx.send(n).unwrap();
                 let batch = match use_async {
                     true => pollster::block_on(pull.next_batch_async()),
-                    false => pull.next_batch(Some(LONG)),
+                    false => pull.next_batch(Some(TIMEOUT)),
                 };
                 assert_eq!(seq_ids(&batch.unwrap()), [n + 1]);
             }

@@ -8,7 +8,7 @@ use stratalog::{
     Error, Maintenance, PullOptions, ReadMode, SeqId, Start, SubscribeOptions, SubscriptionState,
 };
 use testkit::wrapped::{Hooks, WrappedStorage};
-use testkit::{batch, buffered, stream, until};
+use testkit::{batch, buffered_options, stream, wait_until};
 
 use super::{
     DELIVERY_MODES, from_start, hub, memory_log, noop, recv_seq_ids, seq_ids, setup, subscribe_channel,
@@ -158,7 +158,7 @@ fn bounded_ranges_end_independently() {
         assert_ne!(hub.status(id).unwrap().state, SubscriptionState::Ended);
     }
     log.append(stream(8), &batch(25, 25, 20)).unwrap();
-    until("all ended", || hub.statuses().iter().all(|status| status.state == SubscriptionState::Ended));
+    wait_until("all ended", || hub.statuses().iter().all(|status| status.state == SubscriptionState::Ended));
 }
 
 #[test]
@@ -190,7 +190,7 @@ impl Hooks for ReadCounter {
 fn subscribing_to_empty_stream_does_not_scan_log() {
     let storage = WrappedStorage::new(Arc::new(MemoryStorage::new()), ReadCounter::default());
     // Disable background threads, whose reads would also be counted.
-    let options = buffered().read_mode(ReadMode::Positioned).maintenance(Maintenance::Caller);
+    let options = buffered_options().read_mode(ReadMode::Positioned).maintenance(Maintenance::Caller);
     let log = options.open_storage(Arc::new(storage.clone())).unwrap();
     for n in 0..200 {
         log.append(stream(1), &batch(n * 1000, 1000, 8)).unwrap();

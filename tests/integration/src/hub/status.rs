@@ -7,7 +7,7 @@ use stratalog::storage::MemoryStorage;
 use stratalog::{
     Delivery, Error, Hub, HubOptions, LogOffset, Record, SeqId, Start, SubscribeOptions, SubscriptionState,
 };
-use testkit::{batch, buffered, open, stream, until};
+use testkit::{batch, buffered_options, open, stream, wait_until};
 
 use super::{
     DELIVERY_MODES, from_start, hub, memory_log, noop, recv_seq_ids, setup, subscribe_channel, wait_for_state,
@@ -38,7 +38,7 @@ fn tailing_is_not_reported_during_backfill() {
     for round in 0..50 {
         let options = from_start().max_batch_records(500).delivery(DELIVERY_MODES[round % 2]);
         let (id, _rx) = subscribe_channel(&hub, stream(1), options);
-        until("the subscription is tailing", || {
+        wait_until("the subscription is tailing", || {
             let status = hub.status(&id).unwrap();
             let is_tailing = status.state == SubscriptionState::Tailing;
             assert!(!is_tailing || status.seq_id >= SeqId(5_000), "{status:?}");
@@ -70,7 +70,7 @@ fn terminated_statuses_are_retained() {
         let options = from_start().end(SeqId(1)).id(format!("{n}")).delivery(Delivery::Inline);
         hub.subscribe(stream(1), options, |_| Ok(())).unwrap();
     }
-    until("all ended", || hub.statuses().iter().all(|status| status.state == SubscriptionState::Ended));
+    wait_until("all ended", || hub.statuses().iter().all(|status| status.state == SubscriptionState::Ended));
     assert_eq!((hub.statuses().len(), hub.evicted_statuses()), (2_000, 0));
 }
 
@@ -110,7 +110,7 @@ fn unsubscribed_status_does_not_count_towards_limit() {
 #[test]
 fn generated_ids_differ_between_hubs() {
     let name = || {
-        let hub = hub(&open(&buffered(), &MemoryStorage::with_system_clock()));
+        let hub = hub(&open(&buffered_options(), &MemoryStorage::with_system_clock()));
         let (id, _rx) = subscribe_channel(&hub, stream(1), SubscribeOptions::new());
         id
     };

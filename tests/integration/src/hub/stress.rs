@@ -14,7 +14,7 @@ use stratalog::{
     Delivery, Durability, Hub, Log, Options, PendingAppend, SeqId, Start, StreamId, SubscribeOptions,
     SubscriptionState,
 };
-use testkit::{LONG, batch, open, stream, until};
+use testkit::{TIMEOUT, batch, open, stream, wait_until};
 
 use super::{hub, with_timeout};
 
@@ -119,18 +119,22 @@ fn run_session(hub: &Hub, rng: &mut Rng) -> Session {
     let up_to = match (rng.u64(..3), end) {
         (0, _) => None,
         (_, Some(end)) => {
-            until("the subscription ends", || hub.status(&id).unwrap().state == SubscriptionState::Ended);
+            wait_until("the subscription ends", || {
+                hub.status(&id).unwrap().state == SubscriptionState::Ended
+            });
             Some(end)
         }
         (_, None) => {
             // The producers are still running, so a record will soon follow the start.
             let start = explicit_start.unwrap_or(committed_after);
             let mut newest = 0;
-            until("a record", || {
+            wait_until("a record", || {
                 newest = hub.log().stream(stream).unwrap().map_or(0, |stats| stats.last_seq_id.0);
                 newest > start
             });
-            until("the newest record", || seen.lock().unwrap().last().is_some_and(|last| *last >= newest));
+            wait_until("the newest record", || {
+                seen.lock().unwrap().last().is_some_and(|last| *last >= newest)
+            });
             Some(newest)
         }
     };
@@ -149,7 +153,7 @@ fn concurrent_subscribers_receive_exact_ranges() {
     let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     for (k, durability) in [Durability::Buffered, Durability::Sync].into_iter().enumerate() {
         let log = open(&Options::new().segment_bytes(1 << 20).durability(durability), &MemoryStorage::new());
-        run_with_deadline(seconds() + LONG.as_secs(), move || run_stress(&log, seed + k as u64));
+        run_with_deadline(seconds() + TIMEOUT.as_secs(), move || run_stress(&log, seed + k as u64));
     }
 }
 
@@ -216,6 +220,6 @@ fn commit_racing_with_idle_transition_is_delivered() {
     // Each append races with the subscription going idle after the previous record.
     for n in 0..20_000 {
         log.append(stream(1), &batch(n, 1, 16)).unwrap();
-        assert_eq!(rx.recv_timeout(LONG).expect("lost wakeup"), 1, "record {n}");
+        assert_eq!(rx.recv_timeout(TIMEOUT).expect("lost wakeup"), 1, "record {n}");
     }
 }

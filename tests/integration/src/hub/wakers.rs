@@ -10,7 +10,7 @@ use stratalog::{
     Delivery, Hub, HubOptions, Log, Maintenance, PullOptions, Record, Start, SubscribeOptions, SubscriptionId,
 };
 use testkit::wrapped::Gate;
-use testkit::{LONG, batch, open, small, stream};
+use testkit::{TIMEOUT, batch, open, small_options, stream};
 
 use super::hub;
 
@@ -33,8 +33,8 @@ fn waker(call: impl FnOnce() + Send + 'static) -> Waker {
 /// Returns a log whose writes block while the gate is closed.
 fn gated_log(maintenance: Maintenance) -> (Log, Gate) {
     let gate = Gate::default();
-    let storage = gate.before_writes(&MemoryStorage::new());
-    let log = small().maintenance(maintenance).open_storage(storage).unwrap();
+    let storage = gate.before("write", &MemoryStorage::new());
+    let log = small_options().maintenance(maintenance).open_storage(storage).unwrap();
     log.append(stream(3), &batch(0, 1, 20)).unwrap();
     (log, gate)
 }
@@ -53,7 +53,7 @@ fn assert_returns_in_waker(delivery: Delivery, call: fn(Hub, &SubscriptionId)) {
         };
         let id = hub.subscribe(stream(1), SubscribeOptions::new().delivery(delivery), consume).unwrap();
         log.append(stream(1), &batch(0, 1, 20)).unwrap();
-        entered_rx.recv_timeout(LONG).unwrap();
+        entered_rx.recv_timeout(TIMEOUT).unwrap();
         let mut pull = hub.pull(stream(2), PullOptions::new()).unwrap();
         let (tx, rx) = mpsc::channel();
         let waker = waker(move || {
@@ -62,7 +62,7 @@ fn assert_returns_in_waker(delivery: Delivery, call: fn(Hub, &SubscriptionId)) {
         });
         let mut context = Context::from_waker(&waker);
         let mut next = Box::pin(pull.next_batch_async());
-        gate.shut();
+        gate.close();
         let mut pending = Box::pin(log.submit(stream(2), &batch(1, 1, 20)).unwrap());
         if wake_pull {
             assert!(next.as_mut().poll(&mut context).is_pending());
@@ -70,7 +70,7 @@ fn assert_returns_in_waker(delivery: Delivery, call: fn(Hub, &SubscriptionId)) {
             assert!(pending.as_mut().poll(&mut context).is_pending());
         }
         gate.open();
-        rx.recv_timeout(LONG).unwrap_or_else(|_| panic!("the waker deadlocked, wake_pull: {wake_pull}"));
+        rx.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("the waker deadlocked, wake_pull: {wake_pull}"));
         drop(release_tx);
     }
 }
@@ -102,11 +102,11 @@ fn waker_can_append_to_inline_stream() {
 fn waker_can_close_hub_during_subscribe() {
     let (log, gate) = gated_log(Maintenance::Caller);
     let hub = hub(&log);
-    gate.shut();
+    gate.close();
     let hub_clone = hub.clone();
     let options = SubscribeOptions::new().start(Start::cursor("new"));
     thread::spawn(move || hub_clone.subscribe(stream(1), options, |_| Ok(())));
-    gate.wait_for_one();
+    gate.wait_until_blocked();
     let (tx, rx) = mpsc::channel();
     let waker = waker(move || {
         hub.close();
@@ -116,7 +116,7 @@ fn waker_can_close_hub_during_subscribe() {
     let mut pending = Box::pin(log.submit(stream(2), &batch(1, 1, 20)).unwrap());
     assert!(pending.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     gate.open();
-    rx.recv_timeout(LONG).unwrap_or_else(|_| panic!("the waker deadlocked"));
+    rx.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("the waker deadlocked"));
 }
 
 struct PanicOnDrop;
@@ -141,7 +141,7 @@ fn panicking_payload_destructor_does_not_fail_append() {
 
 #[test]
 fn waker_can_create_hub() {
-    let log = open(&small(), &MemoryStorage::new());
+    let log = open(&small_options(), &MemoryStorage::new());
     let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
     let (tx, rx) = mpsc::channel();
     let log_clone = log.clone();
@@ -150,7 +150,7 @@ fn waker_can_create_hub() {
     let mut next = Box::pin(pull.next_batch_async());
     assert!(next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     let producer = thread::spawn(move || log.append(stream(1), &batch(1, 1, 10)).unwrap());
-    rx.recv_timeout(LONG).unwrap();
+    rx.recv_timeout(TIMEOUT).unwrap();
     producer.join().unwrap();
     assert_eq!(pollster::block_on(next).unwrap().len(), 1);
 }

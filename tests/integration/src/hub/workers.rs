@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::{Durability, Hub, HubOptions, Log, PullOptions, SeqId, SubscribeOptions, SubscriptionId};
-use testkit::{LONG, batch, small, stream, until};
+use testkit::{TIMEOUT, batch, small_options, stream, wait_until};
 
 use super::{from_start, hub, memory_log, recv_seq_ids, setup, subscribe_channel, with_timeout};
 
@@ -26,7 +26,7 @@ fn blocked_callbacks_do_not_delay_others() {
         .unwrap();
     }
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
-    (0..40).for_each(|_| entered_rx.recv_timeout(LONG).expect("callbacks did not run concurrently"));
+    (0..40).for_each(|_| entered_rx.recv_timeout(TIMEOUT).expect("callbacks did not run concurrently"));
     let (_, rx) = subscribe_channel(&hub, stream(1), from_start());
     for n in 1..20 {
         log.append(stream(1), &batch(n, 1, 20)).unwrap();
@@ -55,7 +55,7 @@ fn max_threads_limits_concurrency() {
         .unwrap();
     }
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
-    (0..12).for_each(|_| rx.recv_timeout(LONG).unwrap());
+    (0..12).for_each(|_| rx.recv_timeout(TIMEOUT).unwrap());
     assert_eq!(peak.load(Ordering::SeqCst), 2);
 }
 
@@ -76,7 +76,7 @@ fn long_backfill_yields_worker() {
         Ok(())
     })
     .unwrap();
-    started_rx.recv_timeout(LONG).unwrap();
+    started_rx.recv_timeout(TIMEOUT).unwrap();
     let (_, rx) = subscribe_channel(&hub, stream(2), SubscribeOptions::new());
     log.append(stream(2), &batch(0, 1, 20)).unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [40_001]);
@@ -97,7 +97,7 @@ fn blocked_callback_does_not_block_producers() {
         })
         .unwrap();
     log.append(stream(1), &batch(0, 1, 20)).unwrap();
-    entered_rx.recv_timeout(LONG).unwrap();
+    entered_rx.recv_timeout(TIMEOUT).unwrap();
     let producer = hub.clone();
     with_timeout("appends", move || {
         for n in 0..2_000 {
@@ -107,7 +107,7 @@ fn blocked_callback_does_not_block_producers() {
     let status = hub.status(&id).unwrap();
     assert_eq!(status.lag_records, 2_001);
     drop(release);
-    until("the subscription catches up", || hub.status(&id).unwrap().lag_records == 0);
+    wait_until("the subscription catches up", || hub.status(&id).unwrap().lag_records == 0);
 }
 
 /// Counts the deleted segments that are still memory-mapped.
@@ -121,7 +121,7 @@ fn count_deleted_mappings(directory: &std::path::Path) -> usize {
 #[test]
 fn idle_consumers_unmap_purged_segments() {
     let dir = tempfile::tempdir().unwrap();
-    let log = small().durability(Durability::Buffered).open(dir.path()).unwrap();
+    let log = small_options().durability(Durability::Buffered).open(dir.path()).unwrap();
     let hub = hub(&log);
     let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
     let mut pull = hub.pull(stream(1), PullOptions::new().start(SeqId(0))).unwrap();
@@ -135,7 +135,7 @@ fn idle_consumers_unmap_purged_segments() {
     log.purge(stream(1), SeqId(1)).unwrap();
     log.purge(stream(2), log.committed()).unwrap();
     assert!(log.directory_stats().unwrap().segments[0].first_seq_id > SeqId(1), "no segment was reclaimed");
-    until("deleted segments are unmapped", || count_deleted_mappings(dir.path()) == 0);
+    wait_until("deleted segments are unmapped", || count_deleted_mappings(dir.path()) == 0);
     // Both consumers resume from their previous position.
     let last = log.append(stream(1), &batch(400, 1, 1_000)).unwrap().last_seq_id().unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [last.0]);
@@ -189,10 +189,10 @@ fn saturated_pool_is_reported_in_status() {
     let (entered_rx, release, blocked) = block_workers(&log, &hub, 2);
     (0..2).for_each(|_| entered_rx.recv_timeout(SPAWN_TIMEOUT).unwrap());
     let (id, rx) = subscribe_channel(&hub, stream(1), from_start());
-    until("the subscription waits for a worker", || hub.status(&id).unwrap().waiting_for_worker);
+    wait_until("the subscription waits for a worker", || hub.status(&id).unwrap().waiting_for_worker);
     assert!(rx.try_recv().is_err());
     assert!(blocked.iter().all(|id| !hub.status(id).unwrap().waiting_for_worker));
     drop(release);
     assert_eq!(recv_seq_ids(&rx, 1), [1]);
-    until("the subscription is idle", || !hub.status(&id).unwrap().waiting_for_worker);
+    wait_until("the subscription is idle", || !hub.status(&id).unwrap().waiting_for_worker);
 }

@@ -1,5 +1,4 @@
-//! Much that nobody waits for is synced in pieces, so that the callers that do wait get their turn between them.
-//! A piece that fails counts as the sync that failed.
+//! Tests that large syncs are split into chunks, so that they do not stall other writers.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -11,13 +10,13 @@ use parking_lot::Mutex;
 use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 use stratalog::{Durability, Error, Log, Maintenance, Options, SeqId};
 use testkit::faults::FaultyStorage;
-use testkit::wrapped::{Gate, HookedStorage, nothing};
-use testkit::{LONG, all, assert_well_formed, batch, stream};
+use testkit::wrapped::{Gate, HookedStorage, no_hook};
+use testkit::{TIMEOUT, assert_well_formed, batch, open, read_all, stream};
 
 const MIB: u64 = 1 << 20;
 
-/// Nothing is synced but by the calls of a test.
-fn unsynced() -> Options {
+/// Returns options under which the log syncs only on request.
+fn explicit_sync_options() -> Options {
     let options = Options::new().durability(Durability::Buffered).checkpoint_bytes(1 << 40);
     options.idle_sync_delay(Duration::from_secs(3_600))
 }
@@ -28,127 +27,130 @@ fn append_mib(log: &Log, mib: u64) {
     }
 }
 
-/// Bytes that the active segment still has room for.
-fn room(log: &Log) -> u64 {
+/// Returns the unused capacity of the active segment.
+fn free_bytes(log: &Log) -> u64 {
     let segments = log.directory_stats().unwrap().segments;
     segments.last().map_or(0, |active| active.file_bytes - active.used_bytes)
 }
 
-/// Fills the small first segments, until the active one has room for `mib` more, and syncs all of it. What is
-/// appended then is synced by one call.
-fn make_room(log: &Log, mib: u64) {
+/// Appends until the active segment has `mib` MiB free, then syncs. The next sync covers only that segment.
+fn grow_active_segment(log: &Log, mib: u64) {
     append_mib(log, 24);
-    while room(log) < (mib + 3) * MIB {
+    while free_bytes(log) < (mib + 3) * MIB {
         append_mib(log, 1);
         log.run_maintenance().unwrap();
     }
     log.sync().unwrap();
 }
 
-/// What was called of a segment from `act` on, one line each.
-fn calls(storage: Arc<dyn Storage>, options: &Options, act: impl FnOnce(&Log, &dyn Fn())) -> Vec<String> {
+/// Returns the operations that `workload` performs on segments. Its second argument resets the list.
+fn record_calls(
+    storage: Arc<dyn Storage>,
+    options: &Options,
+    workload: impl FnOnce(&Log, &dyn Fn()),
+) -> Vec<String> {
     let calls = Arc::new(Mutex::new(Vec::new()));
-    let seen = Arc::clone(&calls);
+    let hook_calls = Arc::clone(&calls);
     let before = move |operation: &str, file: &str| {
         if file.ends_with(".segment") || file == "spare" || file == "spare.tmp" {
-            seen.lock().push(operation.to_owned());
+            hook_calls.lock().push(operation.to_owned());
         }
         Ok(())
     };
     let log =
-        options.open_storage(Arc::new(HookedStorage::around(storage, Arc::new(before), nothing()))).unwrap();
-    act(&log, &|| calls.lock().clear());
+        options.open_storage(Arc::new(HookedStorage::around(storage, Arc::new(before), no_hook()))).unwrap();
+    workload(&log, &|| calls.lock().clear());
     drop(log);
     let mut calls = calls.lock();
     std::mem::take(&mut *calls)
 }
 
-/// Every byte up to the end is in a piece, or in the sync after the pieces, and none in two.
 #[test]
-fn a_large_sync_goes_in_pieces_and_ends_with_the_whole() {
+fn large_sync_flushes_contiguous_chunks_then_syncs() {
     let directory = tempfile::tempdir().unwrap();
     let storage = Arc::new(DiskStorage::create(directory.path()).unwrap());
     let mut ranges: Vec<(u64, u64)> = Vec::new();
-    let calls = calls(storage, &unsynced(), |log, forget| {
-        make_room(log, 9);
-        forget();
+    let calls = record_calls(storage, &explicit_sync_options(), |log, reset| {
+        grow_active_segment(log, 9);
+        reset();
         append_mib(log, 9);
         log.sync().unwrap();
         log.sync().unwrap();
     });
     for call in &calls {
-        if let Some((start, end)) = call.strip_prefix("write out ").and_then(|range| range.split_once("..")) {
+        if let Some((start, end)) = call.strip_prefix("flush_range ").and_then(|range| range.split_once(".."))
+        {
             ranges.push((start.parse().unwrap(), end.parse().unwrap()));
         }
     }
-    let pieces = ranges.iter().map(|(start, end)| end - start);
-    assert!(pieces.clone().all(|piece| piece <= 2 * MIB), "{calls:?}");
-    let total: u64 = pieces.sum();
-    assert!(total > 5 * MIB && total <= 10 * MIB, "{total} of 9 MiB in pieces: {calls:?}");
-    assert!(ranges.windows(2).all(|two| two[0].1 == two[1].0), "{calls:?}");
-    let last_piece = calls.iter().rposition(|call| call.starts_with("write out")).unwrap();
-    assert!(calls[last_piece..].iter().any(|call| call == "sync"), "nothing after the pieces: {calls:?}");
+    let chunks = ranges.iter().map(|(start, end)| end - start);
+    assert!(chunks.clone().all(|chunk| chunk <= 2 * MIB), "{calls:?}");
+    let total: u64 = chunks.sum();
+    assert!(total > 5 * MIB && total <= 10 * MIB, "{total} of 9 MiB in chunks: {calls:?}");
+    assert!(ranges.windows(2).all(|pair| pair[0].1 == pair[1].0), "{calls:?}");
+    let last_chunk = calls.iter().rposition(|call| call.starts_with("flush_range")).unwrap();
+    assert!(calls[last_chunk..].iter().any(|call| call == "sync"), "no sync after the last chunk: {calls:?}");
 }
 
 #[test]
-fn a_small_sync_has_no_pieces() {
-    let calls = calls(Arc::new(MemoryStorage::new()), &unsynced(), |log, forget| {
+fn small_sync_is_not_chunked() {
+    let calls = record_calls(Arc::new(MemoryStorage::new()), &explicit_sync_options(), |log, reset| {
         log.append(stream(1), &batch(0, 1, 256 << 10)).unwrap();
-        forget();
+        reset();
         log.sync().unwrap();
     });
-    assert!(!calls.iter().any(|call| call.starts_with("write out")), "{calls:?}");
+    assert!(!calls.iter().any(|call| call.starts_with("flush_range")), "{calls:?}");
     assert!(calls.iter().any(|call| call == "sync"));
 }
 
-/// The system says once that a write failed, and it may have said so to the piece.
+/// The kernel reports a writeback error only once, possibly to a chunk rather than the final sync.
 #[test]
-fn a_piece_that_fails_stops_the_log_as_a_sync_does() {
+fn failed_chunk_poisons_log() {
     let storage = FaultyStorage::default();
-    // A thread of the log may still sync what made the room, and the first records after it.
-    let options = unsynced().maintenance(Maintenance::Caller);
-    let log = options.open_storage(Arc::new(storage.clone())).unwrap();
-    make_room(&log, 9);
+    // A background thread could sync some of the records before the failure is injected.
+    let options = explicit_sync_options().maintenance(Maintenance::Caller);
+    let log = open(&options, &storage);
+    grow_active_segment(&log, 9);
     let before = log.committed();
-    storage.fail("write out", ErrorKind::Other);
+    storage.fail("flush_range", ErrorKind::Other);
     append_mib(&log, 9);
     assert!(log.sync().is_err());
     storage.heal();
     assert!(matches!(log.sync(), Err(Error::Poisoned(_))));
     assert!(matches!(log.append(stream(1), &batch(0, 1, 10)), Err(Error::Poisoned(_))));
     assert_eq!(log.durable(), before);
-    assert_well_formed(&all(&log));
+    assert_well_formed(&read_all(&log));
     assert_eq!(log.committed(), SeqId(before.0 + 9 * 4));
 }
 
 #[test]
-fn segments_begin_while_what_was_written_before_is_synced() {
-    let (gate, next_is_held) = (Gate::default(), Arc::new(AtomicBool::new(false)));
-    gate.shut();
-    let (held, is_held) = (gate.clone(), Arc::clone(&next_is_held));
+fn sync_does_not_block_segment_roll() {
+    let (gate, armed) = (Gate::default(), Arc::new(AtomicBool::new(false)));
+    gate.close();
+    let (hook_gate, hook_armed) = (gate.clone(), Arc::clone(&armed));
     let before = move |operation: &str, _: &str| {
-        if operation == "sync" && is_held.swap(false, Ordering::Relaxed) {
-            held.pass();
+        if operation == "sync" && hook_armed.swap(false, Ordering::Relaxed) {
+            hook_gate.pass();
         }
         Ok(())
     };
-    let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(before), nothing());
-    // Without threads of the log, that sync is the one that is asked for here.
-    let options = unsynced().segment_bytes(MIB).maintenance(Maintenance::Caller);
+    let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(before), no_hook());
+    // Without background threads, the next sync is the one requested below.
+    let options = explicit_sync_options().segment_bytes(MIB).maintenance(Maintenance::Caller);
     let log = options.open_storage(Arc::new(storage)).unwrap();
     append_mib(&log, 1);
-    next_is_held.store(true, Ordering::Relaxed);
+    armed.store(true, Ordering::Relaxed);
     thread::scope(|scope| {
         scope.spawn(|| log.sync().unwrap());
-        gate.wait_for_one();
+        gate.wait_until_blocked();
         let appends = scope.spawn(|| append_mib(&log, 3));
         let started = Instant::now();
-        while !appends.is_finished() && started.elapsed() < LONG {
+        while !appends.is_finished() && started.elapsed() < TIMEOUT {
             thread::yield_now();
         }
-        let went_on = appends.is_finished();
+        let finished = appends.is_finished();
         gate.open();
-        assert!(went_on, "a new segment waited for the sync");
+        assert!(finished, "a new segment waited for the sync");
     });
     assert!(log.stats().segments > 3);
 }

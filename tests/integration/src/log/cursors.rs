@@ -1,14 +1,17 @@
-//! A cursor says how far a consumer has applied a stream: never further than it was told, and it
-//! survives what an append survives.
+//! Tests for durable consumer cursors.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::thread;
+use std::time::Duration;
 
-use stratalog::storage::{MemoryStorage, Storage};
+use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{Cursor, Error, Log, LogOffset, SeqId};
-use testkit::{batch, buffered, open, small, stream};
+use testkit::wrapped::{Hook, HookedStorage, no_hook};
+use testkit::{batch, buffered_options, open, read_all, read_stream, small_options, stream, wait_until};
 
-fn filled(storage: &MemoryStorage) -> Log {
-    let log = open(&small(), storage);
+fn populated_log(storage: &MemoryStorage) -> Log {
+    let log = open(&small_options(), storage);
     for n in 0..10 {
         log.append(stream(u128::from(n % 2)), &batch(n, 1, 100)).unwrap();
     }
@@ -20,76 +23,79 @@ fn cursor(n: u128, name: &str, seq_id: u64, log_offset: u64) -> Cursor {
 }
 
 #[test]
-fn a_cursor_is_there_after_a_crash_and_after_a_close() {
+fn cursor_survives_crash_and_close() {
     let storage = MemoryStorage::new();
-    let log = filled(&storage);
+    let log = populated_log(&storage);
     log.advance_cursor(stream(0), "index", SeqId(5)).unwrap();
     log.advance_cursor(stream(1), "index", SeqId(4)).unwrap();
     log.advance_cursor(stream(1), "metadata", SeqId(0)).unwrap();
-    let due = [cursor(0, "index", 5, 3), cursor(1, "index", 4, 2), cursor(1, "metadata", 0, 0)];
-    assert_eq!(log.cursors(), due);
-    let crashed = open(&small(), &storage.copy().unwrap());
-    assert_eq!(crashed.cursors(), due);
+    let expected = [cursor(0, "index", 5, 3), cursor(1, "index", 4, 2), cursor(1, "metadata", 0, 0)];
+    assert_eq!(log.cursors(), expected);
+    let crashed = open(&small_options(), &storage.copy().unwrap());
+    assert_eq!(crashed.cursors(), expected);
     log.checkpoint().unwrap();
-    assert_eq!(open(&small(), &storage.copy().unwrap()).cursors(), due);
+    assert_eq!(open(&small_options(), &storage.copy().unwrap()).cursors(), expected);
     log.close().unwrap();
-    let log = open(&small(), &storage);
-    assert_eq!(log.cursors(), due);
-    assert_eq!(log.stream_cursors(stream(1)), due[1..]);
+    let log = open(&small_options(), &storage);
+    assert_eq!(log.cursors(), expected);
+    assert_eq!(log.stream_cursors(stream(1)), expected[1..]);
 }
 
 #[test]
-fn a_session_that_only_moves_cursors_keeps_them() {
+fn cursor_survives_session_without_appends() {
     let storage = MemoryStorage::new();
-    filled(&storage).close().unwrap();
+    populated_log(&storage).close().unwrap();
     for session in 1..=9u64 {
-        let log = open(&small(), &storage);
+        let log = open(&small_options(), &storage);
         log.advance_cursor(stream(0), "index", SeqId(session)).unwrap();
         if session % 2 == 0 {
             log.close().unwrap();
         } else {
-            let crashed = open(&small(), &storage.copy().unwrap());
+            let crashed = open(&small_options(), &storage.copy().unwrap());
             assert_eq!(crashed.cursor(stream(0), "index").unwrap().seq_id, SeqId(session));
             drop(log);
         }
     }
-    let log = open(&small(), &storage);
+    let log = open(&small_options(), &storage);
     assert_eq!(log.cursor(stream(0), "index").unwrap().seq_id, SeqId(9));
-    assert_eq!(testkit::all(&log).len(), 10);
+    assert_eq!(read_all(&log).len(), 10);
 }
 
 #[test]
-fn a_cursor_goes_forward_only_and_back_only_when_asked() {
+fn advance_rollback_and_drop() {
     let storage = MemoryStorage::new();
-    let log = filled(&storage);
+    let log = populated_log(&storage);
     log.advance_cursor(stream(0), "a", SeqId(7)).unwrap();
     let error = log.advance_cursor(stream(0), "a", SeqId(3)).unwrap_err().to_string();
     assert!(error.contains("at least SeqId 7") && error.contains("found 3; use rollback_cursor"), "{error}");
     assert!(log.rollback_cursor(stream(0), "a", SeqId(8)).is_err());
     assert_eq!(log.rollback_cursor(stream(0), "a", SeqId(3)).unwrap(), cursor(0, "a", 3, 2));
     assert!(matches!(log.rollback_cursor(stream(0), "b", SeqId(3)), Err(Error::CursorNotFound { .. })));
-    let again = open(&small(), &storage.copy().unwrap());
-    assert_eq!(again.cursor(stream(0), "a").unwrap(), cursor(0, "a", 3, 2));
+    let reopened = open(&small_options(), &storage.copy().unwrap());
+    assert_eq!(reopened.cursor(stream(0), "a").unwrap(), cursor(0, "a", 3, 2));
     assert!(log.drop_cursor(stream(0), "a").unwrap());
     assert!(!log.drop_cursor(stream(0), "a").unwrap());
-    assert_eq!(open(&small(), &storage.copy().unwrap()).cursors(), []);
+    assert_eq!(open(&small_options(), &storage.copy().unwrap()).cursors(), []);
 }
 
 #[test]
-fn a_cursor_beyond_the_newest_record_is_refused_and_so_is_a_name_that_is_none() {
-    let log = filled(&MemoryStorage::new());
+fn invalid_position_or_name_is_rejected() {
+    let log = populated_log(&MemoryStorage::new());
     let error = log.advance_cursor(stream(0), "a", SeqId(11)).unwrap_err().to_string();
     assert!(error.contains("at most SeqId 10") && error.contains("found 11"), "{error}");
     assert!(log.advance_cursor(stream(0), "", SeqId(1)).is_err());
-    let long = "x".repeat(256);
-    assert!(matches!(log.advance_cursor(stream(0), &long, SeqId(1)), Err(Error::Limit { limit: 255, .. })));
-    log.advance_cursor(stream(0), &long[..255], SeqId(1)).unwrap();
+    let long_name = "x".repeat(256);
+    assert!(matches!(
+        log.advance_cursor(stream(0), &long_name, SeqId(1)),
+        Err(Error::Limit { limit: 255, .. })
+    ));
+    log.advance_cursor(stream(0), &long_name[..255], SeqId(1)).unwrap();
     assert_eq!(log.committed(), SeqId(11));
 }
 
 #[test]
-fn a_cursor_that_stands_there_already_writes_nothing() {
-    let log = filled(&MemoryStorage::new());
+fn advancing_to_current_position_is_a_no_op() {
+    let log = populated_log(&MemoryStorage::new());
     log.advance_cursor(stream(0), "a", SeqId(3)).unwrap();
     let before = log.stats().commits.bytes;
     log.advance_cursor(stream(0), "a", SeqId(3)).unwrap();
@@ -97,10 +103,10 @@ fn a_cursor_that_stands_there_already_writes_nothing() {
 }
 
 #[test]
-fn cursors_of_many_consumers_share_syncs_and_none_is_lost() {
+fn concurrent_updates_are_durable() {
     let storage = MemoryStorage::new();
-    let log = filled(&storage);
-    std::thread::scope(|scope| {
+    let log = populated_log(&storage);
+    thread::scope(|scope| {
         for n in 0..16 {
             let log = &log;
             scope.spawn(move || {
@@ -110,21 +116,25 @@ fn cursors_of_many_consumers_share_syncs_and_none_is_lost() {
             });
         }
     });
-    let again = open(&small(), &storage.copy().unwrap());
-    assert_eq!(again.cursors().len(), 16);
+    let reopened = open(&small_options(), &storage.copy().unwrap());
+    assert_eq!(reopened.cursors().len(), 16);
     assert!(
-        again.cursors().iter().all(|cursor| cursor.seq_id == SeqId(10) && cursor.log_offset == LogOffset(5))
+        reopened
+            .cursors()
+            .iter()
+            .all(|cursor| cursor.seq_id == SeqId(10) && cursor.log_offset == LogOffset(5))
     );
 }
 
 #[test]
-fn the_backlog_of_a_cursor_is_counted() {
-    let log = filled(&MemoryStorage::new());
+fn backlog_counts_unconsumed_records() {
+    let log = populated_log(&MemoryStorage::new());
     assert_eq!(log.backlog(stream(0), "a"), 5);
     log.advance_cursor(stream(0), "a", SeqId(3)).unwrap();
     assert_eq!((log.backlog(stream(0), "a"), log.backlog(stream(1), "a")), (3, 5));
-    let named: Vec<_> = log.backlogs("a", 4).unwrap().iter().map(|b| (b.stream, b.records)).collect();
-    assert_eq!(named, [(stream(1), 5)]);
+    let backlogs: Vec<_> =
+        log.backlogs("a", 4).unwrap().iter().map(|backlog| (backlog.stream, backlog.records)).collect();
+    assert_eq!(backlogs, [(stream(1), 5)]);
     let first = log.record(SeqId(5)).unwrap().unwrap().unix_micros;
     assert_eq!(log.backlogs("a", 1).unwrap()[0].first_unix_micros, first);
     log.advance_cursor(stream(0), "a", SeqId(10)).unwrap();
@@ -133,31 +143,70 @@ fn the_backlog_of_a_cursor_is_counted() {
 }
 
 #[test]
-fn control_records_are_shown_to_nobody() {
+fn control_records_are_hidden_from_readers() {
     let storage = MemoryStorage::new();
-    let log = filled(&storage);
+    let log = populated_log(&storage);
     log.advance_cursor(stream(0), "a", SeqId(3)).unwrap();
     let control = log.committed();
     let last = log.append(stream(0), &batch(10, 1, 100)).unwrap().first_seq_id;
     assert!(last > control);
-    let seen: Vec<u64> = testkit::all(&log).iter().map(|record| record.seq_id.0).collect();
-    assert_eq!(seen, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12]);
+    let seq_ids: Vec<u64> = read_all(&log).iter().map(|record| record.seq_id.0).collect();
+    assert_eq!(seq_ids, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12]);
     assert_eq!(log.record(control).unwrap(), None);
-    assert_eq!(testkit::all_of(&log, stream(0)).last().unwrap().log_offset, LogOffset(6));
+    assert_eq!(read_stream(&log, stream(0)).last().unwrap().log_offset, LogOffset(6));
     log.close().unwrap();
-    let again = open(&small(), &storage);
-    assert_eq!(testkit::all(&again).len(), 11);
-    assert_eq!(again.record(control).unwrap(), None);
+    let reopened = open(&small_options(), &storage);
+    assert_eq!(read_all(&reopened).len(), 11);
+    assert_eq!(reopened.record(control).unwrap(), None);
 }
 
 #[test]
-fn a_read_only_log_sees_cursors_too() {
+fn follower_sees_cursors() {
     let storage = MemoryStorage::new();
-    let log = open(&buffered(), &storage);
+    let log = open(&buffered_options(), &storage);
     log.append(stream(0), &batch(0, 5, 100)).unwrap();
-    let reader = buffered().open_storage_read_only(Arc::new(storage) as Arc<dyn Storage>).unwrap();
+    let follower = buffered_options().open_storage_read_only(Arc::new(storage)).unwrap();
     log.advance_cursor(stream(0), "a", SeqId(3)).unwrap();
-    reader.refresh().unwrap();
-    assert_eq!(reader.cursor(stream(0), "a").unwrap().seq_id, SeqId(3));
-    assert!(reader.advance_cursor(stream(0), "a", SeqId(4)).is_err());
+    follower.refresh().unwrap();
+    assert_eq!(follower.cursor(stream(0), "a").unwrap().seq_id, SeqId(3));
+    assert!(follower.advance_cursor(stream(0), "a", SeqId(4)).is_err());
+}
+
+/// A checkpoint must not hold a cursor that points past the durable records.
+#[test]
+fn checkpoint_excludes_cursor_advanced_after_its_sync() {
+    let storage = SimulatedStorage::new(1);
+    let log: Arc<OnceLock<Log>> = Arc::default();
+    let hook_log = Arc::clone(&log);
+    let armed = Arc::new(AtomicBool::new(false));
+    let hook_armed = Arc::clone(&armed);
+    let after: Hook = Arc::new(move |operation, file| {
+        // Hooks see a segment under its original file name, so the extension cannot identify it.
+        let is_segment_sync = operation == "sync" && !file.starts_with("checkpoint");
+        if is_segment_sync && hook_armed.swap(false, Ordering::SeqCst) {
+            // The segment is synced and the checkpoint not yet written.
+            let log = hook_log.get().unwrap();
+            let appended = log.append(stream(1), &batch(5, 1, 100)).unwrap();
+            log.advance_cursor(stream(1), "late", appended.first_seq_id).unwrap();
+        }
+        Ok(())
+    });
+    let hooked = HookedStorage::around(Arc::new(storage.clone()), no_hook(), after);
+    let options = buffered_options().idle_sync_delay(Duration::from_secs(3600));
+    log.set(options.open_storage(Arc::new(hooked)).unwrap()).unwrap();
+    let log = log.get().unwrap();
+    log.append(stream(1), &batch(0, 5, 100)).unwrap();
+    log.advance_cursor(stream(1), "early", SeqId(5)).unwrap();
+    // Wait for preallocation to finish, so that the next sync is that of the active segment.
+    wait_until("the spare exists", || storage.list().unwrap().iter().any(|entry| entry.name == "spare"));
+    armed.store(true, Ordering::SeqCst);
+    log.checkpoint().unwrap();
+    assert!(!armed.load(Ordering::SeqCst), "nothing was synced");
+    assert_eq!(log.cursors().len(), 2);
+
+    let image = storage.after_kill().after_power_cut(Survives::Nothing, 7);
+    let recovered = options.open_storage(Arc::new(image)).unwrap();
+    assert_eq!(read_all(&recovered).len(), 5);
+    let cursors: Vec<String> = recovered.cursors().into_iter().map(|cursor| cursor.name).collect();
+    assert_eq!(cursors, ["early"]);
 }

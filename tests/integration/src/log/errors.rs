@@ -1,13 +1,14 @@
-//! The text of an error names each cause once, and the way out.
+//! Tests for error messages.
 
 use std::fmt;
+use std::fs;
 use std::io;
 use std::sync::Arc;
 
 use stratalog::{Batch, Error, Log, SeqId, StreamId};
 use testkit::remove_directory;
 
-fn failed(source: io::Error) -> Error {
+fn io_error(source: io::Error) -> Error {
     Error::Io { operation: "write", file: "a".into(), source: Arc::new(source) }
 }
 
@@ -21,7 +22,7 @@ fn chain(error: &dyn std::error::Error) -> String {
 }
 
 #[test]
-fn a_chain_prints_each_cause_once() {
+fn error_chain_prints_each_cause_once() {
     #[derive(Debug)]
     struct Outer(io::Error);
     impl fmt::Display for Outer {
@@ -34,8 +35,8 @@ fn a_chain_prints_each_cause_once() {
             Some(&self.0)
         }
     }
-    let plain = failed(io::Error::other("inner"));
-    let nested = failed(io::Error::other(Outer(io::Error::other("inner"))));
+    let plain = io_error(io::Error::other("inner"));
+    let nested = io_error(io::Error::other(Outer(io::Error::other("inner"))));
     for error in [plain.clone(), poisoned(&plain), nested.clone(), poisoned(&nested)] {
         let text = chain(&error);
         assert_eq!(text.matches("inner").count(), 1, "{text}");
@@ -45,11 +46,11 @@ fn a_chain_prints_each_cause_once() {
 }
 
 #[test]
-fn an_error_of_a_file_names_its_directory() {
+fn io_error_includes_directory() {
     let dir = tempfile::tempdir().unwrap();
-    let place = dir.path().display().to_string();
+    let path = dir.path().display().to_string();
     let file = dir.path().join("file");
-    std::fs::write(&file, "theirs").unwrap();
+    fs::write(&file, "unrelated").unwrap();
     let error = Log::open(&file).unwrap_err();
     assert!(matches!(error, Error::NotALog { .. }) && error.to_string().contains("found a file"), "{error}");
 
@@ -61,12 +62,12 @@ fn an_error_of_a_file_names_its_directory() {
         log.append(StreamId::default(), &Batch::one(b"three")).unwrap_err(),
         log.checkpoint().unwrap_err(),
     ] {
-        assert!(error.to_string().contains(&format!("{place}/log/")), "{error}");
+        assert!(error.to_string().contains(&format!("{path}/log/")), "{error}");
     }
 }
 
 #[test]
-fn nobody_is_told_to_stop_the_own_process() {
+fn lock_error_recognises_current_process() {
     let dir = tempfile::tempdir().unwrap();
     let log = Log::open(dir.path()).unwrap();
     let error = Log::open(dir.path()).unwrap_err().to_string();
@@ -75,24 +76,19 @@ fn nobody_is_told_to_stop_the_own_process() {
 }
 
 #[test]
-fn bounds_are_named_by_the_records_they_include() {
-    let gone = |first, next| Error::Gone { first: SeqId(first), next: SeqId(next) }.to_string();
-    assert!(gone(5, 9).contains("SeqIds 5 to 8;"), "{}", gone(5, 9));
-    assert!(gone(5, 6).contains("SeqId 5;"), "{}", gone(5, 6));
+fn gone_error_prints_inclusive_range() {
+    let message = |first, next| Error::Gone { first: SeqId(first), next: SeqId(next) }.to_string();
+    assert!(message(5, 9).contains("SeqIds 5 to 8;"), "{}", message(5, 9));
+    assert!(message(5, 6).contains("SeqId 5;"), "{}", message(5, 6));
 }
 
 #[test]
-fn a_cursor_that_moves_the_wrong_way_names_the_call_for_the_other_one() {
-    let refused = |at, asked| {
-        let (at, asked) = (SeqId(at), SeqId(asked));
-        Error::CursorDirection {
-            stream: StreamId::default(),
-            cursor: "c".into(),
-            current: at,
-            requested: asked,
-        }
-        .to_string()
+fn cursor_direction_error_suggests_other_method() {
+    let message = |current, requested| {
+        let (current, requested) = (SeqId(current), SeqId(requested));
+        let (stream, cursor) = (StreamId::default(), "c".into());
+        Error::CursorDirection { stream, cursor, current, requested }.to_string()
     };
-    assert!(refused(9, 5).contains("at least SeqId 9") && refused(9, 5).ends_with("use rollback_cursor"));
-    assert!(refused(5, 9).contains("at most SeqId 5") && refused(5, 9).ends_with("use advance_cursor"));
+    assert!(message(9, 5).contains("at least SeqId 9") && message(9, 5).ends_with("use rollback_cursor"));
+    assert!(message(5, 9).contains("at most SeqId 5") && message(5, 9).ends_with("use advance_cursor"));
 }

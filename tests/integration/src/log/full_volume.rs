@@ -1,11 +1,12 @@
 //! A full volume rejects appends, but recovery, cursor updates, purges and deletes work and free space.
 
 use std::io::ErrorKind;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 
 use stratalog::storage::{Access, SimulatedStorage, Storage, Survives};
 use stratalog::{Batch, Durability, Error, Log, LogOffset, Maintenance, Options, Retention, SeqId, StreamId};
+use testkit::open;
 
 const VOLUME: u64 = 4 << 20;
 const RECORD: [u8; 8_000] = [7; 8_000];
@@ -23,10 +24,6 @@ fn options() -> Options {
     Options::new().maintenance(Maintenance::Caller)
 }
 
-fn open(disk: &SimulatedStorage, options: &Options) -> Log {
-    options.open_storage(Arc::new(disk.clone())).unwrap()
-}
-
 fn size(disk: &SimulatedStorage, name: &str) -> u64 {
     disk.open(name, Access::Read).map_or(0, |file| file.size().unwrap())
 }
@@ -36,7 +33,7 @@ fn is_no_space(error: &Error) -> bool {
 }
 
 /// Appends to the streams in turn until ten appends have failed. Returns the number that succeeded.
-fn fill(log: &Log, streams: &[StreamId]) -> usize {
+fn fill_volume(log: &Log, streams: &[StreamId]) -> usize {
     let (mut appended, mut failed) = (0, 0);
     while failed < 10 {
         match log.append(streams[appended % streams.len()], &Batch::one(&RECORD)) {
@@ -62,9 +59,9 @@ fn count(log: &Log, stream: StreamId) -> usize {
 #[test]
 fn purge_delete_and_retention_free_a_full_volume_repeatedly() {
     let disk = volume();
-    let log = open(&disk, &options().retention_up_to_cursors(Retention::new().max_log_bytes(50_000)));
+    let log = open(&options().retention_up_to_cursors(Retention::new().max_log_bytes(50_000)), &disk);
     for cycle in 0..4 {
-        let appended = fill(&log, &[A]);
+        let appended = fill_volume(&log, &[A]);
         assert!(appended > 370, "cycle {cycle}: {appended}");
         take_free_space(&disk);
         match cycle {
@@ -84,26 +81,26 @@ fn deleting_one_of_two_interleaved_streams_frees_its_space_after_a_restart() {
         [(Durability::Sync, false), (Durability::Sync, true), (Durability::Buffered, true)]
     {
         let disk = volume();
-        let log = open(&disk, &options().durability(durability));
-        let appended = fill(&log, &[A, B]);
+        let log = open(&options().durability(durability), &disk);
+        let appended = fill_volume(&log, &[A, B]);
         take_free_space(&disk);
         if !killed {
             log.close().unwrap();
         }
         let disk = disk.after_kill();
         take_free_space(&disk);
-        let log = open(&disk, &options());
+        let log = open(&options(), &disk);
         log.delete_stream(A).unwrap();
         assert_eq!(count(&log, B), appended / 2);
-        let more = fill(&log, &[A]);
+        let more = fill_volume(&log, &[A]);
         assert!(more > appended / 3, "{more} after {appended}");
     }
 }
 
 #[test]
-fn the_active_segment_is_freed_too() {
+fn active_segment_is_freed() {
     let disk = volume();
-    let log = open(&disk, &options());
+    let log = open(&options(), &disk);
     for _ in 0..10 {
         log.append(A, &Batch::one(&RECORD)).unwrap();
     }
@@ -117,15 +114,15 @@ fn appends_resume_in_less_space_than_a_regular_segment() {
     for restart in [false, true] {
         let disk = SimulatedStorage::new(1);
         disk.set_capacity(Some(40 << 20));
-        open(&disk, &options()).append(A, &Batch::one(&vec![1; 800_000])).unwrap();
+        open(&options(), &disk).append(A, &Batch::one(&vec![1; 800_000])).unwrap();
         let reserve = size(&disk, RESERVE);
         let other = disk.space().unwrap().available_bytes;
         disk.create("other", other).unwrap();
-        let mut log = open(&disk, &options());
+        let mut log = open(&options(), &disk);
         log.delete_stream(A).unwrap();
         if restart {
             log.close().unwrap();
-            log = open(&disk, &options());
+            log = open(&options(), &disk);
         }
         log.append(A, &Batch::one(&RECORD)).unwrap();
         assert_eq!(size(&disk, RESERVE), reserve);
@@ -135,8 +132,8 @@ fn appends_resume_in_less_space_than_a_regular_segment() {
 #[test]
 fn cursor_updates_and_restarts_do_not_exhaust_the_reserve() {
     let disk = volume();
-    let mut log = open(&disk, &options());
-    let appended = fill(&log, &[A]);
+    let mut log = open(&options(), &disk);
+    let appended = fill_volume(&log, &[A]);
     take_free_space(&disk);
     // Together these updates are twice as large as the reserve.
     let name = "c".repeat(255);
@@ -144,20 +141,20 @@ fn cursor_updates_and_restarts_do_not_exhaust_the_reserve() {
         let position = log.advance_cursor(A, &name, log.committed()).unwrap();
         if update < 150 {
             log.close().unwrap();
-            log = open(&disk, &options());
+            log = open(&options(), &disk);
             assert_eq!(log.cursor(A, &name), Some(position));
         }
     }
     assert!(is_no_space(&log.fork(A, B, LogOffset(1)).unwrap_err()));
-    assert_eq!((fill(&log, &[A]), count(&log, A)), (0, appended));
+    assert_eq!((fill_volume(&log, &[A]), count(&log, A)), (0, appended));
     log.purge_consumed(A).unwrap();
-    assert!(fill(&log, &[A]) > appended * 3 / 4);
+    assert!(fill_volume(&log, &[A]) > appended * 3 / 4);
 }
 
 #[test]
-fn a_control_record_survives_the_failure_of_a_batch_in_its_group() {
+fn control_record_survives_failed_batch_in_same_group() {
     let disk = volume();
-    let log = open(&disk, &options());
+    let log = open(&options(), &disk);
     log.append(A, &Batch::one(&RECORD)).unwrap();
     take_free_space(&disk);
     let pending = log.submit(A, &Batch::one(&vec![1; 1 << 20])).unwrap();
@@ -167,42 +164,42 @@ fn a_control_record_survives_the_failure_of_a_batch_in_its_group() {
 
 #[test]
 fn busy_producers_do_not_fail_cursor_updates_or_purges() {
-    let log = open(&volume(), &Options::new());
+    let log = open(&Options::new(), &volume());
     let stop = AtomicBool::new(false);
-    std::thread::scope(|scope| {
+    thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
-                    fill(&log, &[A]);
-                    std::thread::yield_now();
+                    fill_volume(&log, &[A]);
+                    thread::yield_now();
                 }
             });
         }
-        let outcome = (0..3).try_for_each(|_| {
+        let result = (0..3).try_for_each(|_| {
             while log.append(A, &Batch::one(&RECORD)).is_ok() {}
             (0..50).try_for_each(|_| log.advance_cursor(A, "c", log.committed()).map(drop))?;
             log.purge_consumed(A).map(drop)
         });
         stop.store(true, Ordering::Relaxed);
-        outcome.unwrap();
+        result.unwrap();
     });
 }
 
 #[test]
-fn an_existing_log_gets_a_reserve_when_it_is_opened() {
+fn existing_log_gets_reserve_on_open() {
     let disk = SimulatedStorage::new(1);
-    open(&disk, &options()).append(A, &Batch::one(&RECORD)).unwrap();
+    open(&options(), &disk).append(A, &Batch::one(&RECORD)).unwrap();
     assert_eq!(size(&disk, RESERVE), 0);
     disk.set_capacity(Some(VOLUME));
-    let log = open(&disk, &options());
+    let log = open(&options(), &disk);
     assert_eq!(size(&disk, RESERVE), VOLUME / 8);
     assert!(log.directory_stats().unwrap().foreign.is_empty());
 }
 
 #[test]
-fn a_crash_while_space_is_being_freed_loses_nothing() {
+fn crash_while_freeing_space_loses_nothing() {
     let full = volume();
-    let log = open(&full, &options());
+    let log = open(&options(), &full);
     for stream in [A, B].repeat(12) {
         log.append(stream, &Batch::one(&RECORD)).unwrap();
     }
@@ -210,12 +207,12 @@ fn a_crash_while_space_is_being_freed_loses_nothing() {
     take_free_space(&full);
     for call in (1..).step_by(3) {
         let disk = full.after_kill();
-        let log = open(&disk, &options());
+        let log = open(&options(), &disk);
         disk.crash_at_call(disk.calls() + call);
         let deleted = log.delete_stream(A);
         let Some(crashed) = disk.crashed() else { return deleted.unwrap() };
         for disk in [crashed.after_power_cut(Survives::Chance(128), call), crashed] {
-            let log = open(&disk, &options());
+            let log = open(&options(), &disk);
             log.delete_stream(A).unwrap();
             assert_eq!((count(&log, A), count(&log, B)), (0, 12), "call {call}");
         }

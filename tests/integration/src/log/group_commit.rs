@@ -1,40 +1,68 @@
-//! Appends that wait at the same time share a sync, and none returns before its own.
+//! Tests that concurrent appends share syncs and are all acknowledged.
 
 use std::fs::File;
 use std::io::Write;
+use std::sync::mpsc;
+use std::thread;
 
-use stratalog::{Batch, Options, StreamId};
-use testkit::{all, assert_well_formed, payload};
+use stratalog::{Log, Options};
+use testkit::{TIMEOUT, assert_well_formed, batch, read_all, run_threads, stream};
 
 const THREADS: u64 = 64;
-const EACH: u64 = 50;
+const APPENDS_PER_THREAD: u64 = 50;
 
 #[test]
-fn sixty_four_threads_share_their_syncs() {
+fn concurrent_appends_share_syncs() {
     let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     let log = Options::new().open(dir.path()).unwrap();
-    let threads: Vec<_> = (0..THREADS)
-        .map(|t| {
-            let log = log.clone();
-            // Written to right after each ack: a system call trace shows it after its sync.
-            let mut told = File::options().write(true).open("/dev/null").unwrap();
-            std::thread::spawn(move || {
-                for n in 0..EACH {
-                    let batch = Batch::one(&payload(t * EACH + n, 2048));
-                    let appended = log.append(StreamId::from_u128(u128::from(t)), &batch).unwrap();
-                    assert!(log.durable() >= appended.first_seq_id);
-                    told.write_all(format!("ack {}\n", appended.first_seq_id).as_bytes()).unwrap();
-                }
-            })
-        })
-        .collect();
-    for thread in threads {
-        thread.join().unwrap();
-    }
-    let counters = log.stats().commits;
-    let records = all(&log);
+    run_threads(THREADS, |id| {
+        // A marker after each acknowledgement lets a system call trace confirm that the sync came first.
+        let mut trace = File::options().write(true).open("/dev/null").unwrap();
+        for n in 0..APPENDS_PER_THREAD {
+            let appended =
+                log.append(stream(id.into()), &batch(id * APPENDS_PER_THREAD + n, 1, 2048)).unwrap();
+            assert!(log.durable() >= appended.first_seq_id);
+            trace.write_all(format!("ack {}\n", appended.first_seq_id).as_bytes()).unwrap();
+        }
+    });
+    let stats = log.stats().commits;
+    let records = read_all(&log);
     assert_well_formed(&records);
-    assert_eq!(records.len() as u64, THREADS * EACH);
-    println!("{counters:?}: {:.3} syncs per record", counters.syncs as f64 / counters.records as f64);
-    assert!(counters.syncs * 10 < counters.records, "{counters:?}");
+    assert_eq!(records.len() as u64, THREADS * APPENDS_PER_THREAD);
+    println!("{stats:?}: {:.3} syncs per record", stats.syncs as f64 / stats.records as f64);
+    assert!(stats.syncs * 10 < stats.records, "{stats:?}");
+}
+
+/// Runs `n` producers, where producer `k` appends `appends(k)` batches and exits. None may hang.
+fn run_producers(n: u64, appends: impl Fn(u64) -> u64) {
+    let dir = tempfile::tempdir().unwrap();
+    let log: Log = Options::new().segment_bytes(1 << 20).open(dir.path()).unwrap();
+    let (tx, rx) = mpsc::channel();
+    for k in 0..n {
+        let (log, tx, appends) = (log.clone(), tx.clone(), appends(k));
+        thread::spawn(move || {
+            for i in 0..appends {
+                log.append(stream(u128::from(k)), &batch(i, 1, 100)).unwrap();
+            }
+            tx.send(k).unwrap();
+        });
+    }
+    for _ in 0..n {
+        assert!(rx.recv_timeout(TIMEOUT).is_ok(), "a producer was never acknowledged");
+    }
+}
+
+#[test]
+fn two_producers_make_progress() {
+    run_producers(2, |_| 300);
+}
+
+#[test]
+fn few_producers_make_progress_as_others_exit() {
+    run_producers(6, |k| 20 + 30 * k);
+}
+
+#[test]
+fn many_producers_make_progress_as_others_exit() {
+    run_producers(70, |k| 5 + k);
 }

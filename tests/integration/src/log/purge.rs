@@ -1,60 +1,53 @@
-//! What is purged can't be read and gives its space back; what is not, stays, with its numbers.
+//! Tests that purges hide records and reclaim their space without affecting live records.
 
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
 
-use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{Batch, Error, Log, LogOffset, SeqId, StreamId};
-use testkit::{all, all_of, batch, buffered, open, payload, small, stream, until};
+use stratalog::storage::{Access, MemoryStorage, Storage};
+use stratalog::{AppendOptions, Batch, Error, LogOffset, ProducerId, ReadMode, SeqId, check};
+use testkit::faults::FaultyStorage;
+use testkit::wrapped::{Gate, Hook, HookedStorage, no_hook};
+use testkit::{
+    batch, buffered_options, fill, open, open_follower, payload, quiet_options, read_all, read_file,
+    read_stream, segment_names, small_options, spawn_with, stream, wait_until,
+};
 
-/// Records of 4 KiB, so that a segment of 64 KiB holds some fifteen.
-fn fill(log: &Log, stream: StreamId, count: u64) -> SeqId {
-    let mut last = SeqId(0);
-    for n in 0..count {
-        last = log.append(stream, &Batch::one(&payload(n, 4_000))).unwrap().first_seq_id;
-    }
-    last
-}
-
-fn segments(storage: &MemoryStorage) -> Vec<String> {
-    let mut names: Vec<String> = storage.list().unwrap().into_iter().map(|entry| entry.name).collect();
-    names.retain(|name| name.ends_with(".segment"));
-    names.sort_unstable();
-    names
-}
-
-fn indexes(storage: &MemoryStorage) -> usize {
+fn index_count(storage: &MemoryStorage) -> usize {
     storage.list().unwrap().iter().filter(|entry| entry.name.ends_with(".index")).count()
 }
 
 #[test]
-fn reads_below_the_point_say_so_and_go_on_after_it() {
-    let log = open(&small(), &MemoryStorage::new());
+fn read_below_purge_point_fails_then_resumes() {
+    let log = open(&small_options(), &MemoryStorage::new());
     fill(&log, stream(1), 10);
     let point = log.purge(stream(1), SeqId(4)).unwrap();
     assert_eq!((point.seq_id, point.log_offset), (SeqId(4), LogOffset(4)));
     assert_eq!(log.purge_point(stream(1)), Some(point));
 
-    let purged =
+    let is_purged =
         |error: Error| matches!(error, Error::Purged { seq_id: SeqId(4), log_offset: LogOffset(4), .. });
-    for begin in [1, 4] {
-        let mut reader = log.stream_reader(stream(1), LogOffset(begin)..).unwrap();
-        assert!(purged(reader.next_record().unwrap_err()));
+    for start in [1, 4] {
+        let mut reader = log.stream_reader(stream(1), LogOffset(start)..).unwrap();
+        assert!(is_purged(reader.next_record().unwrap_err()));
         assert_eq!(reader.next_record().unwrap().unwrap().log_offset, LogOffset(5));
-        let mut reader = log.stream_reader_by_seq_id(stream(1), SeqId(begin)..).unwrap();
-        assert!(purged(reader.next_record().unwrap_err()));
+        let mut reader = log.stream_reader_by_seq_id(stream(1), SeqId(start)..).unwrap();
+        assert!(is_purged(reader.next_record().unwrap_err()));
         assert_eq!(reader.next_record().unwrap().unwrap().seq_id, SeqId(5));
     }
-    assert!(purged(log.record(SeqId(4)).unwrap_err()));
-    assert!(purged(log.record_at(stream(1), LogOffset(2)).unwrap_err()));
+    assert!(is_purged(log.record(SeqId(4)).unwrap_err()));
+    assert!(is_purged(log.record_at(stream(1), LogOffset(2)).unwrap_err()));
     assert_eq!(log.record(SeqId(5)).unwrap().unwrap().log_offset, LogOffset(5));
-    // A reader that asks for everything gets what there is.
-    assert_eq!(all_of(&log, stream(1)).len(), 6);
-    assert_eq!(all(&log).len(), 6);
+    // A reader with an unbounded range starts at the first live record.
+    assert_eq!(read_stream(&log, stream(1)).len(), 6);
+    assert_eq!(read_all(&log).len(), 6);
 }
 
 #[test]
-fn a_purge_passes_no_cursor() {
-    let log = open(&small(), &MemoryStorage::new());
+fn purge_is_blocked_by_cursor() {
+    let log = open(&small_options(), &MemoryStorage::new());
     fill(&log, stream(1), 10);
     assert_eq!(log.purge_consumed(stream(1)).unwrap(), None);
     log.advance_cursor(stream(1), "slow", SeqId(3)).unwrap();
@@ -64,153 +57,153 @@ fn a_purge_passes_no_cursor() {
         matches!(&error, Error::BlockedByCursor { cursor, current: SeqId(3), .. } if cursor == "slow"),
         "{error}"
     );
-    assert_eq!(all(&log).len(), 10);
+    assert_eq!(read_all(&log).len(), 10);
     assert_eq!(log.purge_consumed(stream(1)).unwrap().unwrap().seq_id, SeqId(3));
-    assert_eq!(all(&log).len(), 7);
-    // Before the purge point there is nothing to go to.
+    assert_eq!(read_all(&log).len(), 7);
+    // A cursor cannot be placed before the purge point.
     assert!(matches!(log.rollback_cursor(stream(1), "fast", SeqId(2)), Err(Error::Purged { .. })));
     assert!(matches!(log.advance_cursor(stream(1), "new", SeqId(2)), Err(Error::Purged { .. })));
     log.rollback_cursor(stream(1), "fast", SeqId(3)).unwrap();
 }
 
 #[test]
-fn a_purge_beyond_the_newest_record_is_refused() {
-    let log = open(&small(), &MemoryStorage::new());
+fn purge_beyond_last_record_is_rejected() {
+    let log = open(&small_options(), &MemoryStorage::new());
     fill(&log, stream(1), 3);
     let error = log.purge(stream(1), SeqId(4)).unwrap_err().to_string();
     assert!(error.contains("at most SeqId 3") && error.contains("found 4"), "{error}");
 }
 
 #[test]
-fn a_segment_in_which_nothing_lives_is_removed_at_once() {
+fn fully_purged_segments_are_removed_immediately() {
     let storage = MemoryStorage::new();
-    let log = open(&small(), &storage);
+    let log = open(&small_options(), &storage);
     let last = fill(&log, stream(1), 100);
-    let before = segments(&storage).len();
+    let before = segment_names(&storage).len();
     assert!(before >= 6);
     log.purge(stream(1), last).unwrap();
-    assert_eq!(segments(&storage).len(), 1, "{:?}", segments(&storage));
-    assert!(indexes(&storage) <= 1);
-    assert_eq!(all(&log), []);
+    assert_eq!(segment_names(&storage).len(), 1, "{:?}", segment_names(&storage));
+    assert!(index_count(&storage) <= 1);
+    assert_eq!(read_all(&log), []);
     let next = log.append(stream(1), &batch(0, 1, 9)).unwrap();
     assert_eq!(next.first_log_offset, LogOffset(101));
     assert!(next.first_seq_id > last);
-    for again in [open(&small(), &storage.copy().unwrap()), {
+    for reopened in [open(&small_options(), &storage.copy().unwrap()), {
         log.close().unwrap();
-        open(&small(), &storage)
+        open(&small_options(), &storage)
     }] {
-        assert_eq!(all(&again).len(), 1);
-        assert_eq!(again.stream(stream(1)).unwrap().unwrap().last_log_offset, LogOffset(101));
-        assert!(matches!(again.record(SeqId(1)), Err(Error::Gone { .. })));
+        assert_eq!(read_all(&reopened).len(), 1);
+        assert_eq!(reopened.stream(stream(1)).unwrap().unwrap().last_log_offset, LogOffset(101));
+        assert!(matches!(reopened.record(SeqId(1)), Err(Error::Gone { .. })));
     }
 }
 
 #[test]
-fn one_live_record_holds_its_segment_and_no_other() {
+fn live_record_pins_only_its_segment() {
     let storage = MemoryStorage::new();
-    let log = open(&small(), &storage);
+    let log = open(&small_options(), &storage);
     fill(&log, stream(1), 40);
     let survivor = fill(&log, stream(2), 1);
     let last = fill(&log, stream(1), 60);
     log.purge(stream(1), last).unwrap();
-    let left = log.directory_stats().unwrap().segments;
-    let holding: Vec<_> = left.iter().filter_map(|segment| segment.pinned_by.as_ref()).collect();
-    assert_eq!(holding.len(), 1);
-    assert_eq!((holding[0].stream, holding[0].cursor.as_deref()), (stream(2), None));
-    assert!(left.iter().any(|segment| segment.live_bytes > 4_000 && segment.dead_bytes > 4_000));
-    assert!(segments(&storage).len() <= 2, "{:?}", segments(&storage));
-    let due = vec![log.record(survivor).unwrap().unwrap()];
-    assert_eq!(all(&log), due);
-    assert_eq!(all_of(&log, stream(2)), due);
+    let segments = log.directory_stats().unwrap().segments;
+    let pins: Vec<_> = segments.iter().filter_map(|segment| segment.pinned_by.as_ref()).collect();
+    assert_eq!(pins.len(), 1);
+    assert_eq!((pins[0].stream, pins[0].cursor.as_deref()), (stream(2), None));
+    assert!(segments.iter().any(|segment| segment.live_bytes > 4_000 && segment.dead_bytes > 4_000));
+    assert!(segment_names(&storage).len() <= 2, "{:?}", segment_names(&storage));
+    let expected = vec![log.record(survivor).unwrap().unwrap()];
+    assert_eq!(read_all(&log), expected);
+    assert_eq!(read_stream(&log, stream(2)), expected);
     assert!(matches!(log.record(SeqId(1)), Err(Error::Gone { .. })));
-    let crashed = open(&small(), &storage.copy().unwrap());
-    assert_eq!(all(&crashed), due);
-    assert_eq!(crashed.record(survivor).unwrap().as_ref(), due.first());
+    let crashed = open(&small_options(), &storage.copy().unwrap());
+    assert_eq!(read_all(&crashed), expected);
+    assert_eq!(crashed.record(survivor).unwrap().as_ref(), expected.first());
     log.close().unwrap();
-    let log = open(&small(), &storage);
-    assert_eq!(all(&log), due);
-    // Once it goes too, so does its segment.
+    let log = open(&small_options(), &storage);
+    assert_eq!(read_all(&log), expected);
+    // Deleting the stream unpins the segment.
     log.delete_stream(stream(2)).unwrap();
     fill(&log, stream(3), 20);
     log.purge(stream(3), SeqId(survivor.0 + 61)).ok();
-    assert_eq!(all_of(&log, stream(2)), []);
+    assert_eq!(read_stream(&log, stream(2)), []);
 }
 
 #[test]
-fn fill_and_purge_take_no_more_space_the_twentieth_time_than_the_first() {
+fn repeated_fill_and_purge_uses_constant_space() {
     let storage = MemoryStorage::new();
-    let mut log = open(&small(), &storage);
-    let mut most = Vec::new();
+    let mut log = open(&small_options(), &storage);
+    let mut peaks = Vec::new();
     for round in 0..20 {
         let last = fill(&log, stream(1), 150);
-        most.push(segments(&storage).len());
+        peaks.push(segment_names(&storage).len());
         log.purge(stream(1), last).unwrap();
-        assert!(segments(&storage).len() <= 2, "round {round}: {:?}", segments(&storage));
+        assert!(segment_names(&storage).len() <= 2, "round {round}: {:?}", segment_names(&storage));
         assert!(storage.list().unwrap().len() <= 10, "round {round}: {:?}", storage.list().unwrap());
         if round % 4 == 3 {
             log.close().unwrap();
-            log = open(&small(), &storage);
+            log = open(&small_options(), &storage);
         }
     }
-    assert!(most[19] <= most[0] + 3, "{most:?}");
+    assert!(peaks[19] <= peaks[0] + 3, "{peaks:?}");
     assert_eq!(log.stream(stream(1)).unwrap().unwrap().last_log_offset, LogOffset(20 * 150));
 }
 
 #[test]
-fn what_was_purged_in_the_last_segment_goes_once_another_one_follows() {
+fn purged_active_segment_is_removed_after_roll() {
     let storage = MemoryStorage::new();
-    let log = open(&small(), &storage);
+    let log = open(&small_options(), &storage);
     let last = fill(&log, stream(1), 5);
     log.purge(stream(1), last).unwrap();
-    let first = segments(&storage)[0].clone();
-    // What does not fit after it begins the next segment.
+    let first = segment_names(&storage)[0].clone();
+    // This record does not fit, so it starts a new segment.
     log.append(stream(2), &Batch::one(&payload(0, 61_000))).unwrap();
-    until("the first one is removed", || !segments(&storage).contains(&first));
-    assert_eq!(all_of(&log, stream(2)).first().unwrap().log_offset, LogOffset(1));
+    wait_until("the first segment is removed", || !segment_names(&storage).contains(&first));
+    assert_eq!(read_stream(&log, stream(2)).first().unwrap().log_offset, LogOffset(1));
 }
 
 #[test]
-fn a_deleted_stream_is_empty_and_its_numbers_go_on() {
+fn deleted_stream_is_empty_and_keeps_its_offsets() {
     let storage = MemoryStorage::new();
-    let log = open(&small(), &storage);
+    let log = open(&small_options(), &storage);
     fill(&log, stream(1), 30);
     fill(&log, stream(2), 5);
     log.advance_cursor(stream(1), "a", SeqId(3)).unwrap();
     log.delete_stream(stream(1)).unwrap();
     assert_eq!(log.cursors(), []);
-    assert_eq!(all_of(&log, stream(1)), []);
-    assert_eq!(all(&log).len(), 5);
+    assert_eq!(read_stream(&log, stream(1)), []);
+    assert_eq!(read_all(&log).len(), 5);
     let committed = log.committed();
     log.delete_stream(stream(1)).unwrap();
     log.delete_stream(stream(9)).unwrap();
-    assert_eq!(log.committed(), committed, "nothing to delete writes nothing");
+    assert_eq!(log.committed(), committed, "a no-op deletion wrote a control record");
     log.close().unwrap();
-    let log = open(&small(), &storage);
+    let log = open(&small_options(), &storage);
     let appended = log.append(stream(1), &batch(0, 2, 10)).unwrap();
     assert_eq!(appended.first_log_offset, LogOffset(31));
     assert!(appended.first_seq_id > committed);
-    assert_eq!(all_of(&log, stream(1)).len(), 2);
+    assert_eq!(read_stream(&log, stream(1)).len(), 2);
     assert_eq!(log.backlog(stream(1), "a"), 2);
 }
 
 #[test]
-fn a_reader_that_a_purge_overtakes_is_told_once_and_goes_on() {
+fn overtaken_reader_fails_once_then_resumes() {
     let storage = MemoryStorage::new();
-    let log = open(&small(), &storage);
+    let log = open(&small_options(), &storage);
     fill(&log, stream(1), 60);
     fill(&log, stream(2), 2);
-    let mut one = log.stream_reader(stream(1), ..).unwrap();
-    let mut whole = log.reader(..).unwrap();
-    let held = one.next_record().unwrap().unwrap();
-    assert_eq!(whole.next_record().unwrap().unwrap(), held);
+    let mut stream_reader = log.stream_reader(stream(1), ..).unwrap();
+    let mut log_reader = log.reader(..).unwrap();
+    let first = stream_reader.next_record().unwrap().unwrap();
+    assert_eq!(log_reader.next_record().unwrap().unwrap(), first);
     log.purge(stream(1), SeqId(50)).unwrap();
-    // What is held stays good, whatever became of its segment.
-    assert_eq!(held.payload, payload(0, 4_000));
-    let mut seen = Vec::new();
+    // A record stays valid after its segment is freed.
+    assert_eq!(first.payload, payload(0, 4_000));
+    let mut offsets = Vec::new();
     let mut errors = 0;
     loop {
-        match one.next_record() {
-            Ok(Some(record)) => seen.push(record.log_offset.0),
+        match stream_reader.next_record() {
+            Ok(Some(record)) => offsets.push(record.log_offset.0),
             Ok(None) => break,
             Err(error) => {
                 assert!(matches!(error, Error::Purged { seq_id: SeqId(50), .. }), "{error}");
@@ -218,51 +211,51 @@ fn a_reader_that_a_purge_overtakes_is_told_once_and_goes_on() {
             }
         }
     }
-    assert_eq!((seen, errors), ((51..=60).collect(), 1));
-    let rest: Vec<u64> = whole.map(|record| record.unwrap().seq_id.0).collect();
+    assert_eq!((offsets, errors), ((51..=60).collect(), 1));
+    let rest: Vec<u64> = log_reader.map(|record| record.unwrap().seq_id.0).collect();
     assert_eq!(rest, (51..=62).collect::<Vec<u64>>());
 }
 
 #[test]
-fn a_read_only_log_follows_purges_and_freed_segments() {
+fn follower_sees_purges() {
     let storage = MemoryStorage::new();
-    let log = open(&buffered(), &storage);
+    let log = open(&buffered_options(), &storage);
     fill(&log, stream(1), 60);
     fill(&log, stream(2), 3);
-    let reader = buffered().open_storage_read_only(Arc::new(storage) as Arc<dyn Storage>).unwrap();
-    let mut slow = reader.reader(..).unwrap();
-    assert_eq!(slow.next_record().unwrap().unwrap().seq_id, SeqId(1));
+    let reader = buffered_options().open_storage_read_only(Arc::new(storage)).unwrap();
+    let mut slow_reader = reader.reader(..).unwrap();
+    assert_eq!(slow_reader.next_record().unwrap().unwrap().seq_id, SeqId(1));
     log.purge(stream(1), SeqId(60)).unwrap();
-    // Its segments vanish under it; what it still gets is right, and the rest it passes over.
-    let rest: Vec<u64> = slow.map(|record| record.unwrap().seq_id.0).collect();
+    // The reader skips the segments that were removed and still returns the live records.
+    let rest: Vec<u64> = slow_reader.map(|record| record.unwrap().seq_id.0).collect();
     assert!(rest.ends_with(&[61, 62, 63]), "{rest:?}");
     reader.refresh().unwrap();
-    assert_eq!(all(&reader).len(), 3);
+    assert_eq!(read_all(&reader).len(), 3);
     assert_eq!(reader.streams().unwrap().len(), 2);
     assert_eq!(reader.stream(stream(1)).unwrap().unwrap().last_log_offset, LogOffset(60));
 }
 
 #[test]
-fn readers_beside_purges_see_every_live_record_in_order() {
+fn concurrent_readers_see_live_records_in_order() {
     let storage = MemoryStorage::new();
-    let log = open(&buffered(), &storage);
+    let log = open(&buffered_options(), &storage);
     let live = stream(7);
-    let stop = std::sync::atomic::AtomicBool::new(false);
-    std::thread::scope(|scope| {
+    let stop = AtomicBool::new(false);
+    thread::scope(|scope| {
         for _ in 0..3 {
             scope.spawn(|| {
                 let mut last = 0;
                 let mut reader = log.stream_reader(live, ..).unwrap();
-                while !stop.load(std::sync::atomic::Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     while let Some(record) = reader.next_record().unwrap() {
                         last += 1;
                         assert_eq!(record.log_offset, LogOffset(last));
                     }
-                    let mut before = SeqId(0);
+                    let mut previous = SeqId(0);
                     for record in log.reader(..).unwrap() {
                         let record = record.unwrap();
-                        assert!(record.seq_id > before);
-                        before = record.seq_id;
+                        assert!(record.seq_id > previous);
+                        previous = record.seq_id;
                     }
                 }
             });
@@ -272,7 +265,230 @@ fn readers_beside_purges_see_every_live_record_in_order() {
             let last = fill(&log, stream(1), 25);
             log.purge(stream(1), last).unwrap();
         }
-        stop.store(true, std::sync::atomic::Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
     });
-    assert_eq!(all_of(&log, live).len(), 30);
+    assert_eq!(read_stream(&log, live).len(), 30);
+}
+
+#[test]
+fn corrupt_segment_with_live_record_is_not_freed() {
+    let storage = MemoryStorage::new();
+    let log = open(&small_options(), &storage);
+    fill(&log, stream(1), 3);
+    log.append(stream(2), &Batch::one(b"live, and the only one of its stream here")).unwrap();
+    fill(&log, stream(1), 40);
+    let last = fill(&log, stream(1), 1);
+    log.close().unwrap();
+    drop(log);
+    let first = segment_names(&storage)[0].clone();
+    // Flip a bit in the frame header of stream 2, and remove the indexes.
+    let bytes = read_file(&storage, &first);
+    let header = bytes.windows(9).position(|window| window == b"live, and").unwrap() - 8 - 64;
+    let file = storage.open(&first, Access::Write).unwrap();
+    file.write_at(&[bytes[header + 60] ^ 1], header as u64 + 60).unwrap();
+    for entry in storage.list().unwrap() {
+        if entry.name.ends_with(".index") {
+            storage.remove(&entry.name).unwrap();
+        }
+    }
+    let log = open(&small_options(), &storage);
+    let result = log.stream_reader(stream(2), LogOffset(1)..).unwrap().next_record();
+    assert!(result.is_err(), "{result:?}");
+    log.purge(stream(1), last).unwrap();
+    assert!(segment_names(&storage).contains(&first), "a segment with a live record was freed");
+}
+
+#[test]
+fn follower_continues_after_its_segment_is_freed() {
+    let storage = MemoryStorage::new();
+    let log = open(&quiet_options(), &storage);
+    fill(&log, stream(1), 5);
+    let follower = open_follower(&quiet_options(), &storage);
+    let last = fill(&log, stream(1), 60);
+    log.purge(stream(1), last).unwrap();
+    let last = fill(&log, stream(1), 3);
+    log.sync().unwrap();
+    fill(&log, stream(1), 1);
+    follower.refresh().unwrap();
+    assert!(follower.committed() >= last);
+    assert!(!read_all(&follower).is_empty());
+}
+
+#[test]
+fn follower_opens_after_purge() {
+    let storage = MemoryStorage::new();
+    let log = open(&quiet_options(), &storage);
+    let last = fill(&log, stream(1), 60);
+    log.purge(stream(1), last).unwrap();
+    open_follower(&quiet_options(), &storage);
+}
+
+#[test]
+fn follower_opens_while_checkpointed_segment_is_freed() {
+    let storage = MemoryStorage::new();
+    let log = open(&quiet_options(), &storage);
+    fill(&log, stream(1), 5);
+    log.checkpoint().unwrap();
+    log.checkpoint().unwrap();
+    let (hook_log, done) = (log.clone(), AtomicBool::new(false));
+    let after: Hook = Arc::new(move |operation, name| {
+        if operation == "open" && name.starts_with("checkpoint-1") && !done.swap(true, Ordering::SeqCst) {
+            let last = fill(&hook_log, stream(1), 60);
+            hook_log.purge(stream(1), last).unwrap();
+            fill(&hook_log, stream(1), 2);
+        }
+        Ok(())
+    });
+    let follower = quiet_options()
+        .read_mode(ReadMode::Positioned)
+        .open_storage_read_only(Arc::new(HookedStorage::around(Arc::new(storage.clone()), no_hook(), after)));
+    follower.unwrap();
+}
+
+#[test]
+fn finished_reader_ignores_purge() {
+    let log = open(&small_options(), &MemoryStorage::new());
+    fill(&log, stream(1), 10);
+    let mut by_offset = log.stream_reader(stream(1), LogOffset(1)..=LogOffset(5)).unwrap();
+    let mut by_seq_id = log.stream_reader_by_seq_id(stream(1), SeqId(1)..=SeqId(5)).unwrap();
+    for _ in 0..5 {
+        by_offset.next_record().unwrap().unwrap();
+        by_seq_id.next_record().unwrap().unwrap();
+    }
+    assert!(by_offset.is_finished());
+    log.purge(stream(1), SeqId(8)).unwrap();
+    assert!(by_seq_id.next_record().unwrap().is_none());
+    assert!(by_offset.next_record().unwrap().is_none());
+}
+
+#[test]
+fn failed_segment_removal_is_retried() {
+    let memory = MemoryStorage::new();
+    let storage = FaultyStorage::wrap(memory.clone());
+    let log = open(&quiet_options(), &storage);
+    let last = fill(&log, stream(1), 60);
+    storage.fail("remove", io::ErrorKind::PermissionDenied);
+    let result = log.purge(stream(1), last);
+    assert!(result.is_err());
+    storage.heal();
+    let last = fill(&log, stream(1), 30);
+    log.purge(stream(1), last).unwrap();
+    log.purge(stream(1), last).unwrap();
+    assert!(segment_names(&memory).len() <= 2, "{:?}", segment_names(&memory));
+}
+
+#[test]
+fn retry_of_committed_batch_is_not_reported_as_failed() {
+    let memory = MemoryStorage::new();
+    let gate = Gate::default();
+    let (hook_gate, failing) = (gate.clone(), Arc::new(AtomicBool::new(false)));
+    let hook_failing = Arc::clone(&failing);
+    let before: Hook = Arc::new(move |operation, name| {
+        if operation == "write" && (name.ends_with(".segment") || name.contains("spare")) {
+            hook_gate.pass();
+            if hook_failing.load(Ordering::SeqCst) {
+                return Err(io::Error::other("injected"));
+            }
+        }
+        Ok(())
+    });
+    let log = quiet_options()
+        .open_storage(Arc::new(HookedStorage::around(Arc::new(memory), before, no_hook())))
+        .unwrap();
+    let append_options = AppendOptions::new().producer(ProducerId::from_u128(7), 1);
+    let first = log.append_with(stream(1), &batch(0, 1, 100), &append_options).unwrap();
+    gate.close();
+    let leader = spawn_with(&log, |log| log.append(stream(2), &batch(1, 1, 100)));
+    gate.wait_until_blocked();
+    // Stage another append and a retry of the committed batch behind the blocked group.
+    let staged = log.submit(stream(2), &batch(2, 1, 100)).unwrap();
+    let retry = log.submit_with(stream(1), &batch(0, 1, 100), &append_options).unwrap();
+    failing.store(true, Ordering::SeqCst);
+    gate.open();
+    assert!(leader.join().unwrap().is_err() && staged.wait().is_err());
+    match retry.wait() {
+        Ok(appended) => assert_eq!(appended, first),
+        Err(error) => {
+            assert!(!matches!(error, Error::Io { .. }), "{error}")
+        }
+    }
+}
+
+#[test]
+fn repeated_purge_is_a_no_op() {
+    let log = open(&quiet_options(), &MemoryStorage::new());
+    fill(&log, stream(1), 3);
+    let last = fill(&log, stream(2), 3);
+    log.advance_cursor(stream(1), "c", last).unwrap();
+    log.purge_consumed(stream(1)).unwrap();
+    let before = log.committed();
+    for _ in 0..10 {
+        log.purge_consumed(stream(1)).unwrap();
+        log.purge(stream(1), last).unwrap();
+    }
+    assert_eq!(log.committed(), before, "a no-op purge wrote a control record");
+}
+
+#[test]
+fn follower_lookup_of_freed_record_fails_cleanly() {
+    let storage = MemoryStorage::new();
+    let log = open(&quiet_options(), &storage);
+    fill(&log, stream(1), 60);
+    log.sync().unwrap();
+    fill(&log, stream(1), 1);
+    let follower = open_follower(&quiet_options(), &storage);
+    let last = fill(&log, stream(1), 3);
+    log.purge(stream(1), last).unwrap();
+    fill(&log, stream(1), 2);
+    let result = follower.record(SeqId(3));
+    assert!(matches!(result, Err(Error::Gone { .. } | Error::Purged { .. })), "{result:?}");
+}
+
+#[test]
+fn follower_readers_tolerate_freed_segments() {
+    let storage = MemoryStorage::new();
+    let log = open(&quiet_options(), &storage);
+    fill(&log, stream(1), 60);
+    log.sync().unwrap();
+    fill(&log, stream(1), 1);
+    let follower = open_follower(&quiet_options(), &storage);
+    let last = fill(&log, stream(1), 3);
+    log.purge(stream(1), last).unwrap();
+    let mut reader = follower.stream_reader(stream(1), ..).unwrap();
+    let result = reader.next_record();
+    assert!(matches!(result, Ok(_) | Err(Error::Gone { .. } | Error::Purged { .. })), "{result:?}");
+    let mut reader = follower.reader(..).unwrap();
+    let result = reader.next_record();
+    assert!(matches!(result, Ok(_) | Err(Error::Gone { .. } | Error::Purged { .. })), "{result:?}");
+}
+
+#[test]
+fn delete_racing_with_advance_leaves_valid_cursors() {
+    let memory = MemoryStorage::new();
+    let gate = Gate::default();
+    let hook_gate = gate.clone();
+    let before: Hook = Arc::new(move |operation, name| {
+        if operation == "write" && (name.contains("spare") || name.ends_with(".segment")) {
+            hook_gate.pass();
+        }
+        Ok(())
+    });
+    let log = open(&quiet_options(), &HookedStorage::around(Arc::new(memory.clone()), before, no_hook()));
+    fill(&log, stream(1), 10);
+    log.advance_cursor(stream(1), "c", SeqId(2)).unwrap();
+    gate.close();
+    let delete = spawn_with(&log, |log| log.delete_stream(stream(1)));
+    gate.wait_until_blocked();
+    let advance = spawn_with(&log, |log| log.advance_cursor(stream(1), "c", SeqId(5)));
+    thread::sleep(Duration::from_millis(200));
+    gate.open();
+    delete.join().unwrap().unwrap();
+    // The update is either rejected or deleted along with the stream.
+    drop(advance.join().unwrap());
+    let point = log.purge_point(stream(1)).unwrap().seq_id;
+    assert!(log.cursors().iter().all(|cursor| cursor.seq_id >= point), "a cursor below the purge point");
+    fill(&log, stream(1), 3);
+    log.close().unwrap();
+    let findings = check::verify(&memory, &mut |_| {}).unwrap().findings;
+    assert!(findings.iter().all(|finding| finding.severity != check::Severity::Corruption), "{findings:?}");
 }

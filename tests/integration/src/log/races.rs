@@ -1,156 +1,124 @@
-//! Calls that meet at an unlucky moment: nobody hangs, and nothing is acknowledged that is not so.
+//! Tests that force specific interleavings to check for deadlocks and false acknowledgements.
 
-use std::future::Future;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::mpsc;
-use std::task::{Context, Wake, Waker};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stratalog::storage::MemoryStorage;
-use stratalog::{CompactOptions, Durability, Log, Maintenance, Options, SeqId};
-use testkit::wrapped::{Gate, Hook, HookedStorage, nothing};
-use testkit::{LONG, batch, small, stream, until};
+use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
+use stratalog::{CompactOptions, Durability, Error, Log, Maintenance, Options, SeqId};
+use testkit::wrapped::{Gate, Hook, HookedStorage, no_hook};
+use testkit::{batch, open, quiet_options, small_options, spawn_with, stream, wait_until, with_timeout};
 
-fn quiet() -> Options {
-    small().idle_sync_delay(Duration::from_secs(3600))
+use super::wakers::on_wake;
+
+fn open_with_hook(options: &Options, before: Hook) -> Log {
+    open(options, &HookedStorage::around(Arc::new(MemoryStorage::new()), before, no_hook()))
 }
 
-fn open(options: &Options, before: Hook, after: Hook) -> Log {
-    options
-        .open_storage(Arc::new(HookedStorage::around(Arc::new(MemoryStorage::new()), before, after)))
-        .unwrap()
-}
-
-/// Most often enough for another thread to come where the test wants it. What must hold, holds anyway.
+/// Gives another thread time to block. The assertions hold even if it has not.
 fn pause() {
-    std::thread::sleep(Duration::from_millis(60));
+    thread::sleep(Duration::from_millis(60));
 }
 
 #[test]
-fn a_checkpoint_that_comes_while_the_log_is_closed_holds_nobody_up() {
-    let (checkpoints, writes) = (Gate::default(), Gate::default());
-    let (at_checkpoint, at_write) = (checkpoints.clone(), writes.clone());
+fn checkpoint_during_close_does_not_deadlock() {
+    let gate = Gate::default();
+    let hook_gate = gate.clone();
     let before: Hook = Arc::new(move |operation, name| {
         if operation == "create" && name.starts_with("checkpoint") {
-            at_checkpoint.pass();
-        }
-        if operation == "write" && name.starts_with("spare") {
-            at_write.pass();
+            hook_gate.pass();
         }
         Ok(())
     });
-    let log = open(&quiet(), before, nothing());
+    let log = open_with_hook(&quiet_options(), before);
     log.append(stream(1), &batch(0, 1, 100)).unwrap();
-    checkpoints.shut();
-    let first = log.clone();
-    let first = std::thread::spawn(move || first.checkpoint());
-    checkpoints.wait_for_one();
-    let second = log.clone();
-    let second = std::thread::spawn(move || second.checkpoint());
+    gate.close();
+    let first = spawn_with(&log, Log::checkpoint);
+    gate.wait_until_blocked();
+    let second = spawn_with(&log, Log::checkpoint);
     pause();
-    let (told, closed) = mpsc::channel();
-    let closing = log.clone();
-    std::thread::spawn(move || told.send(closing.close()));
+    let closer = spawn_with(&log, Log::close);
     pause();
-    checkpoints.open();
+    gate.open();
     first.join().unwrap().unwrap();
-    closed.recv_timeout(LONG).expect("close hangs").unwrap();
+    with_timeout(|| closer.join().unwrap()).unwrap();
     let _ = second.join().unwrap();
 }
 
 #[test]
-fn a_sync_beside_one_that_fails_acknowledges_nothing() {
+fn sync_concurrent_with_failed_sync_fails() {
     let gate = Gate::default();
-    let at_failure = gate.clone();
-    let failing = Arc::new(AtomicU32::new(0));
-    let fails = Arc::clone(&failing);
+    let hook_gate = gate.clone();
+    let phase = Arc::new(AtomicU32::new(0));
+    let hook_phase = Arc::clone(&phase);
     let before: Hook = Arc::new(move |operation, name| {
-        if operation == "sync" && name.starts_with("spare") && fails.load(Ordering::SeqCst) == 1 {
-            fails.store(2, Ordering::SeqCst);
-            // The sync has failed, and its caller does not know yet.
-            at_failure.pass();
+        if operation == "sync" && name.starts_with("spare") && hook_phase.load(Ordering::SeqCst) == 1 {
+            hook_phase.store(2, Ordering::SeqCst);
+            // Block after the sync has failed but before its caller sees the error.
+            hook_gate.pass();
             return Err(io::Error::other("injected"));
         }
         Ok(())
     });
-    // The log's own thread would sync a spare, and take the failure.
-    let options = quiet().durability(Durability::Buffered).maintenance(Maintenance::Caller);
-    let log = open(&options, before, nothing());
+    // A background sync of the spare file would consume the injected failure.
+    let options = quiet_options().durability(Durability::Buffered).maintenance(Maintenance::Caller);
+    let log = open_with_hook(&options, before);
     log.append(stream(1), &batch(0, 1, 3_000)).unwrap();
-    gate.shut();
-    failing.store(1, Ordering::SeqCst);
-    let syncing = log.clone();
-    let first = std::thread::spawn(move || syncing.sync());
-    gate.wait_for_one();
-    let beside = log.clone();
-    let second = std::thread::spawn(move || beside.checkpoint());
+    gate.close();
+    phase.store(1, Ordering::SeqCst);
+    let first = spawn_with(&log, Log::sync);
+    gate.wait_until_blocked();
+    let second = spawn_with(&log, Log::checkpoint);
     pause();
     gate.open();
     assert!(first.join().unwrap().is_err());
-    assert!(second.join().unwrap().is_err(), "a sync after a failed one proves nothing");
+    assert!(second.join().unwrap().is_err(), "a checkpoint succeeded after a failed sync");
     assert_eq!(log.durable().0, 0);
 }
 
-struct Bomb;
-
-impl Wake for Bomb {
-    fn wake(self: Arc<Self>) {
-        panic!("an executor of somebody's");
-    }
-}
-
 #[test]
-fn a_waker_that_panics_takes_nobody_along() {
+fn panicking_waker_does_not_affect_other_waiters() {
     let gate = Gate::default();
-    let at_write = gate.clone();
-    let before: Hook = Arc::new(move |operation, _| {
-        if operation == "write" {
-            at_write.pass();
-        }
-        Ok(())
-    });
-    let log = open(&quiet(), before, nothing());
-    gate.shut();
+    let log = quiet_options().open_storage(gate.before("write", &MemoryStorage::new())).unwrap();
+    gate.close();
     let _first = log.submit(stream(1), &batch(9, 1, 10)).unwrap();
-    gate.wait_for_one();
-    let mut bombed = Box::pin(log.submit(stream(1), &batch(0, 1, 10)).unwrap());
+    gate.wait_until_blocked();
+    let mut pending = log.submit(stream(1), &batch(0, 1, 10)).unwrap();
     let other = log.submit(stream(1), &batch(1, 1, 10)).unwrap();
-    let waker = Waker::from(Arc::new(Bomb));
-    assert!(bombed.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-    let (told, outcome) = mpsc::channel();
-    std::thread::spawn(move || told.send(other.wait()));
+    on_wake(&mut pending, || panic!("injected panic"));
+    let waiter = thread::spawn(move || other.wait());
     gate.open();
-    outcome.recv_timeout(LONG).expect("the other waiter hangs").unwrap();
+    with_timeout(|| waiter.join().unwrap()).unwrap();
     log.append(stream(1), &batch(2, 1, 10)).unwrap();
 }
 
 #[test]
-fn a_checkpoint_that_failed_is_tried_again() {
-    let tries = Arc::new(AtomicU32::new(0));
-    let seen = Arc::clone(&tries);
+fn failed_checkpoint_is_retried() {
+    let attempts = Arc::new(AtomicU32::new(0));
+    let hook_attempts = Arc::clone(&attempts);
     let before: Hook = Arc::new(move |operation, name| {
-        let first = operation == "create"
+        let is_first = operation == "create"
             && name.starts_with("checkpoint")
-            && seen.fetch_add(1, Ordering::SeqCst) == 0;
-        if first { Err(io::Error::other("once")) } else { Ok(()) }
+            && hook_attempts.fetch_add(1, Ordering::SeqCst) == 0;
+        if is_first { Err(io::Error::other("injected failure")) } else { Ok(()) }
     });
-    let log = open(&small(), before, nothing());
+    let log = open_with_hook(&small_options(), before);
     log.append(stream(1), &batch(0, 3, 30_000)).unwrap();
-    until("a checkpoint", || log.stats().checkpoint_generation > 0);
-    assert!(tries.load(Ordering::SeqCst) > 1);
+    wait_until("a checkpoint is written", || log.stats().checkpoint_generation > 0);
+    assert!(attempts.load(Ordering::SeqCst) > 1);
 }
 
-/// A compaction looks at the last segment first, after it has added up the files.
+/// Compaction opens the last segment twice: to total the file sizes, then to inspect it.
 #[test]
-fn a_compaction_goes_on_though_the_last_segment_is_freed_meanwhile() {
-    let (held, opened) = (Arc::new(Mutex::new(None::<Log>)), AtomicU32::new(0));
-    let of_hook = Arc::clone(&held);
+fn compaction_tolerates_last_segment_being_freed() {
+    let (slot, opens) = (Arc::new(Mutex::new(None::<Log>)), AtomicU32::new(0));
+    let hook_slot = Arc::clone(&slot);
     let before: Hook = Arc::new(move |operation, name| {
-        let log = of_hook.lock().clone().filter(|_| operation == "open" && name.ends_with(".segment"));
-        if let Some(log) = log.filter(|_| opened.fetch_add(1, Ordering::SeqCst) == 1) {
+        let log = hook_slot.lock().clone().filter(|_| operation == "open" && name.ends_with(".segment"));
+        if let Some(log) = log.filter(|_| opens.fetch_add(1, Ordering::SeqCst) == 1) {
             (0..9).for_each(|n| assert!(log.append(stream(2), &batch(n, 1, 20_000)).is_ok()));
             for id in [1, 2] {
                 log.purge(stream(id), log.committed()).unwrap();
@@ -159,10 +127,69 @@ fn a_compaction_goes_on_though_the_last_segment_is_freed_meanwhile() {
         }
         Ok(())
     });
-    let log = open(&quiet(), before, nothing());
+    let log = open_with_hook(&quiet_options(), before);
     log.append(stream(1), &batch(0, 3, 100)).unwrap();
     log.purge(stream(1), SeqId(1)).unwrap();
-    *held.lock() = Some(log.clone());
+    *slot.lock() = Some(log.clone());
     log.compact(&CompactOptions::new()).unwrap();
-    held.lock().take();
+    slot.lock().take();
+}
+
+/// Another writer may own the directory after a close, so no rename may still be in flight.
+#[test]
+fn closing_poisoned_log_waits_for_group_in_flight() {
+    let (gate, fail, renamed) =
+        (Gate::default(), Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+    let (hook_gate, hook_fail, hook_renamed) = (gate.clone(), Arc::clone(&fail), Arc::clone(&renamed));
+    let before = move |operation: &str, file: &str| {
+        if operation == "rename" && file == "spare" {
+            hook_gate.pass();
+        }
+        let fail = operation == "sync" && hook_fail.load(Ordering::SeqCst);
+        if fail { Err(io::Error::other("injected failure")) } else { Ok(()) }
+    };
+    let after = move |operation: &str, _: &str| {
+        hook_renamed.fetch_or(operation.starts_with("rename"), Ordering::SeqCst);
+        Ok(())
+    };
+    let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(before), Arc::new(after));
+    let options = small_options().durability(Durability::Buffered).maintenance(Maintenance::Caller);
+    let log = options.open_storage(Arc::new(storage)).unwrap();
+    log.append(stream(1), &batch(0, 1, 40_000)).unwrap();
+    gate.close();
+    renamed.store(false, Ordering::SeqCst);
+    thread::scope(|scope| {
+        let appender = scope.spawn(|| log.append(stream(1), &batch(1, 1, 40_000)));
+        gate.wait_until_blocked();
+        fail.store(true, Ordering::SeqCst);
+        log.sync().unwrap_err();
+        let closer = scope.spawn(|| {
+            assert!(matches!(log.close(), Err(Error::Poisoned(_))));
+            renamed.load(Ordering::SeqCst)
+        });
+        // Give `close` time to return early, which would be a bug.
+        thread::sleep(Duration::from_millis(50));
+        gate.open();
+        appender.join().unwrap().unwrap_err();
+        assert!(closer.join().unwrap(), "a segment was renamed after the log was closed");
+    });
+}
+
+#[test]
+fn storage_rejects_directory_changes_after_close() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = Arc::new(DiskStorage::existing(dir.path()).unwrap());
+    let log = small_options().open_storage(storage.clone()).unwrap();
+    storage.create("before", 1).unwrap();
+    log.append(stream(1), &batch(0, 1, 100)).unwrap();
+    log.close().unwrap();
+    let changes =
+        [storage.create("after", 1).map(drop), storage.rename("before", "after"), storage.remove("before")];
+    for change in changes {
+        let error = change.unwrap_err().to_string();
+        assert!(error.contains("the log was closed"), "{error}");
+    }
+    let log = small_options().open_storage(storage.clone()).unwrap();
+    storage.remove("before").unwrap();
+    drop(log);
 }

@@ -1,32 +1,31 @@
-//! Retention drops the oldest records beyond an age or a number of bytes, and no others. One kind never passes a
-//! cursor. The other does, and says so.
+//! Tests for retention by age and size, both up to and past cursors.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::Duration;
 
 use stratalog::storage::MemoryStorage;
 use stratalog::{
-    Batch, CompactOptions, Error, Hub, HubOptions, Log, LogOffset, Maintenance, Options, PullOptions,
-    Retention, SeqId, Start, StreamId, check,
+    Batch, CompactOptions, Error, Hub, HubOptions, Log, LogOffset, PullOptions, Record, Retention, SeqId,
+    Start, StreamId, check,
 };
 use testkit::clock::ClockedStorage;
-use testkit::wrapped::{HookedStorage, nothing};
-use testkit::{all, all_of, batch, open, payload, small, stream, until};
+use testkit::wrapped::{HookedStorage, no_hook};
+use testkit::{
+    batch, log_offsets, manual_options, open, open_follower, payload, read_all, read_stream, small_options,
+    stream, wait_until,
+};
 
 const SECOND: i64 = 1_000_000;
 
-fn by_hand() -> Options {
-    small().maintenance(Maintenance::Caller)
+fn max_age_secs(secs: u64) -> Retention {
+    Retention::new().max_age(Duration::from_secs(secs))
 }
 
-fn seconds(seconds: u64) -> Retention {
-    Retention::new().max_age(Duration::from_secs(seconds))
-}
-
-/// One record each second.
-fn fill(log: &Log, clock: &ClockedStorage, streams: &[u128], each: u64) {
-    for n in 0..each {
+/// Appends one record per second to the streams, round-robin.
+fn fill_with_clock(log: &Log, clock: &ClockedStorage, streams: &[u128], rounds: u64) {
+    for n in 0..rounds {
         for id in streams {
             clock.advance(SECOND);
             log.append(stream(*id), &Batch::one(&payload(n, 2_000))).unwrap();
@@ -34,35 +33,35 @@ fn fill(log: &Log, clock: &ClockedStorage, streams: &[u128], each: u64) {
     }
 }
 
-fn offsets(log: &Log, id: StreamId) -> Vec<u64> {
-    all_of(log, id).iter().map(|record| record.log_offset.0).collect()
-}
-
 #[test]
-fn what_is_older_than_the_age_goes_up_to_the_first_cursor() {
+fn age_limit_stops_at_slowest_cursor() {
     let clock = ClockedStorage::at(0);
-    let options = by_hand().retention_up_to_cursors(seconds(50));
-    let log = options.open_storage(Arc::new(clock.clone())).unwrap();
-    fill(&log, &clock, &[1, 2, 3], 100);
+    let options = manual_options().retention_up_to_cursors(max_age_secs(50));
+    let log = open(&options, &clock);
+    fill_with_clock(&log, &clock, &[1, 2, 3], 100);
     log.advance_cursor(stream(2), "slow", SeqId(29)).unwrap();
     log.advance_cursor(stream(2), "fast", SeqId(299)).unwrap();
     log.advance_cursor(stream(3), "done", SeqId(300)).unwrap();
     log.run_maintenance().unwrap();
-    // The last was appended now, and the one that is 50 s old stays.
-    let young = |record: &&stratalog::Record| record.unix_micros >= 250 * SECOND;
-    for (id, due) in [(1, 17), (3, 17)] {
-        let left = all_of(&log, stream(id));
-        assert_eq!((left.len(), left.iter().filter(young).count()), (due, due), "stream {id}");
+    // The clock is at 300 s, and a record that is exactly 50 s old is kept.
+    let is_recent = |record: &&Record| record.unix_micros >= 250 * SECOND;
+    for (id, expected) in [(1, 17), (3, 17)] {
+        let remaining = read_stream(&log, stream(id));
+        assert_eq!(
+            (remaining.len(), remaining.iter().filter(is_recent).count()),
+            (expected, expected),
+            "stream {id}"
+        );
     }
-    // The cursor stands at log_offset 10.
-    assert_eq!(offsets(&log, stream(2)), (11..=100).collect::<Vec<_>>());
+    // The slow cursor is at log offset 10.
+    assert_eq!(log_offsets(&log, stream(2)), (11..=100).collect::<Vec<_>>());
     assert_eq!(log.overrun_cursors(), []);
     let stats = log.stats().retention;
     assert_eq!((stats.dropped_records, stats.unconsumed_records), (83 + 83 + 10, 0));
     log.advance_cursor(stream(2), "slow", SeqId(299)).unwrap();
     clock.advance(1000 * SECOND);
     log.run_maintenance().unwrap();
-    assert_eq!(all(&log).iter().map(|record| record.stream).collect::<Vec<_>>(), []);
+    assert_eq!(read_all(&log).iter().map(|record| record.stream).collect::<Vec<_>>(), []);
     assert!(log.directory_stats().unwrap().segments.len() <= 2);
     assert!(log.append(stream(2), &batch(1, 1, 9)).unwrap().first_log_offset == LogOffset(101));
     log.close().unwrap();
@@ -71,55 +70,59 @@ fn what_is_older_than_the_age_goes_up_to_the_first_cursor() {
 }
 
 #[test]
-fn what_a_consumer_lost_is_told_until_it_goes_on() {
+fn overrun_is_reported_until_cursor_advances() {
     let clock = ClockedStorage::at(0);
-    let options = by_hand().retention_past_cursors(seconds(50));
-    let log = options.open_storage(Arc::new(clock.clone())).unwrap();
-    fill(&log, &clock, &[1], 100);
+    let options = manual_options().retention_past_cursors(max_age_secs(50));
+    let log = open(&options, &clock);
+    fill_with_clock(&log, &clock, &[1], 100);
     log.advance_cursor(stream(1), "slow", SeqId(10)).unwrap();
     log.advance_cursor(stream(1), "fast", SeqId(90)).unwrap();
     log.run_maintenance().unwrap();
-    assert_eq!(offsets(&log, stream(1)), (50..=100).collect::<Vec<_>>());
+    assert_eq!(log_offsets(&log, stream(1)), (50..=100).collect::<Vec<_>>());
     let stats = log.stats().retention;
     assert_eq!((stats.dropped_records, stats.unconsumed_records), (49, 39));
 
-    let check_passed = |log: &Log, when: &str| {
-        let passed = log.overrun_cursors();
-        assert_eq!(passed.len(), 1, "{when}");
-        assert_eq!((passed[0].cursor.name.as_str(), passed[0].cursor.seq_id), ("slow", SeqId(10)), "{when}");
-        assert_eq!((passed[0].purged.seq_id, passed[0].lost_records), (SeqId(49), 39), "{when}");
+    let assert_overrun = |log: &Log, context: &str| {
+        let overrun = log.overrun_cursors();
+        assert_eq!(overrun.len(), 1, "{context}");
+        assert_eq!(
+            (overrun[0].cursor.name.as_str(), overrun[0].cursor.seq_id),
+            ("slow", SeqId(10)),
+            "{context}"
+        );
+        assert_eq!((overrun[0].purged.seq_id, overrun[0].lost_records), (SeqId(49), 39), "{context}");
         let error = log.stream_reader(stream(1), LogOffset(11)..).unwrap().next_record().unwrap_err();
         assert!(
             matches!(error, Error::Purged { past_cursor: true, seq_id: SeqId(49), .. }),
-            "{when}: {error}"
+            "{context}: {error}"
         );
-        assert!(error.to_string().contains("retention dropped"), "{when}: {error}");
+        assert!(error.to_string().contains("retention dropped"), "{context}: {error}");
     };
-    check_passed(&log, "live");
-    // Before and after a checkpoint has it, after a kill and after a close.
-    for when in ["by its control records", "by a checkpoint"] {
-        check_passed(&open(&small(), &clock.inner.copy().unwrap()), when);
+    assert_overrun(&log, "live");
+    // The overrun survives a kill, with or without a checkpoint, and a clean close.
+    for context in ["before a checkpoint", "after a checkpoint"] {
+        assert_overrun(&open(&small_options(), &clock.inner.copy().unwrap()), context);
         log.checkpoint().unwrap();
     }
     log.close().unwrap();
     let report = check::verify(&clock, &mut |_| {}).unwrap();
     assert!(report.is_clean(), "{report:?}");
-    let told: Vec<_> = report.findings.iter().map(ToString::to_string).collect();
-    assert!(told.iter().any(|told| told.contains("slow") && told.contains("retention")), "{told:?}");
-    let follower = small().open_storage_read_only(Arc::new(clock.clone())).unwrap();
-    check_passed(&follower, "read only");
+    let findings: Vec<_> = report.findings.iter().map(ToString::to_string).collect();
+    assert!(findings.iter().any(|text| text.contains("slow") && text.contains("retention")), "{findings:?}");
+    let follower = open_follower(&small_options(), &clock);
+    assert_overrun(&follower, "read-only");
     drop(follower);
 
-    let log = small().open_storage(Arc::new(clock.clone())).unwrap();
-    check_passed(&log, "closed and opened");
-    // Its subscription doesn't begin as if nothing had happened.
+    let log = open(&small_options(), &clock);
+    assert_overrun(&log, "reopened");
+    // A subscription must not silently skip the lost records.
     let hub = Hub::new(log.clone(), HubOptions::default()).unwrap();
     let start = || PullOptions::new().start(Start::Cursor("slow".into()));
-    let refused = hub.pull(stream(1), start()).map(drop);
-    assert!(matches!(refused, Err(Error::Purged { past_cursor: true, .. })), "{refused:?}");
-    let refused = log.advance_cursor(stream(1), "slow", SeqId(48));
-    assert!(matches!(refused, Err(Error::Purged { past_cursor: true, .. })), "{refused:?}");
-    // Until it goes on, it holds what is left.
+    let result = hub.pull(stream(1), start()).map(drop);
+    assert!(matches!(result, Err(Error::Purged { past_cursor: true, .. })), "{result:?}");
+    let result = log.advance_cursor(stream(1), "slow", SeqId(48));
+    assert!(matches!(result, Err(Error::Purged { past_cursor: true, .. })), "{result:?}");
+    // The cursor still protects the remaining records from explicit purges.
     assert!(matches!(log.purge(stream(1), SeqId(60)), Err(Error::BlockedByCursor { .. })));
     assert_eq!(log.purge_consumed(stream(1)).unwrap().unwrap().seq_id, SeqId(49));
     log.advance_cursor(stream(1), "slow", SeqId(49)).unwrap();
@@ -129,15 +132,15 @@ fn what_a_consumer_lost_is_told_until_it_goes_on() {
     assert!(matches!(error, Error::Purged { past_cursor: false, .. }), "{error}");
 }
 
-/// Payload bytes of what is left, to be held against a limit: batches take somewhat more.
-fn bytes_of(log: &Log, id: StreamId) -> u64 {
-    all_of(log, id).iter().map(|record| record.payload.len() as u64).sum()
+/// Returns the live payload bytes of a stream. Size limits also count frame overhead.
+fn payload_bytes(log: &Log, id: StreamId) -> u64 {
+    read_stream(log, id).iter().map(|record| record.payload.len() as u64).sum()
 }
 
 #[test]
-fn each_stream_keeps_so_many_bytes_and_its_newest_batch() {
+fn stream_size_limit_keeps_newest_batch() {
     let storage = MemoryStorage::new();
-    let options = by_hand().retention_up_to_cursors(Retention::new().max_stream_bytes(100_000));
+    let options = manual_options().retention_up_to_cursors(Retention::new().max_stream_bytes(100_000));
     let log = open(&options, &storage);
     let sizes = [(1, 500, 400), (2, 50, 9_000), (3, 20, 4_000), (4, 1, 150_000)];
     for n in 0..500 {
@@ -152,35 +155,35 @@ fn each_stream_keeps_so_many_bytes_and_its_newest_batch() {
     }
     log.run_maintenance().unwrap();
     let check_sizes = |log: &Log| {
-        // As many as fit, but for a thirty-second of the limit and a batch.
-        let (first, second) = (bytes_of(log, stream(1)), bytes_of(log, stream(2)));
+        // Retention may undershoot by 1/32 of the limit plus one batch.
+        let (first, second) = (payload_bytes(log, stream(1)), payload_bytes(log, stream(2)));
         assert!((75_000..=100_000).contains(&first), "{first}");
         assert!((86_000..=100_000).contains(&second), "{second}");
-        assert_eq!(offsets(log, stream(3)).len(), 20);
-        assert_eq!(offsets(log, stream(4)), [1]);
+        assert_eq!(log_offsets(log, stream(3)).len(), 20);
+        assert_eq!(log_offsets(log, stream(4)), [1]);
     };
     check_sizes(&log);
-    let left = all(&log);
+    let remaining = read_all(&log);
     log.run_maintenance().unwrap();
-    assert_eq!(all(&log), left, "what fits is not dropped bit by bit");
+    assert_eq!(read_all(&log), remaining, "records within the limit were dropped");
     log.close().unwrap();
-    // Counted again it is as much.
+    // Recomputing the sizes after a restart gives the same result.
     let log = open(&options, &storage);
     log.run_maintenance().unwrap();
-    assert_eq!(all(&log), left);
+    assert_eq!(read_all(&log), remaining);
     let last = log.append(stream(4), &Batch::one(&payload(1, 9_000))).unwrap();
     log.run_maintenance().unwrap();
-    assert_eq!(offsets(&log, stream(4)), [last.first_log_offset.0]);
+    assert_eq!(log_offsets(&log, stream(4)), [last.first_log_offset.0]);
 }
 
 #[test]
-fn a_log_keeps_so_many_bytes_whatever_the_stream() {
+fn log_size_limit_spans_streams() {
     for past_cursors in [false, true] {
         let storage = MemoryStorage::new();
         let limit = Retention::new().max_log_bytes(300_000);
         let options = match past_cursors {
-            true => by_hand().retention_past_cursors(limit),
-            false => by_hand().retention_up_to_cursors(limit),
+            true => manual_options().retention_past_cursors(limit),
+            false => manual_options().retention_up_to_cursors(limit),
         };
         let log = open(&options, &storage);
         let mut appended = Vec::new();
@@ -195,24 +198,24 @@ fn a_log_keeps_so_many_bytes_whatever_the_stream() {
             }
         }
         log.run_maintenance().unwrap();
-        let left = all(&log);
-        // Nothing is missing after the first one that is left; only of the held stream anything is before it.
-        let first = left.iter().find(|record| record.stream != stream(1)).unwrap().seq_id;
-        let held = |record: &&stratalog::Record| record.seq_id < first;
-        let due: Vec<_> = appended.iter().copied().filter(|seq_id| *seq_id >= first).collect();
+        let remaining = read_all(&log);
+        // The remaining records are contiguous, apart from older ones pinned by the cursor.
+        let first = remaining.iter().find(|record| record.stream != stream(1)).unwrap().seq_id;
+        let is_pinned = |record: &&Record| record.seq_id < first;
+        let expected: Vec<_> = appended.iter().copied().filter(|seq_id| *seq_id >= first).collect();
         assert_eq!(
-            left.iter().map(|record| record.seq_id).filter(|id| *id >= first).collect::<Vec<_>>(),
-            due
+            remaining.iter().map(|record| record.seq_id).filter(|id| *id >= first).collect::<Vec<_>>(),
+            expected
         );
-        let bytes: usize = left.iter().map(|record| record.payload.len()).sum();
+        let bytes: usize = remaining.iter().map(|record| record.payload.len()).sum();
         if past_cursors {
             assert!((280_000..=300_000).contains(&bytes), "{bytes}");
             assert_eq!(log.overrun_cursors().len(), 1);
-            assert!(left.iter().filter(held).count() <= 2);
-            assert_eq!(log.stats().retention.dropped_records, 1_200 - left.len() as u64);
+            assert!(remaining.iter().filter(is_pinned).count() <= 2);
+            assert_eq!(log.stats().retention.dropped_records, 1_200 - remaining.len() as u64);
         } else {
             assert_eq!(log.overrun_cursors(), []);
-            assert_eq!(offsets(&log, stream(1)), (3..=240).collect::<Vec<_>>());
+            assert_eq!(log_offsets(&log, stream(1)), (3..=240).collect::<Vec<_>>());
         }
         let segments = log.directory_stats().unwrap().segments;
         let on_disk: u64 = segments.iter().map(|segment| segment.live_bytes + segment.dead_bytes).sum();
@@ -221,66 +224,70 @@ fn a_log_keeps_so_many_bytes_whatever_the_stream() {
 }
 
 #[test]
-fn a_log_does_it_by_itself() {
+fn retention_runs_in_background() {
     let storage = MemoryStorage::with_system_clock();
-    let options = small().retention_past_cursors(Retention::new().max_age(Duration::from_millis(20)));
+    let options = small_options().retention_past_cursors(Retention::new().max_age(Duration::from_millis(20)));
     let log = open(&options, &storage);
     log.append(stream(1), &batch(0, 10, 9_000)).unwrap();
     log.advance_cursor(stream(1), "none", SeqId(0)).unwrap();
-    until("the records are dropped", || log.stats().retention.dropped_records == 10);
+    wait_until("the records are dropped", || log.stats().retention.dropped_records == 10);
     assert_eq!(log.stats().retention.unconsumed_records, 10);
-    assert_eq!(all(&log), []);
+    assert_eq!(read_all(&log), []);
     assert_eq!(log.stats().background_error, None);
     log.close().unwrap();
 }
 
 #[test]
-fn once_is_done_once() {
+fn apply_retention_on_demand() {
     let clock = ClockedStorage::at(0);
-    let log = small().open_storage(Arc::new(clock.clone())).unwrap();
-    fill(&log, &clock, &[1, 2, 3], 100);
+    let log = open(&small_options(), &clock);
+    fill_with_clock(&log, &clock, &[1, 2, 3], 100);
     log.advance_cursor(stream(2), "slow", SeqId(29)).unwrap();
-    assert_eq!(log.apply_retention(&seconds(50), Some(stream(1))).unwrap(), 83);
-    assert_eq!((all_of(&log, stream(1)).len(), all_of(&log, stream(3)).len()), (17, 100));
-    assert_eq!(log.apply_retention(&seconds(50), Some(stream(1))).unwrap(), 0);
-    assert_eq!(log.apply_retention(&seconds(50), None).unwrap(), 83 + 10);
-    let kept = Retention::new().max_stream_bytes(20_000);
-    assert_eq!(log.apply_retention(&kept, Some(stream(3))).unwrap(), 8);
-    assert_eq!(offsets(&log, stream(3)), (92..=100).collect::<Vec<_>>());
-    assert_eq!((all_of(&log, stream(1)).len(), all_of(&log, stream(2)).len()), (17, 90));
+    assert_eq!(log.apply_retention(&max_age_secs(50), Some(stream(1))).unwrap(), 83);
+    assert_eq!((read_stream(&log, stream(1)).len(), read_stream(&log, stream(3)).len()), (17, 100));
+    assert_eq!(log.apply_retention(&max_age_secs(50), Some(stream(1))).unwrap(), 0);
+    assert_eq!(log.apply_retention(&max_age_secs(50), None).unwrap(), 83 + 10);
+    let size_limit = Retention::new().max_stream_bytes(20_000);
+    assert_eq!(log.apply_retention(&size_limit, Some(stream(3))).unwrap(), 8);
+    assert_eq!(log_offsets(&log, stream(3)), (92..=100).collect::<Vec<_>>());
+    assert_eq!((read_stream(&log, stream(1)).len(), read_stream(&log, stream(2)).len()), (17, 90));
     assert_eq!(log.apply_retention(&Retention::new(), None).unwrap(), 0);
-    assert_eq!(log.apply_retention(&seconds(5), Some(stream(77))).unwrap(), 0);
+    assert_eq!(log.apply_retention(&max_age_secs(5), Some(stream(77))).unwrap(), 0);
 
-    let refused = log.apply_retention(&Retention::new().max_log_bytes(1), Some(stream(1))).unwrap_err();
-    assert!(refused.to_string().contains("max_stream_bytes"), "{refused}");
+    let result = log.apply_retention(&Retention::new().max_log_bytes(1), Some(stream(1))).unwrap_err();
+    assert!(result.to_string().contains("max_stream_bytes"), "{result}");
     assert!(log.apply_retention(&Retention::new().max_log_bytes(0), None).is_err());
-    let refused = small().retention_past_cursors(seconds(0)).open_storage(Arc::new(MemoryStorage::new()));
-    assert!(matches!(refused, Err(Error::OutOfRange { .. })), "{refused:?}");
+    let result =
+        small_options().retention_past_cursors(max_age_secs(0)).open_storage(Arc::new(MemoryStorage::new()));
+    assert!(matches!(result, Err(Error::OutOfRange { .. })), "{result:?}");
     log.close().unwrap();
-    let follower = small().open_storage_read_only(Arc::new(clock.clone())).unwrap();
-    assert!(matches!(follower.apply_retention(&seconds(1), None), Err(Error::ReadOnly)));
+    let follower = open_follower(&small_options(), &clock);
+    assert!(matches!(follower.apply_retention(&max_age_secs(1), None), Err(Error::ReadOnly)));
 }
 
 #[test]
-fn the_largest_limits_keep_everything() {
-    let most = Retention::new().max_age(Duration::MAX).max_stream_bytes(u64::MAX).max_log_bytes(u64::MAX);
-    let options = by_hand().retention_up_to_cursors(most).retention_past_cursors(most);
+fn maximum_limits_keep_everything() {
+    let limit = Retention::new().max_age(Duration::MAX).max_stream_bytes(u64::MAX).max_log_bytes(u64::MAX);
+    let options = manual_options().retention_up_to_cursors(limit).retention_past_cursors(limit);
     let log = open(&options, &MemoryStorage::new());
     log.append(stream(1), &batch(0, 100, 5_000)).unwrap();
     log.run_maintenance().unwrap();
-    assert_eq!(all(&log).len(), 100);
+    assert_eq!(read_all(&log).len(), 100);
     log.close().unwrap();
 }
 
-/// Both have the same hundred records. Each drops its own share, and the bytes go once neither has them.
+/// Each stream applies the limit separately, and shared records are freed once both have dropped them.
 #[test]
-fn what_a_fork_has_of_another_stream_counts_for_it_and_goes_as_well() {
-    let limits =
-        [seconds(50), Retention::new().max_stream_bytes(100_000), Retention::new().max_log_bytes(100_000)];
+fn limits_apply_to_inherited_records() {
+    let limits = [
+        max_age_secs(50),
+        Retention::new().max_stream_bytes(100_000),
+        Retention::new().max_log_bytes(100_000),
+    ];
     for (limit, deleted) in limits.into_iter().flat_map(|limit| [(limit, false), (limit, true)]) {
         let clock = ClockedStorage::at(0);
-        let log = by_hand().retention_up_to_cursors(limit).open_storage(Arc::new(clock.clone())).unwrap();
-        fill(&log, &clock, &[1], 100);
+        let log = open(&manual_options().retention_up_to_cursors(limit), &clock);
+        fill_with_clock(&log, &clock, &[1], 100);
         log.fork(stream(1), stream(2), LogOffset(1)).unwrap();
         if deleted {
             log.delete_stream(stream(1)).unwrap();
@@ -289,44 +296,48 @@ fn what_a_fork_has_of_another_stream_counts_for_it_and_goes_as_well() {
             log.run_maintenance().unwrap();
             log.append(stream(3), &Batch::one(b"news")).unwrap();
         }
-        let (source, fork) = (offsets(&log, stream(1)), offsets(&log, stream(2)));
-        let when = format!("{limit:?}, deleted: {deleted}: {fork:?}");
-        let is_share = |left: &[u64]| (45..=53).contains(&left.len()) && left.last() == Some(&100);
-        assert!(is_share(&fork) && (deleted && source.is_empty() || is_share(&source)), "{when}: {source:?}");
-        assert!(log.directory_stats().unwrap().segments.len() <= 3, "{when}");
+        let (source, fork) = (log_offsets(&log, stream(1)), log_offsets(&log, stream(2)));
+        let context = format!("{limit:?}, deleted: {deleted}: {fork:?}");
+        let is_newest_half =
+            |remaining: &[u64]| (45..=53).contains(&remaining.len()) && remaining.last() == Some(&100);
+        assert!(
+            is_newest_half(&fork) && (deleted && source.is_empty() || is_newest_half(&source)),
+            "{context}: {source:?}"
+        );
+        assert!(log.directory_stats().unwrap().segments.len() <= 3, "{context}");
     }
 }
 
-/// It frees segments, which waits for the disk. Were the pause as long, a fast writer would fill that.
+/// If the pause between rounds grew with time spent waiting for I/O, a fast writer could fill the disk.
 #[test]
-fn a_slow_disk_does_not_put_off_the_next_round() {
+fn slow_disk_does_not_delay_next_round() {
     let was_slow = AtomicBool::new(false);
     let before = move |operation: &str, name: &str| {
         if operation == "remove" && name.ends_with(".segment") && !was_slow.swap(true, Ordering::SeqCst) {
-            std::thread::sleep(Duration::from_millis(2_500));
+            thread::sleep(Duration::from_millis(2_500));
         }
         Ok(())
     };
-    let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(before), nothing());
-    let options = small().retention_past_cursors(Retention::new().max_log_bytes(100_000));
+    let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(before), no_hook());
+    let options = small_options().retention_past_cursors(Retention::new().max_log_bytes(100_000));
     let log = options.open_storage(Arc::new(storage)).unwrap();
     for n in 0..2 {
         let before = log.stats().retention.dropped_records;
         for k in 0..200 {
             log.append(stream(1), &Batch::one(&payload(n * 200 + k, 2_000))).unwrap();
         }
-        until("records are dropped", || log.stats().retention.dropped_records > before);
+        wait_until("records are dropped", || log.stats().retention.dropped_records > before);
     }
 }
 
-/// Runs `history` and applies `limit` afterwards, once with `purge_beyond` and once with background retention.
-/// The history may call `run_maintenance` to make the background task cache sizes that later become stale.
+/// Runs `history` and applies `limit`, once with `apply_retention` and once with background retention. The
+/// history may call `run_maintenance` to make the background task cache sizes that later become stale.
 fn after_retention(limit: Retention, history: impl Fn(&Log)) -> [Log; 2] {
-    let manual = open(&by_hand(), &MemoryStorage::new());
+    let manual = open(&manual_options(), &MemoryStorage::new());
     history(&manual);
     manual.apply_retention(&limit, None).unwrap();
 
-    let background = open(&by_hand().retention_up_to_cursors(limit), &MemoryStorage::new());
+    let background = open(&manual_options().retention_up_to_cursors(limit), &MemoryStorage::new());
     history(&background);
     background.run_maintenance().unwrap();
     [manual, background]
@@ -355,15 +366,15 @@ fn deleted_records_after_a_fork_do_not_count_towards_a_size_limit() {
                 log.delete_stream(source).unwrap();
             });
             for log in logs {
-                let left = [fork, other, third].map(|id| offsets(&log, id).len() as u64);
-                assert_eq!(left, [2, 100, batches.div_ceil(5)], "{limit:?}, {batches} batches");
+                let remaining = [fork, other, third].map(|id| log_offsets(&log, id).len() as u64);
+                assert_eq!(remaining, [2, 100, batches.div_ceil(5)], "{limit:?}, {batches} batches");
             }
         }
     }
 }
 
 #[test]
-fn the_purged_part_of_a_batch_does_not_count_towards_a_size_limit() {
+fn purged_part_of_batch_does_not_count_towards_a_size_limit() {
     for limit in size_limits(100_000) {
         let logs = after_retention(limit, |log| {
             let mut uneven = Batch::one(&payload(0, 90_000));
@@ -374,13 +385,13 @@ fn the_purged_part_of_a_batch_does_not_count_towards_a_size_limit() {
             log.append(stream(1), &batch(10, 1, 50_000)).unwrap();
         });
         for log in logs {
-            assert_eq!(offsets(&log, stream(1)), (2..=11).collect::<Vec<_>>(), "{limit:?}");
+            assert_eq!(log_offsets(&log, stream(1)), (2..=11).collect::<Vec<_>>(), "{limit:?}");
         }
     }
 }
 
 #[test]
-fn a_size_limit_can_end_next_to_records_that_compaction_removed() {
+fn size_limit_can_end_next_to_compacted_records() {
     let [kept, deleted] = [1, 2].map(stream);
     for batches in 1..10 {
         for limit in size_limits(batches * 10_000 + 5_000) {
@@ -393,7 +404,7 @@ fn a_size_limit_can_end_next_to_records_that_compaction_removed() {
                 log.compact(&CompactOptions::new()).unwrap();
             });
             for log in logs {
-                assert_eq!(offsets(&log, kept), (11 - batches..=10).collect::<Vec<_>>(), "{limit:?}");
+                assert_eq!(log_offsets(&log, kept), (11 - batches..=10).collect::<Vec<_>>(), "{limit:?}");
             }
         }
     }
@@ -410,7 +421,7 @@ fn cursor_updates_do_not_count_towards_a_size_limit() {
             log.append(stream(1), &batch(1, 1, 10)).unwrap();
         });
         for log in logs {
-            assert_eq!(offsets(&log, stream(1)), [1, 2], "{limit:?}");
+            assert_eq!(log_offsets(&log, stream(1)), [1, 2], "{limit:?}");
         }
     }
 }
@@ -428,6 +439,6 @@ fn forking_expired_records_held_by_a_cursor_does_not_evict_newer_ones() {
         log.fork(stream(1), stream(3), LogOffset(1)).unwrap();
     });
     for log in logs {
-        assert_eq!(offsets(&log, stream(2)).len(), 20);
+        assert_eq!(log_offsets(&log, stream(2)).len(), 20);
     }
 }

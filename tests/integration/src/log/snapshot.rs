@@ -1,5 +1,7 @@
-//! A snapshot is the log at one moment: records, numbers, cursors, purges and producers, and nothing later.
+//! Tests that a snapshot is a consistent point-in-time copy with its own identity.
 
+use std::fs;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -7,64 +9,59 @@ use std::thread;
 
 use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
 use stratalog::{
-    AppendOptions, Batch, Error, Log, LogOffset, Maintenance, Options, ProducerId, Record, SeqId, StreamId,
-    check,
+    AppendOptions, Batch, Error, Log, LogOffset, Options, ProducerId, Record, SeqId, StreamId, check,
 };
-use testkit::wrapped::{HookedStorage, nothing};
-use testkit::{all, all_of, batch, buffered, open, small, stream};
+use testkit::wrapped::{HookedStorage, no_hook};
+use testkit::{batch, buffered_options, manual_options, open, read_all, read_stream, small_options, stream};
 
 #[track_caller]
-fn assert_clean(storage: &dyn Storage) {
+fn assert_no_findings(storage: &dyn Storage) {
     let report = check::verify(storage, &mut |_| {}).unwrap();
     assert!(report.findings.is_empty(), "{:#?}", report.findings);
 }
 
 #[track_caller]
-fn assert_clean_in(directory: &Path) {
-    assert_clean(&DiskStorage::existing(directory).unwrap());
+fn assert_dir_clean(directory: &Path) {
+    assert_no_findings(&DiskStorage::existing(directory).unwrap());
 }
 
-/// The records of a log up to a SeqId.
-fn upto(log: &Log, seq_id: SeqId) -> Vec<Record> {
-    all(log).into_iter().filter(|record| record.seq_id <= seq_id).collect()
+fn records_up_to(log: &Log, seq_id: SeqId) -> Vec<Record> {
+    read_all(log).into_iter().filter(|record| record.seq_id <= seq_id).collect()
 }
 
-fn purged(log: &Log, of: StreamId) -> SeqId {
-    log.purge_point(of).map_or(SeqId(0), |point| point.seq_id)
+fn purge_seq_id(log: &Log, id: StreamId) -> SeqId {
+    log.purge_point(id).map_or(SeqId(0), |point| point.seq_id)
 }
 
 #[test]
-fn it_has_what_was_committed_before_the_call_and_opens_without_a_scan() {
-    for options in [small(), buffered()] {
+fn includes_committed_records_and_opens_without_scan() {
+    for options in [small_options(), buffered_options()] {
         let dir = tempfile::tempdir().unwrap();
         let target = dir.path().join("copy");
         let log = options.open(dir.path().join("log")).unwrap();
         for n in 0..60 {
             log.append(stream(n % 3), &batch(n as u64 * 5, 5, 1_000)).unwrap();
         }
-        let taken = log.snapshot(&target).unwrap();
-        assert_eq!(taken.seq_id, log.committed());
-        assert!(taken.segments > 3 && taken.written_bytes < taken.bytes, "{taken:?}");
-        assert_clean_in(&target);
+        let report = log.snapshot(&target).unwrap();
+        assert_eq!(report.seq_id, log.committed());
+        assert!(report.segments > 3 && report.written_bytes < report.bytes, "{report:?}");
+        assert_dir_clean(&target);
         log.append(stream(0), &Batch::one(b"later")).unwrap();
 
         let copy = Log::open_read_only(&target).unwrap();
-        assert!(all(&copy) == upto(&log, taken.seq_id) && copy.committed() == taken.seq_id);
+        assert!(read_all(&copy) == records_up_to(&log, report.seq_id) && copy.committed() == report.seq_id);
         drop(copy);
         let copy = options.open(&target).unwrap();
         assert!(copy.recovery().clean && copy.recovery().scanned_bytes == 0, "{:?}", copy.recovery());
-        assert!(all(&copy) == upto(&log, taken.seq_id));
-        assert_eq!(
-            copy.append(stream(0), &Batch::one(b"its own")).unwrap().first_seq_id,
-            taken.seq_id.next()
-        );
+        assert!(read_all(&copy) == records_up_to(&log, report.seq_id));
+        assert_eq!(copy.append(stream(0), &Batch::one(b"new")).unwrap().first_seq_id, report.seq_id.next());
     }
 }
 
 #[test]
-fn cursors_purge_points_producers_and_numbers_are_those_of_the_moment() {
+fn captures_cursors_purge_points_and_producers() {
     let dir = tempfile::tempdir().unwrap();
-    let log = small().open(dir.path().join("log")).unwrap();
+    let log = small_options().open(dir.path().join("log")).unwrap();
     let producer = |sequence| AppendOptions::new().producer(ProducerId::from_u128(7), sequence);
     for n in 0..100 {
         log.append(stream(n % 2), &batch(n as u64, 1, 3_000)).unwrap();
@@ -75,7 +72,7 @@ fn cursors_purge_points_producers_and_numbers_are_those_of_the_moment() {
     log.advance_cursor(stream(0), "index", SeqId(61)).unwrap();
     log.purge_consumed(stream(0)).unwrap();
     log.purge(stream(1), SeqId(50)).unwrap();
-    let taken = log.snapshot(dir.path().join("copy")).unwrap();
+    let report = log.snapshot(dir.path().join("copy")).unwrap();
 
     log.advance_cursor(stream(0), "index", SeqId(81)).unwrap();
     log.advance_cursor(stream(0), "another", SeqId(81)).unwrap();
@@ -84,36 +81,36 @@ fn cursors_purge_points_producers_and_numbers_are_those_of_the_moment() {
     log.append_with(stream(2), &Batch::one(b"second"), &producer(2)).unwrap();
     log.checkpoint().unwrap();
 
-    assert_clean_in(&dir.path().join("copy"));
-    let copy = small().open(dir.path().join("copy")).unwrap();
+    assert_dir_clean(&dir.path().join("copy"));
+    let copy = small_options().open(dir.path().join("copy")).unwrap();
     let cursors: Vec<_> = copy.cursors().into_iter().map(|cursor| (cursor.name, cursor.seq_id)).collect();
     assert_eq!(cursors, [("index".to_owned(), SeqId(61))]);
-    assert_eq!((purged(&copy, stream(0)), purged(&copy, stream(1))), (SeqId(61), SeqId(50)));
-    assert_eq!(all_of(&copy, stream(1)).len(), 25);
+    assert_eq!((purge_seq_id(&copy, stream(0)), purge_seq_id(&copy, stream(1))), (SeqId(61), SeqId(50)));
+    assert_eq!(read_stream(&copy, stream(1)).len(), 25);
     assert_eq!(copy.last_sequence(ProducerId::from_u128(7)), Some(1));
-    let again = copy.append_with(stream(2), &Batch::one(b"first"), &producer(1)).unwrap();
-    assert!(again.first_seq_id <= taken.seq_id && again.first_log_offset == LogOffset(1));
+    let retry = copy.append_with(stream(2), &Batch::one(b"first"), &producer(1)).unwrap();
+    assert!(retry.first_seq_id <= report.seq_id && retry.first_log_offset == LogOffset(1));
     let next = copy.append(stream(0), &Batch::one(b"next")).unwrap();
-    assert_eq!((next.first_seq_id, next.first_log_offset), (taken.seq_id.next(), LogOffset(51)));
+    assert_eq!((next.first_seq_id, next.first_log_offset), (report.seq_id.next(), LogOffset(51)));
 }
 
-/// Ends the threads of a test, also if it fails.
-struct End<'a>(&'a AtomicBool);
+/// Stops the test's threads when dropped, even after a panic.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for End<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// Producers, purges that free segments, and cursors go on while a thread takes one snapshot after the other.
-fn taken_beside_writers(options: &Options, read_only: bool) {
+/// Takes snapshots while other threads append, advance cursors and purge.
+fn snapshot_under_load(options: &Options, read_only: bool) {
     let dir = tempfile::tempdir().unwrap();
-    let at = dir.path().join("log");
-    let log = options.open(&at).unwrap();
-    log.append(stream(0), &Batch::one(b"begun")).unwrap();
-    let (done, rounds) = (AtomicBool::new(false), 12);
-    let mut taken = Vec::new();
+    let path = dir.path().join("log");
+    let log = options.open(&path).unwrap();
+    log.append(stream(0), &Batch::one(b"first")).unwrap();
+    let done = AtomicBool::new(false);
+    let mut snapshots = Vec::new();
     thread::scope(|scope| {
         for producer in 0..3 {
             let (log, done) = (&log, &done);
@@ -131,140 +128,205 @@ fn taken_beside_writers(options: &Options, read_only: bool) {
                 }
             });
         }
-        let _end = End(&done);
-        for round in 0..rounds {
+        let _guard = StopOnDrop(&done);
+        for round in 0..12 {
             let target = dir.path().join(format!("copy{}", round % 3));
             let before = log.committed();
-            let source = if read_only { Log::open_read_only(&at).unwrap() } else { log.clone() };
+            let source = if read_only { Log::open_read_only(&path).unwrap() } else { log.clone() };
             let report = source.snapshot(&target).unwrap();
             assert!(report.seq_id >= before, "{report:?}, {before} was committed");
-            assert_clean_in(&target);
+            assert_dir_clean(&target);
             let copy = Log::open_read_only(&target).unwrap();
             for cursor in copy.cursors() {
-                assert!(cursor.seq_id <= report.seq_id && purged(&copy, cursor.stream) <= cursor.seq_id);
+                assert!(
+                    cursor.seq_id <= report.seq_id && purge_seq_id(&copy, cursor.stream) <= cursor.seq_id
+                );
             }
-            taken.push((
+            snapshots.push((
                 report.seq_id,
-                all(&copy),
-                (0..3).map(|n| purged(&copy, stream(n))).collect::<Vec<_>>(),
+                read_all(&copy),
+                (0..3).map(|n| purge_seq_id(&copy, stream(n))).collect::<Vec<_>>(),
             ));
         }
     });
-    // Everything that neither had purged is the same in both.
-    let records = all(&log);
-    for (seq_id, copied, points) in taken {
-        let is_left =
-            |record: &&Record| record.seq_id <= seq_id && record.seq_id > purged(&log, record.stream);
-        let due: Vec<_> = records.iter().filter(is_left).collect();
-        let found: Vec<_> = copied.iter().filter(is_left).collect();
-        assert!(due == found, "up to {seq_id}: {} records, {} are due", found.len(), due.len());
+    // Records that neither side has purged must be identical.
+    let records = read_all(&log);
+    for (seq_id, copied, points) in snapshots {
+        let is_live =
+            |record: &&Record| record.seq_id <= seq_id && record.seq_id > purge_seq_id(&log, record.stream);
+        let expected: Vec<_> = records.iter().filter(is_live).collect();
+        let actual: Vec<_> = copied.iter().filter(is_live).collect();
+        assert!(expected == actual, "up to {seq_id}: {} records, expected {}", actual.len(), expected.len());
         for (n, point) in points.into_iter().enumerate() {
-            let of = copied.iter().filter(|record| record.stream == stream(n as u128));
-            let offsets: Vec<_> = of.clone().map(|record| record.log_offset.0).collect();
-            assert!(offsets.windows(2).all(|two| two[0] + 1 == two[1]), "stream {n}: {offsets:?}");
-            assert!(of.clone().all(|record| record.seq_id > point));
+            let stream_records = copied.iter().filter(|record| record.stream == stream(n as u128));
+            let offsets: Vec<_> = stream_records.clone().map(|record| record.log_offset.0).collect();
+            assert!(offsets.windows(2).all(|pair| pair[0] + 1 == pair[1]), "stream {n}: {offsets:?}");
+            assert!(stream_records.clone().all(|record| record.seq_id > point));
         }
     }
 }
 
 #[test]
-fn it_is_whole_while_others_append_purge_and_free_segments() {
-    taken_beside_writers(&small(), false);
-    taken_beside_writers(&small().recycle(true), false);
-    taken_beside_writers(&buffered(), false);
+fn writer_snapshot_is_consistent_under_load() {
+    snapshot_under_load(&small_options(), false);
+    snapshot_under_load(&small_options().recycle(true), false);
+    snapshot_under_load(&buffered_options(), false);
 }
 
 #[test]
-fn it_is_whole_beside_a_writer_that_it_does_not_know() {
-    taken_beside_writers(&small(), true);
-    taken_beside_writers(&small().recycle(true), true);
-    taken_beside_writers(&buffered(), true);
+fn follower_snapshot_is_consistent_under_load() {
+    snapshot_under_load(&small_options(), true);
+    snapshot_under_load(&small_options().recycle(true), true);
+    snapshot_under_load(&buffered_options(), true);
 }
 
 #[test]
-fn a_log_without_a_record_and_one_of_which_all_is_purged_can_be_copied() {
+fn empty_and_fully_purged_logs_can_be_copied() {
     let dir = tempfile::tempdir().unwrap();
-    let log = small().open(dir.path().join("log")).unwrap();
+    let log = small_options().open(dir.path().join("log")).unwrap();
     let target = dir.path().join("copy");
     assert_eq!(log.snapshot(&target).unwrap().seq_id, SeqId(0));
-    assert_clean_in(&target);
-    // A log that never had a record has another id at each open.
+    assert_dir_clean(&target);
+    // A log that has never had a record gets a new ID each time it is opened.
     log.close().unwrap();
-    let log = small().open(dir.path().join("log")).unwrap();
+    let log = small_options().open(dir.path().join("log")).unwrap();
     for n in 0..60 {
         log.append(stream(1), &batch(n, 1, 4_000)).unwrap();
     }
     log.delete_stream(stream(1)).unwrap();
-    let taken = log.snapshot(&target).unwrap();
-    assert_clean_in(&target);
-    let copy = small().open(&target).unwrap();
-    assert!(all(&copy).is_empty() && copy.committed() == taken.seq_id);
+    let report = log.snapshot(&target).unwrap();
+    assert_dir_clean(&target);
+    let copy = small_options().open(&target).unwrap();
+    assert!(read_all(&copy).is_empty() && copy.committed() == report.seq_id);
     let next = copy.append(stream(1), &Batch::one(b"next")).unwrap();
-    assert_eq!((next.first_seq_id, next.first_log_offset), (taken.seq_id.next(), LogOffset(61)));
+    assert_eq!((next.first_seq_id, next.first_log_offset), (report.seq_id.next(), LogOffset(61)));
 }
 
 #[test]
-fn a_log_in_memory_is_copied_to_a_storage_and_back() {
-    let log = open(&small(), &MemoryStorage::new());
+fn memory_log_can_be_copied() {
+    let log = open(&small_options(), &MemoryStorage::new());
     for n in 0..60 {
         log.append(stream(n % 3), &batch(n as u64, 2, 2_000)).unwrap();
     }
     let copy = MemoryStorage::new();
-    let taken = log.snapshot_to(&copy).unwrap();
-    assert!(taken.written_bytes >= taken.bytes - 128, "{taken:?}");
-    assert_clean(&copy);
-    assert!(all(&open(&small(), &copy)) == all(&log));
+    let report = log.snapshot_to(&copy).unwrap();
+    assert!(report.written_bytes >= report.bytes - 128, "{report:?}");
+    assert_no_findings(&copy);
+    assert!(read_all(&open(&small_options(), &copy)) == read_all(&log));
     assert!(matches!(log.snapshot_to(&copy), Err(Error::InvalidDestination { .. })));
-    // What is on a disk is found by this, too.
+    // The destination can also be a directory.
     let dir = tempfile::tempdir().unwrap();
     log.snapshot(dir.path().join("copy")).unwrap();
-    assert!(all(&Log::open_read_only(dir.path().join("copy")).unwrap()) == all(&log));
+    assert!(read_all(&Log::open_read_only(dir.path().join("copy")).unwrap()) == read_all(&log));
     log.close().unwrap();
     assert!(matches!(log.snapshot_to(&MemoryStorage::new()), Err(Error::Closed)));
 }
 
-/// A custom storage that shares nothing: every byte is written, and the copy is the same.
 #[test]
-fn files_that_cannot_be_shared_are_copied() {
-    use testkit::wrapped::{HookedStorage, nothing};
+fn files_are_copied_without_hard_link_support() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(DiskStorage::create(&dir.path().join("log")).unwrap());
-    let log = small().open_storage(Arc::new(HookedStorage::around(disk, nothing(), nothing()))).unwrap();
+    let log =
+        small_options().open_storage(Arc::new(HookedStorage::around(disk, no_hook(), no_hook()))).unwrap();
     for n in 0..60 {
         log.append(stream(1), &batch(n, 1, 4_000)).unwrap();
     }
     let (first, second) = (dir.path().join("first"), dir.path().join("second"));
-    let taken = log.snapshot(&first).unwrap();
-    assert!(taken.written_bytes > 200_000, "{taken:?}");
-    // The next one finds them in the one before.
+    let report = log.snapshot(&first).unwrap();
+    assert!(report.written_bytes > 200_000, "{report:?}");
+    // The next snapshot reuses the files of the previous one.
     log.append(stream(1), &batch(60, 1, 4_000)).unwrap();
-    let again = log.snapshot(&first).unwrap();
-    assert!(again.written_bytes < 100_000, "{again:?}");
+    let incremental = log.snapshot(&first).unwrap();
+    assert!(incremental.written_bytes < 100_000, "{incremental:?}");
     log.snapshot(&second).unwrap();
     for copy in [&first, &second] {
-        assert_clean_in(copy);
-        assert!(all(&Log::open_read_only(copy).unwrap()) == all(&log));
+        assert_dir_clean(copy);
+        assert!(read_all(&Log::open_read_only(copy).unwrap()) == read_all(&log));
     }
 }
 
-/// Its first write failed, and so did the next try to begin it, after that had replaced its file.
+/// The segment's first write fails, and the retry fails too, after it has replaced the file.
 #[test]
-fn a_snapshot_is_taken_though_the_last_segment_was_begun_twice_and_is_empty() {
+fn succeeds_after_segment_creation_failed_twice() {
     let writes = AtomicU64::new(0);
     let before = move |operation: &str, file: &str| {
         let fails = match operation {
-            // A header, and a frame.
+            // The first write is the segment header and the second is the frame.
             "write" => writes.fetch_add(1, Ordering::SeqCst) == 1,
             "open" if file.ends_with(".segment") => {
                 writes.compare_exchange(3, 4, Ordering::SeqCst, Ordering::SeqCst).is_ok()
             }
             _ => false,
         };
-        if fails { Err(std::io::Error::other("failed by the test")) } else { Ok(()) }
+        if fails { Err(io::Error::other("injected failure")) } else { Ok(()) }
     };
-    let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(before), nothing());
-    let log = small().maintenance(Maintenance::Caller).open_storage(Arc::new(storage)).unwrap();
+    let storage = HookedStorage::around(Arc::new(MemoryStorage::new()), Arc::new(before), no_hook());
+    let log = manual_options().open_storage(Arc::new(storage)).unwrap();
     (0..2).for_each(|n| assert!(log.append(stream(1), &batch(n, 1, 9)).is_err()));
     let dir = tempfile::tempdir().unwrap();
     log.snapshot(dir.path().join("copy")).unwrap();
+}
+
+#[test]
+fn copy_gets_new_id_on_first_writable_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = small_options().open(dir.path().join("log")).unwrap();
+    log.append(stream(1), &batch(0, 10, 100)).unwrap();
+    assert!(log.origin().is_none());
+    let copy = dir.path().join("copy");
+    let report = log.snapshot(&copy).unwrap();
+
+    let follower = Log::open_read_only(&copy).unwrap();
+    assert_eq!(follower.id(), log.id());
+    let origin = follower.origin().unwrap();
+    assert_eq!((Some(origin.log_id), origin.seq_id), (log.id(), report.seq_id));
+
+    let writer = small_options().open(&copy).unwrap();
+    let copy_id = writer.id();
+    assert!(copy_id.is_some() && copy_id != log.id());
+    assert_eq!(writer.origin(), Some(origin));
+    writer.append(stream(1), &Batch::one(b"more")).unwrap();
+    drop(writer);
+    for _ in 0..2 {
+        assert_eq!(small_options().open(&copy).unwrap().id(), copy_id);
+        assert_eq!(Log::open_read_only(&copy).unwrap().id(), copy_id);
+    }
+    // Take a copy of the copy, and a second copy of the original.
+    let (second, other) = (dir.path().join("second"), dir.path().join("other"));
+    Log::open_read_only(&copy).unwrap().snapshot(&second).unwrap();
+    log.snapshot(&other).unwrap();
+    let (second, other) = (small_options().open(&second).unwrap(), small_options().open(&other).unwrap());
+    assert_eq!(second.origin().map(|origin| origin.log_id), copy_id);
+    let ids = [log.id(), copy_id, second.id(), other.id()];
+    assert!((0..4).all(|a| (0..a).all(|b| ids[a] != ids[b])), "{ids:?}");
+}
+
+#[test]
+fn corrupt_origin_file_changes_id_and_keeps_records() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = small_options().open(dir.path().join("log")).unwrap();
+    log.append(stream(1), &batch(0, 10, 100)).unwrap();
+    for repaired in [false, true] {
+        let copy = dir.path().join(format!("copy {repaired}"));
+        log.snapshot(&copy).unwrap();
+        let copy_id = small_options().open(&copy).unwrap().id();
+        let mut bytes = fs::read(copy.join("ORIGIN")).unwrap();
+        bytes[40] ^= 1;
+        fs::write(copy.join("ORIGIN"), bytes).unwrap();
+        assert_eq!(Log::open_read_only(&copy).unwrap().id(), None);
+        let storage = || DiskStorage::existing(&copy).unwrap();
+        let verify = || check::verify(&storage(), &mut |_| {}).unwrap();
+        let report = verify();
+        assert!(!report.is_clean() && report.findings.iter().all(|finding| finding.file == "ORIGIN"));
+        if repaired {
+            let repair = check::repair(Arc::new(storage())).unwrap();
+            assert_eq!((repair.actions.len(), repair.lost_records), (1, 0), "{repair:?}");
+            assert!(verify().is_clean());
+        }
+        let reopened = small_options().open(&copy).unwrap();
+        assert!(reopened.id().is_some() && reopened.id() != copy_id && reopened.id() != log.id());
+        assert!(read_all(&reopened) == read_all(&log));
+        drop(reopened);
+        assert!(verify().is_clean());
+    }
 }

@@ -2,18 +2,19 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::storage::DiskStorage;
 use stratalog::{Durability, Error, Log, Maintenance, Options, SeqId, SnapshotOptions, check};
 use testkit::unprivileged::{mode, set_mode};
-use testkit::{all, batch, files, small, stream};
+use testkit::{assert_clean, batch, files, quiet_options, read_all, stream};
 
 const RECORDS: u64 = 40;
 
-/// Options under which the log writes nothing in the background, not even a witness.
-fn quiet() -> Options {
-    small().idle_sync_delay(Duration::from_secs(3_600)).maintenance(Maintenance::Caller)
+/// Returns options under which the log writes nothing in the background.
+fn options() -> Options {
+    quiet_options().maintenance(Maintenance::Caller)
 }
 
 /// A log with three segments, and a path for its backup.
@@ -25,12 +26,12 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Returns a fixture whose backup is on the log's file system and, if possible, one whose backup is not.
-    fn each() -> impl Iterator<Item = Fixture> {
+    /// Returns fixtures with the backup on the log's file system and, if possible, on a different one.
+    fn variants() -> impl Iterator<Item = Fixture> {
         [tempfile::tempdir().unwrap()].into_iter().chain(tempfile::tempdir_in("/dev/shm")).map(|backups| {
             let logs = tempfile::tempdir().unwrap();
             let (source, backup) = (logs.path().join("log"), backups.path().join("backup"));
-            let log = quiet().durability(Durability::Buffered).open(&source).unwrap();
+            let log = options().durability(Durability::Buffered).open(&source).unwrap();
             for n in 0..RECORDS {
                 log.append(stream(1), &batch(n, 1, 4_000)).unwrap();
             }
@@ -46,32 +47,37 @@ fn paths(directory: &Path, part: &str) -> Vec<PathBuf> {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Damage {
+enum Corruption {
     FlipBit(usize),
     Truncate,
     TruncateAtFrame,
     Remove,
 }
 
-impl Damage {
-    const HEADER: Damage = Damage::FlipBit(20);
-    const PAYLOAD: Damage = Damage::FlipBit(6_000);
-    const ALL: [Damage; 5] =
-        [Damage::HEADER, Damage::PAYLOAD, Damage::Truncate, Damage::TruncateAtFrame, Damage::Remove];
+impl Corruption {
+    const HEADER: Corruption = Corruption::FlipBit(20);
+    const PAYLOAD: Corruption = Corruption::FlipBit(6_000);
+    const ALL: [Corruption; 5] = [
+        Corruption::HEADER,
+        Corruption::PAYLOAD,
+        Corruption::Truncate,
+        Corruption::TruncateAtFrame,
+        Corruption::Remove,
+    ];
 
     /// Replaces the file, so that other hard links to it stay intact.
     fn apply(self, path: &Path) {
         let mut bytes = fs::read(path).unwrap();
         fs::remove_file(path).unwrap();
         match self {
-            Damage::FlipBit(position) => bytes[position] ^= 1,
-            Damage::Truncate => bytes.truncate(10_000),
-            Damage::TruncateAtFrame => {
+            Corruption::FlipBit(position) => bytes[position] ^= 1,
+            Corruption::Truncate => bytes.truncate(10_000),
+            Corruption::TruncateAtFrame => {
                 // The first frame ends with its only payload.
                 let payload = bytes.windows(7).position(|window| window == b"record ").unwrap();
                 bytes.truncate(payload + 4_000);
             }
-            Damage::Remove => return,
+            Corruption::Remove => return,
         }
         fs::write(path, bytes).unwrap();
     }
@@ -79,21 +85,20 @@ impl Damage {
 
 #[track_caller]
 fn assert_intact(directory: &Path, records: u64) {
-    let report = check::verify(&DiskStorage::existing(directory).unwrap(), &mut |_| {}).unwrap();
-    assert!(report.is_clean(), "{:#?}", report.findings);
-    assert_eq!(all(&Log::open_read_only(directory).unwrap()).len() as u64, records);
+    assert_clean(&DiskStorage::existing(directory).unwrap());
+    assert_eq!(read_all(&Log::open_read_only(directory).unwrap()).len() as u64, records);
 }
 
-/// Applies each kind of damage to a sealed segment and to the last segment, calls `test`, and undoes the damage.
-fn with_each_damage(directory: &Path, mut test: impl FnMut(Damage)) {
+/// Calls `test` with each kind of corruption applied to a sealed segment and to the last segment.
+fn with_each_corruption(directory: &Path, mut test: impl FnMut(Corruption)) {
     let segments = paths(directory, ".segment");
     assert_eq!(segments.len(), 3);
     for segment in &segments[1..] {
         let original = fs::read(segment).unwrap();
-        for damage in Damage::ALL {
-            println!("{damage:?} in {}", segment.display());
-            damage.apply(segment);
-            test(damage);
+        for corruption in Corruption::ALL {
+            println!("{corruption:?} in {}", segment.display());
+            corruption.apply(segment);
+            test(corruption);
             let _ = fs::remove_file(segment);
             fs::write(segment, &original).unwrap();
         }
@@ -101,15 +106,15 @@ fn with_each_damage(directory: &Path, mut test: impl FnMut(Damage)) {
 }
 
 #[test]
-fn a_damaged_log_does_not_replace_a_good_backup() {
-    for fixture in Fixture::each() {
+fn corrupt_log_does_not_replace_good_backup() {
+    for fixture in Fixture::variants() {
         let Fixture { log, source, backup, .. } = &fixture;
         log.snapshot(backup).unwrap();
-        with_each_damage(source, |damage| {
+        with_each_corruption(source, |corruption| {
             let before = files(backup);
             match Log::open_read_only(source).and_then(|reader| reader.snapshot(backup)) {
                 // The old backup's intact copy of the segment was reused.
-                Ok(_) => assert!(matches!(damage, Damage::FlipBit(6_000))),
+                Ok(_) => assert!(matches!(corruption, Corruption::FlipBit(6_000))),
                 Err(error) => assert!(error.is_corruption() && files(backup) == before, "{error}"),
             }
             assert_intact(backup, RECORDS);
@@ -121,24 +126,24 @@ fn a_damaged_log_does_not_replace_a_good_backup() {
 }
 
 #[test]
-fn an_open_log_whose_files_were_removed_does_not_replace_a_good_backup() {
-    let fixture = Fixture::each().next().unwrap();
+fn log_with_removed_files_does_not_replace_good_backup() {
+    let fixture = Fixture::variants().next().unwrap();
     let Fixture { log, source, backup, .. } = &fixture;
     log.snapshot(backup).unwrap();
     for path in [paths(source, ".segment"), paths(source, "checkpoint")].concat() {
-        Damage::Remove.apply(&path);
+        Corruption::Remove.apply(&path);
     }
     log.snapshot(backup).unwrap_err();
     assert_intact(backup, RECORDS);
 }
 
 #[test]
-fn damage_in_an_old_or_interrupted_backup_is_not_carried_over() {
-    for fixture in Fixture::each() {
+fn corruption_in_previous_backup_is_not_carried_over() {
+    for fixture in Fixture::variants() {
         let Fixture { log, backup, .. } = &fixture;
         for old in [backup.with_extension("partial"), backup.clone()] {
             log.snapshot(&old).unwrap();
-            paths(&old, ".segment").iter().for_each(|segment| Damage::PAYLOAD.apply(segment));
+            paths(&old, ".segment").iter().for_each(|segment| Corruption::PAYLOAD.apply(segment));
             log.snapshot(backup).unwrap();
             assert_intact(backup, RECORDS);
         }
@@ -146,11 +151,11 @@ fn damage_in_an_old_or_interrupted_backup_is_not_carried_over() {
 }
 
 #[test]
-fn a_damaged_index_is_left_out() {
-    for fixture in Fixture::each() {
+fn corrupt_index_is_omitted() {
+    for fixture in Fixture::variants() {
         let Fixture { log, source, backup, .. } = &fixture;
         log.close().unwrap();
-        Damage::HEADER.apply(&paths(source, ".index")[0]);
+        Corruption::HEADER.apply(&paths(source, ".index")[0]);
         let report = Log::open_read_only(source).unwrap().snapshot(backup).unwrap();
         assert_intact(backup, RECORDS);
         assert_eq!(report.bytes, files(backup).values().map(|bytes| bytes.len() as u64).sum::<u64>());
@@ -158,13 +163,13 @@ fn a_damaged_index_is_left_out() {
 }
 
 #[test]
-fn a_damaged_backup_is_not_restored() {
-    for fixture in Fixture::each() {
+fn corrupt_backup_is_not_restored() {
+    for fixture in Fixture::variants() {
         let Fixture { log, source, backup, .. } = &fixture;
         log.snapshot(backup).unwrap();
         let restored = source.with_file_name("restored");
         fs::create_dir(&restored).unwrap();
-        with_each_damage(backup, |_| {
+        with_each_corruption(backup, |_| {
             let error = Log::restore(backup, &restored).unwrap_err();
             assert!(error.is_corruption(), "{error}");
             assert!(files(&restored).is_empty());
@@ -175,34 +180,34 @@ fn a_damaged_backup_is_not_restored() {
 }
 
 #[test]
-fn an_incomplete_backup_is_not_restored() {
-    let fixture = Fixture::each().next().unwrap();
+fn incomplete_backup_is_not_restored() {
+    let fixture = Fixture::variants().next().unwrap();
     let Fixture { log, backup, .. } = &fixture;
     log.snapshot(backup).unwrap();
     let restored = backup.with_file_name("restored");
     // The remaining files form a valid but shorter log.
     for path in paths(backup, "checkpoint").iter().chain(paths(backup, ".segment").last()) {
-        Damage::Remove.apply(path);
+        Corruption::Remove.apply(path);
     }
     assert!(Log::restore(backup, &restored).unwrap_err().is_corruption());
     let storage = DiskStorage::existing(backup).unwrap();
     assert!(!check::verify(&storage, &mut |_| {}).unwrap().is_clean());
-    check::repair(std::sync::Arc::new(storage)).unwrap();
+    check::repair(Arc::new(storage)).unwrap();
     assert_eq!(Log::restore(backup, backup.with_file_name("repaired")).unwrap().seq_id, SeqId(RECORDS));
-    paths(backup, "").iter().for_each(|path| Damage::Remove.apply(path));
+    paths(backup, "").iter().for_each(|path| Corruption::Remove.apply(path));
     assert!(matches!(Log::restore(backup, &restored), Err(Error::NotALog { .. })));
     assert!(!restored.exists());
 }
 
 #[test]
-fn the_last_acknowledged_batch_of_a_live_or_killed_writer_is_included() {
+fn includes_last_batch_of_live_or_killed_writer() {
     for durability in [Durability::Sync, Durability::SyncEvery(Duration::from_secs(60)), Durability::Buffered]
     {
         // With the larger records, the second batch starts a new segment.
         for record_bytes in [10, 100] {
             let dir = tempfile::tempdir().unwrap();
             let [live, killed] = ["live", "killed"].map(|name| dir.path().join(name));
-            let log = quiet().durability(durability).open(&live).unwrap();
+            let log = options().durability(durability).open(&live).unwrap();
             for first in [0, 500] {
                 log.append(stream(1), &batch(first, 500, record_bytes)).unwrap();
             }
@@ -217,8 +222,10 @@ fn the_last_acknowledged_batch_of_a_live_or_killed_writer_is_included() {
                 assert_intact(&backup, 1_000);
                 assert!(reader.committed() == visible && files(source) == image);
             }
-            let recovered = quiet().open(&killed).unwrap();
-            assert!(all(&recovered) == all(&quiet().open(killed.with_extension("backup")).unwrap()));
+            let recovered = options().open(&killed).unwrap();
+            assert!(
+                read_all(&recovered) == read_all(&options().open(killed.with_extension("backup")).unwrap())
+            );
         }
     }
 }
@@ -237,9 +244,9 @@ fn assert_modes(directory: &Path, directory_mode: u32, file_mode: u32) {
 }
 
 #[test]
-fn a_new_copy_has_the_permissions_of_its_source() {
+fn new_copy_inherits_permissions() {
     for (directory_mode, file_mode) in [(0o700, 0o600), (0o2770, 0o660)] {
-        for fixture in Fixture::each() {
+        for fixture in Fixture::variants() {
             let Fixture { log, source, backup, .. } = &fixture;
             log.close().unwrap();
             set_modes(source, directory_mode, file_mode);
@@ -253,8 +260,8 @@ fn a_new_copy_has_the_permissions_of_its_source() {
 }
 
 #[test]
-fn an_existing_backup_keeps_its_permissions() {
-    for fixture in Fixture::each() {
+fn existing_backup_keeps_permissions() {
+    for fixture in Fixture::variants() {
         let Fixture { log, backup, .. } = &fixture;
         fs::create_dir(backup).unwrap();
         set_mode(backup, 0o750);
@@ -267,8 +274,8 @@ fn an_existing_backup_keeps_its_permissions() {
 }
 
 #[test]
-fn the_staging_directory_is_private() {
-    let fixture = Fixture::each().next().unwrap();
+fn staging_directory_is_private() {
+    let fixture = Fixture::variants().next().unwrap();
     let Fixture { log, source, backup, .. } = &fixture;
     // Copying a directory fails after the segments have been staged.
     fs::create_dir(source.join("state")).unwrap();
@@ -277,8 +284,8 @@ fn the_staging_directory_is_private() {
 }
 
 #[test]
-fn a_symbolic_link_at_the_staging_path_is_not_followed() {
-    let fixture = Fixture::each().next().unwrap();
+fn symlink_at_staging_path_is_not_followed() {
+    let fixture = Fixture::variants().next().unwrap();
     let Fixture { log, backup, .. } = &fixture;
     let unrelated = backup.with_file_name("unrelated");
     fs::create_dir(&unrelated).unwrap();

@@ -1,16 +1,17 @@
-//! At any moment the directory of a snapshot holds the old one or the new one, and whatever else it holds stays.
+//! Tests that a snapshot replaces its destination atomically and never overwrites unrelated data.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::thread;
 
 use stratalog::storage::DiskStorage;
 use stratalog::{Batch, Error, Log, Maintenance, SeqId, SnapshotOptions, check};
-use testkit::{all, batch, files, small, stream};
+use testkit::{batch, files, quiet_options, read_all, small_options, stream};
 
-fn fill(log: &Log, from: u64, count: u64) {
+fn append_records(log: &Log, from: u64, count: u64) {
     for n in from..from + count {
         log.append(stream(1), &batch(n, 1, 4_000)).unwrap();
     }
@@ -24,254 +25,259 @@ fn names(directory: &Path) -> Vec<String> {
 }
 
 #[track_caller]
-fn found(result: stratalog::Result<impl std::fmt::Debug>) -> String {
+fn rejection_reason(result: stratalog::Result<impl std::fmt::Debug>) -> String {
     match result {
         Err(Error::InvalidDestination { found, .. }) => found,
-        other => panic!("expected Occupied, found {other:?}"),
+        other => panic!("expected InvalidDestination, found {other:?}"),
     }
 }
 
-/// A log of some segments in `log`, and where its copy goes.
-fn begun() -> (tempfile::TempDir, Log, PathBuf) {
+/// Returns a log with several segments and a path for its snapshot.
+fn setup() -> (tempfile::TempDir, Log, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
-    // Neither an idle moment nor a thread of the log writes anything between two snapshots.
-    let options = small().idle_sync_delay(Duration::from_secs(3_600)).maintenance(Maintenance::Caller);
+    // The log must not write anything in the background between two snapshots.
+    let options = quiet_options().maintenance(Maintenance::Caller);
     let log = options.open(dir.path().join("log")).unwrap();
-    fill(&log, 0, 60);
+    append_records(&log, 0, 60);
     let target = dir.path().join("copy");
     (dir, log, target)
 }
 
 #[test]
-fn the_next_snapshot_takes_the_place_of_the_last_one_and_is_as_a_fresh_one() {
-    let (dir, log, target) = begun();
+fn incremental_snapshot_matches_fresh_snapshot() {
+    let (dir, log, target) = setup();
     log.snapshot(&target).unwrap();
-    let held = Log::open_read_only(&target).unwrap();
-    let before = all(&held);
-    fill(&log, 60, 40);
+    let old_snapshot = Log::open_read_only(&target).unwrap();
+    let before = read_all(&old_snapshot);
+    append_records(&log, 60, 40);
     log.purge(stream(1), SeqId(30)).unwrap();
-    let again = log.snapshot(&target).unwrap();
+    let incremental = log.snapshot(&target).unwrap();
     let fresh = log.snapshot(dir.path().join("fresh")).unwrap();
-    assert_eq!((again.seq_id, again.segments, again.bytes), (fresh.seq_id, fresh.segments, fresh.bytes));
-    assert!(again.written_bytes < 100_000, "{again:?}");
+    assert_eq!(
+        (incremental.seq_id, incremental.segments, incremental.bytes),
+        (fresh.seq_id, fresh.segments, fresh.bytes)
+    );
+    assert!(incremental.written_bytes < 100_000, "{incremental:?}");
 
-    let is_same = |name: &str| !name.starts_with("ORIGIN");
-    let (mut found, mut due) = (files(&target), files(&dir.path().join("fresh")));
-    found.retain(|name, _| is_same(name));
-    due.retain(|name, _| is_same(name));
-    assert!(found == due, "{:?}", names(&target));
+    let is_comparable = |name: &str| !name.starts_with("ORIGIN");
+    let (mut actual, mut expected) = (files(&target), files(&dir.path().join("fresh")));
+    actual.retain(|name, _| is_comparable(name));
+    expected.retain(|name, _| is_comparable(name));
+    assert!(actual == expected, "{:?}", names(&target));
     assert_eq!(names(dir.path()), ["copy", "fresh", "log"]);
-    // A reader that had the old one open still sees its records.
+    // Records read from the replaced snapshot stay valid.
     assert!(before.iter().all(|record| record.payload.len() == 4_000) && before.len() == 60);
 }
 
 #[test]
-fn what_is_no_snapshot_of_this_log_is_refused_and_left() {
-    let (dir, log, target) = begun();
-    let other = small().open(dir.path().join("other")).unwrap();
-    fill(&other, 0, 5);
+fn unrelated_destination_is_rejected_and_untouched() {
+    let (dir, log, target) = setup();
+    let other = small_options().open(dir.path().join("other")).unwrap();
+    append_records(&other, 0, 5);
     other.snapshot(&target).unwrap();
     let before = files(&target);
-    assert!(found(log.snapshot(&target)).contains("a snapshot of log"));
+    assert!(rejection_reason(log.snapshot(&target)).contains("a snapshot of log"));
     assert_eq!(files(&target), before);
-    assert_eq!(found(log.snapshot(dir.path().join("log/../log"))), "a log");
+    assert_eq!(rejection_reason(log.snapshot(dir.path().join("log/../log"))), "a log");
 
-    let theirs = dir.path().join("theirs");
-    fs::create_dir(&theirs).unwrap();
-    fs::write(theirs.join("notes"), "precious").unwrap();
-    assert_eq!(found(log.snapshot(&theirs)), "\"notes\"");
+    let unrelated = dir.path().join("unrelated");
+    fs::create_dir(&unrelated).unwrap();
+    fs::write(unrelated.join("notes"), "precious").unwrap();
+    assert_eq!(rejection_reason(log.snapshot(&unrelated)), "\"notes\"");
     fs::write(target.join("notes"), "precious").unwrap();
-    assert_eq!(found(other.snapshot(&target)), "\"notes\"");
-    let file = log.snapshot(theirs.join("notes")).unwrap_err();
-    assert!(file.to_string().contains("a file"), "{file}");
+    assert_eq!(rejection_reason(other.snapshot(&target)), "\"notes\"");
+    let error = log.snapshot(unrelated.join("notes")).unwrap_err();
+    assert!(error.to_string().contains("a file"), "{error}");
     assert!(matches!(log.snapshot("/"), Err(Error::Invalid(_))));
-    assert_eq!(names(dir.path()), ["copy", "log", "other", "theirs"]);
+    assert_eq!(names(dir.path()), ["copy", "log", "other", "unrelated"]);
 }
 
 #[test]
-fn none_gets_the_name_of_a_file_of_the_log() {
-    let (dir, log, _) = begun();
-    let own = dir.path().join("log");
+fn reserved_file_names_are_rejected() {
+    let (dir, log, _) = setup();
+    let source = dir.path().join("log");
     for name in ["spare", "00000000000000001001.segment", "checkpoint-0"] {
-        assert_eq!(found(log.snapshot(own.join(name))), "a name reserved for log files");
+        assert_eq!(rejection_reason(log.snapshot(source.join(name))), "a name reserved for log files");
     }
-    log.snapshot(own.join("copy")).unwrap();
+    log.snapshot(source.join("copy")).unwrap();
     log.close().unwrap();
-    assert_eq!(all(&small().open(own).unwrap()).len(), 60);
+    assert_eq!(read_all(&small_options().open(source).unwrap()).len(), 60);
 }
 
 #[test]
-fn a_snapshot_that_was_written_to_is_a_log_of_its_own_and_stays() {
-    let (_dir, log, target) = begun();
+fn snapshot_opened_for_writing_is_not_replaced() {
+    let (_dir, log, target) = setup();
     log.snapshot(&target).unwrap();
-    let copy = small().open(&target).unwrap();
-    assert!(found(log.snapshot(&target)).contains("a log of its own"));
-    copy.append(stream(1), &Batch::one(b"its own")).unwrap();
+    let copy = small_options().open(&target).unwrap();
+    assert!(rejection_reason(log.snapshot(&target)).contains("a log of its own"));
+    copy.append(stream(1), &Batch::one(b"new")).unwrap();
     copy.close().unwrap();
-    assert!(found(log.snapshot(&target)).contains("a log of its own"));
+    assert!(rejection_reason(log.snapshot(&target)).contains("a log of its own"));
 }
 
 #[test]
-fn its_name_leads_to_one_of_them_at_any_moment() {
-    let (_dir, log, target) = begun();
+fn destination_exists_throughout_replacement() {
+    let (_dir, log, target) = setup();
     log.snapshot(&target).unwrap();
-    let (done, looks) = (AtomicBool::new(false), AtomicU64::new(0));
-    std::thread::scope(|scope| {
-        let looking = scope.spawn(|| {
+    let (done, polls) = (AtomicBool::new(false), AtomicU64::new(0));
+    thread::scope(|scope| {
+        let poller = scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
                 assert!(target.is_dir());
-                looks.fetch_add(1, Ordering::Relaxed);
+                polls.fetch_add(1, Ordering::Relaxed);
             }
         });
         for n in 0..20 {
-            fill(&log, 60 + n, 1);
+            append_records(&log, 60 + n, 1);
             log.snapshot(&target).unwrap();
         }
         done.store(true, Ordering::Relaxed);
-        looking.join().unwrap();
+        poller.join().unwrap();
     });
-    assert!(looks.into_inner() > 20);
+    assert!(polls.into_inner() > 20);
 }
 
 #[test]
-fn two_at_once_to_one_directory_do_not_mix() {
-    let (_dir, log, target) = begun();
-    let taken = std::thread::scope(|scope| {
+fn concurrent_snapshots_to_same_destination_are_exclusive() {
+    let (_dir, log, target) = setup();
+    let results = thread::scope(|scope| {
         let snapshot = || (0..20).map(|_| log.snapshot(&target)).collect::<Vec<_>>();
         let threads: Vec<_> = (0..2).map(|_| scope.spawn(snapshot)).collect();
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect::<Vec<_>>()
     });
-    assert!(taken.iter().filter(|taken| taken.is_ok()).count() > 0);
-    assert!(taken.iter().all(|taken| matches!(taken, Ok(_) | Err(Error::Locked { .. }))), "{taken:?}");
+    assert!(results.iter().any(Result::is_ok));
+    assert!(results.iter().all(|result| matches!(result, Ok(_) | Err(Error::Locked { .. }))), "{results:?}");
     log.snapshot(&target).unwrap();
-    assert!(all(&Log::open_read_only(&target).unwrap()) == all(&log));
+    assert!(read_all(&Log::open_read_only(&target).unwrap()) == read_all(&log));
 }
 
 #[test]
-fn a_newer_snapshot_is_not_replaced_by_an_older_state() {
-    let (dir, log, target) = begun();
+fn older_state_does_not_replace_newer_snapshot() {
+    let (dir, log, target) = setup();
     log.close().unwrap();
-    let (now, before) = (dir.path().join("log"), dir.path().join("before"));
-    fs::create_dir(&before).unwrap();
-    for name in names(&now) {
-        fs::copy(now.join(&name), before.join(&name)).unwrap();
+    let (source, old_copy) = (dir.path().join("log"), dir.path().join("before"));
+    fs::create_dir(&old_copy).unwrap();
+    for name in names(&source) {
+        fs::copy(source.join(&name), old_copy.join(&name)).unwrap();
     }
-    let log = small().open(&now).unwrap();
-    fill(&log, 60, 5);
+    let log = small_options().open(&source).unwrap();
+    append_records(&log, 60, 5);
     log.snapshot(&target).unwrap();
-    let older = small().open(&before).unwrap();
+    let older = small_options().open(&old_copy).unwrap();
     assert_eq!(older.id(), log.id());
-    assert!(found(older.snapshot(&target)).contains("up to SeqId 65"));
+    assert!(rejection_reason(older.snapshot(&target)).contains("up to SeqId 65"));
 }
 
 #[test]
-fn an_unfinished_one_is_no_log_for_anybody_and_is_continued() {
-    let (dir, log, target) = begun();
+fn unfinished_snapshot_is_rejected_and_resumed() {
+    let (dir, log, target) = setup();
     log.snapshot(&target).unwrap();
-    let whole = files(&target);
-    // As a crash leaves it before its last step, and at others before that.
+    let complete = files(&target);
+    // Recreate the states that a crash could leave at various steps.
     let unfinished = dir.path().join("copy.partial");
-    let all_but = |left_out: &[&str]| {
+    let copy_except = |omitted: &[&str]| {
         fs::create_dir(&unfinished).unwrap();
-        for (name, bytes) in whole.iter().filter(|(name, _)| !left_out.iter().any(|out| name.contains(out))) {
+        for (name, bytes) in
+            complete.iter().filter(|(name, _)| !omitted.iter().any(|pattern| name.contains(pattern)))
+        {
             let name = if name == "ORIGIN" { "ORIGIN.tmp" } else { name };
             fs::write(unfinished.join(name), bytes).unwrap();
         }
     };
-    for left_out in [&[][..], &["checkpoint"], &["checkpoint", "index", "00001.segment"], &["0"]] {
-        all_but(left_out);
+    for omitted in [&[][..], &["checkpoint"], &["checkpoint", "index", "00001.segment"], &["0"]] {
+        copy_except(omitted);
         let before = files(&unfinished);
-        let refused = |outcome: stratalog::Result<()>| match outcome {
+        let assert_rejected = |result: stratalog::Result<()>| match result {
             Err(error @ Error::NotALog { .. }) => {
                 let text = error.to_string();
                 assert!(text.contains("copy.partial") && text.contains("unfinished"), "{text}");
             }
             other => panic!("expected NotALog, found {other:?}"),
         };
-        refused(Log::open(&unfinished).map(drop));
-        refused(Log::open_read_only(&unfinished).map(drop));
+        assert_rejected(Log::open(&unfinished).map(drop));
+        assert_rejected(Log::open_read_only(&unfinished).map(drop));
         let storage = || DiskStorage::existing(&unfinished).unwrap();
-        refused(check::verify(&storage(), &mut |_| {}).map(drop));
-        refused(check::repair(std::sync::Arc::new(storage())).map(drop));
-        refused(check::plan_repair(std::sync::Arc::new(storage())).map(drop));
+        assert_rejected(check::verify(&storage(), &mut |_| {}).map(drop));
+        assert_rejected(check::repair(Arc::new(storage())).map(drop));
+        assert_rejected(check::plan_repair(Arc::new(storage())).map(drop));
         assert_eq!(files(&unfinished), before);
 
         let report = log.snapshot(&target).unwrap();
         assert!(!unfinished.exists());
-        assert!(all(&Log::open_read_only(&target).unwrap()) == all(&log));
-        let found: Vec<_> = names(&target);
-        assert_eq!(found, whole.keys().cloned().collect::<Vec<_>>(), "{report:?}");
+        assert!(read_all(&Log::open_read_only(&target).unwrap()) == read_all(&log));
+        let actual: Vec<_> = names(&target);
+        assert_eq!(actual, complete.keys().cloned().collect::<Vec<_>>(), "{report:?}");
     }
 }
 
-/// Killed after the exchange, and before the old one was removed.
+/// Simulates a kill after the directories were swapped but before the old one was removed.
 #[test]
-fn a_replaced_one_that_was_left_is_made_use_of_and_removed() {
-    let (dir, log, target) = begun();
+fn leftover_snapshot_is_reused_and_removed() {
+    let (dir, log, target) = setup();
     log.snapshot(&target).unwrap();
-    let left = dir.path().join("copy.partial");
-    log.snapshot(&left).unwrap();
+    let leftover = dir.path().join("copy.partial");
+    log.snapshot(&leftover).unwrap();
     log.snapshot(&target).unwrap();
-    assert!(!left.exists());
-    // But not if somebody has made a log of it.
-    log.snapshot(&left).unwrap();
-    small().open(&left).unwrap().close().unwrap();
-    assert_eq!(found(log.snapshot(&target)), "a copy of a log");
-    assert!(left.exists());
+    assert!(!leftover.exists());
+    // A leftover that has been opened for writing must be kept.
+    log.snapshot(&leftover).unwrap();
+    small_options().open(&leftover).unwrap().close().unwrap();
+    assert_eq!(rejection_reason(log.snapshot(&target)), "a copy of a log");
+    assert!(leftover.exists());
 }
 
 #[test]
-fn an_empty_directory_is_filled_where_it_is() {
-    let (dir, log, _) = begun();
+fn empty_directory_is_filled_in_place() {
+    let (dir, log, _) = setup();
     let empty = dir.path().join("empty");
     fs::create_dir_all(empty.join("lost+found")).unwrap();
-    let number = fs::metadata(&empty).unwrap().ino();
+    let inode = fs::metadata(&empty).unwrap().ino();
     log.snapshot(&empty).unwrap();
-    assert_eq!(fs::metadata(&empty).unwrap().ino(), number);
-    assert!(all(&Log::open_read_only(&empty).unwrap()) == all(&log));
-    // A link stays one, and what it leads to is replaced.
+    assert_eq!(fs::metadata(&empty).unwrap().ino(), inode);
+    assert!(read_all(&Log::open_read_only(&empty).unwrap()) == read_all(&log));
+    // A symbolic link is preserved and its target is replaced.
     let link = dir.path().join("link");
     log.snapshot(dir.path().join("real")).unwrap();
     std::os::unix::fs::symlink("real", &link).unwrap();
-    fill(&log, 60, 1);
+    append_records(&log, 60, 1);
     log.snapshot(&link).unwrap();
     assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
-    assert!(all(&Log::open_read_only(dir.path().join("real")).unwrap()) == all(&log));
+    assert!(read_all(&Log::open_read_only(dir.path().join("real")).unwrap()) == read_all(&log));
 }
 
 #[test]
-fn a_restore_makes_a_log_and_goes_over_nothing() {
-    let (dir, log, target) = begun();
+fn restore_creates_log_and_never_overwrites() {
+    let (dir, log, target) = setup();
     log.snapshot(&target).unwrap();
     let before = files(&target);
     let restored = dir.path().join("deep/restored");
     let report = Log::restore(&target, &restored).unwrap();
     assert!(report.written_bytes < 10_000, "{report:?}");
     for occupied in [&restored, &target, &dir.path().join("log")] {
-        assert!(found(Log::restore(&target, occupied)).contains("a log") || occupied != &restored);
+        assert!(rejection_reason(Log::restore(&target, occupied)).contains("a log") || occupied != &restored);
     }
-    let back = small().open(&restored).unwrap();
-    assert!(all(&back) == all(&log));
-    fill(&back, 100, 60);
-    back.purge(stream(1), SeqId(80)).unwrap();
-    back.close().unwrap();
+    let restored_log = small_options().open(&restored).unwrap();
+    assert!(read_all(&restored_log) == read_all(&log));
+    append_records(&restored_log, 100, 60);
+    restored_log.purge(stream(1), SeqId(80)).unwrap();
+    restored_log.close().unwrap();
     assert!(files(&target) == before, "the snapshot changed");
     assert!(matches!(Log::restore(dir.path().join("none"), dir.path().join("new")), Err(Error::Io { .. })));
     assert!(!dir.path().join("new").exists());
 }
 
 #[test]
-fn files_of_the_caller_go_with_it_if_they_are_named() {
-    let (dir, log, target) = begun();
+fn extra_files_are_included_on_request() {
+    let (dir, log, target) = setup();
     fs::write(dir.path().join("log/state"), "mine").unwrap();
-    let with = SnapshotOptions::new().file("state").file("missing");
+    let options = SnapshotOptions::new().file("state").file("missing");
     for _ in 0..2 {
-        log.snapshot_with(&target, &with).unwrap();
+        log.snapshot_with(&target, &options).unwrap();
         assert_eq!(fs::read(target.join("state")).unwrap(), b"mine");
     }
-    assert_eq!(found(log.snapshot(&target)), "\"state\"");
+    assert_eq!(rejection_reason(log.snapshot(&target)), "\"state\"");
     for name in ["", "..", "../secret", "checkpoint-0", "ORIGIN.tmp"] {
-        let refused = log.snapshot_with(&target, &SnapshotOptions::new().file(name));
-        assert!(matches!(refused, Err(Error::OutOfRange { .. })), "{name:?}: {refused:?}");
+        let result = log.snapshot_with(&target, &SnapshotOptions::new().file(name));
+        assert!(matches!(result, Err(Error::OutOfRange { .. })), "{name:?}: {result:?}");
     }
 }

@@ -1,42 +1,36 @@
-//! The allocator of this program: it counts what is on the heap.
-#![allow(
-    dead_code,
-    unreachable_pub,
-    unsafe_code,
-    clippy::undocumented_unsafe_blocks,
-    missing_debug_implementations
-)]
+//! A global allocator that tracks the number of allocated bytes.
+#![allow(unsafe_code, clippy::undocumented_unsafe_blocks)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
-static HEAP: AtomicUsize = AtomicUsize::new(0);
+static HEAP_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-struct Counting;
+struct CountingAllocator;
 
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        HEAP.fetch_add(layout.size(), Ordering::Relaxed);
+        HEAP_BYTES.fetch_add(layout.size(), Ordering::Relaxed);
         unsafe { System.alloc(layout) }
     }
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        HEAP.fetch_sub(layout.size(), Ordering::Relaxed);
+        HEAP_BYTES.fetch_sub(layout.size(), Ordering::Relaxed);
         unsafe { System.dealloc(pointer, layout) }
     }
 }
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-/// The process for one test at a time: everything on the heap is that test's.
-pub fn alone() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock()
+/// Excludes other tests until the guard is dropped, so that their allocations are not counted.
+pub(crate) fn serialize() -> MutexGuard<'static, ()> {
+    static LOCK: Mutex<()> = Mutex::new(());
+    LOCK.lock()
 }
 
-/// Bytes on the heap now.
-pub fn heap() -> usize {
-    HEAP.load(Ordering::Relaxed)
+/// Returns the number of bytes currently allocated.
+pub(crate) fn heap_bytes() -> usize {
+    HEAP_BYTES.load(Ordering::Relaxed)
 }

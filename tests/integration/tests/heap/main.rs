@@ -1,8 +1,165 @@
-//! How much memory is used. Each test has the whole process and its allocator to itself.
+//! Memory usage tests. They run one at a time, in a separate binary with a counting allocator.
 #![allow(clippy::unwrap_used)]
 
 mod allocator;
 
-mod many_streams;
-mod purge_space;
-mod slow_subscriber;
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+
+use stratalog::storage::DiskStorage;
+use stratalog::{
+    Batch, Durability, Hub, HubOptions, LogOffset, Options, ReadMode, SeqId, Start, SubscribeOptions,
+};
+use testkit::wrapped::{Hooks, WrappedStorage};
+use testkit::{TIMEOUT, payload, sampled_tests, stream, wait_until};
+
+use crate::allocator::{heap_bytes, serialize};
+
+/// Counts the bytes that are read.
+#[derive(Default)]
+struct ReadCounter(AtomicU64);
+
+impl Hooks for ReadCounter {
+    fn read(&self, bytes: usize) -> io::Result<()> {
+        self.0.fetch_add(bytes as u64, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+const STREAMS: u64 = 10_000;
+const RECORD_BYTES: usize = 512;
+
+fn many_streams_use_little_heap_and_io(rounds: u64) {
+    let _guard = serialize();
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options::new().durability(Durability::Buffered);
+    let before = heap_bytes();
+    let log = options.open(dir.path()).unwrap();
+    let mut batch = Batch::new();
+    let mut peak = 0;
+    for round in 0..rounds {
+        for n in 0..STREAMS {
+            batch.clear();
+            batch.push(&payload(round * STREAMS + n, RECORD_BYTES));
+            log.append(stream(u128::from(n)), &batch).unwrap();
+        }
+        peak = peak.max(heap_bytes() - before);
+    }
+    assert_eq!(log.stream_reader(stream(4_321), ..).unwrap().count() as u64, rounds);
+    peak = peak.max(heap_bytes() - before);
+    log.close().unwrap();
+    drop(log);
+
+    let disk = DiskStorage::existing(dir.path()).unwrap();
+    let storage = WrappedStorage::new(Arc::new(disk), ReadCounter::default());
+    let counter = Arc::clone(&storage.hooks);
+    let log = options.clone().read_mode(ReadMode::Positioned).open_storage(Arc::new(storage)).unwrap();
+    let mut warm_up = log.stream_reader(stream(77), ..).unwrap();
+    assert_eq!(warm_up.by_ref().count() as u64, rounds);
+    let start = counter.0.load(Ordering::Relaxed);
+    let records: Vec<_> =
+        log.stream_reader(stream(4_321), ..).unwrap().map(|record| record.unwrap().payload).collect();
+    let bytes_read = counter.0.load(Ordering::Relaxed) - start;
+    assert_eq!(records.len() as u64, rounds);
+    assert!(
+        records
+            .iter()
+            .enumerate()
+            .all(|(k, record)| *record == payload(k as u64 * STREAMS + 4_321, RECORD_BYTES))
+    );
+    let stream_bytes = rounds * (RECORD_BYTES as u64 + 72);
+    println!("one stream: {stream_bytes} bytes stored, {bytes_read} read; peak heap: {peak} bytes");
+    assert!(bytes_read <= 2 * stream_bytes, "read {bytes_read} bytes for a stream of {stream_bytes}");
+    peak = peak.max(heap_bytes() - before);
+    assert!(peak < 64 << 20, "{peak} bytes on the heap");
+}
+sampled_tests!(many_streams_use_little_heap_and_io, sample = 20, exhaustive = 100);
+
+const SEGMENT_BYTES: u64 = 1 << 20;
+
+fn disk_usage(directory: &Path) -> u64 {
+    // Skip files that a background thread renames or removes during the listing.
+    let files = fs::read_dir(directory).unwrap().map(Result::unwrap);
+    let files = files
+        .filter(|entry| entry.file_name() != "stratalog.reserve")
+        .filter_map(|entry| entry.metadata().ok());
+    files.map(|file| file.len()).sum()
+}
+
+#[test]
+fn repeated_fill_and_purge_uses_constant_space() {
+    let _guard = serialize();
+    let directory = tempfile::tempdir().unwrap();
+    let options = Options::new()
+        .segment_bytes(SEGMENT_BYTES)
+        .checkpoint_bytes(SEGMENT_BYTES)
+        .durability(Durability::Buffered);
+    let log = options.open(directory.path()).unwrap();
+    // Keep one record live throughout.
+    log.append(stream(9), &Batch::one(&payload(0, 100_000))).unwrap();
+    log.advance_cursor(stream(9), "stalled", SeqId(0)).unwrap();
+    let record = payload(1, 2_000);
+    let (mut after_fill, mut after_purge, mut heap_sizes) = (Vec::new(), Vec::new(), Vec::new());
+    for round in 0..20u64 {
+        let mut last = None;
+        let mut batch = Batch::new();
+        (0..50).for_each(|_| batch.push(&record));
+        for _ in 0..105 {
+            last = log.append(stream(u128::from(round % 3)), &batch).unwrap().last_seq_id();
+        }
+        after_fill.push(disk_usage(directory.path()));
+        log.advance_cursor(stream(u128::from(round % 3)), "consumer", last.unwrap()).unwrap();
+        log.purge_consumed(stream(u128::from(round % 3))).unwrap();
+        after_purge.push(disk_usage(directory.path()));
+        heap_sizes.push(heap_bytes());
+    }
+    println!("filled to {after_fill:?}\npurged to {after_purge:?}\nheap {heap_sizes:?}");
+    let peak = |sizes: &[u64]| sizes.iter().copied().max().unwrap();
+    // Allow for the pinned segment, the active segment, the spare, checkpoints and indexes.
+    assert!(peak(&after_purge) <= 4 * SEGMENT_BYTES, "{after_purge:?}");
+    assert!(peak(&after_fill) <= 15 * SEGMENT_BYTES, "{after_fill:?}");
+    // A background thread may briefly hold a buffer for an index or a checkpoint.
+    wait_until("the heap returns to its baseline", || heap_bytes().saturating_sub(heap_sizes[3]) < 64 << 10);
+    assert_eq!(log.stream(stream(0)).unwrap().unwrap().last_log_offset, LogOffset(7 * 105 * 50));
+    assert_eq!(log.reader(..).unwrap().count(), 1);
+}
+
+#[test]
+fn slow_subscriber_does_not_grow_heap() {
+    let _guard = serialize();
+    let directory = tempfile::tempdir().unwrap();
+    let options = Options::new().durability(Durability::Buffered).segment_bytes(8 << 20);
+    let hub = Hub::new(options.open(directory.path()).unwrap(), HubOptions::new()).unwrap();
+    let (resume_tx, resume_rx) = mpsc::channel::<()>();
+    let (batch_tx, batch_rx) = mpsc::channel();
+    let start = SubscribeOptions::new().start(Start::After(SeqId(0))).id("slow");
+    hub.subscribe(stream(1), start, move |records| {
+        batch_tx.send(records.len())?;
+        resume_rx.recv()?;
+        Ok(())
+    })
+    .unwrap();
+    let mut batch = Batch::new();
+    (0..50).for_each(|n| batch.push(&payload(n, 2_000)));
+    // Warm up until the buffers and segments have reached their full size.
+    for _ in 0..200 {
+        hub.append(stream(1), &batch).unwrap();
+    }
+    batch_rx.recv_timeout(TIMEOUT).unwrap();
+    let before = heap_bytes();
+    for _ in 0..1_000 {
+        hub.append(stream(1), &batch).unwrap();
+    }
+    // Preallocation of the next segment may briefly hold a buffer.
+    let growth = || heap_bytes().saturating_sub(before);
+    wait_until("the heap returns to its baseline", || growth() < 1 << 20);
+    let status = hub.statuses().remove(0);
+    let lag_bytes = status.lag_records * 2_000;
+    println!("lag: {lag_bytes} bytes, heap growth: {} bytes", growth());
+    assert!(lag_bytes >= 100_000_000, "{status:?}");
+    drop(resume_tx);
+    hub.close();
+}

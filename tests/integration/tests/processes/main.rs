@@ -1,9 +1,31 @@
-//! Logs in a process that starts others. A new process holds every lock of its parent for a moment: nothing here, and
-//! nothing beside it, may count on a lock that is free at once.
+//! Tests that fork or spawn processes. They have a separate binary because a child briefly inherits its
+//! parent's file locks, which would disturb other tests.
 #![allow(clippy::unwrap_used)]
 
 #[cfg(target_os = "linux")]
 mod forked_child;
-mod lock_and_spawn;
 #[cfg(target_os = "linux")]
-mod small_limits;
+mod resource_limits;
+
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use stratalog::Log;
+
+#[test]
+fn close_releases_lock_while_processes_are_spawned() {
+    let dir = tempfile::tempdir().unwrap();
+    let done = AtomicBool::new(false);
+    thread::scope(|scope| {
+        // Until it calls exec, a child shares this process's descriptors and could keep the lock alive.
+        scope.spawn(|| {
+            while !done.load(Ordering::Relaxed) {
+                Command::new("true").status().unwrap();
+            }
+        });
+        let results: Vec<_> = (0..150).map(|_| Log::open(dir.path()).and_then(|log| log.close())).collect();
+        done.store(true, Ordering::Relaxed);
+        results.into_iter().for_each(|result| result.unwrap());
+    });
+}

@@ -1,0 +1,185 @@
+//! Applies every record exactly once, even if the consumer crashes.
+//!
+//! Delivery is at least once. To get exactly-once effects, the consumer saves its state and the last applied
+//! SeqId atomically, and resubscribes after that SeqId. It does not need a durable cursor to resume, but
+//! advances one so that consumed records can be purged.
+//!
+//! The example runs two child processes that crash partway through. It then consumes the remaining records
+//! and compares the result with a replay of the log.
+//!
+//! ```sh
+//! cargo run --example exactly_once
+//! ```
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::{self, Command};
+use std::sync::mpsc;
+
+use stratalog::ingest::{Consumer, Ingest, LogRecord, Operation, OperationRecord, Producer};
+use stratalog::{SeqId, StreamId, SubscribeOptions};
+
+type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
+
+const COLLECTION: StreamId = StreamId::from_u128(0x00c0_ffee);
+const RECORDS: u64 = 3_000;
+
+fn main() -> Result<()> {
+    if let Some(directory) = std::env::args().nth(1) {
+        return consume(Path::new(&directory), Some(800));
+    }
+    let directory = tempfile::tempdir()?;
+    produce(directory.path())?;
+    for session in 1..=2 {
+        let status = Command::new(std::env::current_exe()?).arg(directory.path()).status()?;
+        let state = State::load(directory.path())?;
+        println!(
+            "session {session}: {status}; applied up to SeqId {}, {} changes",
+            state.seq_id, state.changes
+        );
+    }
+    consume(directory.path(), None)?;
+    check(directory.path())
+}
+
+/// Writes upserts and deletes for a small set of IDs.
+fn produce(directory: &Path) -> Result<()> {
+    let ingest = Ingest::open(directory.join("log"))?;
+    let records: Vec<_> = (0..RECORDS)
+        .map(|n| match n % 5 {
+            4 => OperationRecord::delete(format!("id {}", n % 35)),
+            _ => OperationRecord::upsert(format!("id {}", n % 35)).embedding([n as f32]),
+        })
+        .collect();
+    for batch in records.chunks(50) {
+        ingest.submit_embeddings(COLLECTION, batch)?;
+    }
+    Ok(ingest.close()?)
+}
+
+/// Applies all outstanding records, or exits without saving after `crash_after` of them.
+fn consume(directory: &Path, mut crash_after: Option<u64>) -> Result<()> {
+    let ingest = Ingest::open(directory.join("log"))?;
+    let mut state = State::load(directory)?;
+    let newest = ingest.collection(COLLECTION)?.newest_seq_id;
+    if state.seq_id >= newest {
+        return Ok(ingest.close()?);
+    }
+    let options = SubscribeOptions::new()
+        .id("indexer")
+        .start(state.seq_id)
+        .end(newest)
+        .max_batch_records(100)
+        .max_batch_bytes(1 << 20);
+    let (directory, (tx, rx)) = (directory.to_owned(), mpsc::channel());
+    let id = ingest.subscribe(
+        COLLECTION,
+        options,
+        Box::new(move |records: &[LogRecord]| {
+            // Update a copy: if saving fails, the batch is redelivered and must see the old state.
+            let mut next = state.clone();
+            for record in records {
+                next.apply(record);
+                if let Some(remaining) = &mut crash_after {
+                    *remaining -= 1;
+                    if *remaining == 0 {
+                        // Simulate a crash by exiting without saving the state or closing the log.
+                        process::exit(137);
+                    }
+                }
+            }
+            next.save(&directory)?;
+            state = next;
+            tx.send(state.seq_id)?;
+            Ok(())
+        }),
+    )?;
+    let mut position = SeqId(0);
+    while position < newest {
+        // The channel closes if the subscription fails, and its status holds the reason.
+        let stopped = |_| {
+            ingest.subscription(&id).ok().flatten().and_then(|status| status.last_error).unwrap_or_default()
+        };
+        position = rx.recv().map_err(stopped)?;
+        ingest.advance_cursor(COLLECTION, "indexer", position)?;
+    }
+    Ok(ingest.close()?)
+}
+
+/// Compares the saved state with a replay of the whole log.
+fn check(directory: &Path) -> Result<()> {
+    let actual = State::load(directory)?;
+    let ingest = Ingest::open(directory.join("log"))?;
+    let mut expected = State::default();
+    for record in ingest.log().ok_or("not a local log")?.stream_reader(COLLECTION, ..)? {
+        expected.apply(&LogRecord::decode(record?)?);
+    }
+    if actual != expected {
+        return Err(format!("expected {expected:?}, found {actual:?}").into());
+    }
+    println!(
+        "{} changes applied, each exactly once; {} live IDs; cursor backlog: {}",
+        actual.changes,
+        actual.values.len(),
+        ingest.backlog(COLLECTION, "indexer")?
+    );
+    Ok(ingest.close()?)
+}
+
+/// The current value of each ID, and the SeqId of the last applied record.
+#[derive(Debug, Clone, Default, PartialEq)]
+struct State {
+    seq_id: SeqId,
+    changes: u64,
+    values: BTreeMap<String, f32>,
+}
+
+impl State {
+    fn apply(&mut self, entry: &LogRecord) {
+        let id = entry.record.id().to_owned();
+        match entry.record.operation() {
+            Operation::Delete => drop(self.values.remove(&id)),
+            _ => {
+                let first = entry.record.embedding().and_then(|e| e.f32s().and_then(|mut f| f.next()));
+                self.values.insert(id, first.unwrap_or_default());
+            }
+        }
+        // This count reveals any record that is applied twice.
+        self.changes += 1;
+        self.seq_id = entry.seq_id;
+    }
+
+    fn file(directory: &Path) -> PathBuf {
+        directory.join("state")
+    }
+
+    fn load(directory: &Path) -> Result<State> {
+        let Ok(text) = fs::read_to_string(State::file(directory)) else { return Ok(State::default()) };
+        let mut lines = text.lines();
+        let mut number =
+            || -> Result<u64> { Ok(lines.next().ok_or("the state file is truncated")?.parse()?) };
+        let mut state = State { seq_id: SeqId(number()?), changes: number()?, ..State::default() };
+        for line in lines {
+            let (bits, id) = line.split_once(' ').ok_or("malformed entry in the state file")?;
+            state.values.insert(id.to_owned(), f32::from_bits(bits.parse()?));
+        }
+        Ok(state)
+    }
+
+    /// Replaces the state file atomically and durably.
+    fn save(&self, directory: &Path) -> Result<()> {
+        let (temp_path, mut text) =
+            (directory.join("state.tmp"), format!("{}\n{}\n", self.seq_id, self.changes));
+        for (id, value) in &self.values {
+            text.push_str(&format!("{} {id}\n", value.to_bits()));
+        }
+        let mut file = File::create(&temp_path)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&temp_path, State::file(directory))?;
+        Ok(File::open(directory)?.sync_all()?)
+    }
+}

@@ -1,0 +1,191 @@
+//! Tests that a follower can open or refresh between any two writes to storage without missing records.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+
+use fastrand::Rng;
+use parking_lot::Mutex;
+use stratalog::storage::{MemoryStorage, Storage};
+use stratalog::{AppendOptions, CompactOptions, Durability, Log, ProducerId, Reader, Result, SeqId};
+use testkit::wrapped::{Hooks, WrappedStorage};
+use testkit::{abandon, batch, manual_options, open, open_follower, stream};
+
+const STREAMS: u64 = 3;
+const CHANGES: [&str; 5] = ["create", "rename", "remove", "write", "set_len"];
+
+/// A read-only log, with the SeqIds that each of its readers has returned.
+struct Follower {
+    storage: MemoryStorage,
+    log: Log,
+    readers: Vec<Reader>,
+    seen: Vec<Vec<SeqId>>,
+}
+
+/// Returns a reader for the whole log and one for each stream.
+fn readers(log: &Log) -> Vec<Reader> {
+    let stream_readers = (0..STREAMS).map(|n| log.stream_reader(stream(n.into()), ..));
+    std::iter::once(log.reader(..)).chain(stream_readers).map(|reader| reader.unwrap()).collect()
+}
+
+fn drain(readers: &mut [Reader], seen: &mut [Vec<SeqId>]) {
+    for (reader, seen) in readers.iter_mut().zip(seen) {
+        seen.extend(reader.map(|record| record.unwrap().seq_id));
+    }
+}
+
+fn read_seq_ids(log: &Log) -> Vec<Vec<SeqId>> {
+    let mut seen = vec![Vec::new(); STREAMS as usize + 1];
+    drain(&mut readers(log), &mut seen);
+    seen
+}
+
+impl Follower {
+    fn new(storage: &MemoryStorage) -> Self {
+        let log = open_follower(&manual_options(), storage);
+        let (mut readers, mut seen) = (readers(&log), vec![Vec::new(); STREAMS as usize + 1]);
+        drain(&mut readers, &mut seen);
+        Follower { storage: storage.clone(), log, readers, seen }
+    }
+
+    fn poll(&mut self, context: &str) {
+        let reopened = manual_options().open_storage_read_only(Arc::new(self.storage.clone()));
+        let reopened = reopened.unwrap_or_else(|error| panic!("after {context}: {error}"));
+        let before = self.log.committed();
+        self.log.refresh().unwrap_or_else(|error| panic!("a follower after {context}: {error}"));
+        let committed = (reopened.committed(), self.log.committed());
+        assert!(
+            committed.0 >= before && committed.1 >= before,
+            "after {context}: regressed from {before} to {committed:?}"
+        );
+        drain(&mut self.readers, &mut self.seen);
+    }
+
+    /// Asserts that the readers saw the same records as a new follower. The writer must have stopped.
+    fn assert_caught_up(&mut self, context: &str) {
+        self.poll(context);
+        let reopened = manual_options().open_storage_read_only(Arc::new(self.storage.clone())).unwrap();
+        let (log, end) = (self.log.committed(), reopened.committed());
+        assert!(
+            self.seen == read_seq_ids(&reopened),
+            "{context}: a reader missed records, up to {log} of {end}"
+        );
+    }
+}
+
+/// Polls a follower as the writer modifies storage, and eventually kills the writer.
+struct FollowerHooks {
+    follower: Arc<Mutex<Follower>>,
+    /// The number of changes between polls.
+    poll_interval: u64,
+    changes_until_kill: AtomicU64,
+}
+
+impl Hooks for FollowerHooks {
+    fn before(&self, operation: &str, _file: &str) -> io::Result<()> {
+        let is_killed = self.changes_until_kill.load(Ordering::SeqCst) == 0 && CHANGES.contains(&operation);
+        if is_killed { Err(io::Error::other("killed")) } else { Ok(()) }
+    }
+
+    fn after(&self, operation: &str, file: &str) -> io::Result<()> {
+        if CHANGES.contains(&operation) {
+            if !self.changes_until_kill.fetch_sub(1, Ordering::SeqCst).is_multiple_of(self.poll_interval) {
+                return Ok(());
+            }
+            // Poll on another thread, which, like another process, holds none of the writer's locks.
+            let poll = || self.follower.lock().poll(&format!("{operation} {file}"));
+            let result = thread::scope(|scope| scope.spawn(poll).join());
+            result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        }
+        Ok(())
+    }
+
+    fn lockless(&self) -> bool {
+        true
+    }
+}
+
+fn random_operation(log: &Log, rng: &mut Rng) -> Result<()> {
+    let id = stream(rng.u64(..STREAMS).into());
+    match rng.u64(..24) {
+        0 => log.checkpoint(),
+        1 => log.name_stream(&format!("collection {}", rng.u64(..3))).map(drop),
+        2 => log.advance_cursor(id, "index", log.committed()).map(drop),
+        3 => log.compact(&CompactOptions::new()).map(drop),
+        4 | 5 => log.run_maintenance(),
+        n => {
+            let (records, len) = (rng.u64(..20) + 1, rng.u64(..1_500) as usize);
+            let producer = ProducerId::from_u128(u128::from(n % 3) + 1);
+            let options = match n % 3 {
+                0 => AppendOptions::new(),
+                _ => AppendOptions::new()
+                    .producer(producer, log.last_sequence(producer).unwrap_or_default() + 1),
+            };
+            log.append_with(id, &batch(0, records, len), &options).map(drop)
+        }
+    }
+}
+
+fn run_session(storage: &MemoryStorage, follower: &Arc<Mutex<Follower>>, rng: &mut Rng) {
+    let is_killed = rng.u64(..3) == 0;
+    let changes_until_kill = AtomicU64::new(if is_killed { rng.u64(..150) } else { u64::MAX });
+    let hooks = FollowerHooks {
+        follower: Arc::clone(follower),
+        poll_interval: [1, 7, 40, 300][rng.usize(..4)],
+        changes_until_kill,
+    };
+    let storage = WrappedStorage::new(Arc::new(storage.clone()) as Arc<dyn Storage>, hooks);
+    let durability = [Durability::Sync, Durability::Buffered][rng.usize(..2)];
+    let Ok(log) = manual_options().durability(durability).open_storage(Arc::new(storage)) else {
+        assert!(is_killed);
+        return;
+    };
+    let (mut writer_readers, mut seen) = (readers(&log), vec![Vec::new(); STREAMS as usize + 1]);
+    for _ in 0..rng.u64(..12) {
+        let result = random_operation(&log, rng);
+        assert!(result.is_ok() || is_killed, "{result:?}");
+        if rng.u64(..3) == 0 {
+            drain(&mut writer_readers, &mut seen);
+        }
+    }
+    drain(&mut writer_readers, &mut seen);
+    assert!(seen == read_seq_ids(&log), "a reader of the writer missed records, up to {}", log.committed());
+    if log.close().is_err() {
+        assert!(is_killed);
+        abandon(log);
+    }
+}
+
+#[test]
+fn follows_closed_and_killed_sessions() {
+    for seed in 0..5 {
+        let storage = MemoryStorage::new();
+        manual_options().open_storage(Arc::new(storage.clone())).unwrap().close().unwrap();
+        let follower = Arc::new(Mutex::new(Follower::new(&storage)));
+        let mut rng = Rng::with_seed(seed);
+        for n in 0..30 {
+            run_session(&storage, &follower, &mut rng);
+            if rng.u64(..4) == 0 {
+                follower.lock().assert_caught_up(&format!("seed {seed}, session {n}"));
+            }
+        }
+        assert!(follower.lock().seen[0].len() > 100);
+    }
+}
+
+/// Each follower's current segment is merged with later ones.
+#[test]
+fn catches_up_after_many_short_sessions() {
+    let storage = MemoryStorage::new();
+    let mut followers = Vec::new();
+    for n in 0..60 {
+        let log = open(&manual_options(), &storage);
+        log.append(stream(u128::from(n % STREAMS)), &batch(n, 2, 300)).unwrap();
+        log.close().unwrap();
+        followers.push(Follower::new(&storage));
+    }
+    for (n, mut follower) in followers.into_iter().enumerate() {
+        follower.assert_caught_up(&format!("since session {n}"));
+    }
+}

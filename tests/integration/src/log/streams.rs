@@ -1,0 +1,174 @@
+//! Tests for stream IDs, names and statistics.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use stratalog::storage::MemoryStorage;
+use stratalog::{
+    Batch, Error, Hub, HubOptions, Log, LogOffset, Maintenance, Options, SeqId, StreamId, SubscribeOptions,
+};
+use testkit::wrapped::Gate;
+use testkit::{batch, buffered_options, open, read_all, stream, wait_until};
+
+#[test]
+fn stream_id_round_trips_through_text() {
+    let text = "00112233-4455-6677-8899-aabbccddeeff";
+    let id: StreamId = text.parse().unwrap();
+    assert_eq!(id.to_string(), text);
+    assert_eq!("00112233445566778899AABBCCDDEEFF".parse::<StreamId>().unwrap(), id);
+}
+
+#[test]
+fn invalid_uuid_is_rejected() {
+    for invalid in [
+        "",
+        "x",
+        "+0112233445566778899aabbccddeeff",
+        "0011223-34455-6677-8899-aabbccddeeff0",
+        "ä0112233445566778899aabbccddeef",
+    ] {
+        let error = invalid.parse::<StreamId>().unwrap_err().to_string();
+        assert!(error.contains("expected a UUID"), "{error}");
+    }
+}
+
+fn names(log: &Log) -> Vec<(StreamId, String)> {
+    log.stream_names().into_iter().collect()
+}
+
+#[test]
+fn names_map_to_uuid_v5_and_uuids_to_themselves() {
+    for (name, id) in [
+        ("debian", "b7b02e18-91b9-5a1a-b756-3498f003aa7a"),
+        ("default", "9eafecb8-3f29-56e4-b3de-24302068de41"),
+        ("7f000001-0000-4000-8000-00000000002a", "7f000001-0000-4000-8000-00000000002a"),
+    ] {
+        assert_eq!(StreamId::named(name).to_string(), id);
+    }
+}
+
+#[test]
+fn names_are_visible_to_followers_and_survive_restart() {
+    let storage = MemoryStorage::new();
+    let log = open(&buffered_options(), &storage);
+    let debian = log.name_stream("debian").unwrap();
+    assert_eq!(debian, StreamId::named("debian"));
+    log.append(debian, &batch(0, 2, 20)).unwrap();
+    assert_eq!(log.name_stream("índex").unwrap(), StreamId::named("índex"));
+    log.name_stream("debian").unwrap();
+    let expected = [(StreamId::named("índex"), "índex".to_owned()), (debian, "debian".to_owned())];
+    let expected: Vec<_> = BTreeMap::from(expected).into_iter().collect();
+    assert_eq!(names(&log), expected);
+    // Followers see the names without a further append.
+    wait_until("a follower sees the names", || {
+        let reader = buffered_options().open_storage_read_only(Arc::new(storage.clone()));
+        names(&reader.unwrap()) == expected
+    });
+    // Names are not listed as cursors and consume no SeqIds.
+    assert_eq!((log.cursors().len(), log.committed(), read_all(&log).len()), (0, SeqId(2), 2));
+    assert_eq!(names(&open(&buffered_options(), &storage.copy().unwrap())), expected);
+    log.close().unwrap();
+    let log = open(&buffered_options(), &storage);
+    assert!(log.recovery().clean);
+    assert_eq!(names(&log), expected);
+    // A name is persisted even if the session appends nothing.
+    log.name_stream("late").unwrap();
+    log.close().unwrap();
+    assert_eq!(names(&open(&buffered_options(), &storage)).len(), 3);
+}
+
+#[test]
+fn name_persists_in_empty_log() {
+    let storage = MemoryStorage::new();
+    // Without background threads, only `close` writes a checkpoint.
+    let log = open(&buffered_options().maintenance(Maintenance::Caller), &storage);
+    let early = log.name_stream("early").unwrap();
+    log.close().unwrap();
+    assert_eq!(names(&open(&buffered_options(), &storage)), [(early, "early".to_owned())]);
+}
+
+#[test]
+fn invalid_names_are_rejected_and_uuids_are_not_stored() {
+    let storage = MemoryStorage::new();
+    let log = open(&buffered_options(), &storage);
+    assert!(matches!(log.name_stream(""), Err(Error::OutOfRange { .. })));
+    assert!(matches!(log.name_stream(&"x".repeat(256)), Err(Error::Limit { .. })));
+    assert_eq!(log.name_stream(&stream(7).to_string()).unwrap(), stream(7));
+    assert_eq!(names(&log), []);
+    let reader = buffered_options().open_storage_read_only(Arc::new(storage)).unwrap();
+    assert!(matches!(reader.name_stream("a"), Err(Error::ReadOnly)));
+}
+
+#[test]
+fn stats_exclude_staged_batches() {
+    let options = Options::new().maintenance(Maintenance::Caller);
+    let log = options.open_storage(Arc::new(MemoryStorage::new())).unwrap();
+    let last = |n| log.stream(stream(n)).unwrap().map(|stats| stats.last_log_offset);
+    log.append(stream(1), &Batch::one(b"committed")).unwrap();
+    // Without background threads, these batches are not committed until `wait` is called.
+    let in_flight: Vec<_> =
+        [1, 2, 1].map(|n| log.submit(stream(n), &Batch::one(b"in flight")).unwrap()).into();
+    assert_eq!((last(1), last(2)), (Some(LogOffset(1)), None));
+    let last_offsets: Vec<_> =
+        log.streams().unwrap().iter().map(|stats| (stats.stream, stats.last_log_offset)).collect();
+    assert_eq!(last_offsets, [(stream(1), LogOffset(1))]);
+    assert_eq!((log.backlog(stream(1), "reader"), log.backlogs("reader", 1).unwrap().len()), (1, 1));
+    for pending in in_flight {
+        pending.wait().unwrap();
+    }
+    assert_eq!((last(1), last(2)), (Some(LogOffset(3)), Some(LogOffset(1))));
+    assert_eq!((log.backlog(stream(1), "reader"), log.backlogs("reader", 1).unwrap().len()), (3, 2));
+}
+
+/// Opens the gate when dropped, so that a failing test does not leave threads blocked.
+struct OpenOnDrop(Gate);
+
+impl Drop for OpenOnDrop {
+    fn drop(&mut self) {
+        self.0.open();
+    }
+}
+
+fn last_offset(log: &Log, n: u128) -> Option<u64> {
+    log.stream(stream(n)).unwrap().map(|stats| stats.last_log_offset.0)
+}
+
+#[test]
+fn stats_exclude_batches_awaiting_sync() {
+    let gate = Gate::default();
+    let options = Options::new().idle_sync_delay(Duration::from_secs(3_600));
+    let log = options.open_storage(gate.before("sync", &MemoryStorage::new())).unwrap();
+    log.append(stream(1), &batch(0, 3, 20)).unwrap();
+    log.advance_cursor(stream(1), "c", SeqId(1)).unwrap();
+    let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+    // The callback always fails, so the lag equals the number of committed records.
+    let options = SubscribeOptions::new()
+        .start(SeqId(0))
+        .initial_backoff(Duration::from_secs(60))
+        .max_backoff(Duration::from_secs(60));
+    let id = hub.subscribe(stream(1), options, |_| Err("injected failure".into())).unwrap();
+
+    let _guard = OpenOnDrop(gate.clone());
+    gate.close();
+    let mut pending = vec![log.submit(stream(1), &batch(1, 4, 20)).unwrap()];
+    gate.wait_until_blocked();
+    // These batches are staged behind the blocked group.
+    for n in 2..40 {
+        pending.push(log.submit(stream(1), &batch(n, 5, 20)).unwrap());
+        pending.push(log.submit(stream(2), &batch(n, 1, 20)).unwrap());
+    }
+    assert_eq!((last_offset(&log, 1), last_offset(&log, 2)), (Some(3), None));
+    let last_offsets: Vec<_> = log.streams().unwrap().iter().map(|stats| stats.last_log_offset.0).collect();
+    assert_eq!(last_offsets, [3]);
+    assert_eq!((log.backlog(stream(1), "c"), log.backlog(stream(2), "c")), (2, 0));
+    let backlogs = log.backlogs("c", 1).unwrap();
+    assert_eq!(backlogs.iter().map(|backlog| backlog.records).collect::<Vec<_>>(), [2]);
+    assert_eq!(hub.status(&id).unwrap().lag_records, 3);
+
+    gate.open();
+    pending.into_iter().for_each(|pending| assert!(pending.wait().is_ok()));
+    assert_eq!((last_offset(&log, 1), last_offset(&log, 2)), (Some(3 + 4 + 38 * 5), Some(38)));
+    assert_eq!(log.backlog(stream(1), "c"), 2 + 4 + 38 * 5);
+    assert_eq!(hub.status(&id).unwrap().lag_records, 3 + 4 + 38 * 5);
+}

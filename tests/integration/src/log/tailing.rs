@@ -1,0 +1,130 @@
+//! Tests that readers at the tail miss no records when segments are freed, added or replaced.
+
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use stratalog::storage::MemoryStorage;
+use stratalog::{Batch, Error, Hub, HubOptions, Log, LogOffset, Reader, SeqId, Start, SubscribeOptions};
+use testkit::faults::FaultyStorage;
+use testkit::{TIMEOUT, batch, buffered_options, fill, open, small_options, stream};
+
+/// Fills two segments with stream 1, and writes the first record of stream 2 to a third.
+fn three_segment_log() -> (Log, SeqId) {
+    let log = open(&small_options(), &MemoryStorage::new());
+    fill(&log, stream(1), 40);
+    let first = log.append(stream(2), &Batch::one(b"one")).unwrap().first_seq_id;
+    (log, first)
+}
+
+/// Frees the first two segments, and writes the second record of stream 2 to a fourth.
+fn free_and_roll(log: &Log, up_to: SeqId) -> SeqId {
+    log.purge(stream(1), up_to).unwrap();
+    fill(log, stream(1), 14);
+    log.append(stream(2), &Batch::one(b"two")).unwrap().first_seq_id
+}
+
+#[test]
+fn stream_reader_continues_after_free_and_roll() {
+    let (log, first) = three_segment_log();
+    let mut reader = log.stream_reader(stream(2), LogOffset(1)..).unwrap();
+    assert_eq!(reader.next_record().unwrap().unwrap().seq_id, first);
+    assert!(reader.next_record().unwrap().is_none());
+    let second = free_and_roll(&log, first);
+    assert_eq!(reader.next_record().unwrap().map(|record| record.seq_id), Some(second));
+}
+
+#[test]
+fn stream_reader_continues_after_free_roll_and_checkpoint() {
+    let (log, first) = three_segment_log();
+    let mut reader = log.stream_reader(stream(2), LogOffset(1)..).unwrap();
+    assert_eq!(reader.next_record().unwrap().unwrap().seq_id, first);
+    assert!(reader.next_record().unwrap().is_none());
+    let second = free_and_roll(&log, first);
+    log.checkpoint().unwrap();
+    let result = reader.next_record();
+    assert_eq!(result.unwrap().map(|record| record.seq_id), Some(second));
+}
+
+#[test]
+fn log_reader_continues_after_free_and_roll() {
+    let (log, first) = three_segment_log();
+    let mut reader = log.reader(first..).unwrap();
+    assert_eq!(reader.next_record().unwrap().unwrap().seq_id, first);
+    assert!(reader.next_record().unwrap().is_none());
+    let second = free_and_roll(&log, first);
+    let rest: Vec<SeqId> = reader.map(|record| record.unwrap().seq_id).collect();
+    assert_eq!(rest.last(), Some(&second));
+}
+
+/// Subscribes to stream 2 and waits for `first`. The channel receives the SeqIds of later records.
+fn subscriber(log: &Log, first: SeqId) -> (Hub, mpsc::Receiver<SeqId>) {
+    let hub = Hub::new(log.clone(), HubOptions::new()).unwrap();
+    let (tx, rx) = mpsc::channel();
+    hub.subscribe(stream(2), SubscribeOptions::new().start(Start::After(SeqId(0))), move |records| {
+        records.iter().for_each(|record| tx.send(record.seq_id).unwrap());
+        Ok(())
+    })
+    .unwrap();
+    assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), first);
+    // Give the subscription time to reach the tail.
+    thread::sleep(Duration::from_millis(50));
+    (hub, rx)
+}
+
+/// The pause is usually long enough for the hub to evict the idle reader.
+#[test]
+fn idle_subscriber_skips_no_records() {
+    let (log, first) = three_segment_log();
+    let (_hub, rx) = subscriber(&log, first);
+    let second = free_and_roll(&log, first);
+    thread::sleep(Duration::from_millis(3_000));
+    let third = log.append(stream(2), &Batch::one(b"three")).unwrap().first_seq_id;
+    let received = [(); 2].map(|()| rx.recv_timeout(TIMEOUT).unwrap());
+    assert_eq!(received, [second, third]);
+}
+
+#[test]
+fn subscriber_does_not_wait_for_another_commit() {
+    let (log, first) = three_segment_log();
+    let (_hub, rx) = subscriber(&log, first);
+    let second = free_and_roll(&log, first);
+    assert_eq!(rx.recv_timeout(TIMEOUT).ok(), Some(second));
+}
+
+fn drain(reader: &mut Reader, seen: &mut Vec<SeqId>) {
+    while let Some(record) = reader.next_record().unwrap() {
+        seen.push(record.seq_id);
+    }
+}
+
+#[test]
+fn reader_follows_segment_replaced_after_failed_append() {
+    let mut failures = 0;
+    for (options, nth) in (1..120).flat_map(|nth| [(small_options(), nth), (buffered_options(), nth)]) {
+        let storage = FaultyStorage::default();
+        let log = open(&options, &storage);
+        let (mut log_reader, mut stream_reader) =
+            (log.reader(..).unwrap(), log.stream_reader(stream(1), ..).unwrap());
+        let (mut seen, mut seen_in_stream) = (Vec::new(), Vec::new());
+        storage.fail_nth(nth, false);
+        let (mut appended, mut errors) = (0, Vec::new());
+        for n in 0..8 {
+            // Each record fills a segment.
+            match log.append(stream(1), &batch(n, 1, 50 << 10)) {
+                Ok(_) => appended += 1,
+                Err(error) => errors.push(error),
+            }
+            drain(&mut log_reader, &mut seen);
+            drain(&mut stream_reader, &mut seen_in_stream);
+        }
+        failures += errors.len();
+        // If the log is poisoned during a commit, that append fails but may still be visible.
+        let is_poisoned = matches!(errors.first(), Some(Error::Poisoned(_)));
+        let unacknowledged = u64::from(is_poisoned && log.committed() > SeqId(appended));
+        let expected: Vec<SeqId> = (1..=appended + unacknowledged).map(SeqId).collect();
+        assert_eq!(seen, expected, "{nth} {errors:?} {options:?}");
+        assert_eq!(seen_in_stream, expected, "{nth} {errors:?} {options:?}");
+    }
+    assert!(failures > 20, "only {failures} appends failed");
+}
