@@ -1,0 +1,43 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 3 * * 0"
+
+permissions:
+  contents: read
+
+jobs:
+  stage:
+    if: github.event_name != 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        stages: [lint, test extended, postgres failover, python, model mutants, schedules miri, fuzz, counts]
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup default 1.95.0
+      - run: .ci/run ${{ matrix.stages }}
+
+  disks:
+    if: github.event_name != 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup default 1.95.0
+      # Mounting file systems requires root.
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run disks
+
+  campaign:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup default 1.95.0
+      - run: .ci/run campaign
