@@ -1,24 +1,4 @@
-//! Integration tests of the library, linked into one binary.
-//!
-//! Tests that need a process of their own are in this crate's `tests/` directory.
-#![cfg(any(test, doctest))]
-
-#[cfg(test)]
-mod corruption;
-#[cfg(test)]
-mod crash;
-#[cfg(test)]
-mod docs;
-#[cfg(test)]
-mod golden;
-#[cfg(test)]
-mod hub;
-#[cfg(test)]
-mod ingest;
-#[cfg(test)]
-mod layering;
-#[cfg(test)]
-mod log;
+//! Doctests for the Markdown documentation. The integration tests start at `main.rs`.
 
 /// Runs the Rust code in the README and the guides.
 #[cfg(doctest)]

@@ -35,7 +35,7 @@ fn retry_returns_original_result_without_writing() {
     assert!(matches!(error, Error::StaleSequence { last: 2, found: 1, .. }), "{error}");
     let wrong_stream =
         log.append_with(stream(2), &batch(6, 1, 50), &AppendOptions::new().producer(PRODUCER, 2));
-    assert!(wrong_stream.unwrap_err().to_string().contains("must go there"));
+    assert!(wrong_stream.unwrap_err().to_string().contains("its original stream"));
     assert_eq!(read_all(&log).len(), 7);
 }
 

@@ -96,7 +96,7 @@ fn fork_starts_at_requested_offset() {
         assert_eq!(log.append(stream(target), &Batch::one(b"next")).unwrap().first_log_offset, LogOffset(10));
     }
     let error = log.fork(stream(1), stream(25), LogOffset(11)).unwrap_err();
-    assert!(matches!(error, Error::OutOfRange { .. }) && error.to_string().contains("up to 10"), "{error}");
+    assert!(matches!(error, Error::OutOfRange { .. }) && error.to_string().contains("at most 10"), "{error}");
     check_all_views(&small_options(), &storage, log, |log, context| {
         assert_eq!(log_offsets(log, stream(22)), [5, 6, 7, 8, 9, 10], "{context}");
         assert_eq!(log_offsets(log, stream(24)), [10], "{context}");

@@ -1,0 +1,13 @@
+//! Integration tests of the library, linked into one binary.
+//!
+//! Tests that need a process of their own are in this crate's `tests/` directory.
+#![allow(clippy::unwrap_used, clippy::expect_used)]
+
+mod corruption;
+mod crash;
+mod docs;
+mod golden;
+mod hub;
+mod ingest;
+mod layering;
+mod log;
