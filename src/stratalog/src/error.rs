@@ -8,8 +8,8 @@ use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 /// A `Result` whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// The I/O operation that fails when only reserved space is left on the volume.
-pub(crate) const ALLOCATE_SEGMENT: &str = "allocate a segment without the space reserved by";
+/// The `operation` of the [`Error::Io`] that is returned when only reserved space is left on the volume.
+pub(crate) const ALLOCATE_SEGMENT: &str = "allocate a segment without using the space reserved by";
 
 /// Classifies an [`Error`] by how the caller should recover from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -55,6 +55,16 @@ pub enum Resource {
     Producers,
     /// The number of collections to which one remote client is subscribed.
     WatchedCollections,
+}
+
+impl Resource {
+    /// Fails with [`Error::Limit`] if `size` exceeds `limit`.
+    pub(crate) fn check(self, size: usize, limit: usize) -> Result<()> {
+        if size > limit {
+            return Err(Error::Limit { resource: self, size: size as u64, limit: limit as u64 });
+        }
+        Ok(())
+    }
 }
 
 impl fmt::Display for Resource {
@@ -303,7 +313,7 @@ pub enum Error {
     #[error("{0}")]
     Corrupt(Box<Corruption>),
     /// The requested position is at or before the stream's purge point.
-    #[error("stream {stream} was purged up to SeqId {seq_id} (log_offset {log_offset}); {}", if *past_cursor {
+    #[error("stream {stream} was purged up to SeqId {seq_id} (log offset {log_offset}); {}", if *past_cursor {
         "retention dropped records that a cursor had not consumed, so advance the cursor to that SeqId"
     } else {
         "resume reading after that position"
@@ -470,15 +480,15 @@ impl Error {
     }
 
     /// Creates the corruption error for a frame whose offset does not follow the stream's previous frame.
-    pub(crate) fn stream_offset(
+    pub(crate) fn log_offset_mismatch(
         file: &str,
         position: u64,
         stream: StreamId,
         expected: LogOffset,
         found: LogOffset,
     ) -> Self {
-        let expected = format!("log_offset {expected} of stream {stream}");
-        Error::corrupt(file, position, expected, format!("log_offset {found}"))
+        let expected = format!("log offset {expected} of stream {stream}");
+        Error::corrupt(file, position, expected, format!("log offset {found}"))
     }
 
     pub(crate) fn cursor_direction(stream: StreamId, cursor: &str, current: SeqId, requested: SeqId) -> Self {

@@ -50,7 +50,7 @@ pub fn checkpoint(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut controls = Vec::new();
     decoded.controls.iter().for_each(|control| control.encode_into(&mut controls));
     decoded.producers.iter().for_each(|entry| Control::Produced(entry).encode_into(&mut controls));
-    Some(checkpoint::encode(&decoded.head, &segments, decoded.streams.iter(), &controls))
+    Some(checkpoint::encode(&decoded.header, &segments, decoded.streams.iter(), &controls))
 }
 
 /// Decodes and re-encodes a sequence of control records.

@@ -9,7 +9,7 @@ use uuid::fmt::{Hyphenated, Simple};
 /// The sequence number of a record across all streams of a log.
 ///
 /// SeqIds start at 1, increase in commit order, and are never reused once acknowledged. Cursor updates,
-/// purges, deletions and reclaimed segments also consume SeqIds, so readers can observe gaps.
+/// purges, forks, deletions and freed segments also consume SeqIds, so readers can observe gaps.
 ///
 /// As a bound, 0 means "before the first record".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

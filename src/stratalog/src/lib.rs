@@ -90,7 +90,6 @@ mod sync;
 
 pub use batch::Batch;
 pub use error::{Corruption, Error, ErrorKind, Resource, Result};
-pub use format::{FORMAT_VERSION, MAX_BATCH_RECORDS, MAX_BODY_BYTES, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
 pub use hub::{
     ConsumeError, Delivery, Hub, HubOptions, PendingDelivery, PermanentError, Pull, PullOptions, Start,
     SubscribeOptions, SubscriptionId, SubscriptionState, SubscriptionStatus,

@@ -201,7 +201,7 @@ fn reads_return_records_after_purge_point() {
         let output = cat(range);
         assert!(output.stdout.is_empty());
         let stderr = output.failure(1);
-        assert!(stderr.contains("was purged up to SeqId 60 (log_offset 20)"), "{stderr}");
+        assert!(stderr.contains("was purged up to SeqId 60 (log offset 20)"), "{stderr}");
         assert!(stderr.contains("--from 61") && stderr.contains("--offset 21"), "{stderr}");
     }
     let tail = |options: &str| ids(&run(&format!("tail --dir {dir} --collection b {options}")).success());

@@ -22,9 +22,9 @@ pub(super) struct ControlTracker {
     control_state: ControlState,
     producers: Producers,
     /// Cursors to reset if a lost range of SeqIds turns out to have held control records.
-    maybe_moved: BTreeSet<CursorKey>,
+    possibly_stale: BTreeSet<CursorKey>,
     /// Cursors to reset because a control record of their stream is known to be lost.
-    moved: BTreeSet<CursorKey>,
+    stale: BTreeSet<CursorKey>,
     any_lost: bool,
     /// SeqId ranges that hold live records although they are marked as freed.
     live_ranges: Vec<(u64, u64)>,
@@ -38,7 +38,7 @@ impl ControlTracker {
         let control_state = checkpoint_control_state(newest);
         let producers = Producers::new(newest.producers.clone());
         ControlTracker {
-            checkpoint_end: newest.head.next_seq,
+            checkpoint_end: newest.header.next_seq,
             control_state,
             producers,
             ..ControlTracker::default()
@@ -59,7 +59,7 @@ impl ControlTracker {
         match control {
             Control::Advance { stream, name, to } => {
                 let key = (*stream, name.clone());
-                if self.maybe_moved.remove(&key) | self.moved.remove(&key) {
+                if self.possibly_stale.remove(&key) | self.stale.remove(&key) {
                     // After a lost rollback, the new position may be behind the last known one.
                     let (stream, name) = key;
                     self.control_state.apply(&Control::Rollback { stream, name, to: *to });
@@ -68,12 +68,12 @@ impl ControlTracker {
             }
             Control::Rollback { stream, name, .. } | Control::Drop { stream, name } => {
                 let key = (*stream, name.clone());
-                self.maybe_moved.remove(&key);
-                self.moved.remove(&key);
+                self.possibly_stale.remove(&key);
+                self.stale.remove(&key);
             }
             Control::Delete { stream, .. } => {
-                self.maybe_moved.retain(|(id, _)| id != stream);
-                self.moved.retain(|(id, _)| id != stream);
+                self.possibly_stale.retain(|(id, _)| id != stream);
+                self.stale.retain(|(id, _)| id != stream);
             }
             Control::Purge { .. } | Control::Freed { .. } | Control::Produced(_) | Control::Fork(_) => {}
         }
@@ -95,7 +95,7 @@ impl ControlTracker {
     pub(super) fn mark_lost(&mut self, end: u64) {
         if end > self.checkpoint_end {
             let cursors = self.control_state.cursors().map(|(stream, name, _)| (stream, name.to_owned()));
-            self.maybe_moved.extend(cursors);
+            self.possibly_stale.extend(cursors);
         }
     }
 
@@ -105,7 +105,7 @@ impl ControlTracker {
             self.any_lost = true;
             let cursors =
                 self.control_state.stream_cursors(stream).map(|(name, _)| (*stream, name.to_owned()));
-            self.moved.extend(cursors);
+            self.stale.extend(cursors);
         }
     }
 
@@ -175,9 +175,9 @@ impl ControlTracker {
         if lost || self.any_lost {
             changes.push("a lost control record may have held a cursor change, purge or fork".to_owned());
         }
-        let mut to_reset = std::mem::take(&mut self.moved);
+        let mut to_reset = std::mem::take(&mut self.stale);
         if lost {
-            to_reset.append(&mut self.maybe_moved);
+            to_reset.append(&mut self.possibly_stale);
         }
         let cursors: Vec<(CursorKey, Point)> = self
             .control_state

@@ -1,4 +1,4 @@
-//! Verification of a snapshot or restored log that is still marked as unfinished.
+//! Verification of a snapshot or restored log that is still marked as incomplete.
 
 use std::io;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use crate::segment::names;
 use crate::storage::atomic_file::temporary;
 use crate::storage::{Access, DirectoryEntry, Storage, StorageFile, StorageLock, file_ops};
 
-/// Runs the checks of [`verify`](super::verify) on an unfinished copy. Corrupt indexes are removed, since
+/// Runs the checks of [`verify`](super::verify) on an incomplete copy. Corrupt indexes are removed, since
 /// they can be rebuilt from their segments.
 ///
 /// # Errors
@@ -29,7 +29,7 @@ pub(crate) fn verify_copy(storage: &dyn Storage) -> Result<()> {
     }
 }
 
-/// Hides `ORIGIN.tmp`, the marker that makes every reader reject an unfinished copy.
+/// Hides `ORIGIN.tmp`, the marker that makes every reader reject an incomplete copy.
 #[derive(Debug)]
 struct WithoutMarker<'a>(&'a dyn Storage);
 

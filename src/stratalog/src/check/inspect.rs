@@ -289,14 +289,8 @@ impl ProducerInfo {
 
 impl ControlInfo {
     fn new(control: &Control) -> Self {
-        let cursor = |stream: &StreamId, name: &str, to: &Point| Cursor {
-            stream: *stream,
-            name: name.to_owned(),
-            seq_id: SeqId(to.seq),
-            log_offset: LogOffset(to.log_offset),
-        };
-        let point =
-            |upto: &Point| PurgePoint { seq_id: SeqId(upto.seq), log_offset: LogOffset(upto.log_offset) };
+        let cursor = |stream: &StreamId, name: &str, to: &Point| Cursor::from_point(*stream, name, *to);
+        let point = |upto: &Point| PurgePoint::from_point(*upto);
         match control {
             Control::Advance { stream, name, .. } if *stream == StreamId::NAMES => {
                 ControlInfo::Named { stream: StreamId::named(name), name: name.clone() }
@@ -525,15 +519,15 @@ fn inspect_index(index: &Index, visitor: Visitor<'_>) -> Result<()> {
 }
 
 fn inspect_checkpoint(checkpoint: &Checkpoint, visitor: Visitor<'_>) -> Result<()> {
-    let head = checkpoint.head;
+    let header = checkpoint.header;
     visitor(InspectItem::Checkpoint(CheckpointInfo {
-        log_id: head.log_id,
-        generation: head.generation,
-        next_seq_id: SeqId(head.next_seq),
-        scan_segment: SeqId(head.scan_base),
-        scan_position: head.scan_position,
-        unix_micros: head.last_micros,
-        clean: head.clean,
+        log_id: header.log_id,
+        generation: header.generation,
+        next_seq_id: SeqId(header.next_seq),
+        scan_segment: SeqId(header.scan_base),
+        scan_position: header.scan_position,
+        unix_micros: header.last_micros,
+        clean: header.clean,
         streams: checkpoint.streams.len() as u64,
         controls: (checkpoint.controls.len() + checkpoint.producers.len()) as u64,
     }))?;

@@ -206,7 +206,11 @@ impl<'a> Repair<'a> {
 
     /// Returns the quarantine file name for the whole of file `name`.
     fn quarantine_name(&self, name: &str, base: u64, reason: &str) -> Result<String> {
-        Ok(names::backup(base, reason, file_ops::checksum(self.storage(), name, 0, u64::MAX)?))
+        Ok(names::quarantine_with_checksum(
+            base,
+            reason,
+            file_ops::checksum(self.storage(), name, 0, u64::MAX)?,
+        ))
     }
 
     /// Renames misplaced segments to match their headers, or quarantines them. Returns whether any moved.
@@ -310,7 +314,7 @@ impl<'a> Repair<'a> {
 
     fn quarantine_segment(&mut self, base: u64) -> Result<()> {
         let name = names::segment(base);
-        let size = file_ops::size(file_ops::open(self.storage(), &name)?.as_ref(), &name)?;
+        let size = file_ops::size_by_name(self.storage(), &name)?;
         if size == 0 {
             return Ok(());
         }
@@ -346,11 +350,11 @@ impl<'a> Repair<'a> {
         bases.push(end);
         bases.sort_unstable();
         bases.dedup();
-        let generation = self.scan.newest_checkpoint().map_or(0, |newest| newest.head.generation);
+        let generation = self.scan.newest_checkpoint().map_or(0, |newest| newest.header.generation);
         let (streams, lost) = self.scan.stream_states();
         let changes = self.scan.controls.finish(lost, end, &streams);
         let controls = self.scan.controls.encode();
-        let head = CheckpointHeader {
+        let header = CheckpointHeader {
             log_id: self.scan.order.log_id,
             generation,
             next_seq: end,
@@ -360,14 +364,14 @@ impl<'a> Repair<'a> {
             clean: true,
         };
         for generation in [generation + 1, generation + 2] {
-            let name = names::CHECKPOINTS.get((generation % 2) as usize).copied().unwrap_or_default();
+            let name = names::checkpoint(generation);
             let description = "rewrite with the recovered streams, cursors, purges and producers";
             let parts = std::iter::once(description).chain(changes.iter().map(String::as_str));
             if !self.record_action(name, parts.collect::<Vec<_>>().join("; ")) {
                 continue;
             }
             let bytes = checkpoint::encode(
-                &CheckpointHeader { generation, ..head },
+                &CheckpointHeader { generation, ..header },
                 &bases,
                 streams.iter().copied(),
                 &controls,

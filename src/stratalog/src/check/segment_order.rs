@@ -124,8 +124,8 @@ impl SegmentOrder {
             let matching = checkpoints
                 .iter()
                 .copied()
-                .filter(|checkpoint| log_id.is_none_or(|id| id == checkpoint.head.log_id));
-            matching.max_by_key(|checkpoint| checkpoint.head.generation)
+                .filter(|checkpoint| log_id.is_none_or(|id| id == checkpoint.header.log_id));
+            matching.max_by_key(|checkpoint| checkpoint.header.generation)
         };
         order.log_id = majority_log_id(files.iter(), newest(None));
         let checkpoint = newest(Some(order.log_id));
@@ -303,7 +303,7 @@ fn majority_log_id<'a>(
     checkpoint: Option<&Checkpoint>,
 ) -> LogId {
     let ids = segments.filter_map(|segment| segment.header.as_ref().ok()).map(|header| header.log_id);
-    let ids: Vec<LogId> = checkpoint.iter().map(|checkpoint| checkpoint.head.log_id).chain(ids).collect();
+    let ids: Vec<LogId> = checkpoint.iter().map(|checkpoint| checkpoint.header.log_id).chain(ids).collect();
     let votes = |id: &LogId| ids.iter().filter(|other| *other == id).count();
     // Ties go to the checkpoint, then to the oldest segment.
     let mut best = ids.first().copied().unwrap_or_default();
@@ -328,7 +328,7 @@ fn find_freed_ranges(
     checkpoint: Option<&Checkpoint>,
 ) -> Result<ControlState> {
     let mut state = ControlState::default();
-    let scan_base = checkpoint.map_or(0, |checkpoint| checkpoint.head.scan_base);
+    let scan_base = checkpoint.map_or(0, |checkpoint| checkpoint.header.scan_base);
     checkpoint.iter().flat_map(|checkpoint| &checkpoint.controls).for_each(|control| state.apply(control));
     let mut durable = checkpoint.map_or(0, Checkpoint::durable);
     let mut candidates = Vec::new();

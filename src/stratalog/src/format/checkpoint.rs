@@ -35,8 +35,8 @@ type ScanBase = Field<u64, { NextSeq::END }>;
 type ScanPosition = Field<u64, { ScanBase::END }>;
 type LastMicros = Field<i64, { ScanPosition::END }>;
 type Flags = Field<u32, { LastMicros::END }>;
-type Zeros = Field<u32, { Flags::END }>;
-type Segments = Field<u64, { Zeros::END }>;
+type Padding = Field<u32, { Flags::END }>;
+type Segments = Field<u64, { Padding::END }>;
 type Streams = Field<u64, { Segments::END }>;
 type ControlBytes = Field<u64, { Streams::END }>;
 
@@ -110,10 +110,10 @@ pub(crate) fn unchecked_next_seq(header: &[u8; HEADER_BYTES]) -> u64 {
 
 #[derive(Debug, Clone)]
 pub(crate) struct Checkpoint {
-    pub(crate) head: CheckpointHeader,
+    pub(crate) header: CheckpointHeader,
     segments: Bytes,
     pub(crate) streams: StreamTable,
-    /// Cursors, purge points and freed segments.
+    /// Cursors, purge points, forks and freed ranges.
     pub(crate) controls: Vec<Control>,
     pub(crate) producers: ProducerTable,
     pub(crate) file_bytes: u64,
@@ -121,8 +121,9 @@ pub(crate) struct Checkpoint {
 
 impl Checkpoint {
     pub(crate) fn decode(bytes: &Bytes) -> Result<Checkpoint, HeaderError> {
-        let (head, body) = check_header::<HEADER_BYTES>(bytes, CHECKPOINT_MAGIC, FORMAT_VERSION)?;
-        let Some([segments, streams, _]) = section_ends(head).filter(|[.., end]| *end == bytes.len() as u64)
+        let (header, body) = check_header::<HEADER_BYTES>(bytes, CHECKPOINT_MAGIC, FORMAT_VERSION)?;
+        let Some([segments, streams, _]) =
+            section_ends(header).filter(|[.., end]| *end == bytes.len() as u64)
         else {
             let found = format!("{} bytes", body.len());
             return Err(FormatError::new(Segments::AT as u64, "counts that fit the file", found).into());
@@ -135,14 +136,14 @@ impl Checkpoint {
         let producers = ProducerTable::decode(bytes.slice(producers..))
             .map_err(|error| error.offset_by(producers as u64))?;
         let checkpoint = Checkpoint {
-            head: CheckpointHeader {
-                log_id: HeaderLogId::get(head),
-                generation: Generation::get(head),
-                next_seq: NextSeq::get(head),
-                scan_base: ScanBase::get(head),
-                scan_position: ScanPosition::get(head),
-                last_micros: LastMicros::get(head),
-                clean: Flags::get(head) & FLAG_CLEAN != 0,
+            header: CheckpointHeader {
+                log_id: HeaderLogId::get(header),
+                generation: Generation::get(header),
+                next_seq: NextSeq::get(header),
+                scan_base: ScanBase::get(header),
+                scan_position: ScanPosition::get(header),
+                last_micros: LastMicros::get(header),
+                clean: Flags::get(header) & FLAG_CLEAN != 0,
             },
             segments: bytes.slice(HEADER_BYTES..segments),
             streams: StreamTable(bytes.slice(segments..streams)),
@@ -157,30 +158,34 @@ impl Checkpoint {
     /// Checks the ranges and ordering that later arithmetic and binary searches rely on. A valid checksum
     /// does not imply them.
     fn validate(&self) -> Result<(), FormatError> {
-        let head = &self.head;
+        let header = &self.header;
         let fail = |offset: usize, expected: &str, found: String| {
             Err(FormatError::new(offset as u64, expected, found))
         };
-        if !(1..=SeqId::MAX.0).contains(&head.generation) {
-            return fail(Generation::AT, "a generation between 1 and 2^63 - 1", head.generation.to_string());
+        if !(1..=SeqId::MAX.0).contains(&header.generation) {
+            return fail(
+                Generation::AT,
+                "a generation between 1 and 2^63 - 1",
+                header.generation.to_string(),
+            );
         }
-        if !(1..=MAX_NEXT).contains(&head.next_seq) || !(1..=head.next_seq).contains(&head.scan_base) {
-            let found = format!("{} and {}", head.scan_base, head.next_seq);
+        if !(1..=MAX_NEXT).contains(&header.next_seq) || !(1..=header.next_seq).contains(&header.scan_base) {
+            let found = format!("{} and {}", header.scan_base, header.next_seq);
             return fail(NextSeq::AT, "1 <= scan base <= next SeqId", found);
         }
-        if head.scan_position < DATA_START || !head.scan_position.is_multiple_of(ALIGNMENT) {
-            return fail(ScanPosition::AT, "the position of a frame", head.scan_position.to_string());
+        if header.scan_position < DATA_START || !header.scan_position.is_multiple_of(ALIGNMENT) {
+            return fail(ScanPosition::AT, "the position of a frame", header.scan_position.to_string());
         }
-        if head.next_seq - head.scan_base > MAX_SEGMENT_SEQS {
-            let expected = format!("a next SeqId that segment {} can hold", head.scan_base);
-            return fail(NextSeq::AT, &expected, head.next_seq.to_string());
+        if header.next_seq - header.scan_base > MAX_SEGMENT_SEQS {
+            let expected = format!("a next SeqId that segment {} can hold", header.scan_base);
+            return fail(NextSeq::AT, &expected, header.next_seq.to_string());
         }
         // Only the checkpoint of an empty log has no segments.
         let last = self.segments().last();
-        let ends_at_scan_base = last.map_or(head.next_seq == 1, |last| last == head.scan_base);
+        let ends_at_scan_base = last.map_or(header.next_seq == 1, |last| last == header.scan_base);
         // The leading 0 ensures that the first base SeqId is at least 1.
         if !ends_at_scan_base || !std::iter::once(0).chain(self.segments()).is_sorted_by(|a, b| a < b) {
-            let expected = format!("ascending segments from 1 to {}, the scan base", head.scan_base);
+            let expected = format!("ascending segments from 1 to {}, the scan base", header.scan_base);
             return fail(
                 HEADER_BYTES,
                 &expected,
@@ -189,9 +194,9 @@ impl Checkpoint {
         }
         let mut last = None;
         for (id, state) in self.streams.iter() {
-            if last >= Some(id) || !state.is_valid(head.next_seq) {
+            if last >= Some(id) || !state.is_valid(header.next_seq) {
                 let offset = HEADER_BYTES + self.segments.len();
-                let expected = format!("ascending streams with SeqIds below {}", head.next_seq);
+                let expected = format!("ascending streams with SeqIds below {}", header.next_seq);
                 return fail(offset, &expected, format!("{state:?}"));
             }
             last = Some(id);
@@ -218,8 +223,8 @@ impl Checkpoint {
     /// Control records are captured after the stream table, so unless the log was closed they may refer to
     /// records appended in between.
     fn check_control(&self, control: &Control, forks: &HashMap<StreamId, u64>) -> Result<(), FormatError> {
-        let newest = self.head.next_seq - 1;
-        control.check_max_seq(if self.head.clean {
+        let newest = self.header.next_seq - 1;
+        control.check_max_seq(if self.header.clean {
             newest
         } else {
             newest.saturating_add(MAX_SEGMENT_SEQS)
@@ -254,7 +259,7 @@ impl Checkpoint {
             | Control::Delete { .. }
             | Control::Produced(_) => 0,
         };
-        self.controls.iter().map(upto).fold(self.head.next_seq.saturating_sub(1), u64::max)
+        self.controls.iter().map(upto).fold(self.header.next_seq.saturating_sub(1), u64::max)
     }
 
     pub(crate) fn segments(&self) -> impl Iterator<Item = u64> + '_ {
@@ -287,7 +292,7 @@ impl StreamTable {
 }
 
 pub(crate) fn encode(
-    head: &CheckpointHeader,
+    header: &CheckpointHeader,
     segments: &[u64],
     streams: impl Iterator<Item = (StreamId, StreamState)>,
     controls: &[u8],
@@ -305,33 +310,33 @@ pub(crate) fn encode(
         count += 1;
     }
     out.extend_from_slice(controls);
-    if let Some(header) = out.first_chunk_mut::<HEADER_BYTES>() {
-        *header = new_header(CHECKPOINT_MAGIC, head.log_id);
-        Generation::set(header, head.generation);
-        NextSeq::set(header, head.next_seq);
-        ScanBase::set(header, head.scan_base);
-        ScanPosition::set(header, head.scan_position);
-        LastMicros::set(header, head.last_micros);
-        Flags::set(header, if head.clean { FLAG_CLEAN } else { 0 });
-        Segments::set(header, segments.len() as u64);
-        Streams::set(header, count);
-        ControlBytes::set(header, controls.len() as u64);
+    if let Some(bytes) = out.first_chunk_mut::<HEADER_BYTES>() {
+        *bytes = new_header(CHECKPOINT_MAGIC, header.log_id);
+        Generation::set(bytes, header.generation);
+        NextSeq::set(bytes, header.next_seq);
+        ScanBase::set(bytes, header.scan_base);
+        ScanPosition::set(bytes, header.scan_position);
+        LastMicros::set(bytes, header.last_micros);
+        Flags::set(bytes, if header.clean { FLAG_CLEAN } else { 0 });
+        Segments::set(bytes, segments.len() as u64);
+        Streams::set(bytes, count);
+        ControlBytes::set(bytes, controls.len() as u64);
     }
     seal(&mut out);
     out
 }
 
 /// Returns the end offsets of the segment list, the stream table and the control records.
-fn section_ends(head: &[u8]) -> Option<[u64; 3]> {
+fn section_ends(header: &[u8]) -> Option<[u64; 3]> {
     let segments = (HEADER_BYTES as u64)
-        .checked_add(Segments::try_get(head)?.checked_mul(SEGMENT_ENTRY_BYTES as u64)?)?;
-    let streams = segments.checked_add(Streams::try_get(head)?.checked_mul(STREAM_ENTRY_BYTES as u64)?)?;
-    Some([segments, streams, streams.checked_add(ControlBytes::try_get(head)?)?])
+        .checked_add(Segments::try_get(header)?.checked_mul(SEGMENT_ENTRY_BYTES as u64)?)?;
+    let streams = segments.checked_add(Streams::try_get(header)?.checked_mul(STREAM_ENTRY_BYTES as u64)?)?;
+    Some([segments, streams, streams.checked_add(ControlBytes::try_get(header)?)?])
 }
 
 /// Returns the file size declared by the header.
-pub(super) fn declared_file_size(head: &[u8]) -> Option<u64> {
-    section_ends(head).map(|[.., end]| end)
+pub(super) fn declared_file_size(header: &[u8]) -> Option<u64> {
+    section_ends(header).map(|[.., end]| end)
 }
 
 /// The last batch of each producer, as fixed-size control records sorted by producer ID.
@@ -411,7 +416,7 @@ mod tests {
     }
 
     fn sample() -> Vec<u8> {
-        let head = CheckpointHeader {
+        let header = CheckpointHeader {
             log_id: LogId([4; 16]),
             generation: 9,
             next_seq: 51,
@@ -424,7 +429,7 @@ mod tests {
         let mut controls = Vec::new();
         freed().encode_into(&mut controls);
         encode(
-            &head,
+            &header,
             &[1, 40],
             [(StreamId([1; 16]), state(5)), (StreamId([8; 16]), state(46))].into_iter(),
             &controls,
@@ -435,7 +440,7 @@ mod tests {
     fn checkpoint_round_trip() {
         let checkpoint = Checkpoint::decode(&Bytes::from(sample())).unwrap();
         assert_eq!(
-            (checkpoint.head.generation, checkpoint.head.next_seq, checkpoint.head.clean),
+            (checkpoint.header.generation, checkpoint.header.next_seq, checkpoint.header.clean),
             (9, 51, true)
         );
         assert_eq!(checkpoint.segments().collect::<Vec<_>>(), [1, 40]);
@@ -462,7 +467,7 @@ mod tests {
 
     #[test]
     fn rejects_contents_inconsistent_with_header() {
-        let head = Checkpoint::decode(&Bytes::from(sample())).unwrap().head;
+        let header = Checkpoint::decode(&Bytes::from(sample())).unwrap().header;
         let stream =
             |next_log_offset, first_seq, last_seq| StreamState { next_log_offset, first_seq, last_seq };
         let point = |seq, log_offset| crate::format::control::Point { seq, log_offset };
@@ -472,7 +477,7 @@ mod tests {
             let mut controls = Vec::new();
             control.encode_into(&mut controls);
             let bytes = encode(
-                &CheckpointHeader { clean, ..head },
+                &CheckpointHeader { clean, ..header },
                 bases,
                 [(StreamId([1; 16]), state)].into_iter(),
                 &controls,

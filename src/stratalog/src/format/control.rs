@@ -22,8 +22,8 @@ use super::{FormatError, MAX_BATCH_RECORDS, MAX_NEXT};
 use crate::ids::{ProducerId, StreamId};
 
 type KindByte = Field<u8, 0>;
-type Zero = Field<u8, { KindByte::END }>;
-type NameBytes = Field<u16, { Zero::END }>;
+type Padding = Field<u8, { KindByte::END }>;
+type NameBytes = Field<u16, { Padding::END }>;
 type Count = Field<u32, { NameBytes::END }>;
 type Seq = Field<u64, { Count::END }>;
 type LogOffset = Field<u64, { Seq::END }>;
@@ -39,7 +39,7 @@ pub(crate) const MAX_CURSOR_NAME_BYTES: usize = 255;
 pub(crate) const PRODUCER_SEQUENCE_BYTES: usize = Sequence::END;
 /// The encoded size of a [`Control::Produced`] record.
 pub(crate) const PRODUCER_ENTRY_BYTES: usize = HEADER_BYTES + PRODUCER_SEQUENCE_BYTES;
-type BatchId = Field<[u8; PRODUCER_SEQUENCE_BYTES], HEADER_BYTES>;
+type EntrySequence = Field<[u8; PRODUCER_SEQUENCE_BYTES], HEADER_BYTES>;
 const STREAM_BYTES: usize = size_of::<StreamId>();
 
 /// An inclusive position in a stream, as both a SeqId and a log offset.
@@ -109,13 +109,13 @@ impl ProducerEntry {
 
     /// Reads only the producer ID of an encoded entry.
     pub(super) fn read_producer(stored: &[u8; PRODUCER_ENTRY_BYTES]) -> ProducerId {
-        ProducerSequence::decode(&BatchId::get(stored)).producer
+        ProducerSequence::decode(&EntrySequence::get(stored)).producer
     }
 
     /// Decodes an entry that has already been validated.
     pub(super) fn read(stored: &[u8; PRODUCER_ENTRY_BYTES]) -> ProducerEntry {
         ProducerEntry {
-            id: ProducerSequence::decode(&BatchId::get(stored)),
+            id: ProducerSequence::decode(&EntrySequence::get(stored)),
             stream: Stream::get(stored),
             first_seq: Seq::get(stored),
             first_log_offset: LogOffset::get(stored),
@@ -229,14 +229,14 @@ impl Control {
                 (ControlKind::Fork, fork.stream, fork.source.as_bytes().as_slice(), fork.upto, 0)
             }
         };
-        let mut head = [0; HEADER_BYTES];
-        KindByte::set(&mut head, kind as u8);
-        NameBytes::set(&mut head, name.len() as u16);
-        Count::set(&mut head, count);
-        Seq::set(&mut head, point.seq);
-        LogOffset::set(&mut head, point.log_offset);
-        Stream::set(&mut head, stream);
-        out.extend_from_slice(&head);
+        let mut header = [0; HEADER_BYTES];
+        KindByte::set(&mut header, kind as u8);
+        NameBytes::set(&mut header, name.len() as u16);
+        Count::set(&mut header, count);
+        Seq::set(&mut header, point.seq);
+        LogOffset::set(&mut header, point.log_offset);
+        Stream::set(&mut header, stream);
+        out.extend_from_slice(&header);
         out.extend_from_slice(name);
         out.resize(out.len() + padded(name.len()) - name.len(), 0);
     }
@@ -250,20 +250,20 @@ impl Control {
                 format!("{} bytes", bytes.len()),
             )
         };
-        let (head, rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or_else(truncated)?;
-        let name_bytes = usize::from(NameBytes::get(head));
+        let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or_else(truncated)?;
+        let name_bytes = usize::from(NameBytes::get(header));
         let (name, rest) = rest.split_at_checked(padded(name_bytes)).ok_or_else(truncated)?;
-        let (name, zeros) = name.split_at(name_bytes.min(name.len()));
-        let point = Point { seq: Seq::get(head), log_offset: LogOffset::get(head) };
-        let (stream, count) = (Stream::get(head), Count::get(head));
+        let (name, padding) = name.split_at(name_bytes.min(name.len()));
+        let point = Point { seq: Seq::get(header), log_offset: LogOffset::get(header) };
+        let (stream, count) = (Stream::get(header), Count::get(header));
         let field_error = |offset: usize, expected: &str| {
-            FormatError::new(offset as u64, expected, format!("{:02x?}", &head[..Stream::AT]))
+            FormatError::new(offset as u64, expected, format!("{:02x?}", &header[..Stream::AT]))
         };
         if point.seq > MAX_NEXT || point.log_offset > MAX_NEXT {
             return Err(field_error(Seq::AT, "numbers below 2^63"));
         }
-        let Some(kind) = ControlKind::from_byte(KindByte::get(head)) else {
-            let found = format!("{}, which a newer version may have written", KindByte::get(head));
+        let Some(kind) = ControlKind::from_byte(KindByte::get(header)) else {
+            let found = format!("{}, which a newer version may have written", KindByte::get(header));
             return Err(FormatError::new(KindByte::AT as u64, "a control record type from 1 to 8", found));
         };
         let (name_range, count_range) = kind.limits();
@@ -273,9 +273,9 @@ impl Control {
             ControlKind::Fork => point.log_offset > 0,
             _ => true,
         };
-        let zeros_ok = Zero::get(head) == 0 && zeros.iter().all(|byte| *byte == 0);
-        if !name_range.contains(&name_bytes) || !count_range.contains(&count) || !fields_ok || !zeros_ok {
-            return Err(field_error(Zero::AT, "valid lengths and padding for the record type"));
+        let padding_ok = Padding::get(header) == 0 && padding.iter().all(|byte| *byte == 0);
+        if !name_range.contains(&name_bytes) || !count_range.contains(&count) || !fields_ok || !padding_ok {
+            return Err(field_error(Padding::AT, "valid lengths and padding for the record type"));
         }
         let text = || match std::str::from_utf8(name) {
             Ok(text) => Ok(text.to_owned()),

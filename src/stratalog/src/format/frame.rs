@@ -25,8 +25,8 @@ use crate::ids::StreamId;
 type Checksum = Field<u32, 0>;
 type KindByte = Field<u8, { Checksum::END }>;
 type Flags = Field<u8, { KindByte::END }>;
-type Zeros = Field<u16, { Flags::END }>;
-type Count = Field<u32, { Zeros::END }>;
+type Padding = Field<u16, { Flags::END }>;
+type Count = Field<u32, { Padding::END }>;
 type BodyBytes = Field<u32, { Count::END }>;
 type FirstSeq = Field<u64, { BodyBytes::END }>;
 type DurableUpto = Field<u64, { FirstSeq::END }>;
@@ -278,8 +278,8 @@ impl FrameHeader {
         self.stream = Stream::get(head);
         self.first_log_offset = FirstLogOffset::get(head);
         self.unix_micros = UnixMicros::get(head);
-        if flags & !KNOWN_FLAGS != 0 || Zeros::get(head) != 0 {
-            let found = format!("{:02x?}", &head[Flags::AT..Zeros::END]);
+        if flags & !KNOWN_FLAGS != 0 || Padding::get(head) != 0 {
+            let found = format!("{:02x?}", &head[Flags::AT..Padding::END]);
             return Err(FormatError::new(Flags::AT as u64, "known flags and zero padding", found));
         }
         self.check_bounds(remaining)

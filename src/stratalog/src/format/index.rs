@@ -97,19 +97,19 @@ pub(crate) struct Identity {
 
 pub(crate) fn encode(identity: &Identity, entries: &[IndexEntry], runs: &[Run]) -> Vec<u8> {
     let frames: usize = runs.iter().map(|run| run.frames.len()).sum();
-    let mut head = new_header::<HEADER_BYTES>(INDEX_MAGIC, identity.log_id);
-    Base::set(&mut head, identity.base);
-    End::set(&mut head, identity.end);
-    DataEnd::set(&mut head, identity.data_end);
-    Salt::set(&mut head, identity.salt);
-    Entries::set(&mut head, entries.len() as u32);
-    Streams::set(&mut head, runs.len() as u32);
-    Frames::set(&mut head, frames as u32);
+    let mut header = new_header::<HEADER_BYTES>(INDEX_MAGIC, identity.log_id);
+    Base::set(&mut header, identity.base);
+    End::set(&mut header, identity.end);
+    DataEnd::set(&mut header, identity.data_end);
+    Salt::set(&mut header, identity.salt);
+    Entries::set(&mut header, entries.len() as u32);
+    Streams::set(&mut header, runs.len() as u32);
+    Frames::set(&mut header, frames as u32);
 
     let mut out = Vec::with_capacity(
         HEADER_BYTES + entries.len() * ENTRY_BYTES + runs.len() * RUN_BYTES + frames * ENTRY_BYTES,
     );
-    out.extend_from_slice(&head);
+    out.extend_from_slice(&header);
     for entry in entries {
         entry.encode_into(&mut out);
     }
@@ -140,9 +140,9 @@ pub(crate) struct Index {
 }
 
 /// Returns the file size declared by the header.
-pub(super) fn declared_file_size(head: &[u8]) -> Option<u64> {
+pub(super) fn declared_file_size(header: &[u8]) -> Option<u64> {
     let (entries, streams, frames) =
-        (Entries::try_get(head)?, Streams::try_get(head)?, Frames::try_get(head)?);
+        (Entries::try_get(header)?, Streams::try_get(header)?, Frames::try_get(header)?);
     let tables =
         (u64::from(entries) + u64::from(frames)) * ENTRY_BYTES as u64 + u64::from(streams) * RUN_BYTES as u64;
     Some(HEADER_BYTES as u64 + tables)
@@ -150,18 +150,18 @@ pub(super) fn declared_file_size(head: &[u8]) -> Option<u64> {
 
 impl Index {
     pub(crate) fn decode(bytes: &Bytes) -> Result<Index, HeaderError> {
-        let (head, body) = check_header::<HEADER_BYTES>(bytes, INDEX_MAGIC, FORMAT_VERSION)?;
+        let (header, body) = check_header::<HEADER_BYTES>(bytes, INDEX_MAGIC, FORMAT_VERSION)?;
         let identity = Identity {
-            log_id: HeaderLogId::get(head),
-            base: Base::get(head),
-            end: End::get(head),
-            data_end: DataEnd::get(head),
-            salt: Salt::get(head),
+            log_id: HeaderLogId::get(header),
+            base: Base::get(header),
+            end: End::get(header),
+            data_end: DataEnd::get(header),
+            salt: Salt::get(header),
         };
         let (entries, streams, frames) = (
-            Entries::get(head) as usize * ENTRY_BYTES,
-            Streams::get(head) as usize * RUN_BYTES,
-            Frames::get(head) as usize * ENTRY_BYTES,
+            Entries::get(header) as usize * ENTRY_BYTES,
+            Streams::get(header) as usize * RUN_BYTES,
+            Frames::get(header) as usize * ENTRY_BYTES,
         );
         if entries + streams + frames != body.len() {
             let expected = format!("{} bytes of entries", entries + streams + frames);

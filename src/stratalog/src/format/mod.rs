@@ -15,7 +15,7 @@ use crate::ids::{LogId, SeqId};
 use field::Field;
 
 /// The format version of all files except compacted segments.
-pub const FORMAT_VERSION: u32 = 1;
+pub(crate) const FORMAT_VERSION: u32 = 1;
 /// The format version of compacted segments, which older releases would otherwise report as corrupt.
 pub(crate) const COMPACTED_VERSION: u32 = 2;
 
@@ -35,13 +35,13 @@ pub(crate) const FRAME_HEADER_BYTES: usize = 64;
 pub(crate) const RECORD_ENTRY_BYTES: usize = 8;
 
 /// The maximum number of records in a batch.
-pub const MAX_BATCH_RECORDS: usize = 1 << 20;
+pub(crate) const MAX_BATCH_RECORDS: usize = 1 << 20;
 /// The maximum total size of the records in a batch, in bytes, including padding.
-pub const MAX_BODY_BYTES: usize = 256 << 20;
+pub(crate) const MAX_BODY_BYTES: usize = 256 << 20;
 /// The minimum segment size, in bytes.
-pub const MIN_SEGMENT_BYTES: u64 = 64 << 10;
+pub(crate) const MIN_SEGMENT_BYTES: u64 = 64 << 10;
 /// The maximum segment size, in bytes.
-pub const MAX_SEGMENT_BYTES: u64 = 16 << 30;
+pub(crate) const MAX_SEGMENT_BYTES: u64 = 16 << 30;
 
 /// The maximum value of a "next SeqId" or "next log offset" field.
 const MAX_NEXT: u64 = SeqId::MAX.0 + 1;
@@ -67,11 +67,11 @@ const _: () = {
 
 /// Creates a file header. The caller sets the remaining fields and then calls [`seal`].
 fn new_header<const N: usize>(magic: [u8; 8], log_id: LogId) -> [u8; N] {
-    let mut head = [0; N];
-    Magic::set(&mut head, magic);
-    Version::set(&mut head, FORMAT_VERSION);
-    HeaderLogId::set(&mut head, log_id);
-    head
+    let mut header = [0; N];
+    Magic::set(&mut header, magic);
+    Version::set(&mut header, FORMAT_VERSION);
+    HeaderLogId::set(&mut header, log_id);
+    header
 }
 
 /// Computes the checksum of a file or header. Seeding it with the version distinguishes a corrupt version
@@ -83,8 +83,8 @@ fn file_checksum(version: u32, bytes: &[u8]) -> u32 {
 /// Computes and stores the checksum of a completed file or header.
 pub(crate) fn seal(bytes: &mut [u8]) {
     let checksum = file_checksum(Version::try_get(bytes).unwrap_or(FORMAT_VERSION), bytes);
-    if let Some(head) = bytes.first_chunk_mut::<{ Checksum::END }>() {
-        Checksum::set(head, checksum);
+    if let Some(header) = bytes.first_chunk_mut::<{ Checksum::END }>() {
+        Checksum::set(header, checksum);
     }
 }
 
@@ -96,22 +96,22 @@ fn check_header<const N: usize>(
     magic: [u8; 8],
     max_version: u32,
 ) -> Result<(&[u8; N], &[u8]), HeaderError> {
-    let Some((head, body)) = bytes.split_first_chunk::<N>() else {
+    let Some((header, body)) = bytes.split_first_chunk::<N>() else {
         let found = format!("{} bytes", bytes.len());
         return Err(FormatError::new(0, format!("a header of {N} bytes"), found).into());
     };
     let fail = |offset: usize, expected: String, found: String| {
         Err(FormatError::new(offset as u64, expected, found).into())
     };
-    let found_magic = Magic::get(head);
+    let found_magic = Magic::get(header);
     if found_magic != magic {
         let quote = |magic: [u8; 8]| format!("{:?}", String::from_utf8_lossy(&magic));
         return fail(Magic::AT, quote(magic), quote(found_magic));
     }
-    let (stored, version) = (Checksum::get(head), Version::get(head));
+    let (stored, version) = (Checksum::get(header), Version::get(header));
     let versions = FORMAT_VERSION..=max_version;
     if versions.contains(&version) && stored == file_checksum(version, bytes) {
-        return Ok((head, body));
+        return Ok((header, body));
     }
     // If the checksum matches a different version, the version field itself is corrupt.
     if let Some(candidate) = versions.clone().find(|candidate| stored == file_checksum(*candidate, bytes)) {
@@ -129,14 +129,14 @@ fn check_header<const N: usize>(
 }
 
 /// Returns the size declared by a checkpoint or index header, which limits how much of the file is read.
-/// Returns the length of `head` for any other input.
-pub(crate) fn declared_file_size(head: &[u8]) -> u64 {
-    let declared = match Magic::try_get(head) {
-        Some(CHECKPOINT_MAGIC) => checkpoint::declared_file_size(head),
-        Some(INDEX_MAGIC) => index::declared_file_size(head),
+/// Returns the length of `header` for any other input.
+pub(crate) fn declared_file_size(header: &[u8]) -> u64 {
+    let declared = match Magic::try_get(header) {
+        Some(CHECKPOINT_MAGIC) => checkpoint::declared_file_size(header),
+        Some(INDEX_MAGIC) => index::declared_file_size(header),
         _ => None,
     };
-    declared.unwrap_or(0).max(head.len() as u64)
+    declared.unwrap_or(0).max(header.len() as u64)
 }
 
 /// A decoding error, without the file name. It is boxed so that results on the read path fit in a register.

@@ -4,8 +4,8 @@
 //!   0  magic "STRATORG"            48  last SeqId      u64
 //!   8  version        u32          56  time, unix us   i64
 //!  12  checksum       u32          64  zeros up to 128
-//!  16  source's id    16 bytes
-//!  32  copy's id       16 bytes
+//!  16  source ID      16 bytes
+//!  32  copy ID        16 bytes
 //! ```
 
 use super::field::Field;
@@ -34,27 +34,37 @@ pub(crate) struct OriginFile {
 }
 
 impl OriginFile {
+    /// Returns the snapshot's log ID, which is that of its source until it is opened for writing.
+    pub(crate) fn log_id(&self) -> Option<LogId> {
+        [self.copy_id, self.source].into_iter().find(|id| *id != LogId::default())
+    }
+
+    /// Returns `true` if the snapshot has ever been opened for writing.
+    pub(crate) fn was_opened_for_writing(&self) -> bool {
+        self.copy_id != LogId::default()
+    }
+
     pub(crate) fn encode(&self) -> [u8; ORIGIN_BYTES] {
-        let mut head = new_header(ORIGIN_MAGIC, self.source);
-        CopyId::set(&mut head, self.copy_id);
-        LastSeq::set(&mut head, self.last_seq);
-        UnixMicros::set(&mut head, self.unix_micros);
-        seal(&mut head);
-        head
+        let mut header = new_header(ORIGIN_MAGIC, self.source);
+        CopyId::set(&mut header, self.copy_id);
+        LastSeq::set(&mut header, self.last_seq);
+        UnixMicros::set(&mut header, self.unix_micros);
+        seal(&mut header);
+        header
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<OriginFile, HeaderError> {
-        let (head, rest) = check_header::<ORIGIN_BYTES>(bytes, ORIGIN_MAGIC, FORMAT_VERSION)?;
+        let (header, rest) = check_header::<ORIGIN_BYTES>(bytes, ORIGIN_MAGIC, FORMAT_VERSION)?;
         if !rest.is_empty() {
             let found = format!("{} bytes", bytes.len());
             return Err(FormatError::new(0, format!("{ORIGIN_BYTES} bytes"), found).into());
         }
-        let last_seq = LastSeq::get(head);
+        let last_seq = LastSeq::get(header);
         if last_seq > SeqId::MAX.0 {
             return Err(FormatError::new(LastSeq::AT as u64, "a SeqId", last_seq.to_string()).into());
         }
-        let (source, copy_id) = (HeaderLogId::get(head), CopyId::get(head));
-        Ok(OriginFile { source, copy_id, last_seq, unix_micros: UnixMicros::get(head) })
+        let (source, copy_id) = (HeaderLogId::get(header), CopyId::get(header));
+        Ok(OriginFile { source, copy_id, last_seq, unix_micros: UnixMicros::get(header) })
     }
 }
 

@@ -53,47 +53,47 @@ pub(crate) struct SegmentHeader {
 }
 
 /// Reads the salt from a header without validating it.
-pub(crate) fn unchecked_salt(head: &[u8; SEGMENT_HEADER_BYTES]) -> u32 {
-    Salt::get(head)
+pub(crate) fn unchecked_salt(bytes: &[u8; SEGMENT_HEADER_BYTES]) -> u32 {
+    Salt::get(bytes)
 }
 
 impl SegmentHeader {
     pub(crate) fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
-        let mut head = new_header(SEGMENT_MAGIC, self.log_id);
-        Base::set(&mut head, self.base);
-        DurableUpto::set(&mut head, self.durable_upto);
-        CreatedMicros::set(&mut head, self.created_micros);
-        Salt::set(&mut head, self.salt);
+        let mut bytes = new_header(SEGMENT_MAGIC, self.log_id);
+        Base::set(&mut bytes, self.base);
+        DurableUpto::set(&mut bytes, self.durable_upto);
+        CreatedMicros::set(&mut bytes, self.created_micros);
+        Salt::set(&mut bytes, self.salt);
         let flag = |set: bool, flag: u32| if set { flag } else { 0 };
         let flags = flag(self.rewritten, FLAG_REWRITTEN) | flag(self.recycled, FLAG_RECYCLED);
-        Flags::set(&mut head, flags | flag(self.compacted, FLAG_COMPACTED));
+        Flags::set(&mut bytes, flags | flag(self.compacted, FLAG_COMPACTED));
         if self.compacted {
-            Version::set(&mut head, COMPACTED_VERSION);
+            Version::set(&mut bytes, COMPACTED_VERSION);
         }
-        End::set(&mut head, self.end);
-        seal(&mut head);
-        head
+        End::set(&mut bytes, self.end);
+        seal(&mut bytes);
+        bytes
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<SegmentHeader, HeaderError> {
         let bytes = bytes.get(..SEGMENT_HEADER_BYTES).unwrap_or(bytes);
-        let (head, _) = check_header::<SEGMENT_HEADER_BYTES>(bytes, SEGMENT_MAGIC, COMPACTED_VERSION)?;
-        let flags = Flags::get(head);
+        let (bytes, _) = check_header::<SEGMENT_HEADER_BYTES>(bytes, SEGMENT_MAGIC, COMPACTED_VERSION)?;
+        let flags = Flags::get(bytes);
         let compacted = flags & FLAG_COMPACTED != 0;
         let flags_ok = flags & !(FLAG_REWRITTEN | FLAG_RECYCLED | FLAG_COMPACTED) == 0;
-        if !flags_ok || compacted != (Version::get(head) == COMPACTED_VERSION) {
+        if !flags_ok || compacted != (Version::get(bytes) == COMPACTED_VERSION) {
             return Err(FormatError::new(Flags::AT as u64, "known flags", format!("{flags:#010x}")).into());
         }
         let header = SegmentHeader {
-            log_id: HeaderLogId::get(head),
-            base: Base::get(head),
-            durable_upto: DurableUpto::get(head),
-            created_micros: CreatedMicros::get(head),
-            salt: Salt::get(head),
+            log_id: HeaderLogId::get(bytes),
+            base: Base::get(bytes),
+            durable_upto: DurableUpto::get(bytes),
+            created_micros: CreatedMicros::get(bytes),
+            salt: Salt::get(bytes),
             rewritten: flags & FLAG_REWRITTEN != 0,
             compacted,
             recycled: flags & FLAG_RECYCLED != 0,
-            end: End::get(head),
+            end: End::get(bytes),
         };
         header.validate()?;
         Ok(header)

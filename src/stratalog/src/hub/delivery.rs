@@ -11,8 +11,7 @@ use super::subscription::{ConsumeError, PermanentError, Subscription, Task};
 use crate::error::{Error, ErrorKind};
 use crate::ids::SeqId;
 use crate::log::Record;
-use crate::log::deferred::drop_catching_panic;
-use crate::log::deferred::in_waker;
+use crate::log::deferred::{drop_catching_panic, in_waker};
 use crate::sync::atomic::Ordering;
 use crate::sync::{Instant, thread_local};
 

@@ -34,7 +34,7 @@ pub(crate) trait Feed: Send + Sync + fmt::Debug {
     fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>>;
 
     /// Fails with [`Error::Purged`] if `seq_id` is before the stream's purge point.
-    fn check_unpurged(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
+    fn check_not_purged(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
         match self.purge_point(stream)? {
             Some(PurgePoint { seq_id: purged, log_offset, .. }) if seq_id < purged => {
                 Err(Error::Purged { stream, seq_id: purged, log_offset, past_cursor: false })
@@ -124,7 +124,7 @@ impl Feed for Log {
         Ok(Log::purge_point(self, stream))
     }
 
-    fn check_unpurged(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
+    fn check_not_purged(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
         Log::check_not_purged(self, stream, seq_id)
     }
 

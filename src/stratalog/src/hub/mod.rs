@@ -197,11 +197,11 @@ impl Hub {
         Ok(PendingDelivery { pending, hub: self.clone(), stream })
     }
 
-    /// Delivers the committed records through `up_to` to the stream's inline subscriptions.
+    /// Delivers the committed records through `upto` to the stream's inline subscriptions.
     ///
     /// Call this after appending directly to the log to get the same guarantee as [`append`](Hub::append).
-    pub fn deliver(&self, stream: StreamId, up_to: SeqId) {
-        self.subscriptions.deliver(stream, up_to);
+    pub fn deliver(&self, stream: StreamId, upto: SeqId) {
+        self.subscriptions.deliver(stream, upto);
     }
 
     /// Returns the status of a subscription, or `None` if the ID is unknown.

@@ -248,14 +248,12 @@ impl SubscribeOptions {
     }
 
     /// Returns the delivery mode, if set.
-    #[must_use]
-    pub fn get_delivery(&self) -> Option<Delivery> {
+    pub(crate) fn get_delivery(&self) -> Option<Delivery> {
         self.delivery
     }
 
     /// Returns `true` if the start cursor is advanced after each batch.
-    #[must_use]
-    pub fn get_advance_cursor(&self) -> bool {
+    pub(crate) fn get_advance_cursor(&self) -> bool {
         self.advance_cursor
     }
 

@@ -82,8 +82,8 @@ impl BatchReader {
         if let Some(last) = records.last() {
             return Ok(last.seq_id);
         }
-        let up_to = self.end.map_or(committed, |end| end.min(committed));
-        self.position = self.position.max(up_to);
+        let upto = self.end.map_or(committed, |end| end.min(committed));
+        self.position = self.position.max(upto);
         Ok(self.position)
     }
 
@@ -112,9 +112,9 @@ impl BatchReader {
         self.position
     }
 
-    /// Marks the records through `up_to` as consumed.
-    pub(super) fn advance(&mut self, up_to: SeqId) {
-        self.position = self.position.max(up_to);
+    /// Marks the records through `upto` as consumed.
+    pub(super) fn advance(&mut self, upto: SeqId) {
+        self.position = self.position.max(upto);
     }
 
     /// Rewinds to the consumed position, so that unconsumed records are read again.

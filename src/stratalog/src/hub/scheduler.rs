@@ -83,7 +83,7 @@ pub(super) enum Suspend {
 }
 
 /// The result of [`Scheduler::cancel`].
-pub(super) enum Cancellation {
+pub(super) enum CancelOutcome {
     /// The subscription is running. Its thread will retire it after the current callback.
     Deferred,
     /// The caller must drop the task and retire the subscription.
@@ -359,13 +359,13 @@ impl Scheduler {
         self.dispatch(&mut state);
     }
 
-    /// Waits for a subscription to reach `up_to`, or claims it if no other thread is running it.
+    /// Waits for a subscription to reach `upto`, or claims it if no other thread is running it.
     ///
     /// Returns `true` if the subscription was claimed, in which case the caller must run it.
-    pub(super) fn claim_or_wait(&self, subscription: &Subscription, up_to: SeqId) -> bool {
+    pub(super) fn claim_or_wait(&self, subscription: &Subscription, upto: SeqId) -> bool {
         let current = thread::current().id();
         let mut state = self.state.lock();
-        while subscription.position() < up_to && !subscription.is_cancelled() {
+        while subscription.position() < upto && !subscription.is_cancelled() {
             if state.claim(subscription.key, current) {
                 return true;
             }
@@ -377,7 +377,7 @@ impl Scheduler {
             self.position_waiters.fetch_add(1, Ordering::Relaxed);
             // Pairs with the fence in `notify_position_waiters`.
             fence(Ordering::SeqCst);
-            if subscription.position() < up_to {
+            if subscription.position() < upto {
                 state.wait(&self.changed);
             }
             self.position_waiters.fetch_sub(1, Ordering::Relaxed);
@@ -396,20 +396,20 @@ impl Scheduler {
     }
 
     /// Prevents further callbacks for a subscription.
-    pub(super) fn cancel(&self, subscription: &Subscription, reason: Termination) -> Cancellation {
+    pub(super) fn cancel(&self, subscription: &Subscription, reason: Termination) -> CancelOutcome {
         let key = subscription.key;
         let mut state = self.state.lock();
         state.remove_end_waiter(key);
         if let Some(Phase::Backoff(deadline)) = state.phase(key) {
             state.timer.retries.remove(&(deadline, key));
         }
-        let Some(slot) = state.slots.get_mut(&key) else { return Cancellation::Immediate(None) };
+        let Some(slot) = state.slots.get_mut(&key) else { return CancelOutcome::Immediate(None) };
         subscription.cancel();
         if slot.is_running() {
             if slot.cancel_reason.is_none() || reason == Termination::Unsubscribed {
                 slot.cancel_reason = Some(reason);
             }
-            return Cancellation::Deferred;
+            return CancelOutcome::Deferred;
         }
         let task = subscription.take_task();
         if task.is_some() {
@@ -417,7 +417,7 @@ impl Scheduler {
             slot.phase = Phase::Running(thread::current().id());
             slot.cancel_reason = Some(reason);
         }
-        Cancellation::Immediate(task)
+        CancelOutcome::Immediate(task)
     }
 
     /// Marks a subscription as terminated and notifies waiters. Its callback must already have been dropped.
@@ -505,7 +505,7 @@ impl Scheduler {
             scheduler.changed.notify_all();
         };
         let name = match role {
-            Role::Worker => "stratalog-call",
+            Role::Worker => "stratalog-hub",
             Role::Timer => "stratalog-timer",
         };
         let result = Builder::new().name(name.to_owned()).spawn(run);

@@ -6,13 +6,12 @@ use std::sync::{Arc, Weak};
 use super::delivery::{self, ScopeGuard};
 use super::options::{HubOptions, Start, SubscribeOptions};
 use super::pull::PullWaker;
-use super::scheduler::{Cancellation, Phase, Scheduler, Suspend, Termination, Yield};
+use super::scheduler::{CancelOutcome, Phase, Scheduler, Suspend, Termination, Yield};
 use super::subscription::{Consume, Subscription, SubscriptionId, SubscriptionStatus, Task};
 use super::{Feed, lock_order, threads};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
-use crate::log::deferred::drop_catching_panic;
-use crate::log::deferred::in_waker;
+use crate::log::deferred::{drop_catching_panic, in_waker};
 use crate::log::{Appended, CommitObserver};
 use crate::sync::OrderedRwLock;
 use crate::sync::atomic::{AtomicU64, Ordering};
@@ -138,9 +137,9 @@ impl HubState {
     /// Returns an unused ID. It is random so that it also differs from the IDs of earlier processes.
     fn generate_id(&self) -> SubscriptionId {
         loop {
-            let name = SubscriptionId::from(format!("subscription-{:016x}", self.feed.random()));
-            if self.scheduler().find(&name).is_none() {
-                return name;
+            let id = SubscriptionId::from(format!("subscription-{:016x}", self.feed.random()));
+            if self.scheduler().find(&id).is_none() {
+                return id;
             }
         }
     }
@@ -186,8 +185,8 @@ impl HubState {
     /// it after the current callback.
     pub(super) fn remove(&self, subscription: &Subscription, reason: Termination) -> bool {
         match self.scheduler().cancel(subscription, reason) {
-            Cancellation::Deferred => false,
-            Cancellation::Immediate(task) => {
+            CancelOutcome::Deferred => false,
+            CancelOutcome::Immediate(task) => {
                 self.retire(subscription, task, reason);
                 true
             }
@@ -237,14 +236,14 @@ impl HubState {
         Ok(appended)
     }
 
-    /// Runs or waits for each inline subscription of `stream` until it reaches `up_to`, fails or terminates.
+    /// Runs or waits for each inline subscription of `stream` until it reaches `upto`, fails or terminates.
     ///
     /// In a callback, subscriptions that are already running are skipped.
-    pub(super) fn deliver(&self, stream: StreamId, up_to: SeqId) {
+    pub(super) fn deliver(&self, stream: StreamId, upto: SeqId) {
         let Some(subscribers) = self.dispatcher.subscribers(stream) else { return };
         for subscription in &subscribers.inline {
-            if self.scheduler().claim_or_wait(subscription, up_to) {
-                delivery::run(self, subscription, Some(up_to));
+            if self.scheduler().claim_or_wait(subscription, upto) {
+                delivery::run(self, subscription, Some(upto));
             }
         }
     }
@@ -271,13 +270,13 @@ fn check_start(feed: &dyn Feed, stream: StreamId, start: SeqId) -> Result<SeqId>
     if start > committed {
         return Err(Error::NotCommitted { seq_id: start, committed });
     }
-    feed.check_unpurged(stream, start).map(|()| start)
+    feed.check_not_purged(stream, start).map(|()| start)
 }
 
 /// Returns the cursor's position, or the purge point for a new cursor. Fails if retention has overtaken it.
 fn cursor_start(feed: &dyn Feed, stream: StreamId, name: &str) -> Result<SeqId> {
     match feed.cursor(stream, name)? {
-        Some(cursor) => feed.check_unpurged(stream, cursor.seq_id).map(|()| cursor.seq_id),
+        Some(cursor) => feed.check_not_purged(stream, cursor.seq_id).map(|()| cursor.seq_id),
         None if feed.is_read_only() => Err(Error::CursorNotFound { stream, name: name.to_owned() }),
         None => Ok(feed.purge_point(stream)?.map_or(SeqId(0), |point| point.seq_id)),
     }
@@ -341,10 +340,6 @@ impl Dispatcher {
 
     fn all(&self) -> Vec<Arc<Subscribers>> {
         self.by_stream.read().values().cloned().collect()
-    }
-
-    pub(super) fn streams(&self) -> Vec<StreamId> {
-        self.by_stream.read().keys().copied().collect()
     }
 
     fn add(&self, subscription: &Arc<Subscription>) {
@@ -422,6 +417,6 @@ impl CommitObserver for Dispatcher {
     }
 
     fn watched_streams(&self) -> Vec<StreamId> {
-        self.streams()
+        self.by_stream.read().keys().copied().collect()
     }
 }

@@ -238,11 +238,11 @@ impl Subscription {
         self.position.fetch_max(last.seq_id.0, Ordering::SeqCst);
     }
 
-    /// Records that the stream has no unconsumed records through `up_to`.
-    pub(super) fn mark_caught_up(&self, up_to: SeqId) {
+    /// Records that the stream has no unconsumed records through `upto`.
+    pub(super) fn mark_caught_up(&self, upto: SeqId) {
         let mut progress = self.progress.lock();
         progress.tailing = true;
-        self.position.fetch_max(up_to.0, Ordering::SeqCst);
+        self.position.fetch_max(upto.0, Ordering::SeqCst);
     }
 
     /// Moves the position back. This is needed when the stream becomes a fork and inherits older records.

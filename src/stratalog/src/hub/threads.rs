@@ -91,7 +91,7 @@ pub(super) struct WorkerPool {
 
 impl WorkerPool {
     pub(super) fn new(max: usize) -> Self {
-        WorkerPool { idle: Vec::new(), count: 0, max, spawn_failed: false }
+        WorkerPool { max, ..WorkerPool::default() }
     }
 
     pub(super) fn has_idle(&self) -> bool {

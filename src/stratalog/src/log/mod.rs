@@ -869,7 +869,7 @@ impl Log {
 
     /// Returns the log offset of the stream's last record at or before `seq_id`, or 0 if there is none.
     pub(crate) fn log_offset_at(&self, stream: StreamId, seq_id: SeqId) -> Result<LogOffset> {
-        stats::committed_offset_at(self, stream, seq_id)
+        read::log_offset_at(self, stream, seq_id)
     }
 
     /// Returns a stream's statistics from memory. In a read-only log, they date from the last checkpoint.
@@ -880,7 +880,7 @@ impl Log {
 
     /// Returns the SeqId of a committed record, or the SeqId of the purge point if the record was purged.
     pub(crate) fn seq_id_at(&self, stream: StreamId, log_offset: LogOffset) -> Option<SeqId> {
-        stats::seq_id_at(self, stream, log_offset)
+        read::seq_id_at(self, stream, log_offset)
     }
 
     /// Fails if `seq_id` is before the stream's purge point.

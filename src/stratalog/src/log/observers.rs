@@ -9,10 +9,10 @@ use crate::log::deferred;
 use crate::sync::RwLock;
 use crate::sync::atomic::{AtomicBool, Ordering};
 
-/// A receiver of commit notifications.
+/// A receiver of commit notifications, registered with [`Ingest::observe`](crate::ingest::Ingest::observe).
 ///
-/// Observers run on the committing thread, after the records have become readable. They delay every append, so
-/// they must not block or write to the log. A panic in an observer is caught and ignored.
+/// Observers run on the committing thread, after the records have become readable. They delay every append,
+/// so they must not block or write to the log. A panic in an observer is caught and ignored.
 pub trait CommitObserver: Send + Sync {
     /// Called when records have been committed to `stream`.
     fn committed(&self, stream: StreamId);

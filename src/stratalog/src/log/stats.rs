@@ -7,7 +7,6 @@ use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Log;
 use crate::log::inner::LogInner;
 use crate::log::maintenance::checkpoint;
-use crate::log::metadata::cursors;
 use crate::log::metadata::streams::{self, StreamStates, inherit};
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
@@ -228,8 +227,8 @@ pub(crate) fn directory_stats(log: &Log) -> Result<DirectoryStats> {
         foreign: listing.foreign,
         ..DirectoryStats::default()
     };
-    if let Some(header) = checkpoints.newest.map(|newest| newest.head) {
-        let name = names::CHECKPOINTS[(header.generation % 2) as usize];
+    if let Some(header) = checkpoints.newest.map(|newest| newest.header) {
+        let name = names::checkpoint(header.generation);
         stats.checkpoint = file_stats(storage, name)?.map(|file| CheckpointStats {
             file,
             generation: header.generation,
@@ -262,7 +261,7 @@ fn scan_tail(
 ) -> Result<(Watermarks, u64)> {
     let inner = log.inner();
     let start = checkpoint.map_or(ScanStart::FIRST, ScanStart::from_checkpoint);
-    let scan = Scan::new(&inner.context, &listing.segments, None, ScanMode::Poll, start).run(start)?;
+    let scan = Scan::run(inner.context.files(), &listing.segments, None, ScanMode::Poll, start)?;
     let committed = log.committed();
     let watermarks = Watermarks {
         committed,
@@ -303,12 +302,11 @@ fn all_segment_stats(log: &LogInner) -> Result<Vec<SegmentStats>> {
 
 fn segment_stats(log: &LogInner, segment: &Segment) -> Result<SegmentStats> {
     let open = segment.open_uncached()?;
-    let file = file_ops::open(log.storage(), segment.name())?;
-    let file_bytes = file_ops::size(file.as_ref(), segment.name())?;
+    let file_bytes = file_ops::size_by_name(log.storage(), segment.name())?;
     let used_bytes = open.end().map_or_else(|| open.data_end(), |end| Ok(end.position))?.min(file_bytes);
     let usage = open.usage(|stream| log.metadata.read().live_ranges(stream))?;
     let control_state = log.metadata.read();
-    let pinned_by = usage.holder.map(|stream| SegmentPin {
+    let pinned_by = usage.pinned_by.map(|stream| SegmentPin {
         stream,
         cursor: control_state.slowest_cursor(&stream).map(|(name, _)| name.to_owned()),
     });
@@ -420,25 +418,9 @@ pub(crate) fn unconfirmed_records(log: &Log) -> Result<u64> {
     let Some(position) = &inner.follower else { return Ok(0) };
     let start = *position.lock();
     let listing = DirectoryListing::read(inner.storage())?;
-    let scan = Scan::new(&inner.context, &listing.segments, None, ScanMode::Poll, start).run(start)?;
+    let scan = Scan::run(inner.context.files(), &listing.segments, None, ScanMode::Poll, start)?;
     let visible = scan.end.durable.max(scan.end.committed);
     Ok((scan.end.next_seq - 1).saturating_sub(visible))
-}
-
-/// Implements [`Log::log_offset_at`].
-pub(crate) fn committed_offset_at(log: &Log, stream: StreamId, seq_id: SeqId) -> Result<LogOffset> {
-    let committed = log.committed();
-    if seq_id > committed {
-        return Err(Error::NotCommitted { seq_id, committed });
-    }
-    if !log.is_read_only() {
-        return cursors::log_offset_at(log.inner(), stream, seq_id).map(LogOffset);
-    }
-    let next = log.stream_reader_by_seq_id(stream, seq_id.next()..)?.peek_position()?;
-    match next {
-        Some((_, log_offset)) => Ok(LogOffset(log_offset).previous()),
-        None => Ok(log.stream(stream)?.map_or(LogOffset(0), |stats| stats.last_log_offset)),
-    }
 }
 
 /// Returns the statistics of every stream from memory, sorted by ID.
@@ -453,19 +435,6 @@ pub(crate) fn all_cached_stream_stats(log: &Log) -> Vec<StreamStats> {
         }
     }
     states.into_iter().map(|(id, state)| StreamStats::from_state(id, state)).collect()
-}
-
-/// Implements [`Log::seq_id_at`].
-pub(crate) fn seq_id_at(log: &Log, stream: StreamId, log_offset: LogOffset) -> Option<SeqId> {
-    let purge_point = log.inner().metadata.purge_point(stream);
-    if log_offset.0 <= purge_point.log_offset {
-        return Some(SeqId(purge_point.seq));
-    }
-    match log.stream_reader(stream, log_offset..=log_offset).and_then(|mut reader| reader.peek_position()) {
-        Ok(position) => position.map(|(seq, _)| SeqId(seq)),
-        // A corrupt or removed record was committed too, so the watermark is an upper bound for its SeqId.
-        Err(_) => Some(log.committed()),
-    }
 }
 
 /// Extends `state` to end at the given record.

@@ -86,7 +86,7 @@ impl LogContext {
 
     /// Runs an operation that opens a file. If the process is out of file descriptors, evicts an idle segment
     /// and retries once.
-    pub(crate) fn with_descriptor<T>(&self, mut operation: impl FnMut() -> Result<T>) -> Result<T> {
+    pub(crate) fn retry_on_fd_limit<T>(&self, mut operation: impl FnMut() -> Result<T>) -> Result<T> {
         match operation() {
             Err(Error::Io { source, .. })
                 if is_out_of_descriptors(&source) && self.cache.evict_one(|open| !open.is_mapped()) =>
@@ -132,7 +132,7 @@ pub(crate) struct Segment {
     replaced: Mutex<bool>,
     liveness: Mutex<usage::LivenessCheck>,
     /// The cached timestamp of the first frame. It remains a lower bound if the segment is rewritten.
-    first_time: OnceLock<i64>,
+    first_timestamp: OnceLock<i64>,
 }
 
 impl Segment {
@@ -147,7 +147,7 @@ impl Segment {
             freed: AtomicBool::new(false),
             replaced: Mutex::default(),
             liveness: Mutex::default(),
-            first_time: OnceLock::new(),
+            first_timestamp: OnceLock::new(),
         }
     }
 
@@ -234,12 +234,12 @@ impl Segment {
     }
 
     /// Returns the timestamp of the first frame, or `None` if that frame is corrupt or has no records.
-    pub(crate) fn first_time(&self) -> Result<Option<i64>> {
-        if let Some(cached) = self.first_time.get() {
+    pub(crate) fn first_timestamp(&self) -> Result<Option<i64>> {
+        if let Some(cached) = self.first_timestamp.get() {
             return Ok(Some(*cached));
         }
-        let first = self.open_uncached()?.read_first_time()?;
-        Ok(first.map(|first| *self.first_time.get_or_init(|| first)))
+        let first = self.open_uncached()?.read_first_timestamp()?;
+        Ok(first.map(|first| *self.first_timestamp.get_or_init(|| first)))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -306,7 +306,7 @@ impl Segment {
     }
 
     /// Returns the SeqId of the record at `log_offset`, if it is in this segment and readable.
-    pub(crate) fn seq_of(&self, stream: &StreamId, log_offset: u64) -> Result<Option<u64>> {
+    pub(crate) fn seq_at(&self, stream: &StreamId, log_offset: u64) -> Result<Option<u64>> {
         let open = self.open_uncached()?;
         let Some(position) = open.stream_frames(stream, log_offset, 0)?.front().copied() else {
             return Ok(None);

@@ -28,67 +28,76 @@ pub(crate) fn index(base: u64) -> String {
     format!("{base:020}{INDEX_SUFFIX}")
 }
 
+/// Returns the name of the file that stores checkpoint `generation`.
+pub(crate) fn checkpoint(generation: u64) -> &'static str {
+    CHECKPOINTS[(generation % 2) as usize]
+}
+
 /// Returns the name of a freed segment that is waiting to be recycled.
 pub(crate) fn free(base: u64) -> String {
     format!("{base:020}{FREE_SUFFIX}")
 }
 
-/// Returns the name of the backup of the bytes truncated from segment `base` at `position`.
+/// Returns the name of the quarantine file for the bytes truncated from segment `base` at `position`.
 pub(crate) fn quarantine(base: u64, position: u64) -> String {
     format!("{base:020}-{position}{QUARANTINE_SUFFIX}")
 }
 
-/// Returns the name of the backup of a file that repair replaced. Including the checksum of its contents
-/// makes repair idempotent.
-pub(crate) fn backup(base: u64, reason: &str, checksum: u32) -> String {
+/// Returns a quarantine file name that includes the checksum of the contents, so that rerunning a repair or
+/// recovery chooses the same name.
+pub(crate) fn quarantine_with_checksum(base: u64, reason: &str, checksum: u32) -> String {
     format!("{base:020}-{reason}-{checksum:08x}{QUARANTINE_SUFFIX}")
 }
 
 /// The kind of file that a name denotes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Name {
+pub(crate) enum FileKind {
     Segment(u64),
     Index(u64),
     Checkpoint,
     Lock,
     Spare,
     Reserve,
-    Free,
+    Recycled,
     Quarantined,
     Origin,
     Temporary,
     Foreign,
 }
 
-pub(crate) fn parse(name: &str) -> Name {
+pub(crate) fn parse(name: &str) -> FileKind {
     let parse_base = |suffix: &str| {
         let digits = name.strip_suffix(suffix)?;
         let is_canonical = digits.len() == 20 && digits.bytes().all(|b| b.is_ascii_digit());
         digits.parse::<u64>().ok().filter(|_| is_canonical)
     };
     if let Some(base) = parse_base(SEGMENT_SUFFIX) {
-        Name::Segment(base)
+        FileKind::Segment(base)
     } else if let Some(base) = parse_base(INDEX_SUFFIX) {
-        Name::Index(base)
+        FileKind::Index(base)
     } else if parse_base(FREE_SUFFIX).is_some() {
-        Name::Free
+        FileKind::Recycled
     } else if CHECKPOINTS.contains(&name) {
-        Name::Checkpoint
+        FileKind::Checkpoint
     } else if name == LOCK {
-        Name::Lock
+        FileKind::Lock
     } else if name == SPARE {
-        Name::Spare
+        FileKind::Spare
     } else if name == RESERVE {
-        Name::Reserve
+        FileKind::Reserve
     } else if name == ORIGIN {
-        Name::Origin
+        FileKind::Origin
     } else if name.ends_with(QUARANTINE_SUFFIX) && name.starts_with(|c: char| c.is_ascii_digit()) {
-        Name::Quarantined
+        FileKind::Quarantined
     } else if let Some(stem) = name.strip_suffix(TEMP_SUFFIX) {
         // Temporary files are deleted on open, so only accept names that the log itself generates.
-        if matches!(parse(stem), Name::Foreign | Name::Temporary) { Name::Foreign } else { Name::Temporary }
+        if matches!(parse(stem), FileKind::Foreign | FileKind::Temporary) {
+            FileKind::Foreign
+        } else {
+            FileKind::Temporary
+        }
     } else {
-        Name::Foreign
+        FileKind::Foreign
     }
 }
 
@@ -99,21 +108,21 @@ mod tests {
 
     #[test]
     fn parses_generated_names() {
-        assert_eq!(parse(&segment(42)), Name::Segment(42));
-        assert_eq!(parse(&index(u64::MAX)), Name::Index(u64::MAX));
-        assert_eq!(parse(&free(42)), Name::Free);
-        assert_eq!(parse(&temporary(&segment(1))), Name::Temporary);
-        assert_eq!(parse(&temporary(SPARE)), Name::Temporary);
-        assert_eq!(parse(&temporary(ORIGIN)), Name::Temporary);
-        assert_eq!(parse(&quarantine(3, 99)), Name::Quarantined);
-        assert_eq!(parse(&backup(3, "damaged", 0xbeef)), Name::Quarantined);
-        assert_eq!(parse(&temporary(&backup(3, "damaged", 0xbeef))), Name::Temporary);
+        assert_eq!(parse(&segment(42)), FileKind::Segment(42));
+        assert_eq!(parse(&index(u64::MAX)), FileKind::Index(u64::MAX));
+        assert_eq!(parse(&free(42)), FileKind::Recycled);
+        assert_eq!(parse(&temporary(&segment(1))), FileKind::Temporary);
+        assert_eq!(parse(&temporary(SPARE)), FileKind::Temporary);
+        assert_eq!(parse(&temporary(ORIGIN)), FileKind::Temporary);
+        assert_eq!(parse(&quarantine(3, 99)), FileKind::Quarantined);
+        assert_eq!(parse(&quarantine_with_checksum(3, "damaged", 0xbeef)), FileKind::Quarantined);
+        assert_eq!(parse(&temporary(&quarantine_with_checksum(3, "damaged", 0xbeef))), FileKind::Temporary);
     }
 
     #[test]
     fn unrelated_names_are_foreign() {
         for foreign in ["notes.tmp", "1.segment", "+0000000000000000001.segment", ".tmp", "photo.jpg"] {
-            assert_eq!(parse(foreign), Name::Foreign, "{foreign}");
+            assert_eq!(parse(foreign), FileKind::Foreign, "{foreign}");
         }
     }
 }

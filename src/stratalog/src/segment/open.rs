@@ -1,27 +1,35 @@
-//! An open segment file: reading its frames and locating them by SeqId, stream or timestamp.
+//! An open segment file: reading its frames, locating them through the index, and measuring live data.
 
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
 use super::scan::{Scanner, read_header, read_table};
+use super::usage::{BatchSizes, LiveBatch, LiveRanges, RunExtent, SegmentUsage, last_record};
 use super::view::Frame;
 use super::{LogContext, MemoryIndex, SegmentIndex, StreamFrames, View, check_identity, names, search_first};
 use crate::error::{Error, Result};
+use crate::format::control::Point;
 use crate::format::frame::{self, FrameHeader, Kind};
-use crate::format::index::{self, Identity, Index, IndexEntry};
+use crate::format::index::{self, Identity, Index, IndexEntry, Run};
 use crate::format::segment_header::SegmentHeader;
-use crate::format::{ALIGNMENT, DATA_START, FRAME_HEADER_BYTES, FormatError};
-use crate::ids::StreamId;
+use crate::format::{ALIGNMENT, DATA_START, FRAME_HEADER_BYTES, FormatError, RECORD_ENTRY_BYTES};
+use crate::ids::{SeqId, StreamId};
 use crate::options::ReadMode;
 use crate::storage::{MappedFile, Mapping, StorageFile, atomic_file, file_ops, read_full};
 use crate::sync::RwLock;
 use crate::sync::atomic::{AtomicU64, Ordering};
 
-const UNKNOWN: u64 = u64::MAX;
+const UNKNOWN_POSITION: u64 = u64::MAX;
 
 /// The maximum length of [`StreamFrames`].
 const MAX_STREAM_FRAMES: usize = 512;
+
+/// The typical minimum size of a frame with one control record and a short name.
+const CONTROL_FRAME_BYTES: u64 = 112;
+
+/// The number of runs fetched per index lookup.
+const RUNS_PER_PAGE: usize = 64;
 
 /// The end position of the committed frames. It is only valid for the file with this salt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +55,7 @@ pub(crate) struct OpenSegment {
     mapping: Option<Mapping>,
     size: u64,
     end_seq: AtomicU64,
-    /// [`UNKNOWN`] until the file has been scanned or appended to.
+    /// [`UNKNOWN_POSITION`] until the file has been scanned or appended to.
     end_position: AtomicU64,
     /// The largest committed prefix of the mapping requested so far.
     view: RwLock<Bytes>,
@@ -67,7 +75,7 @@ impl OpenSegment {
         end: Option<FileEnd>,
     ) -> Result<Self> {
         let name = names::segment(base);
-        let file = context.with_descriptor(|| file_ops::open(context.storage.as_ref(), &name))?;
+        let file = context.retry_on_fd_limit(|| file_ops::open(context.storage.as_ref(), &name))?;
         let header = read_header(file.as_ref(), &name)?;
         check_identity(&header, context.log_id(header.log_id), base, &name)?;
         let size = file_ops::size(file.as_ref(), &name)?;
@@ -75,7 +83,7 @@ impl OpenSegment {
             ReadMode::Mapped => context.map(file.as_ref(), size).map_err(|e| Error::io("map", &name, e))?,
             ReadMode::Positioned => None,
         };
-        let end = end.filter(|end| end.salt == header.salt).map_or(UNKNOWN, |end| end.position);
+        let end = end.filter(|end| end.salt == header.salt).map_or(UNKNOWN_POSITION, |end| end.position);
         Ok(OpenSegment {
             context: Arc::clone(context),
             name,
@@ -132,7 +140,7 @@ impl OpenSegment {
     /// Returns the end position of the committed frames, if known.
     pub(crate) fn end(&self) -> Option<FileEnd> {
         let position = self.end_position.load(Ordering::Acquire);
-        (position != UNKNOWN).then_some(FileEnd { salt: self.salt(), position })
+        (position != UNKNOWN_POSITION).then_some(FileEnd { salt: self.salt(), position })
     }
 
     /// Publishes newly committed frames to readers.
@@ -338,7 +346,7 @@ impl OpenSegment {
     fn load_index(&self) -> Result<Option<Index>> {
         let name = names::index(self.base());
         let storage = self.context.storage.as_ref();
-        let Ok(file) = self.context.with_descriptor(|| file_ops::open(storage, &name)) else {
+        let Ok(file) = self.context.retry_on_fd_limit(|| file_ops::open(storage, &name)) else {
             return Ok(None);
         };
         let bytes = read_table(file.as_ref(), &name, self.context.read_mode)?;
@@ -470,9 +478,7 @@ impl OpenSegment {
         let next = next_frame.map_or(self.end_seq(), |frame| frame.header.first_seq);
         match corruption {
             Some(error) => error.in_file(&self.name, position),
-            None if self.header.rewritten => {
-                Error::Gone { first: crate::SeqId(seq), next: crate::SeqId(next) }
-            }
+            None if self.header.rewritten => Error::Gone { first: SeqId(seq), next: SeqId(next) },
             None => Error::corrupt(&self.name, position, format!("SeqId {seq}"), format!("SeqId {next}")),
         }
     }
@@ -514,7 +520,7 @@ impl OpenSegment {
     }
 
     /// Returns the timestamp of the first frame, or `None` if that frame is corrupt or has no records.
-    pub(super) fn read_first_time(&self) -> Result<Option<i64>> {
+    pub(super) fn read_first_timestamp(&self) -> Result<Option<i64>> {
         let first = self.frame_at(&mut View::random_access(), DATA_START)?.ok();
         Ok(first.filter(|frame| frame.header.kind != Kind::Witness).map(|frame| frame.header.unix_micros))
     }
@@ -587,4 +593,188 @@ impl OpenSegment {
         })?;
         Ok(end.checked_sub(1).map(get).transpose()?.and_then(|(_, entry)| entry))
     }
+
+    /// Returns the extents of one page of runs, starting at index `skip`.
+    pub(super) fn run_extents(&self, skip: usize) -> Result<Vec<RunExtent>> {
+        self.with_index(|index| match index {
+            SegmentIndex::Unloaded => Vec::new(),
+            SegmentIndex::Stored(index) => index
+                .runs_from(skip)
+                .take(RUNS_PER_PAGE)
+                .filter_map(|(stream, run)| {
+                    let last = run.frame(run.len().checked_sub(1)?)?;
+                    Some(RunExtent::new(stream, run.first_log_offset, last.position()))
+                })
+                .collect(),
+            SegmentIndex::Built(index) => index
+                .sorted_runs()
+                .into_iter()
+                .skip(skip)
+                .take(RUNS_PER_PAGE)
+                .filter_map(|run| {
+                    let last = run.frames.last()?;
+                    Some(RunExtent::new(run.stream, run.first_log_offset, last.position()))
+                })
+                .collect(),
+        })
+    }
+
+    /// Measures the live and dead data. This reads the entire index and the last frame of each stream.
+    pub(crate) fn usage(&self, live_ranges: impl Fn(&StreamId) -> LiveRanges) -> Result<SegmentUsage> {
+        let mut batches = Vec::new();
+        let mut usage = SegmentUsage::default();
+        // SeqIds not used by any stream belong to control records, unless compaction may have removed them.
+        let mut controls = if self.header.compacted { 0 } else { self.end_seq() - self.base() };
+        for run in self.all_runs()? {
+            let ranges = live_ranges(&run.stream);
+            let (mut any_live, mut last) = (false, 0);
+            let is_draining = !ranges.overlaps_offsets(run.first_log_offset, run.first_log_offset);
+            for (i, entry) in run.frames.iter().enumerate() {
+                let first = run.first_log_offset.saturating_add(entry.delta.into());
+                // Live records form a suffix of the batch, so checking the first record is enough.
+                usage.any_dead |= !ranges.overlaps_offsets(first, first);
+                let is_live = if let Some(next) = run.frames.get(i + 1) {
+                    last = run.first_log_offset.saturating_add(next.delta.into()).saturating_sub(1);
+                    ranges.overlaps_offsets(first, last)
+                } else {
+                    let frame = self.frame_at(&mut View::random_access(), entry.position())?;
+                    let record = last_record(frame, &run.stream);
+                    last = record.log_offset;
+                    let records = last.saturating_add(1).saturating_sub(run.first_log_offset);
+                    controls = controls.saturating_sub(records);
+                    ranges.overlaps(first, record)
+                };
+                batches.push((entry.position(), is_live, is_draining));
+                any_live |= is_live;
+            }
+            usage.live_streams += u64::from(any_live);
+            if any_live && usage.pinned_by.is_none() {
+                let fork = ranges.overlapping_fork(run.first_log_offset, last);
+                usage.pinned_by = fork.filter(|_| last <= ranges.purged.log_offset).or(Some(run.stream));
+            }
+        }
+        usage.control_bytes = controls * CONTROL_FRAME_BYTES;
+        batches.sort_unstable();
+        let end = self.data_end()?;
+        usage.dead_bytes = batches.first().map_or(end, |(first, ..)| *first).saturating_sub(DATA_START);
+        for (i, (position, is_live, is_draining)) in batches.iter().enumerate() {
+            // Control frames are attributed to the preceding batch.
+            let bytes = batches.get(i + 1).map_or(end, |(next, ..)| *next).saturating_sub(*position);
+            *(if *is_live { &mut usage.live_bytes } else { &mut usage.dead_bytes }) += bytes;
+            usage.draining_bytes += if *is_live && *is_draining { bytes } else { 0 };
+        }
+        Ok(usage)
+    }
+
+    fn all_runs(&self) -> Result<Vec<Run>> {
+        self.with_index(|index| match index {
+            SegmentIndex::Unloaded => Vec::new(),
+            SegmentIndex::Stored(index) => index.runs().map(|(stream, run)| run.to_run(stream)).collect(),
+            SegmentIndex::Built(index) => index.sorted_runs(),
+        })
+    }
+
+    pub(crate) fn batch_sizes(&self) -> Result<BatchSizes> {
+        let runs = self.all_runs()?;
+        let entries = self.with_index(|index| match index {
+            SegmentIndex::Unloaded => Vec::new(),
+            SegmentIndex::Stored(index) => (0..index.entry_count()).filter_map(|i| index.entry(i)).collect(),
+            SegmentIndex::Built(index) => index.entries().to_vec(),
+        })?;
+        Ok(BatchSizes { runs, entries })
+    }
+
+    /// Returns the last record of a batch, or `None` if the frame is corrupt or does not match the index.
+    pub(crate) fn end_of_batch(&self, stream: &StreamId, entry: IndexEntry) -> Result<Option<Point>> {
+        let frame = self.frame_at(&mut View::random_access(), entry.position())?.ok();
+        let header = frame.map(|frame| frame.header).filter(|header| header.is_batch_of(stream));
+        Ok(header.map(|header| Point::end_of(&header)))
+    }
+
+    /// Calls `visit` with the last readable record of each stream before SeqId `end`.
+    pub(crate) fn last_before(&self, end: u64, mut visit: impl FnMut(StreamId, Point)) -> Result<()> {
+        // This only narrows the search. There may be no frame for `end` after a compaction or repair.
+        let upto = match end < self.end_seq() {
+            true => self.seek_frame(&mut View::random_access(), end).map_or(u64::MAX, |frame| frame.position),
+            false => u64::MAX,
+        };
+        for run in self.all_runs()? {
+            let count = run.frames.partition_point(|entry| entry.position() < upto);
+            for entry in run.frames.iter().take(count).rev() {
+                // More batches may have been committed since `upto` was computed.
+                if let Some(last) = self.end_of_batch(&run.stream, *entry)?.filter(|last| last.seq < end) {
+                    visit(run.stream, last);
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the size on disk of a batch, given the `next` batch of the same stream in this segment. A
+    /// corrupt batch may count as empty.
+    pub(crate) fn batch_bytes(
+        &self,
+        sizes: &BatchSizes,
+        entry: IndexEntry,
+        next: Option<&IndexEntry>,
+    ) -> Result<u64> {
+        if let Some(bytes) =
+            next.and_then(|next| sizes.indexed_bytes(entry, next.delta.checked_sub(entry.delta)?))
+        {
+            return Ok(bytes);
+        }
+        let frame = self.frame_at(&mut View::random_access(), entry.position())?;
+        Ok(frame.map_or(0, |frame| frame.header.frame_bytes()))
+    }
+
+    /// Returns the size of the batch that contains SeqId `seq`, from `log_offset` on.
+    pub(crate) fn batch_tail_bytes(&self, seq: u64, log_offset: u64) -> Result<u64> {
+        let mut view = View::random_access();
+        let frame = self.find_frame(&mut view, seq)?;
+        Ok(tail_bytes(&view, &frame, log_offset))
+    }
+
+    /// Returns the live batches in the order they were appended.
+    pub(crate) fn live_batches(
+        &self,
+        live_ranges: impl Fn(&StreamId) -> LiveRanges,
+    ) -> Result<Vec<LiveBatch>> {
+        let sizes = self.batch_sizes()?;
+        let mut batches = Vec::new();
+        for run in &sizes.runs {
+            let live_ranges = live_ranges(&run.stream);
+            let offset = |entry: &IndexEntry| run.first_log_offset.saturating_add(entry.delta.into());
+            for (i, entry) in run.frames.iter().enumerate() {
+                let next = run.frames.get(i + 1);
+                // Forks end at batch boundaries, so the live records are always a suffix of the batch.
+                let first_live = live_ranges.first_live(offset(entry));
+                let bytes = if first_live == offset(entry) {
+                    self.batch_bytes(&sizes, *entry, next)?
+                } else if next.is_some_and(|next| offset(next) <= first_live) {
+                    0
+                } else {
+                    let mut view = View::random_access();
+                    let frame = self.frame_at(&mut view, entry.position())?;
+                    frame.map_or(0, |frame| tail_bytes(&view, &frame, first_live))
+                };
+                if bytes > 0 {
+                    batches.push(LiveBatch { stream: run.stream, entry: *entry, bytes });
+                }
+            }
+        }
+        batches.sort_unstable_by_key(|batch| batch.entry.position());
+        Ok(batches)
+    }
+}
+
+/// Returns the size of the records of `frame` from `log_offset` on, including their table entries.
+fn tail_bytes(view: &View, frame: &Frame, log_offset: u64) -> u64 {
+    let skipped = log_offset.saturating_sub(frame.header.first_log_offset);
+    let records = u64::from(frame.header.count).saturating_sub(skipped);
+    if records == 0 {
+        return 0;
+    }
+    let start = view.record_start(frame, skipped as usize) as u64;
+    frame.header.frame_bytes().saturating_sub(start) + records * RECORD_ENTRY_BYTES as u64
 }

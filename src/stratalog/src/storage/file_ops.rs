@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
-use super::{Access, Storage, StorageFile, read_full};
+use super::{Access, DirectoryEntry, Storage, StorageFile, read_full};
 use crate::error::{Error, Result};
 
 /// The buffer size of [`read_chunks`].
@@ -17,6 +17,10 @@ fn error_context(
     name: &str,
 ) -> impl FnOnce(io::Error) -> Error {
     move |error| Error::io(operation, name, error).in_directory(|| storage.name())
+}
+
+pub(crate) fn list(storage: &dyn Storage) -> Result<Vec<DirectoryEntry>> {
+    storage.list().map_err(|e| Error::io("list", storage.name(), e))
 }
 
 /// Opens a file for reading.
@@ -35,6 +39,11 @@ pub(crate) fn find(storage: &dyn Storage, name: &str) -> Result<Option<Arc<dyn S
 
 pub(crate) fn size(file: &dyn StorageFile, name: &str) -> Result<u64> {
     file.size().map_err(|e| Error::io("stat", name, e))
+}
+
+/// Opens the file `name` and returns its size.
+pub(crate) fn size_by_name(storage: &dyn Storage, name: &str) -> Result<u64> {
+    size(open(storage, name)?.as_ref(), name)
 }
 
 /// Reads until `buffer` is full or the file ends, and returns the number of bytes read.

@@ -86,7 +86,7 @@ mod tests {
             assert_eq!(creator(text.as_bytes()), Creator::Unknown, "{text:?}");
         }
         assert_eq!(holder(b"123\n", NAMESPACE), Some(123));
-        for text in ["theirs", "stratalog", "\0\0\0\0", "123 456\n"] {
+        for text in ["other program", "stratalog", "\0\0\0\0", "123 456\n"] {
             assert_eq!(creator(text.as_bytes()), Creator::Foreign, "{text:?}");
             assert_eq!(holder(text.as_bytes(), NAMESPACE), None, "{text:?}");
         }

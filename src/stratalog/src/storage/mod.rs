@@ -176,7 +176,8 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
         false
     }
 
-    /// Returns the operating system's file handle, if there is one. It is used by [`Storage::share`].
+    /// Returns the operating system's file handle, if there is one. Snapshots use it to
+    /// [link](Storage::share) the file and to copy its permissions.
     fn os_file(&self) -> Option<&std::fs::File> {
         None
     }

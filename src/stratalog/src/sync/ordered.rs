@@ -225,7 +225,6 @@ impl<T: fmt::Debug> fmt::Debug for OrderedRwLock<T> {
 #[cfg(all(test, debug_assertions, not(shuttle)))]
 mod tests {
     use super::*;
-    use crate::sync::Layer;
 
     const OUTER: Rank = Rank::new(Layer::Hub, 1, "outer");
     const INNER: Rank = Rank::new(Layer::Log, 0, "inner");

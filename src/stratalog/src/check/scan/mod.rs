@@ -28,7 +28,7 @@ use crate::log::recovery::rule::ScanMode;
 use crate::log::snapshot::read_origin;
 use crate::options::ReadMode;
 use crate::segment::LogFiles;
-use crate::segment::names::{self, Name};
+use crate::segment::names::{self, FileKind};
 use crate::segment::scan::{read_header, read_table};
 use crate::storage::{Storage, StorageFile, file_ops};
 
@@ -60,10 +60,12 @@ pub(super) fn scan_log(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)
 /// Lists the directory, and fails with `NotALog` if it contains no log files.
 pub(super) fn list_log_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
     let files = listing::list_files(storage)?;
-    if files
-        .iter()
-        .all(|file| matches!(file.kind, Name::Foreign | Name::Temporary | Name::Quarantined | Name::Origin))
-    {
+    if files.iter().all(|file| {
+        matches!(
+            file.kind,
+            FileKind::Foreign | FileKind::Temporary | FileKind::Quarantined | FileKind::Origin
+        )
+    }) {
         let found = files.first().map_or_else(|| "nothing".to_owned(), |file| format!("{:?}", file.name));
         return Err(Error::NotALog { directory: storage.name(), found });
     }
@@ -97,11 +99,11 @@ impl<'a> LogScan<'a> {
         let mut files = list_log_files(storage)?;
         // A concurrent writer may remove files. Other failures to open a file are reported later.
         files.retain(|file| {
-            if !file.is_file || matches!(file.kind, Name::Foreign | Name::Reserve) {
+            if !file.is_file || matches!(file.kind, FileKind::Foreign | FileKind::Reserve) {
                 return true;
             }
             let handle = file_ops::find(storage, &file.name);
-            let removed = matches!(handle, Ok(None)) && !matches!(file.kind, Name::Segment(_));
+            let removed = matches!(handle, Ok(None)) && !matches!(file.kind, FileKind::Segment(_));
             let size = handle.ok().flatten().and_then(|handle| handle.size().ok());
             sizes.insert(file.name.clone(), size.unwrap_or(0));
             !removed
@@ -132,12 +134,13 @@ impl<'a> LogScan<'a> {
             _ => None,
         });
         // A snapshot records its own length. An unreadable ORIGIN is reported with the other files.
-        let has_origin = self.files.iter().any(|file| file.kind == Name::Origin);
+        let has_origin = self.files.iter().any(|file| file.kind == FileKind::Origin);
         let origin = if has_origin { read_origin(self.storage).ok().flatten() } else { None };
-        let snapshot_end = origin.filter(|origin| !origin.is_written_to()).map(|origin| origin.last_seq);
+        let snapshot_end =
+            origin.filter(|origin| !origin.was_opened_for_writing()).map(|origin| origin.last_seq);
         self.result.end.durable = checkpoints.chain(headers).chain(snapshot_end).max().unwrap_or(0);
         self.result.end.last_micros =
-            self.result.newest_checkpoint().map_or(0, |newest| newest.head.last_micros);
+            self.result.newest_checkpoint().map_or(0, |newest| newest.header.last_micros);
         self.result.controls = ControlTracker::new(self.result.newest_checkpoint());
         self.result.controls.mark_live(&order.live_ranges);
         self.result.streams.load_start_offsets(&order.freed);
@@ -168,7 +171,7 @@ impl<'a> LogScan<'a> {
         (self.on_progress)(self.progress);
     }
 
-    fn size_of(&self, name: &str) -> u64 {
+    fn file_size(&self, name: &str) -> u64 {
         self.sizes.get(name).copied().unwrap_or(0)
     }
 
@@ -341,7 +344,7 @@ impl<'a> LogScan<'a> {
             Ok(None) => Err(Error::io("open", &slot.name, std::io::ErrorKind::NotFound.into())),
             Err(error) => Err(error),
         };
-        self.advance(previous + self.size_of(&slot.name));
+        self.advance(previous + self.file_size(&slot.name));
         match result {
             Err(error @ Error::Io { .. }) => {
                 let finding =
@@ -375,15 +378,16 @@ impl<'a> LogScan<'a> {
         let error = result.err().filter(Error::is_corruption)?;
         // Ignore the error if a writer has replaced the checkpoint since it was loaded.
         let bytes = read_if_exists(self.storage, &file.name).ok()??;
-        let is_unchanged = |current: &Checkpoint| current.head.generation == file.checkpoint.head.generation;
+        let is_unchanged =
+            |current: &Checkpoint| current.header.generation == file.checkpoint.header.generation;
         Checkpoint::decode(&bytes).ok().filter(is_unchanged).map(|_| error)
     }
 
     /// Counts all files, and checks those that are not segments.
     fn check_other_files(&mut self) -> Result<()> {
         for file in std::mem::take(&mut self.files) {
-            let bytes = self.size_of(&file.name);
-            if !file.is_file && file.kind != Name::Foreign {
+            let bytes = self.file_size(&file.name);
+            if !file.is_file && file.kind != FileKind::Foreign {
                 let error = not_a_file(&file.name);
                 let finding = Finding::from_error(Severity::Corruption, &file.name, &error);
                 let finding = finding.remedy("move it out of the directory, then run a repair");
@@ -391,25 +395,25 @@ impl<'a> LogScan<'a> {
                 self.result.fatal_error = Some(error);
                 continue;
             }
-            if file.kind == Name::Reserve {
+            if file.kind == FileKind::Reserve {
                 // The reserve file holds no data.
                 continue;
             }
-            if file.kind != Name::Foreign {
+            if file.kind != FileKind::Foreign {
                 self.result.report.files += 1;
                 self.result.report.bytes += bytes;
             }
             match file.kind {
-                Name::Segment(_) => continue,
-                Name::Foreign => {}
-                Name::Index(base) => {
+                FileKind::Segment(_) => continue,
+                FileKind::Foreign => {}
+                FileKind::Index(base) => {
                     let finding = index::check(self.storage, base, &self.result.expected_indexes)?;
                     if finding.as_ref().is_some_and(|finding| finding.severity > Severity::Note) {
                         self.result.bad_indexes.push(base);
                     }
                     self.result.report.findings.extend(finding);
                 }
-                Name::Origin => self.check_origin(&file.name),
+                FileKind::Origin => self.check_origin(&file.name),
                 _ => self.check_readable(&file, bytes),
             }
             self.result.report.findings.extend(unused_file_note(&file, bytes));
@@ -448,11 +452,11 @@ impl<'a> LogScan<'a> {
 /// Returns a note for a file that the log does not use.
 fn unused_file_note(file: &ListedFile, bytes: u64) -> Option<Finding> {
     let (expected, found, remedy) = match file.kind {
-        Name::Foreign => ("a log file", "an unrelated file".to_owned(), "the file is ignored"),
-        Name::Temporary => {
+        FileKind::Foreign => ("a log file", "an unrelated file".to_owned(), "the file is ignored"),
+        FileKind::Temporary => {
             ("a complete file", "a temporary file".to_owned(), "opening the log for writing removes it")
         }
-        Name::Quarantined => {
+        FileKind::Quarantined => {
             let found = format!("{bytes} bytes quarantined by recovery or repair");
             ("a file in use", found, "delete it when you no longer need it")
         }
@@ -488,7 +492,7 @@ fn segment_order(
     checkpoints: &[CheckpointFile],
 ) -> Result<SegmentOrder> {
     let segments = files.iter().filter_map(|file| match file.kind {
-        Name::Segment(base) => Some((base, file.is_file)),
+        FileKind::Segment(base) => Some((base, file.is_file)),
         _ => None,
     });
     let checkpoints: Vec<_> = checkpoints.iter().map(|file| &file.checkpoint).collect();

@@ -16,7 +16,7 @@ use crate::ids::StreamId;
 use crate::log::recovery::checkpoint_control_state;
 use crate::log::recovery::listing::ListedFile;
 use crate::log::recovery::scan::LogEnd;
-use crate::segment::names::{CHECKPOINTS, Name};
+use crate::segment::names::{CHECKPOINTS, FileKind};
 use crate::storage::Storage;
 
 /// The condition of a segment and the SeqId range that it must cover after a repair.
@@ -90,13 +90,13 @@ impl ScanResult {
         self.checkpoints
             .iter()
             .map(|file| &file.checkpoint)
-            .max_by_key(|checkpoint| checkpoint.head.generation)
+            .max_by_key(|checkpoint| checkpoint.header.generation)
     }
 
     /// Returns the newest checkpoint that is consistent with the frames.
     fn newest_valid_checkpoint(&self) -> Option<&Checkpoint> {
         let valid = self.checkpoints.iter().filter(|file| !self.bad_checkpoints.contains(&file.name));
-        valid.map(|file| &file.checkpoint).max_by_key(|checkpoint| checkpoint.head.generation)
+        valid.map(|file| &file.checkpoint).max_by_key(|checkpoint| checkpoint.header.generation)
     }
 
     /// Returns whether segments were freed or compacted and no valid checkpoint remains.
@@ -113,7 +113,7 @@ impl ScanResult {
                 .for_each(|invalid| streams.load_freed_streams(&invalid.streams));
             return streams.finish(&StreamTable::default(), 1);
         };
-        streams.finish(&newest.streams, newest.head.next_seq)
+        streams.finish(&newest.streams, newest.header.next_seq)
     }
 
     pub(super) fn add(&mut self, finding: Finding) {
@@ -143,7 +143,7 @@ impl ScanResult {
     /// Returns whether `control` frees live segments or refers to records that its stream does not have.
     pub(super) fn contradicts(&self, control: &Control) -> bool {
         let checkpoint = self.newest_checkpoint();
-        let checkpoint_end = checkpoint.map_or(1, |checkpoint| checkpoint.head.next_seq);
+        let checkpoint_end = checkpoint.map_or(1, |checkpoint| checkpoint.header.next_seq);
         let has_gaps = self.streams.any_lost() || self.streams.any_freed_after(checkpoint_end);
         let stream = control.source_stream();
         let stored = checkpoint.and_then(|checkpoint| checkpoint.streams.find(&stream));
@@ -185,7 +185,7 @@ impl ScanResult {
 
     /// Loads the checkpoints among `files`.
     pub(super) fn load_checkpoints(&mut self, storage: &dyn Storage, files: &[ListedFile]) {
-        for file in files.iter().filter(|file| file.kind == Name::Checkpoint && file.is_file) {
+        for file in files.iter().filter(|file| file.kind == FileKind::Checkpoint && file.is_file) {
             let name = &file.name;
             let bytes = match super::read_if_exists(storage, name) {
                 Ok(Some(bytes)) => bytes,
@@ -213,7 +213,7 @@ impl ScanResult {
     }
 
     pub(super) fn drop_foreign_checkpoints(&mut self, order: &SegmentOrder) {
-        let has_log_id = |file: &CheckpointFile| file.checkpoint.head.log_id == order.log_id;
+        let has_log_id = |file: &CheckpointFile| file.checkpoint.header.log_id == order.log_id;
         let (matching, foreign) = std::mem::take(&mut self.checkpoints).into_iter().partition(has_log_id);
         self.checkpoints = matching;
         for file in foreign {
@@ -245,10 +245,11 @@ impl ScanResult {
     ) {
         let mut mismatches = Vec::new();
         let (streams, controls) = (&self.streams, &self.controls);
-        let is_reached = |file: &&mut CheckpointFile| !file.reached && is_at_position(&file.checkpoint.head);
+        let is_reached =
+            |file: &&mut CheckpointFile| !file.reached && is_at_position(&file.checkpoint.header);
         for file in self.checkpoints.iter_mut().filter(is_reached) {
             file.reached = true;
-            let next_seq = file.checkpoint.head.next_seq;
+            let next_seq = file.checkpoint.header.next_seq;
             let seq_mismatch = (next_seq != expected_seq)
                 .then(|| (format!("next SeqId {expected_seq}"), next_seq.to_string()));
             let omission = |expected| (expected, "a checkpoint without that change".to_owned());
@@ -268,10 +269,12 @@ impl ScanResult {
             let mut states = self.segments.iter().filter(|state| state.base == base);
             states.any(|state| state.present && !state.corrupt && !compacted(state))
         };
-        let missed =
-            self.checkpoints.iter().filter(|file| !file.reached && is_intact(file.checkpoint.head.scan_base));
+        let missed = self
+            .checkpoints
+            .iter()
+            .filter(|file| !file.reached && is_intact(file.checkpoint.header.scan_base));
         let mismatches = missed.map(|file| {
-            let found = file.checkpoint.head.scan_position.to_string();
+            let found = file.checkpoint.header.scan_position.to_string();
             (file.name.clone(), "a scan position between two frames".to_owned(), found)
         });
         let mismatches = mismatches.collect();
@@ -283,7 +286,7 @@ impl ScanResult {
         let find_mismatch = |file: &CheckpointFile| {
             let listed: Vec<u64> = file.checkpoint.segments().collect();
             let is_omitted =
-                |base: u64| base < file.checkpoint.head.scan_base && listed.binary_search(&base).is_err();
+                |base: u64| base < file.checkpoint.header.scan_base && listed.binary_search(&base).is_err();
             let omitted = self.segments.iter().find(|state| state.present && is_omitted(state.base))?;
             let expected = format!("segment {} in the segment list", omitted.base);
             Some((file.name.clone(), expected, "no such entry".to_owned()))

@@ -35,8 +35,8 @@ const SECTOR_BYTES: u64 = 512;
 
 /// Returns whether a checkpoint points into this segment. Checkpoints never point into a compacted segment,
 /// so one that appears to is outdated and refers to an earlier file of the same name.
-fn points_into(head: &CheckpointHeader, header: &SegmentHeader) -> bool {
-    head.scan_base == header.base && !header.compacted
+fn points_into(checkpoint: &CheckpointHeader, header: &SegmentHeader) -> bool {
+    checkpoint.scan_base == header.base && !header.compacted
 }
 
 /// The scan of one segment, which adds its findings to the enclosing [`LogScan`].
@@ -109,7 +109,7 @@ impl<'a> SegmentScan<'a> {
             mode: ScanMode::Follow,
             expected_seq: self.expected_seq,
             next_base: self.next_base,
-            rewritten: self.header.rewritten_end(),
+            rewritten_end: self.header.rewritten_end(),
             compacted: self.header.compacted,
             probe,
             durable,
@@ -159,12 +159,17 @@ impl<'a> SegmentScan<'a> {
         let (position, end) = (self.cursor.position, self.expected_seq);
         let size = self.cursor.scanner.size();
         // The scan stops at the next segment's base, so a checkpoint may point past a trailing witness frame.
-        let points_to_end = |head: &CheckpointHeader| {
-            points_into(head, &header) && head.scan_position >= position && head.next_seq == end
+        let points_to_end = |checkpoint: &CheckpointHeader| {
+            points_into(checkpoint, &header)
+                && checkpoint.scan_position >= position
+                && checkpoint.next_seq == end
         };
         self.result.compare_checkpoints(end, points_to_end);
-        let heads = self.result.checkpoints.iter().map(|file| &file.checkpoint.head);
-        let max_position = heads.filter(|head| points_to_end(head)).map(|head| head.scan_position).max();
+        let checkpoints = self.result.checkpoints.iter().map(|file| &file.checkpoint.header);
+        let max_position = checkpoints
+            .filter(|checkpoint| points_to_end(checkpoint))
+            .map(|checkpoint| checkpoint.scan_position)
+            .max();
         if let Some(min_size) = max_position.filter(|position| *position > size.max(DATA_START)) {
             // The witness frame is truncated, which makes opening the log fail.
             let expected = format!("at least {min_size} bytes, as recorded in a checkpoint");
@@ -207,8 +212,8 @@ impl<'a> SegmentScan<'a> {
     fn scan_frames(&mut self, later: &[Slot]) -> Result<SegmentEnd> {
         loop {
             let (header, position) = (self.header, self.cursor.position);
-            self.result.compare_checkpoints(self.expected_seq, |head| {
-                points_into(head, &header) && head.scan_position == position
+            self.result.compare_checkpoints(self.expected_seq, |checkpoint| {
+                points_into(checkpoint, &header) && checkpoint.scan_position == position
             });
             if rule::segment_end(self.expected_seq, self.next_base).is_some() {
                 return Ok(SegmentEnd::Next(self.expected_seq));
@@ -258,10 +263,11 @@ impl<'a> SegmentScan<'a> {
     /// Applies the recovery rule at a position that has no valid frame.
     fn decide(&mut self, later: &[Slot]) -> Result<Decision> {
         let (header, position) = (self.header, self.cursor.position);
-        let mut heads = self.result.checkpoints.iter().map(|file| &file.checkpoint.head);
+        let mut checkpoints = self.result.checkpoints.iter().map(|file| &file.checkpoint.header);
         let point = ScanPoint {
             // A checkpoint also covers preceding witness frames, which have no SeqId to compare.
-            checkpoint_after: heads.any(|head| points_into(head, &header) && head.scan_position > position),
+            checkpoint_after: checkpoints
+                .any(|checkpoint| points_into(checkpoint, &header) && checkpoint.scan_position > position),
             ..self.scan_point(FrameProbe::Partial, self.result.end.durable)
         };
         let decision = point.decide(None);
@@ -288,9 +294,11 @@ impl<'a> SegmentScan<'a> {
     fn lost_witness_end(&mut self) -> Result<Option<u64>> {
         let (header, position) = (self.header, self.cursor.position);
         let size = self.cursor.scanner.size();
-        let heads = self.result.checkpoints.iter().map(|file| &file.checkpoint.head);
-        let targets = heads.filter(|head| points_into(head, &header) && head.next_seq == self.expected_seq);
-        let targets = targets.map(|head| head.scan_position);
+        let checkpoints = self.result.checkpoints.iter().map(|file| &file.checkpoint.header);
+        let targets = checkpoints.filter(|checkpoint| {
+            points_into(checkpoint, &header) && checkpoint.next_seq == self.expected_seq
+        });
+        let targets = targets.map(|checkpoint| checkpoint.scan_position);
         let Some(target) = targets.filter(|target| *target > position && *target <= size).min() else {
             return Ok(None);
         };

@@ -8,82 +8,51 @@ use super::{
     EncodeError, HEADER_BYTES, MAX_ID_BYTES, MAX_KEY_BYTES, MAX_METADATA_ENTRIES, MAX_PAYLOAD_BYTES,
     RECORD_VERSION, flag, tag,
 };
-use crate::ingest::record::{
-    EmbeddingRef, Encoding, Metadata, MetadataValue, OperationRecord, OperationRef, SparseVector,
-};
+use crate::ingest::record::{EmbeddingRef, Encoding, Metadata, MetadataValue, OperationRef, SparseVector};
 
-impl OperationRecord {
-    /// Appends the encoded record to `out`.
-    ///
-    /// # Errors
-    /// Returns [`EncodeError::Limit`] if a size limit is exceeded, or [`EncodeError::Encoding`] if the
-    /// encoding does not match the embedding. On error, `out` is unchanged.
-    pub fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), EncodeError> {
-        OperationRef::from(self).encode_into(out)
-    }
-
-    /// Returns the size of the encoded record, in bytes.
-    ///
-    /// # Errors
-    /// See [`encode_into`](OperationRecord::encode_into).
-    pub fn encoded_bytes(&self) -> Result<usize, EncodeError> {
-        Sizes::measure(&self.into()).map(|sizes| sizes.payload as usize)
-    }
+/// Returns the size of the encoded record.
+pub(crate) fn encoded_bytes(record: &OperationRef<'_>) -> Result<usize, EncodeError> {
+    Sizes::measure(record).map(|sizes| sizes.payload as usize)
 }
 
-impl OperationRef<'_> {
-    /// Appends the encoded record to `out`. The output matches that of the equivalent [`OperationRecord`].
-    ///
-    /// # Errors
-    /// See [`OperationRecord::encode_into`].
-    pub fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), EncodeError> {
-        let sizes = Sizes::measure(self)?;
-        out.reserve(sizes.payload as usize);
-        self.put_header(&sizes, out);
-        match self.embedding {
-            Some(EmbeddingRef::F32(values)) => put_slice(out, values, LittleEndian::write_f32_into),
-            Some(EmbeddingRef::I32(values)) => put_slice(out, values, LittleEndian::write_i32_into),
-            None => {}
-        }
-        out.extend_from_slice(self.id.as_bytes());
-        for text in [self.document, self.uri].into_iter().flatten() {
-            out.extend_from_slice(text.as_bytes());
-        }
-        if let Some(metadata) = self.metadata {
-            put_metadata(out, metadata);
-        }
-        Ok(())
+/// Appends the encoded record to `out`, which is unchanged on error.
+pub(crate) fn encode(record: &OperationRef<'_>, out: &mut Vec<u8>) -> Result<(), EncodeError> {
+    let sizes = Sizes::measure(record)?;
+    out.reserve(sizes.payload as usize);
+    put_header(record, &sizes, out);
+    match record.embedding {
+        Some(EmbeddingRef::F32(values)) => put_slice(out, values, LittleEndian::write_f32_into),
+        Some(EmbeddingRef::I32(values)) => put_slice(out, values, LittleEndian::write_i32_into),
+        None => {}
     }
-
-    /// Checks that `encoding` matches the embedding, if there is one.
-    pub(in crate::ingest) fn check_encoding(&self) -> Result<(), EncodeError> {
-        match self.embedding.map(|embedding| embedding.encoding()) {
-            Some(expected) if self.encoding != Some(expected) => {
-                Err(EncodeError::Encoding { expected, found: self.encoding })
-            }
-            _ => Ok(()),
-        }
+    out.extend_from_slice(record.id.as_bytes());
+    for text in [record.document, record.uri].into_iter().flatten() {
+        out.extend_from_slice(text.as_bytes());
     }
+    if let Some(metadata) = record.metadata {
+        put_metadata(out, metadata);
+    }
+    Ok(())
+}
 
-    fn put_header(&self, sizes: &Sizes, out: &mut Vec<u8>) {
-        let mut flags = 0;
-        for (present, bit) in [
-            (self.embedding.is_some(), flag::EMBEDDING),
-            (self.document.is_some(), flag::DOCUMENT),
-            (self.uri.is_some(), flag::URI),
-            (self.metadata.is_some(), flag::METADATA),
-        ] {
-            flags |= if present { bit } else { 0 };
-        }
-        let encoding = match self.encoding {
-            None => 0,
-            Some(Encoding::Float32) => 1,
-            Some(Encoding::Int32) => 2,
-        };
-        out.extend_from_slice(&[RECORD_VERSION, self.operation.code(), encoding, flags]);
-        for size in [sizes.id, sizes.dimensions, sizes.document, sizes.uri, sizes.metadata] {
-            put_len(out, size as usize);
-        }
+fn put_header(record: &OperationRef<'_>, sizes: &Sizes, out: &mut Vec<u8>) {
+    let mut flags = 0;
+    for (present, bit) in [
+        (record.embedding.is_some(), flag::EMBEDDING),
+        (record.document.is_some(), flag::DOCUMENT),
+        (record.uri.is_some(), flag::URI),
+        (record.metadata.is_some(), flag::METADATA),
+    ] {
+        flags |= if present { bit } else { 0 };
+    }
+    let encoding = match record.encoding {
+        None => 0,
+        Some(Encoding::Float32) => 1,
+        Some(Encoding::Int32) => 2,
+    };
+    out.extend_from_slice(&[RECORD_VERSION, record.operation.code(), encoding, flags]);
+    for size in [sizes.id, sizes.dimensions, sizes.document, sizes.uri, sizes.metadata] {
+        put_len(out, size as usize);
     }
 }
 

@@ -55,6 +55,7 @@ mod decode;
 mod encode;
 
 pub use decode::{EmbeddingView, MetadataView, RecordView, ValueView};
+pub(super) use encode::{encode, encoded_bytes};
 
 use super::record::Encoding;
 

@@ -7,6 +7,8 @@ pub(super) use metadata::{MAX_LINEAR_SCAN_KEYS, find_duplicate_key};
 
 use std::fmt;
 
+use super::codec::{EncodeError, encode, encoded_bytes};
+
 /// The kind of change that a record makes. Corresponds to Chroma's `Operation`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -316,6 +318,23 @@ impl OperationRecord {
         self.metadata.get_or_insert_default().set(key, value);
         self
     }
+
+    /// Appends the encoded record to `out`.
+    ///
+    /// # Errors
+    /// Returns [`EncodeError::Limit`] if a size limit is exceeded, or [`EncodeError::Encoding`] if the
+    /// encoding does not match the embedding. On error, `out` is unchanged.
+    pub fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), EncodeError> {
+        OperationRef::from(self).encode_into(out)
+    }
+
+    /// Returns the size of the encoded record, in bytes.
+    ///
+    /// # Errors
+    /// See [`encode_into`](OperationRecord::encode_into).
+    pub fn encoded_bytes(&self) -> Result<usize, EncodeError> {
+        encoded_bytes(&self.into())
+    }
 }
 
 /// A borrowed [`OperationRecord`], for encoding columnar data without an intermediate copy.
@@ -372,6 +391,24 @@ impl<'a> OperationRef<'a> {
         self.encoding = Some(embedding.encoding());
         self.embedding = Some(embedding);
         self
+    }
+
+    /// Appends the encoded record to `out`. The output matches that of the equivalent [`OperationRecord`].
+    ///
+    /// # Errors
+    /// See [`OperationRecord::encode_into`].
+    pub fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), EncodeError> {
+        encode(self, out)
+    }
+
+    /// Checks that `encoding` matches the embedding, if there is one.
+    pub(in crate::ingest) fn check_encoding(&self) -> Result<(), EncodeError> {
+        match self.embedding.map(|embedding| embedding.encoding()) {
+            Some(expected) if self.encoding != Some(expected) => {
+                Err(EncodeError::Encoding { expected, found: self.encoding })
+            }
+            _ => Ok(()),
+        }
     }
 }
 

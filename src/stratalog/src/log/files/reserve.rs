@@ -28,7 +28,7 @@ const BASE_BYTES: u64 = 4 << 20;
 /// Granularity of the reserve file, so that small changes do not reallocate it.
 const STEP_BYTES: u64 = 16 << 10;
 
-/// A segment takes at most this fraction of the volume, which keeps the headroom proportionate.
+/// A segment is limited to the volume size divided by this value, which keeps the headroom proportionate.
 const SEGMENTS_PER_VOLUME: u64 = 32;
 
 /// Space is considered low when fewer than this many segments would fit.
@@ -142,8 +142,8 @@ impl SpaceReserve {
                 };
                 self.release(&mut file);
                 if !Error::io("create", RESERVE, error).is_out_of_space() {
-                    // A limit on descriptors or file sizes is no reason to reject appends. The next segment
-                    // tries again.
+                    // Hitting a descriptor or file size limit must not block appends. The refill is retried
+                    // when the next segment is allocated.
                     return true;
                 }
                 // Quotas and file system metadata are not part of the reported free space.
@@ -184,8 +184,7 @@ impl SpaceReserve {
             }
             // A small log never needs more than its own size.
             let size = |segment: &Arc<Segment>| {
-                let file = file_ops::open(self.storage.as_ref(), segment.name());
-                file.and_then(|file| file_ops::size(file.as_ref(), segment.name())).unwrap_or(0)
+                file_ops::size_by_name(self.storage.as_ref(), segment.name()).unwrap_or(0)
             };
             [capacity]
                 .into_iter()

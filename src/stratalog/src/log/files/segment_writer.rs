@@ -2,8 +2,6 @@
 //!
 //! A rewritten segment uses *witnesses*, frames without records, to mark its end and any lost records.
 
-use std::sync::Arc;
-
 use crate::error::Result;
 use crate::format::DATA_START;
 use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
@@ -11,7 +9,7 @@ use crate::format::segment_header::SegmentHeader;
 use crate::segment::names;
 use crate::segment::scan::raw_records;
 use crate::storage::atomic_file::{AtomicFile, PausedFile};
-use crate::storage::{Storage, StorageFile, file_ops};
+use crate::storage::{Storage, file_ops};
 
 /// The buffer size at which frames are flushed to the file.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -178,13 +176,13 @@ impl<'a> SegmentWriter<'a> {
         Ok(())
     }
 
-    /// Syncs and durably renames the file. Returns the file and the position at which its frames end.
-    pub(crate) fn finish(self) -> Result<(Arc<dyn StorageFile>, u64)> {
+    /// Syncs and durably renames the file. Returns the position at which its frames end.
+    pub(crate) fn finish(self) -> Result<u64> {
         let storage = self.storage;
         let (file, end) = self.sync()?;
-        let file = file.commit_synced()?;
+        file.commit_synced()?;
         file_ops::sync_directory(storage)?;
-        Ok((file, end))
+        Ok(end)
     }
 
     fn sync(mut self) -> Result<(AtomicFile<'a>, u64)> {

@@ -194,7 +194,6 @@ impl UnsyncedFile {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::io::ErrorKind;
     use std::ops::Range;

@@ -59,8 +59,8 @@ pub(crate) fn load(
         let bytes = read_file(storage, mode, name)?;
         match Checkpoint::decode(&bytes).map_err(|e| e.in_file(name)) {
             Ok(checkpoint) => {
-                *scan_base = checkpoint.head.scan_base;
-                let is_older = |other: &Checkpoint| other.head.generation < checkpoint.head.generation;
+                *scan_base = checkpoint.header.scan_base;
+                let is_older = |other: &Checkpoint| other.header.generation < checkpoint.header.generation;
                 if loaded.newest.as_ref().is_none_or(is_older) {
                     loaded.newest = Some(checkpoint);
                 }
@@ -90,7 +90,7 @@ pub(crate) fn durable_after(
         }
         // A checkpoint that cannot be decoded proves nothing.
         let decoded = Checkpoint::decode(&read_table(file.as_ref(), name, mode)?);
-        durable = durable.max(decoded.ok().map(|checkpoint| checkpoint.head.next_seq - 1));
+        durable = durable.max(decoded.ok().map(|checkpoint| checkpoint.header.next_seq - 1));
     }
     Ok(durable)
 }
@@ -115,9 +115,9 @@ pub(crate) struct CheckpointFiles {
     pub(crate) scan_bases: [u64; 2],
 }
 
-/// The state to be checkpointed, captured under the write state lock.
+/// The state to be checkpointed, captured under the write lock.
 struct PendingCheckpoint {
-    head: CheckpointHeader,
+    header: CheckpointHeader,
     rollbacks: u64,
     dirty_streams: Arc<StreamStates>,
     table: StreamTable,
@@ -169,7 +169,7 @@ impl Checkpointer {
         for _ in 0..MAX_ATTEMPTS {
             let Some(pending) = capture(log, clean)? else { return Ok(()) };
             let (next_seq, trigger_state, rollbacks) =
-                (pending.head.next_seq, pending.trigger_state, pending.rollbacks);
+                (pending.header.next_seq, pending.trigger_state, pending.rollbacks);
             let result = self.write_pending(log, pending);
             let mut state = log.appender.lock();
             if let Ok(Some(checkpoint)) = result {
@@ -198,25 +198,26 @@ impl Checkpointer {
     /// Writes `pending` to the older file. Returns `None` if it has become stale, either because appends were
     /// rolled back or because a stream was forked and then purged.
     fn write_pending(&self, log: &LogInner, pending: PendingCheckpoint) -> Result<Option<Checkpoint>> {
-        let PendingCheckpoint { mut head, rollbacks, dirty_streams, table, producers, barrier, .. } = pending;
-        commit(log, &barrier, head.clean)?;
+        let PendingCheckpoint { mut header, rollbacks, dirty_streams, table, producers, barrier, .. } =
+            pending;
+        commit(log, &barrier, header.clean)?;
         // Encode before syncing, so that the checkpoint never refers to records that are not yet durable.
         let mut controls = log.metadata.read().encode();
         producers.encode_into(&mut controls);
         if !log.syncs_each_group() {
             // A fork appears in the metadata just before its group can be synced, so wait for that group.
-            let barrier = lock_for_barrier(log, head.clean)?.stage_barrier();
-            commit(log, &barrier, head.clean)?;
+            let barrier = lock_for_barrier(log, header.clean)?.stage_barrier();
+            commit(log, &barrier, header.clean)?;
         }
         log.sync_all()?;
         let segments = log.segments();
-        let bases = segments.iter().map(|segment| segment.base()).filter(|base| *base <= head.scan_base);
+        let bases = segments.iter().map(|segment| segment.base()).filter(|base| *base <= header.scan_base);
         let bases: Vec<u64> = bases.collect();
         let mut files = self.files.lock();
-        head.generation = files.generation + 1;
+        header.generation = files.generation + 1;
         let streams = merge(&dirty_streams, &table).into_iter();
-        let bytes = checkpoint::encode(&head, &bases, streams, &controls);
-        let slot = (head.generation % 2) as usize;
+        let bytes = checkpoint::encode(&header, &bases, streams, &controls);
+        let slot = (header.generation % 2) as usize;
         let name = names::CHECKPOINTS[slot];
         let bytes = Bytes::from(bytes);
         if log.appender.lock().sequencer.rollbacks != rollbacks || Checkpoint::decode(&bytes).is_err() {
@@ -226,8 +227,8 @@ impl Checkpointer {
         log.reserve.with_fallback(|| atomic_file::write(log.storage(), name, &bytes))?;
         // Poison the log on failure, because later directory syncs could succeed without persisting anything.
         file_ops::sync_directory(log.storage()).map_err(|e| log.appender.poison(log, e))?;
-        files.generation = head.generation;
-        files.scan_bases[slot] = head.scan_base;
+        files.generation = header.generation;
+        files.scan_bases[slot] = header.scan_base;
         let contents = read_file(log.storage(), log.context.read_mode, name)?;
         Ok(Some(Checkpoint::decode(&contents).map_err(|e| e.in_file(name))?))
     }
@@ -237,7 +238,7 @@ impl Checkpointer {
 ///
 /// Once the log has stopped, only the closing thread (`clean`) can commit a barrier, so others get an error.
 fn lock_for_barrier(log: &LogInner, clean: bool) -> Result<WriteGuard<'_>> {
-    let state = log.appender.lock_owned()?;
+    let state = log.appender.lock_for_maintenance()?;
     if !clean {
         state.check_running()?;
     }
@@ -256,7 +257,7 @@ fn capture(log: &LogInner, clean: bool) -> Result<Option<PendingCheckpoint>> {
     let Some((dirty_streams, table)) = state.sequencer.streams.freeze() else { return Ok(None) };
     let next = state.target.position.map(|next| (next.base, next.position));
     let (scan_base, scan_position) = next.unwrap_or_else(|| log.segments.end());
-    let head = CheckpointHeader {
+    let header = CheckpointHeader {
         log_id: log.context.writer_log_id(),
         generation: 0,
         next_seq: state.sequencer.next_seq,
@@ -268,7 +269,7 @@ fn capture(log: &LogInner, clean: bool) -> Result<Option<PendingCheckpoint>> {
     let trigger_state = log.checkpoint_trigger.begin();
     let producers = state.sequencer.producers.freeze();
     let (rollbacks, barrier) = (state.sequencer.rollbacks, state.stage_barrier());
-    Ok(Some(PendingCheckpoint { head, rollbacks, dirty_streams, table, producers, barrier, trigger_state }))
+    Ok(Some(PendingCheckpoint { header, rollbacks, dirty_streams, table, producers, barrier, trigger_state }))
 }
 
 /// Decides when to write a checkpoint, based on the number of bytes that recovery would have to scan.

@@ -129,7 +129,7 @@ fn prepare_spare(log: &LogInner) -> Result<()> {
     if log.allocator.lock_spare().is_some() {
         return Ok(());
     }
-    // If nothing fits, the append that needs the segment reports it.
+    // If the volume is too full, the append that needs the segment reports the error.
     let Some(allowed_bytes) = log.reserve.fit_segment(desired_bytes, &log.segments()) else { return Ok(()) };
     if let Some(capacity) = log.allocator.preallocate(log.storage(), allowed_bytes)? {
         log.appender.lock().target.capacity.record_allocation(capacity, desired_bytes);

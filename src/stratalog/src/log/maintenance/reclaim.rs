@@ -41,7 +41,7 @@ pub(crate) fn reclaim_space(log: &LogInner) -> Result<()> {
 /// Background maintenance alone may fall behind, or never run in a short session.
 pub(crate) fn reclaim_control_segments(log: &LogInner) {
     if log.reserve.take_control_segment_started() {
-        // The update itself is committed, and the next segment tries again.
+        // The cursor update is already committed, so ignore errors. The next segment roll retries.
         let _ = log.reclaimer.free_dead_segments(log);
     }
 }
@@ -172,7 +172,6 @@ fn remove_files(log: &LogInner, pending: &mut Vec<Arc<Segment>>) -> Result<()> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::storage::{MemoryStorage, Storage};

@@ -385,7 +385,7 @@ impl RetentionRound<'_> {
         for stream in sizes.larger_than(limit).chain(forks) {
             let state = metadata.read();
             let purged = state.purge_point(&stream).unwrap_or_default().log_offset;
-            let parts = [state.forks().parts(&stream), &[StreamPart::own(stream)]].concat();
+            let parts = [state.forks().parts(&stream), &[StreamPart::tail(stream)]].concat();
             drop(state);
             if let Some(last) = sizes.cutoff(&parts, purged, limit, |seq| self.tail_bytes(seq, purged + 1))? {
                 self.mark(stream, last);
@@ -654,7 +654,6 @@ impl StreamSizes {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::sync::Arc;
 
@@ -731,13 +730,13 @@ mod tests {
 
     #[test]
     fn cutoff_purges_only_excess_and_keeps_newest_chunk() {
-        let result = cutoffs(&[StreamPart::own(SOURCE)], 0, [400, 399, 300, 299, 1]);
+        let result = cutoffs(&[StreamPart::tail(SOURCE)], 0, [400, 399, 300, 299, 1]);
         assert_eq!(result, [None, Some(10), Some(10), Some(20), Some(30)]);
     }
 
     #[test]
     fn cutoff_counts_inherited_chunks() {
-        let parts = [StreamPart { stream: SOURCE, upto: point_at(25) }, StreamPart::own(FORK)];
+        let parts = [StreamPart { stream: SOURCE, upto: point_at(25) }, StreamPart::tail(FORK)];
         assert_eq!(cutoffs(&parts, 5, [300, 299, 199]), [None, Some(20), Some(35)]);
     }
 }

@@ -254,7 +254,7 @@ pub(crate) struct StreamPart {
 
 impl StreamPart {
     /// Returns the final, unbounded part, which holds the records appended to `stream` itself.
-    pub(crate) fn own(stream: StreamId) -> StreamPart {
+    pub(crate) fn tail(stream: StreamId) -> StreamPart {
         StreamPart { stream, upto: Point::MAX }
     }
 }
@@ -290,7 +290,7 @@ impl Forks {
     /// Returns the first part whose last record does not satisfy `is_before`.
     pub(crate) fn part(&self, stream: &StreamId, is_before: impl Fn(Point) -> bool) -> StreamPart {
         let part = self.parts(stream).iter().find(|part| !is_before(part.upto)).copied();
-        part.unwrap_or_else(|| StreamPart::own(*stream))
+        part.unwrap_or_else(|| StreamPart::tail(*stream))
     }
 
     /// Adds an inherited part unless it is purged or already present. Parts must be added in order.
@@ -373,7 +373,6 @@ impl Forks {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -42,12 +42,7 @@ impl Cursor {
     }
 
     pub(crate) fn from_point(stream: StreamId, name: &str, point: Point) -> Self {
-        Cursor {
-            stream,
-            name: name.to_owned(),
-            seq_id: SeqId(point.seq),
-            log_offset: LogOffset(point.log_offset),
-        }
+        Cursor::new(stream, name, SeqId(point.seq), LogOffset(point.log_offset))
     }
 }
 
@@ -116,10 +111,7 @@ fn check_cursor_update(log: &LogInner, name: &str, seq_id: SeqId) -> Result<()> 
     if name.is_empty() {
         return Err(Error::out_of_range("cursor", "a name", "an empty string"));
     }
-    let (size, limit) = (name.len() as u64, MAX_CURSOR_NAME_BYTES as u64);
-    if size > limit {
-        return Err(Error::Limit { resource: Resource::CursorNameBytes, size, limit });
-    }
+    Resource::CursorNameBytes.check(name.len(), MAX_CURSOR_NAME_BYTES)?;
     let committed = SeqId(log.last_visible_seq());
     if seq_id > committed {
         return Err(Error::NotCommitted { seq_id, committed });
@@ -146,15 +138,7 @@ fn create_cursor(log: &Arc<LogInner>, stream: StreamId, name: &str, to: SeqId) -
 }
 
 pub(crate) fn check_cursor_count(metadata: &Metadata) -> Result<()> {
-    let count = metadata.read().cursor_count();
-    if count >= MAX_CURSORS {
-        return Err(Error::Limit {
-            resource: Resource::Cursors,
-            size: count as u64 + 1,
-            limit: MAX_CURSORS as u64,
-        });
-    }
-    Ok(())
+    Resource::Cursors.check(metadata.read().cursor_count() + 1, MAX_CURSORS)
 }
 
 fn write_advance(log: &Arc<LogInner>, stream: StreamId, name: &str, seq_id: SeqId) -> Result<()> {

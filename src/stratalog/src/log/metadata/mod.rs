@@ -179,13 +179,10 @@ impl Metadata {
 /// a cursor of the reserved stream [`StreamId::NAMES`], which checkpoints and followers treat like any other
 /// cursor. No control record is written: the name uses no SeqId and is persisted by the next checkpoint.
 pub(crate) fn name_stream(log: &Log, name: &str) -> Result<StreamId> {
-    let (size, limit) = (name.len() as u64, MAX_CURSOR_NAME_BYTES as u64);
-    if size == 0 {
+    if name.is_empty() {
         return Err(Error::out_of_range("stream", "a name", "an empty string"));
     }
-    if size > limit {
-        return Err(Error::Limit { resource: Resource::StreamNameBytes, size, limit });
-    }
+    Resource::StreamNameBytes.check(name.len(), MAX_CURSOR_NAME_BYTES)?;
     let (stream, inner) = (StreamId::named(name), log.inner());
     inner.appender.check_running()?;
     let metadata = &inner.metadata;

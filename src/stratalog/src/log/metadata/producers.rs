@@ -182,7 +182,6 @@ fn encode(changes: &LastBatches, table: &ProducerTable, out: &mut Vec<u8>) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -112,7 +112,7 @@ fn resolve_seq(log: &LogInner, stream: StreamId, point: Point) -> Result<u64> {
     let segments = log.segments();
     let candidates = segments.iter().rev().skip_while(|segment| segment.base() > point.seq);
     for segment in candidates.take_while(|segment| segment.end_seq() > purged_seq) {
-        match segment.seq_of(&part.stream, point.log_offset) {
+        match segment.seq_at(&part.stream, point.log_offset) {
             Ok(Some(seq)) => return Ok(seq),
             Ok(None) | Err(Error::Corrupt(_)) => {}
             Err(error) if error.is_not_found() && segment.is_freed() => {}

@@ -112,7 +112,7 @@ impl Follower<'_> {
         let mut state = self.initial_state(&listing, tail)?;
         loop {
             let scan = |listing: &DirectoryListing, start: ScanStart| {
-                let replay = Scan::new(&self.log.context, &listing.segments, None, mode, start).run(start)?;
+                let replay = Scan::run(self.log.context.files(), &listing.segments, None, mode, start)?;
                 Ok::<_, Error>((start, replay))
             };
             state = match state {
@@ -233,12 +233,12 @@ impl Follower<'_> {
         let Some(newest) = loaded.newest else {
             return listing.check_present([1].into_iter()).map(|()| None);
         };
-        let head = &newest.head;
+        let header = &newest.header;
         // After a failed write, the writer may roll back frames that were already scanned and then close.
-        let closed_before_tail = head.clean
-            && (tail.durable + 1..tail.next_seq).contains(&head.next_seq)
-            && listing.segments.last() == Some(&head.scan_base);
-        Ok((head.next_seq > reached_seq || closed_before_tail).then(|| Box::new(newest)))
+        let closed_before_tail = header.clean
+            && (tail.durable + 1..tail.next_seq).contains(&header.next_seq)
+            && listing.segments.last() == Some(&header.scan_base);
+        Ok((header.next_seq > reached_seq || closed_before_tail).then(|| Box::new(newest)))
     }
 
     /// Replaces the metadata and segment list with those of `newest`, and returns the start of its scan.

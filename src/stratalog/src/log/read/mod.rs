@@ -14,6 +14,7 @@ use crate::format::frame::Kind;
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Log;
 use crate::log::inner::LogInner;
+use crate::log::metadata::cursors;
 use crate::log::recovery::rule::ScanMode;
 use crate::segment::{Frame, OpenSegment, Segment, View, search_first};
 
@@ -165,6 +166,35 @@ pub(crate) fn read_record(log: &LogInner, seq_id: SeqId) -> Result<Option<Record
     }))
 }
 
+/// Implements [`Log::log_offset_at`].
+pub(crate) fn log_offset_at(log: &Log, stream: StreamId, seq_id: SeqId) -> Result<LogOffset> {
+    let committed = log.committed();
+    if seq_id > committed {
+        return Err(Error::NotCommitted { seq_id, committed });
+    }
+    if !log.is_read_only() {
+        return cursors::log_offset_at(log.inner(), stream, seq_id).map(LogOffset);
+    }
+    let next = log.stream_reader_by_seq_id(stream, seq_id.next()..)?.peek_position()?;
+    match next {
+        Some((_, log_offset)) => Ok(LogOffset(log_offset).previous()),
+        None => Ok(log.stream(stream)?.map_or(LogOffset(0), |stats| stats.last_log_offset)),
+    }
+}
+
+/// Implements [`Log::seq_id_at`].
+pub(crate) fn seq_id_at(log: &Log, stream: StreamId, log_offset: LogOffset) -> Option<SeqId> {
+    let purge_point = log.inner().metadata.purge_point(stream);
+    if log_offset.0 <= purge_point.log_offset {
+        return Some(SeqId(purge_point.seq));
+    }
+    match log.stream_reader(stream, log_offset..=log_offset).and_then(|mut reader| reader.peek_position()) {
+        Ok(position) => position.map(|(seq, _)| SeqId(seq)),
+        // A corrupt or removed record was committed too, so the watermark is an upper bound for its SeqId.
+        Err(_) => Some(log.committed()),
+    }
+}
+
 /// Implements [`Log::first_seq_id_since`].
 pub(crate) fn first_seq_id_since(log: &Log, unix_micros: i64) -> Result<SeqId> {
     let inner = log.inner();
@@ -241,7 +271,7 @@ fn search_in<T>(
 ) -> Result<Option<T>> {
     let starts_at_or_after = |index: usize| {
         let Some(segment) = segments.get(index) else { return Ok(None) };
-        let time = skip_unreadable(log, segment, segment.first_time())?;
+        let time = skip_unreadable(log, segment, segment.first_timestamp())?;
         Ok(time.map(|first| first >= unix_micros))
     };
     // The last segment that starts before the timestamp may also contain a match.

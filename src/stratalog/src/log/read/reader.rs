@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::error::{Error, Result};
 use crate::format::control::Point;
 use crate::format::frame::{Kind, RecordEntry, padded};
-use crate::format::{DATA_START, FormatError};
+use crate::format::{ALIGNMENT, DATA_START, FormatError};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::inner::LogInner;
 use crate::log::metadata::control_state::StreamPart;
@@ -111,6 +111,27 @@ struct SegmentPosition {
     current: CurrentFrame,
 }
 
+impl SegmentPosition {
+    fn new(segment: Arc<Segment>, view: View) -> Self {
+        SegmentPosition {
+            segment,
+            open: None,
+            view,
+            position: Some(DATA_START),
+            frames: StreamFrames::new(),
+            visited_upto: 0,
+            unreadable: false,
+            started: false,
+            current: CurrentFrame::NONE,
+        }
+    }
+
+    /// Returns `true` if reading has started and the segment may have more frames.
+    fn is_in_progress(&self) -> bool {
+        self.started && (self.position.is_some() || !self.frames.is_empty())
+    }
+}
+
 impl Reader {
     pub(crate) fn for_log(log: Arc<LogInner>, range: &impl RangeBounds<SeqId>) -> Self {
         let (next, end) = bounds(range, |seq| seq.0);
@@ -174,6 +195,8 @@ impl Reader {
     /// Each record is returned once for every stream that contains it, even if the stream it was appended to
     /// has been purged or deleted. The copies are adjacent and have the same SeqId. A reader of a single
     /// stream already returns inherited records and is unaffected.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use stratalog::{Batch, Log, LogOffset, StreamId};
@@ -430,7 +453,7 @@ impl Reader {
         };
         let next_valid = match &corruption {
             None => Some(current.frame),
-            Some(_) => open.next_valid_frame(view, frame_position + 8, expected_seq)?,
+            Some(_) => open.next_valid_frame(view, frame_position + ALIGNMENT, expected_seq)?,
         };
         // Stay within this segment's SeqIds, even if the frame header is wrong.
         let end = open.end_seq();
@@ -526,7 +549,7 @@ impl Reader {
                 } else if *saw_rewritten || freed {
                     Error::Gone { first: SeqId(self.next_seq), next: SeqId(header.first_seq) }
                 } else {
-                    Error::stream_offset(
+                    Error::log_offset_mismatch(
                         location.segment.name(),
                         position,
                         *id,
@@ -671,7 +694,7 @@ impl Reader {
                 let newest = LogOffset(stream_state.next_log_offset - 1);
                 let last = self.segments.last().map_or_else(String::new, |segment| segment.name().to_owned());
                 let expected =
-                    format!("log_offset {expected_offset} of stream {id}, which ends at log_offset {newest}");
+                    format!("log offset {expected_offset} of stream {id}, which ends at log offset {newest}");
                 Error::corrupt(last, 0, expected, "the end of the log")
             }
         })
@@ -875,27 +898,6 @@ impl Reader {
     }
 }
 
-impl SegmentPosition {
-    fn new(segment: Arc<Segment>, view: View) -> Self {
-        SegmentPosition {
-            segment,
-            open: None,
-            view,
-            position: Some(DATA_START),
-            frames: StreamFrames::new(),
-            visited_upto: 0,
-            unreadable: false,
-            started: false,
-            current: CurrentFrame::NONE,
-        }
-    }
-
-    /// Returns `true` if reading has started and the segment may have more frames.
-    fn is_in_progress(&self) -> bool {
-        self.started && (self.position.is_some() || !self.frames.is_empty())
-    }
-}
-
 impl Iterator for Reader {
     type Item = Result<Record>;
 
@@ -1087,7 +1089,6 @@ impl Iterator for WithForks {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::format::frame::{FrameHeader, entries};

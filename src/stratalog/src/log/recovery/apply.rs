@@ -93,7 +93,7 @@ pub(crate) fn apply(
         file_ops::sync_directory(storage)?;
     }
     if !clean && reserve.is_low() {
-        // These files hold nothing of value, and the copies below may need their space.
+        // These files contain no live data, and the copies below may need their space.
         let unused = listing.temporary.iter().chain(&listing.recycled).map(String::as_str);
         for name in unused.chain([names::SPARE]) {
             let _ = storage.remove(name);
@@ -146,7 +146,7 @@ pub(crate) fn quarantine_name(storage: &dyn Storage, base: u64, start: u64, end:
     }
     let checksum = file_ops::checksum(storage, &names::segment(base), start, end)?;
     let is_identical = file_ops::checksum(storage, &name, 0, u64::MAX)? == checksum;
-    Ok(if is_identical { name } else { names::backup(base, &start.to_string(), checksum) })
+    Ok(if is_identical { name } else { names::quarantine_with_checksum(base, &start.to_string(), checksum) })
 }
 
 /// Returns the quarantine file name for a torn tail.
@@ -186,7 +186,7 @@ fn rewrite(context: &LogContext, reserve: &SpaceReserve, replay: &mut Replay) ->
         };
         let file = file_ops::open(storage, &name)?;
         let mut scanner = Scanner::new(file.as_ref(), &name, source.salt)?;
-        let (_, end_position) =
+        let end_position =
             reserve.with_fallback(|| rewrite_unsynced(storage, &mut scanner, &name, run, &header))?;
         let (base, salt, end_seq) = (header.base, header.salt, last.next_seq);
         segments.push(ScannedSegment { base, salt, end_seq, end_position });
@@ -286,14 +286,14 @@ fn remove_orphans(
     orphans.into_iter().filter(|name| context.storage.remove(name).is_ok()).collect()
 }
 
-/// Copies `frames` from the segment `name` to a new, durable segment. Returns its file and end position.
+/// Copies `frames` from the segment `name` to a new, durable segment. Returns its end position.
 pub(crate) fn rewrite_unsynced(
     storage: &dyn Storage,
     scanner: &mut Scanner<'_>,
     name: &str,
     frames: &[UnsyncedFrame],
     header: &SegmentHeader,
-) -> Result<(Arc<dyn StorageFile>, u64)> {
+) -> Result<u64> {
     let len = frames.first().zip(frames.last()).map_or(0, |(first, last)| last.end_position - first.position);
     let mut writer = SegmentWriter::create(storage, header, DATA_START + len)?;
     for unsynced in frames {

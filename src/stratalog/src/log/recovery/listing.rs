@@ -23,7 +23,7 @@ use crate::format::segment_header::SegmentHeader;
 use crate::format::{DATA_START, MAX_BODY_BYTES, MIN_SEGMENT_BYTES, SEGMENT_MAGIC};
 use crate::ids::{SeqId, StreamId};
 use crate::log::metadata::control_state::ControlState;
-use crate::segment::names::{self, Name};
+use crate::segment::names::{self, FileKind};
 use crate::segment::scan::{Scanner, read_header};
 use crate::segment::{LogContext, LogFiles, Segment};
 use crate::storage::atomic_file::TEMP_SUFFIX;
@@ -61,7 +61,7 @@ pub(crate) struct DirectoryListing {
 #[derive(Debug, Clone)]
 pub(crate) struct ListedFile {
     pub(crate) name: String,
-    pub(crate) kind: Name,
+    pub(crate) kind: FileKind,
     /// False for directories, links and special files.
     pub(crate) is_file: bool,
 }
@@ -71,7 +71,7 @@ pub(crate) struct ListedFile {
 /// # Errors
 /// Returns [`Error::NotALog`] if the directory holds an incomplete snapshot, or unrelated files and no log.
 pub(crate) fn list_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
-    let entries = storage.list().map_err(|e| Error::io("list", storage.name(), e))?.into_iter();
+    let entries = file_ops::list(storage)?.into_iter();
     let classify = |entry: DirectoryEntry| {
         let kind = names::parse(&entry.name);
         ListedFile { name: entry.name, kind, is_file: entry.is_file }
@@ -82,7 +82,7 @@ pub(crate) fn list_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
         let found = "an unfinished copy of a log; repeat the snapshot or restore, or remove the directory";
         return Err(Error::NotALog { directory: storage.name(), found: found.into() });
     }
-    if !files.iter().any(|file| matches!(file.kind, Name::Segment(_) | Name::Checkpoint)) {
+    if !files.iter().any(|file| matches!(file.kind, FileKind::Segment(_) | FileKind::Checkpoint)) {
         check_new(storage, &files)?;
     }
     Ok(files)
@@ -106,16 +106,16 @@ fn check_new(storage: &dyn Storage, files: &[ListedFile]) -> Result<()> {
     let mut first_foreign = None;
     for file in files {
         let is_log_file = match file.kind {
-            Name::Lock if file.is_file => {
+            FileKind::Lock if file.is_file => {
                 match lock_file::read_creator(storage).map_err(|e| Error::io("read", &file.name, e))? {
                     Creator::Log => return Ok(()),
                     Creator::Unknown => true,
                     Creator::Foreign => false,
                 }
             }
-            Name::Spare if file.is_file && is_valid_spare(storage)? => return Ok(()),
-            Name::Foreign => file.name == names::LOST_AND_FOUND,
-            Name::Spare => false,
+            FileKind::Spare if file.is_file && is_valid_spare(storage)? => return Ok(()),
+            FileKind::Foreign => file.name == names::LOST_AND_FOUND,
+            FileKind::Spare => false,
             _ => file.is_file,
         };
         if !is_log_file {
@@ -161,20 +161,20 @@ impl DirectoryListing {
     pub(crate) fn read(storage: &dyn Storage) -> Result<DirectoryListing> {
         let mut listing = DirectoryListing::default();
         for ListedFile { name, kind, is_file } in list_files(storage)? {
-            if !is_file && kind != Name::Foreign {
+            if !is_file && kind != FileKind::Foreign {
                 return Err(not_a_file(&name));
             }
             match kind {
-                Name::Segment(base) => listing.segments.push(base),
-                Name::Index(base) => listing.indexes.push(base),
-                Name::Checkpoint => listing.checkpoints.push(name),
-                Name::Temporary => listing.temporary.push(name),
-                Name::Spare => listing.spare = true,
-                Name::Free => listing.recycled.push(name),
-                Name::Quarantined => listing.quarantined.push(name),
-                Name::Origin => listing.origin = true,
-                Name::Foreign => listing.foreign.push(name),
-                Name::Lock | Name::Reserve => {}
+                FileKind::Segment(base) => listing.segments.push(base),
+                FileKind::Index(base) => listing.indexes.push(base),
+                FileKind::Checkpoint => listing.checkpoints.push(name),
+                FileKind::Temporary => listing.temporary.push(name),
+                FileKind::Spare => listing.spare = true,
+                FileKind::Recycled => listing.recycled.push(name),
+                FileKind::Quarantined => listing.quarantined.push(name),
+                FileKind::Origin => listing.origin = true,
+                FileKind::Foreign => listing.foreign.push(name),
+                FileKind::Lock | FileKind::Reserve => {}
             }
         }
         Ok(listing)
@@ -238,13 +238,13 @@ impl DirectoryListing {
     }
 
     /// Checks that the checkpoint lists every segment that precedes it.
-    pub(crate) fn check_no_strays(&self, checkpoint: &Checkpoint) -> Result<()> {
+    pub(crate) fn check_no_unlisted(&self, checkpoint: &Checkpoint) -> Result<()> {
         let listed_bases: Vec<u64> = checkpoint.segments().collect();
-        let bases = self.segments.iter().take_while(|base| **base < checkpoint.head.scan_base);
+        let bases = self.segments.iter().take_while(|base| **base < checkpoint.header.scan_base);
         match bases.into_iter().find(|base| listed_bases.binary_search(base).is_err()) {
             None => Ok(()),
-            Some(stray) => Err(Error::corrupt(
-                names::segment(*stray),
+            Some(unlisted) => Err(Error::corrupt(
+                names::segment(*unlisted),
                 0,
                 "a segment that is listed in the checkpoint",
                 "an unlisted segment that may have been copied or renamed; move it out of the directory, \
@@ -374,12 +374,11 @@ pub(crate) fn matches_checkpoint(
     state: &ControlState,
 ) -> bool {
     let Some(checkpoint) = checkpoint else { return false };
-    let is_relevant = |base: &u64| *base < checkpoint.head.scan_base && !state.is_freed(*base);
+    let is_relevant = |base: &u64| *base < checkpoint.header.scan_base && !state.is_freed(*base);
     bases.iter().copied().filter(is_relevant).eq(checkpoint.segments().filter(is_relevant))
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::storage::MemoryStorage;

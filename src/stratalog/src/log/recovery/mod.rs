@@ -78,7 +78,7 @@ fn discover(options: &Options, storage: Arc<dyn Storage>, mode: OpenMode) -> Res
     let mut listing = DirectoryListing::read(storage.as_ref())?;
     let checkpoints = checkpoint::load(storage.as_ref(), options.read_mode, &listing)?;
     let log_id = match (&checkpoints.newest, listing.segments.first()) {
-        (Some(newest), _) => Some(newest.head.log_id),
+        (Some(newest), _) => Some(newest.header.log_id),
         (None, Some(base)) => {
             let name = names::segment(*base);
             Some(read_header(file_ops::open(storage.as_ref(), &name)?.as_ref(), &name)?.log_id)
@@ -94,7 +94,7 @@ fn discover(options: &Options, storage: Arc<dyn Storage>, mode: OpenMode) -> Res
             if matches!(mode, OpenMode::ReadOnly) {
                 listing = DirectoryListing::read(storage.as_ref())?;
             }
-            listing.check_present(newest.segments().filter(|base| *base == newest.head.scan_base))?;
+            listing.check_present(newest.segments().filter(|base| *base == newest.header.scan_base))?;
             ScanStart::from_checkpoint(newest)
         }
         None => {
@@ -150,7 +150,7 @@ fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     options.segment_bytes = reserve.segment_bytes();
     let segments = apply::apply(&context, &reserve, &listing, &control, &start, &mut replay, &mut report)?;
     let origin = snapshot::assign_log_id(storage.as_ref(), origin)?;
-    let was_closed = newest.map_or(listing.is_new(), |newest| newest.head.clean);
+    let was_closed = newest.map_or(listing.is_new(), |newest| newest.header.clean);
     report.clean = was_closed && replay.end.next_seq == start.next_seq && report.torn_tail.is_none();
 
     let spare =
@@ -195,7 +195,7 @@ fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     let (table, control, producers) = checkpoint_state(newest);
     listing.exclude_superseded(context.files(), newest, &control)?;
     let segments = listing.sealed_before(&context, &control, start.base);
-    let replay = Scan::new(&context, &[], None, ScanMode::Follow, start).run(start)?;
+    let replay = Scan::run(context.files(), &[], None, ScanMode::Follow, start)?;
     let report = RecoveryReport {
         clean: start.clean,
         corrupt_checkpoints: checkpoints.corrupt.iter().map(ToString::to_string).collect(),
@@ -217,7 +217,7 @@ fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log>
 }
 
 fn new_checkpointer(checkpoints: &LoadedCheckpoints) -> Checkpointer {
-    let generation = checkpoints.newest.as_ref().map_or(0, |newest| newest.head.generation);
+    let generation = checkpoints.newest.as_ref().map_or(0, |newest| newest.header.generation);
     Checkpointer::new(CheckpointFiles { generation, scan_bases: checkpoints.scan_bases })
 }
 
@@ -329,7 +329,7 @@ fn replay_from(
     let (table, mut control_state, mut producers) = checkpoint_state(checkpoint);
     let mut streams = Streams::new(table);
     let start = checkpoint.map_or(ScanStart::FIRST, ScanStart::from_checkpoint);
-    let replay = Scan::with_files(files, &listing.segments, Some(&mut streams), mode, start).run(start)?;
+    let replay = Scan::run(files, &listing.segments, Some(&mut streams), mode, start)?;
     replay.controls.iter().for_each(|(_, control)| control_state.apply(control));
     for last in replay.last_batches.values().flatten() {
         producers.set(*last);
@@ -364,7 +364,7 @@ fn check_segments(
     let is_required =
         |base: &u64| !control_state.is_freed(*base) && !compacted.supersedes(*base, control_state);
     listing.check_present(checkpoint.segments().filter(is_required))?;
-    listing.check_no_strays(checkpoint)
+    listing.check_no_unlisted(checkpoint)
 }
 
 impl Options {

@@ -52,7 +52,7 @@ pub(crate) struct ScanPoint {
     /// The base of the next segment, if any.
     pub(crate) next_base: Option<u64>,
     /// The end SeqId of the segment if repair or compaction rewrote it. Gaps are allowed up to that SeqId.
-    pub(crate) rewritten: Option<u64>,
+    pub(crate) rewritten_end: Option<u64>,
     /// Whether the segment was compacted, in which case its file may overlap the following segments.
     pub(crate) compacted: bool,
     pub(crate) probe: FrameProbe,
@@ -143,7 +143,7 @@ impl ScanPoint {
     pub(crate) fn is_expected(&self, first_seq: u64, next_seq: u64) -> bool {
         let is_allowed_gap = |end: u64| first_seq > self.expected_seq && next_seq <= end;
         let fits_segment = self.next_base.is_none_or(|next| next_seq <= next);
-        fits_segment && (first_seq == self.expected_seq || self.rewritten.is_some_and(is_allowed_gap))
+        fits_segment && (first_seq == self.expected_seq || self.rewritten_end.is_some_and(is_allowed_gap))
     }
 
     /// Returns `true` if a frame of a compacted file is in the range of a later segment.
@@ -211,14 +211,14 @@ mod tests {
                 mode: MODES[pick(3)],
                 expected_seq: EXPECTED,
                 next_base: NEXT_BASES[pick(4)],
-                rewritten: None,
+                rewritten_end: None,
                 compacted: false,
                 probe: PROBES[pick(7)],
                 durable: EXPECTED - 1 + pick(3) as u64,
                 checkpoint_after: pick(2) == 1,
             };
             let rewrite_kind = pick(3);
-            point.rewritten = (rewrite_kind > 0).then_some(EXPECTED + 2);
+            point.rewritten_end = (rewrite_kind > 0).then_some(EXPECTED + 2);
             point.compacted = rewrite_kind == 2;
             let witness = |present: usize| (present == 1).then_some(Witness::Frame { position: 4096 });
             let lookahead = pick(5).checked_sub(1);
@@ -237,7 +237,7 @@ mod tests {
                 // This frame would overlap a segment that starts at `EXPECTED + 1`.
                 FrameProbe::Frame(EXPECTED, _) => point.next_base.is_none(),
                 FrameProbe::Frame(first, next) => {
-                    point.rewritten == Some(next) && first > EXPECTED && point.next_base.is_none()
+                    point.rewritten_end == Some(next) && first > EXPECTED && point.next_base.is_none()
                 }
                 _ => false,
             };

@@ -19,7 +19,7 @@ use crate::log::metadata::producers::LastBatches;
 use crate::log::metadata::streams::Streams;
 use crate::log::recovery::rule::{self, Decision, FrameProbe, Lookahead, ScanMode, ScanPoint, Witness};
 use crate::segment::scan::{Scanner, raw_records, read_header};
-use crate::segment::{FileEnd, LogContext, LogFiles, check_identity, names};
+use crate::segment::{FileEnd, LogFiles, check_identity, names};
 use crate::storage::{Storage, StorageFile, file_ops};
 
 /// The position and state from which a scan starts.
@@ -42,14 +42,14 @@ impl ScanStart {
 
     /// Returns the position recorded in `checkpoint`.
     pub(crate) fn from_checkpoint(checkpoint: &Checkpoint) -> ScanStart {
-        let head = &checkpoint.head;
+        let header = &checkpoint.header;
         ScanStart {
-            base: head.scan_base,
-            position: head.scan_position,
-            next_seq: head.next_seq,
-            last_micros: head.last_micros,
+            base: header.scan_base,
+            position: header.scan_position,
+            next_seq: header.next_seq,
+            last_micros: header.last_micros,
             durable: checkpoint.durable(),
-            clean: head.ends_scan(),
+            clean: header.ends_scan(),
         }
     }
 }
@@ -106,23 +106,14 @@ struct CurrentSegment<'s> {
 }
 
 impl<'a> Scan<'a> {
-    pub(crate) fn new(
-        context: &'a LogContext,
-        segments: &'a [u64],
-        streams: Option<&'a mut Streams>,
-        mode: ScanMode,
-        start: ScanStart,
-    ) -> Self {
-        Scan::with_files(context.files(), segments, streams, mode, start)
-    }
-
-    pub(crate) fn with_files(
+    /// Scans from `start` to the end of the log.
+    pub(crate) fn run(
         files: LogFiles<'a>,
         segments: &'a [u64],
         streams: Option<&'a mut Streams>,
         mode: ScanMode,
         start: ScanStart,
-    ) -> Self {
+    ) -> Result<Replay> {
         let end = LogEnd {
             next_seq: start.next_seq,
             last_micros: start.last_micros,
@@ -138,11 +129,10 @@ impl<'a> Scan<'a> {
             controls: Vec::new(),
             last_batches: LastBatches::default(),
         };
-        Scan { files, segments, streams, mode, replay, lost: Vec::new() }
+        Scan { files, segments, streams, mode, replay, lost: Vec::new() }.replay_segments(start)
     }
 
-    /// Scans from `start` to the end of the log.
-    pub(crate) fn run(mut self, start: ScanStart) -> Result<Replay> {
+    fn replay_segments(mut self, start: ScanStart) -> Result<Replay> {
         let first = self.segments.partition_point(|base| *base < start.base);
         for (index, base) in self.segments.iter().copied().enumerate().skip(first) {
             let next_base =
@@ -273,7 +263,7 @@ impl<'a> Scan<'a> {
             mode: self.mode,
             expected_seq: self.replay.end.next_seq,
             next_base: current.next_base,
-            rewritten: current.header.rewritten_end(),
+            rewritten_end: current.header.rewritten_end(),
             compacted: current.header.compacted,
             probe,
             durable: self.replay.end.durable,
@@ -329,7 +319,7 @@ impl<'a> Scan<'a> {
             streams.advance(&header.stream, expected, lost.start, actual - expected);
         } else if actual != expected {
             let (expected, actual) = (LogOffset(expected), LogOffset(actual));
-            return Err(Error::stream_offset(
+            return Err(Error::log_offset_mismatch(
                 current.name,
                 current.position,
                 header.stream,

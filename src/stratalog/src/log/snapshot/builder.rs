@@ -92,7 +92,7 @@ impl<'a> SnapshotBuilder<'a> {
         let target_error = |error| with_target_path(target, error);
         snapshot::mark_incomplete(target).map_err(target_error)?;
         // A log that lost its last segments and its checkpoints still looks valid, so check its length too.
-        let snapshot = self.log.origin.filter(|origin| !origin.is_written_to());
+        let snapshot = self.log.origin.filter(|origin| !origin.was_opened_for_writing());
         let required_seq = self.log.last_visible_seq().max(snapshot.map_or(0, |origin| origin.last_seq));
         let mut state = retry(self.transfer.source, || self.try_capture())?;
         let (next_seq, _) = state.recovered.next_seq_and_time();
@@ -185,10 +185,10 @@ impl<'a> SnapshotBuilder<'a> {
         let visible_end = SnapshotEnd { location, salt, durable, is_durable: committed <= durable };
         // In a follower, the checkpoint can be ahead of the visible frames.
         let checkpoint_end =
-            newest.map(|newest| (newest, (newest.head.scan_base, newest.head.scan_position)));
+            newest.map(|newest| (newest, (newest.header.scan_base, newest.header.scan_position)));
         Ok(match checkpoint_end.filter(|(_, end)| *end > location) {
             Some((newest, location)) => {
-                SnapshotEnd { location, salt: None, durable: newest.head.next_seq - 1, is_durable: true }
+                SnapshotEnd { location, salt: None, durable: newest.header.next_seq - 1, is_durable: true }
             }
             None => visible_end,
         })
@@ -297,7 +297,7 @@ impl<'a> SnapshotBuilder<'a> {
         let (next_seq, last_micros) = state.recovered.next_seq_and_time();
         let (scan_base, scan_position) = state.recovered.end().unwrap_or((1, DATA_START));
         let log_id = self.log.context.known_log_id();
-        let head = CheckpointHeader {
+        let header = CheckpointHeader {
             log_id: log_id.unwrap_or_else(|| random_log_id(target)),
             generation: 0,
             next_seq,
@@ -308,10 +308,10 @@ impl<'a> SnapshotBuilder<'a> {
         };
         let controls = encode_controls(&mut state.recovered, next_seq - 1);
         for generation in [1, 2] {
-            let head = CheckpointHeader { generation, ..head };
+            let header = CheckpointHeader { generation, ..header };
             let streams = state.recovered.streams.all().into_iter();
-            let bytes = checkpoint::encode(&head, &state.segments, streams, &controls);
-            let name = names::CHECKPOINTS.get((generation % 2) as usize).copied().unwrap_or_default();
+            let bytes = checkpoint::encode(&header, &state.segments, streams, &controls);
+            let name = names::checkpoint(generation);
             atomic_file::write(target, name, &bytes)?;
             self.transfer.written_bytes += bytes.len() as u64;
         }
@@ -396,15 +396,15 @@ enum TransferOutcome {
 /// and a random salt, and the file only ever changes in length.
 #[derive(PartialEq, Eq)]
 struct FileIdentity {
-    head: [u8; SEGMENT_HEADER_BYTES],
+    header: [u8; SEGMENT_HEADER_BYTES],
     size: u64,
 }
 
 impl FileIdentity {
     fn read(file: &dyn StorageFile, name: &str) -> Result<Self> {
-        let mut head = [0; SEGMENT_HEADER_BYTES];
-        file_ops::read(file, name, &mut head, 0)?;
-        Ok(FileIdentity { head, size: file_ops::size(file, name)? })
+        let mut header = [0; SEGMENT_HEADER_BYTES];
+        file_ops::read(file, name, &mut header, 0)?;
+        Ok(FileIdentity { header, size: file_ops::size(file, name)? })
     }
 }
 

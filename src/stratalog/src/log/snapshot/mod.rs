@@ -22,7 +22,7 @@ use crate::format::origin::{ORIGIN_BYTES, OriginFile};
 use crate::ids::{LogId, SeqId};
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::random_log_id;
-use crate::segment::names::{self, Name, ORIGIN};
+use crate::segment::names::{self, FileKind, ORIGIN};
 use crate::storage::atomic_file::{self, temporary};
 use crate::storage::{Access, Storage, file_ops, read_full};
 
@@ -53,7 +53,7 @@ impl SnapshotOptions {
     /// Rejects paths, which could escape the directory, and names that would overwrite a log file.
     pub(crate) fn validate(&self) -> Result<()> {
         let is_valid = |name: &str| {
-            !matches!(name, "" | "." | "..") && !name.contains('/') && names::parse(name) == Name::Foreign
+            !matches!(name, "" | "." | "..") && !name.contains('/') && names::parse(name) == FileKind::Foreign
         };
         match self.files.iter().find(|name| !is_valid(name)) {
             None => Ok(()),
@@ -106,18 +106,6 @@ impl SnapshotOrigin {
     }
 }
 
-impl OriginFile {
-    /// Returns the snapshot's log ID, which is that of its source until it is opened for writing.
-    pub(crate) fn log_id(&self) -> Option<LogId> {
-        [self.copy_id, self.source].into_iter().find(|id| *id != LogId::default())
-    }
-
-    /// Returns `true` if the snapshot has ever been opened for writing.
-    pub(crate) fn is_written_to(&self) -> bool {
-        self.copy_id != LogId::default()
-    }
-}
-
 /// Reads and decodes the `ORIGIN` file, if there is one.
 pub(crate) fn read_origin(storage: &dyn Storage) -> Result<Option<OriginFile>> {
     let Some(file) = file_ops::find(storage, ORIGIN)? else { return Ok(None) };
@@ -140,7 +128,7 @@ pub(crate) fn load_origin(storage: &dyn Storage, listing: &DirectoryListing) -> 
 /// Durably assigns a new log ID to a snapshot that has none. This must precede the first append.
 pub(crate) fn assign_log_id(storage: &dyn Storage, origin: Option<OriginFile>) -> Result<Option<OriginFile>> {
     match origin {
-        Some(origin) if !origin.is_written_to() => {
+        Some(origin) if !origin.was_opened_for_writing() => {
             let updated = OriginFile { copy_id: random_log_id(storage), ..origin };
             atomic_file::write(storage, ORIGIN, &updated.encode())?;
             file_ops::sync_directory(storage)?;

@@ -8,7 +8,7 @@ use crate::format::origin::OriginFile;
 use crate::log::Log;
 use crate::log::recovery::listing::is_incomplete_snapshot;
 use crate::log::snapshot::{self, SnapshotOptions};
-use crate::segment::names::{self, Name};
+use crate::segment::names::{self, FileKind};
 use crate::storage::atomic_file::temporary;
 use crate::storage::{
     DirectoryEntry, DirectoryPath, DiskStorage, LockedDirectory, Permissions, Storage, file_ops,
@@ -109,10 +109,11 @@ impl Target {
     fn init_file_permissions(&self, source: &dyn Storage, existing: Option<Permissions>) -> Result<()> {
         let mut common: Option<Permissions> = None;
         for storage in std::iter::once(source).chain(self.previous()) {
-            let entries = list(storage)?.into_iter().filter(|entry| entry.is_file);
+            let entries = file_ops::list(storage)?.into_iter().filter(|entry| entry.is_file);
             let mut file_names: Vec<String> = entries.map(|entry| entry.name).collect();
             file_names.retain(|name| {
-                matches!(names::parse(name), Name::Segment(_) | Name::Checkpoint) || self.files.contains(name)
+                matches!(names::parse(name), FileKind::Segment(_) | FileKind::Checkpoint)
+                    || self.files.contains(name)
             });
             // The oldest segment comes first and determines the owner.
             file_names.sort_unstable();
@@ -196,7 +197,7 @@ fn check_name(log: &Log, destination: &DirectoryPath) -> Result<()> {
         .zip(parent.canonicalize().ok())
         .is_some_and(|(log_directory, parent)| log_directory == parent);
     let name = path.file_name().and_then(OsStr::to_str);
-    if !is_inside_log || name.is_none_or(|name| names::parse(name) == Name::Foreign) {
+    if !is_inside_log || name.is_none_or(|name| names::parse(name) == FileKind::Foreign) {
         return Ok(());
     }
     let (expected, found) = ("another name inside the log's directory", "a name reserved for log files");
@@ -228,7 +229,7 @@ fn create_staging(destination: &DirectoryPath, files: &[String]) -> Result<(Dire
     let directory = staging.create_and_lock()?;
     match classify(&directory.storage, files)? {
         // An earlier call was interrupted after the exchange, before it deleted the old snapshot.
-        Contents::Snapshot(existing) if !existing.is_written_to() => {}
+        Contents::Snapshot(existing) if !existing.was_opened_for_writing() => {}
         other => check_reusable(&directory.storage, other)?,
     }
     Ok((staging, directory))
@@ -251,7 +252,7 @@ pub(crate) fn check_empty(storage: &dyn Storage) -> Result<()> {
 
 /// Returns whether the storage holds no files from an earlier attempt.
 pub(crate) fn is_empty(storage: &dyn Storage) -> Result<bool> {
-    Ok(list(storage)?.iter().all(|entry| !entry.is_file))
+    Ok(file_ops::list(storage)?.iter().all(|entry| !entry.is_file))
 }
 
 fn invalid_destination(storage: &dyn Storage, expected: &'static str, found: String) -> Error {
@@ -264,7 +265,7 @@ fn replacement_conflict(log: &Log, last_seq: u64, existing: &OriginFile) -> Opti
     let is_prefix_of = |id, upto| existing.source == id && existing.last_seq <= upto;
     let covered = is_prefix_of(id, last_seq)
         || log.origin().is_some_and(|origin| is_prefix_of(origin.log_id, origin.seq_id.0));
-    if existing.is_written_to() {
+    if existing.was_opened_for_writing() {
         Some("a snapshot that has been opened for writing and is now a log of its own".to_owned())
     } else if covered || existing.last_seq == 0 {
         None
@@ -276,19 +277,16 @@ fn replacement_conflict(log: &Log, last_seq: u64, existing: &OriginFile) -> Opti
     }
 }
 
-fn list(storage: &dyn Storage) -> Result<Vec<DirectoryEntry>> {
-    storage.list().map_err(|e| Error::io("list", storage.name(), e))
-}
-
 /// Classifies the contents of `storage`. `files` names the application files that a snapshot may include.
 fn classify(storage: &dyn Storage, files: &[String]) -> Result<Contents> {
-    let mut entries = list(storage)?;
+    let mut entries = file_ops::list(storage)?;
     entries.retain(|entry| entry.name != names::LOST_AND_FOUND);
     let Some(first) = entries.first() else { return Ok(Contents::Empty) };
     let contains = |name: &str| entries.iter().any(|entry| entry.name == name);
     let is_snapshot = contains(names::ORIGIN) || contains(&temporary(names::ORIGIN));
-    let is_log =
-        entries.iter().any(|entry| matches!(names::parse(&entry.name), Name::Segment(_) | Name::Checkpoint));
+    let is_log = entries
+        .iter()
+        .any(|entry| matches!(names::parse(&entry.name), FileKind::Segment(_) | FileKind::Checkpoint));
     if is_log && !is_snapshot {
         return Ok(Contents::Other("a log".to_owned()));
     }
@@ -308,15 +306,15 @@ fn classify(storage: &dyn Storage, files: &[String]) -> Result<Contents> {
 }
 
 fn is_snapshot_file(name: &str, files: &[String]) -> bool {
-    names::parse(name) != Name::Foreign || files.iter().any(|file| file == name)
+    names::parse(name) != FileKind::Foreign || files.iter().any(|file| file == name)
 }
 
 /// Deletes the log files that do not belong to a snapshot consisting of `segments`.
 pub(crate) fn remove_unlisted(storage: &dyn Storage, segments: &[u64]) -> Result<()> {
-    for name in list(storage)?.into_iter().filter(|entry| entry.is_file).map(|entry| entry.name) {
+    for name in file_ops::list(storage)?.into_iter().filter(|entry| entry.is_file).map(|entry| entry.name) {
         let belongs = match names::parse(&name) {
-            Name::Segment(base) | Name::Index(base) => segments.binary_search(&base).is_ok(),
-            Name::Checkpoint | Name::Foreign => true,
+            FileKind::Segment(base) | FileKind::Index(base) => segments.binary_search(&base).is_ok(),
+            FileKind::Checkpoint | FileKind::Foreign => true,
             _ => name == temporary(names::ORIGIN),
         };
         if !belongs {
@@ -328,15 +326,15 @@ pub(crate) fn remove_unlisted(storage: &dyn Storage, segments: &[u64]) -> Result
 
 /// Returns the total size of the files in bytes.
 pub(crate) fn size(storage: &dyn Storage) -> Result<u64> {
-    let files = list(storage)?.into_iter().filter(|entry| entry.is_file);
-    files.map(|entry| file_ops::size(file_ops::open(storage, &entry.name)?.as_ref(), &entry.name)).sum()
+    let files = file_ops::list(storage)?.into_iter().filter(|entry| entry.is_file);
+    files.map(|entry| file_ops::size_by_name(storage, &entry.name)).sum()
 }
 
 /// Deletes a snapshot, marking it as incomplete first. Unrelated files are left in place.
 pub(crate) fn remove_all(storage: &dyn Storage, files: &[String]) -> Result<()> {
     snapshot::mark_incomplete(storage)?;
     let marker = temporary(names::ORIGIN);
-    for DirectoryEntry { name, .. } in list(storage)? {
+    for DirectoryEntry { name, .. } in file_ops::list(storage)? {
         if name != marker && is_snapshot_file(&name, files) {
             file_ops::remove(storage, &name)?;
         }

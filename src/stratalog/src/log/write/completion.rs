@@ -20,7 +20,7 @@ struct State {
     outcome: Option<Outcome>,
     blocked_threads: usize,
     /// The wakers of pending futures, indexed by [`Ticket::waker_index`].
-    wakers: Vec<Option<Waker>>,
+    wakers: Vec<Waker>,
 }
 
 /// A group can partially succeed: SeqIds below `next_seq` are committed, and the rest failed with `error`.
@@ -53,7 +53,7 @@ impl GroupCompletion {
             self.state.notify_all();
         }
         if !wakers.is_empty() {
-            call_unlocked(move || wakers.into_iter().flatten().for_each(wake));
+            call_unlocked(move || wakers.into_iter().for_each(wake));
         }
     }
 
@@ -108,8 +108,8 @@ impl Ticket {
         }
         let index = *self.waker_index.get_or_insert(state.wakers.len());
         match state.wakers.get_mut(index) {
-            Some(slot) => *slot = Some(waker.clone()),
-            None => state.wakers.push(Some(waker.clone())),
+            Some(slot) => *slot = waker.clone(),
+            None => state.wakers.push(waker.clone()),
         }
         None
     }

@@ -56,16 +56,9 @@ fn fork_records(log: &Log, source: StreamId, target: StreamId, start: Point) -> 
     let metadata = &log.inner().metadata;
     check_cursor_count(metadata)?;
     let state = metadata.read();
-    let count = state.stream_cursors(&source).count();
-    if count > MAX_CURSORS_PER_FRAME {
-        let (size, limit) = (count as u64, MAX_CURSORS_PER_FRAME as u64);
-        return Err(Error::Limit { resource: Resource::StreamCursors, size, limit });
-    }
+    Resource::StreamCursors.check(state.stream_cursors(&source).count(), MAX_CURSORS_PER_FRAME)?;
     let parts = state.forks().parts(&source);
-    if parts.len() >= MAX_FORK_DEPTH {
-        let (size, limit) = (parts.len() as u64 + 1, MAX_FORK_DEPTH as u64);
-        return Err(Error::Limit { resource: Resource::ForkDepth, size, limit });
-    }
+    Resource::ForkDepth.check(parts.len() + 1, MAX_FORK_DEPTH)?;
     let stream = target;
     let parts = parts.iter().map(|part| Fork { stream, source: part.stream, upto: part.upto });
     let purge_point = state.purge_point(&source).unwrap_or_default();

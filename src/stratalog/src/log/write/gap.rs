@@ -48,10 +48,7 @@ pub(crate) fn continue_stream_at(log: &Log, stream: StreamId, next: LogOffset) -
             )));
         }
         let cursors = metadata.read().stream_cursors(&stream).count();
-        if cursors > MAX_CURSORS_PER_FRAME {
-            let (size, limit) = (cursors as u64, MAX_CURSORS_PER_FRAME as u64);
-            return Err(Error::Limit { resource: Resource::StreamCursors, size, limit });
-        }
+        Resource::StreamCursors.check(cursors, MAX_CURSORS_PER_FRAME)?;
         let end = next.0.max(state.sequencer.next_seq + 1);
         Ok((next.0 > current).then_some(Gap { end, stream_start: Some((stream, next.0)) }))
     })

@@ -194,7 +194,7 @@ impl Appender {
 
     /// Acquires the write lock if the log still owns its directory. Maintenance uses this to write during
     /// shutdown.
-    pub(crate) fn lock_owned(&self) -> Result<WriteGuard<'_>> {
+    pub(crate) fn lock_for_maintenance(&self) -> Result<WriteGuard<'_>> {
         self.check_process()?;
         let state = self.lock();
         if state.directory_lock.is_some() { Ok(state) } else { Err(Error::Closed) }
@@ -330,8 +330,8 @@ impl Appender {
     /// Commits control records in one group, in a new segment if `new_segment` is set. Returns the last
     /// SeqId.
     ///
-    /// A group that finds the volume full fails as a whole. Control records are idempotent, so they are then
-    /// staged again, without batches and with access to the reserve.
+    /// If the volume is full, the whole group fails. Control records are idempotent, so they are then
+    /// retried in a group that has no batches and may use the reserve.
     pub(crate) fn commit_controls(
         &self,
         log: &LogInner,

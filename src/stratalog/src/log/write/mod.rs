@@ -9,7 +9,6 @@ pub(crate) mod staging;
 pub(crate) mod writer;
 
 use std::fmt;
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};

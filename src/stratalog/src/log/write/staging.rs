@@ -685,7 +685,6 @@ impl Sequencer {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::format::checkpoint::{self, CheckpointHeader};

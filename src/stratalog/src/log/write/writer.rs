@@ -183,7 +183,7 @@ impl GroupWriter<'_> {
                 log.allocate_for_appends(&mut slot, roll.capacity)
             }
         };
-        let spare = log.context.with_descriptor(allocate).map_err(recoverable)?;
+        let spare = log.context.retry_on_fd_limit(allocate).map_err(recoverable)?;
         let file = spare.file;
         let header = SegmentHeader {
             log_id: log.context.writer_log_id(),
@@ -308,7 +308,7 @@ impl ActiveSegment {
             .write_buffered(body, self.position + header.len() as u64, total_len)
             .and_then(|()| self.write_buffered(header, self.position, total_len));
         result.map_err(|e| self.roll_back_write(log, e))?;
-        self.position += (header.len() + body.len()) as u64;
+        self.position += total_len as u64;
         Ok(())
     }
 }
@@ -361,7 +361,6 @@ impl ZeroFiller {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::log::Log;

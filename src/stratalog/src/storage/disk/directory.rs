@@ -308,8 +308,8 @@ pub(super) fn check_is_path(path: &Path) -> Result<()> {
         || text.contains("password=")
         || text.split_once(':').is_some_and(|(_, rest)| rest.contains('@'));
     if text.contains("://") || is_connection_string && !text.starts_with(['/', '.']) {
-        let text = "directory: expected a path, found an address or connection string. Where PostgreSQL is \
-                    supported, use a postgres:// URL; if this is a directory, start its path with ./";
+        let text = "invalid directory: expected a path, found an address or connection string; use a \
+                    postgres:// URL where PostgreSQL is supported, or prefix a directory name with ./";
         return Err(Error::Invalid(text.to_owned()));
     }
     Ok(())

@@ -121,7 +121,7 @@ impl DirectoryLock {
     }
 }
 
-/// Gives a lock file that root has just created to the owner of the directory.
+/// If this process runs as root, changes the owner of a new lock file to the owner of the directory.
 fn inherit_owner(file: &File, directory: &Directory) -> io::Result<()> {
     let Some(owner) = Permissions::to_inherit(directory.handle())? else { return Ok(()) };
     owner.with_mode(Permissions::from_file(file)?.mode).apply(file)

@@ -41,7 +41,7 @@ impl DiskStorage {
     /// Opens `directory`, creating it and its ancestors if necessary.
     ///
     /// # Errors
-    /// Returns the I/O error reported by the operating system.
+    /// Fails if the directory cannot be created, or for the same reasons as [`existing`](Self::existing).
     pub fn create(directory: &Path) -> Result<Self> {
         Directory::create(directory).map(Self::new)
     }
@@ -49,7 +49,8 @@ impl DiskStorage {
     /// Opens an existing directory.
     ///
     /// # Errors
-    /// Returns the I/O error reported by the operating system.
+    /// Returns [`Error::Invalid`](crate::Error::Invalid) if the path looks like a URL or connection string,
+    /// [`Error::NotALog`](crate::Error::NotALog) if it is a file, and an I/O error if it cannot be opened.
     pub fn existing(directory: &Path) -> Result<Self> {
         Directory::open(directory).map(Self::new)
     }

@@ -124,8 +124,8 @@ impl DirectoryPath {
             // The directory may have been renamed or removed before it was locked.
             let metadata = fs::symlink_metadata(self.path()).ok();
             if metadata.as_ref().is_some_and(fs::Metadata::is_symlink) {
-                // The caller's own links are already resolved. One planted at the staging path could make
-                // root change the owner of an unrelated directory.
+                // Links in the caller's path are already resolved. A malicious link at the staging path could
+                // make root change the owner of an unrelated directory.
                 let (directory, found) = (directory.display_path().to_owned(), "a symbolic link".to_owned());
                 return Err(Error::InvalidDestination { directory, expected: "a directory", found });
             }

@@ -498,7 +498,6 @@ fn run_thread(log: &LogInner) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::format::control::{Control, Point};
@@ -622,7 +621,7 @@ mod tests {
     #[test]
     fn segment_freed_during_copy_is_not_merged() {
         let (storage, log, expected) = start_compaction();
-        let (state, first) = (log.inner(), Arc::clone(&log.inner().segments()[0]));
+        let (inner, first) = (log.inner(), Arc::clone(&log.inner().segments()[0]));
         let (purged, remaining): (Vec<_>, Vec<_>) =
             expected.into_iter().partition(|record| record.seq_id.0 < first.end_seq());
         let last = purged.last().unwrap();
@@ -633,7 +632,7 @@ mod tests {
         ];
         controls
             .into_iter()
-            .for_each(|control| assert!(state.appender.commit_control(state, control).is_ok()));
+            .for_each(|control| assert!(inner.appender.commit_control(inner, control).is_ok()));
         while is_copying(&log) {
             step(&log);
         }

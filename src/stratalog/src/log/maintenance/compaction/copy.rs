@@ -240,7 +240,6 @@ impl SourceReader<'_, '_> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::sync::{Arc, OnceLock};
 
@@ -284,7 +283,7 @@ mod tests {
 
     fn parse_base(name: &str) -> Option<u64> {
         match names::parse(name) {
-            names::Name::Segment(base) => Some(base),
+            names::FileKind::Segment(base) => Some(base),
             _ => None,
         }
     }

@@ -41,7 +41,7 @@ use crate::log::maintenance::compaction::picker::{Candidate, pick_groups};
 use crate::log::recovery::listing;
 use crate::log::{Log, lock_order};
 use crate::options::CompactOptions;
-use crate::segment::names::{self, Name};
+use crate::segment::names::{self, FileKind};
 use crate::segment::{LiveRanges, Segment};
 use crate::storage::atomic_file::AtomicFile;
 use crate::storage::{Storage, file_ops};
@@ -392,7 +392,7 @@ impl Compaction<'_> {
     }
 
     fn file_bytes(&self, segment: &Segment) -> Result<u64> {
-        file_ops::size(file_ops::open(self.log.storage(), segment.name())?.as_ref(), segment.name())
+        file_ops::size_by_name(self.log.storage(), segment.name())
     }
 
     /// Durably renames `file` over the first segment and updates the segment list (step 3).
@@ -423,7 +423,7 @@ impl Compaction<'_> {
 
     /// Checks that the log still holds the directory lock and is not poisoned. This succeeds during shutdown.
     fn check_writable(&self) -> Result<()> {
-        match &self.log.appender.lock_owned()?.stopped {
+        match &self.log.appender.lock_for_maintenance()?.stopped {
             Some(error @ Error::Poisoned(_)) => Err(error.clone()),
             _ => Ok(()),
         }
@@ -479,7 +479,7 @@ fn total_file_bytes(log: &LogInner) -> Result<u64> {
     let mut bytes = 0;
     for file in listing::list_files(log.storage())?
         .iter()
-        .filter(|file| !matches!(file.kind, Name::Foreign | Name::Reserve) && file.is_file)
+        .filter(|file| !matches!(file.kind, FileKind::Foreign | FileKind::Reserve) && file.is_file)
     {
         // The file may have been removed since it was listed.
         if let Some(handle) = file_ops::find(log.storage(), &file.name)? {
@@ -491,7 +491,8 @@ fn total_file_bytes(log: &LogInner) -> Result<u64> {
 
 /// Returns the names of the quarantined files, or deletes them all if `remove` is set.
 fn quarantined_files(log: &LogInner, remove: bool) -> Result<Vec<String>> {
-    let files = listing::list_files(log.storage())?.into_iter().filter(|file| file.kind == Name::Quarantined);
+    let files =
+        listing::list_files(log.storage())?.into_iter().filter(|file| file.kind == FileKind::Quarantined);
     let names: Vec<String> = files.map(|file| file.name).collect();
     if !remove {
         return Ok(names);

@@ -186,7 +186,6 @@ pub(crate) fn pick_small_segments<E>(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
