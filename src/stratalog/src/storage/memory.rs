@@ -99,7 +99,7 @@ impl Storage for MemoryStorage {
         Ok(())
     }
 
-    fn reclaim(&self, from: &str, to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
+    fn reuse(&self, from: &str, to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
         let mut files = self.shared.files.lock();
         let mut file = files.remove(from).ok_or_else(|| not_found(from))?;
         // If there are no other references, none can be created while `files` is locked.

@@ -64,7 +64,7 @@ pub trait Storage: Send + Sync + fmt::Debug {
     ///
     /// Does nothing and returns `None` if the file has other hard links, if any process has it open or
     /// mapped, or if the storage cannot determine this (the default).
-    fn reclaim(&self, _from: &str, _to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
+    fn reuse(&self, _from: &str, _to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
         Ok(None)
     }
 

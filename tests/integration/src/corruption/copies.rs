@@ -139,7 +139,7 @@ fn sparse_file_is_allocated_when_recycled() {
     file.write_all_at(b"kept", 300_000).unwrap();
     drop(file);
     let storage = DiskStorage::existing(dir.path()).unwrap();
-    let Some(file) = storage.reclaim("old", "new").unwrap() else { return };
+    let Some(file) = storage.reuse("old", "new").unwrap() else { return };
     assert!(fs::metadata(dir.path().join("new")).unwrap().blocks() * 512 >= 1 << 20);
     let mut bytes = [0; 4];
     file.read_at(&mut bytes, 300_000).unwrap();

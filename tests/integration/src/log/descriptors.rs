@@ -92,10 +92,10 @@ fn mapping_holds_file_lock_without_descriptor() {
     drop(file);
     assert_eq!(open_files(&path).len(), 0);
     for map in [map, second] {
-        assert!(other.reclaim("file", "next").unwrap().is_none(), "a mapped file was reclaimed");
+        assert!(other.reuse("file", "next").unwrap().is_none(), "a mapped file was reused");
         drop(map);
     }
-    assert!(other.reclaim("file", "next").unwrap().is_some());
+    assert!(other.reuse("file", "next").unwrap().is_some());
 }
 
 fn fill_with_maintenance(log: &Log, count: u64) -> SeqId {

@@ -208,7 +208,7 @@ fn reopen_spare(storage: &dyn Storage, options: &Options) -> Option<SpareFile> {
     if !(MIN_SEGMENT_BYTES..=options.segment_bytes).contains(&capacity) {
         return None;
     }
-    let file = storage.reclaim(SPARE, SPARE).ok()??;
+    let file = storage.reuse(SPARE, SPARE).ok()??;
     let mut header = [0; SEGMENT_HEADER_BYTES];
     read_full(file.as_ref(), &mut header, 0).ok()?;
     // A segment's header is durable before its file can be recycled, so a zeroed header means a new file.
@@ -363,14 +363,14 @@ impl RecycledFiles {
         if self.files.lock().len() >= max {
             return Ok(false);
         }
-        // A reader may still hold the segment. `Storage::reclaim` detects all other users of the file.
+        // A reader may still hold the segment. `Storage::reuse` detects all other users of the file.
         if Arc::get_mut(segment).is_none_or(|segment| !segment.prepare_for_recycling(capacity)) {
             return Ok(false);
         }
         let (name, free_name) = (segment.name(), names::free(segment.base()));
         // An error here either recurs when the caller deletes the file, or leaves a file for recovery to
         // delete.
-        let Ok(Some(file)) = storage.reclaim(name, &free_name) else { return Ok(false) };
+        let Ok(Some(file)) = storage.reuse(name, &free_name) else { return Ok(false) };
         let fits = file.size().is_ok_and(|size| size == capacity);
         // The file must not be modified until the rename is durable.
         let durable = fits && storage.sync_directory().is_ok();

@@ -82,10 +82,10 @@ impl SpaceReserve {
         reserve.set_checkpoint_bytes(checkpoint_bytes);
         {
             // In a copied directory the file may be hard-linked, which fails the open, or sparse, which
-            // `reclaim` repairs.
+            // `reuse` repairs.
             let (storage, mut file) = (&reserve.storage, reserve.file.lock());
             let bytes = storage.open(RESERVE, Access::Write).and_then(|file| file.size()).unwrap_or(0);
-            if (1..=file.target_bytes).contains(&bytes) && storage.reclaim(RESERVE, RESERVE).is_ok() {
+            if (1..=file.target_bytes).contains(&bytes) && storage.reuse(RESERVE, RESERVE).is_ok() {
                 file.bytes = bytes;
             }
         }

@@ -163,7 +163,7 @@ impl Storage for DiskStorage {
         self.directory.rename(from, to)
     }
 
-    fn reclaim(&self, from: &str, to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
+    fn reuse(&self, from: &str, to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
         // On other file systems, such as NFS, locks may be per process and would not detect our own readers.
         if !self.file_system().overwrites_in_place() {
             return Ok(None);

@@ -222,7 +222,7 @@ impl Storage for SimulatedStorage {
         })
     }
 
-    fn reclaim(&self, from: &str, to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
+    fn reuse(&self, from: &str, to: &str) -> io::Result<Option<Arc<dyn StorageFile>>> {
         let mut disk = self.disk.lock();
         disk.count_call()?;
         let file = disk.find(from)?;
