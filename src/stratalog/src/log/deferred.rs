@@ -11,7 +11,7 @@ use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::task::Waker;
 
-use crate::sync::{OrderedMutex, OrderedMutexGuard};
+use crate::sync::{OrderedMutex, OrderedMutexGuard, thread_local};
 
 thread_local! {
     static THREAD: RefCell<ThreadState> = const { RefCell::new(ThreadState { guards: 0, callbacks: Vec::new() }) };
