@@ -1,18 +1,17 @@
-//! What the client has observed of its log, and which service instances are known to serve that log.
+//! Tracks the client's observations of its log, in order to detect a replaced or rolled back log.
 //!
-//! The log's id reveals a different log or a restored snapshot. A file-level copy or a database restore keeps the id, so
-//! the client also remembers how far collections had grown. A rollback removes the latest writes, which is why a bounded
-//! number of recently changed collections is enough.
+//! The log ID reveals a different log or a restored snapshot. A file-level copy or a database restore keeps
+//! the ID, so the client also records the end of each collection. A rollback removes the latest writes, so it
+//! is enough to track a bounded number of recently changed collections.
 
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
 use stratalog::ingest::{CollectionStatus, Error, Result};
 use stratalog::{Appended, ErrorKind, Record, StreamId};
-use tokio::sync::watch;
-
 use stratalog_proto::MAX_OBSERVATIONS;
 use stratalog_proto::v1::{GetStatusResponse, Observation, VerifyHistoryRequest, VerifyHistoryResponse};
+use tokio::sync::watch;
 
 /// The number of verified instances to remember. A load balancer can spread requests over several.
 pub(crate) const MAX_INSTANCES: usize = 32;
@@ -27,11 +26,11 @@ pub(crate) struct History {
 #[derive(Debug, Default)]
 struct State {
     log_id: String,
-    /// Most recently verified first. Empty only until the first response.
+    /// The verified service instances, newest first. Empty only until the first response.
     instances: Vec<String>,
     newest_seq_id: u64,
     collections: HashMap<StreamId, Entry>,
-    /// Counts changes, to order the entries.
+    /// A logical clock that orders the entries for eviction.
     clock: u64,
 }
 
@@ -66,9 +65,10 @@ impl History {
 
     pub(crate) fn record_read(&self, record: &Record) {
         let mut state = self.state.lock();
-        let seen = state.observe(record.stream, record.seq_id.0, record.log_offset.0);
-        if record.log_offset.0 > seen.read_log_offset {
-            (seen.read_log_offset, seen.read_unix_micros) = (record.log_offset.0, record.unix_micros);
+        let observation = state.observe(record.stream, record.seq_id.0, record.log_offset.0);
+        if record.log_offset.0 > observation.read_log_offset {
+            (observation.read_log_offset, observation.read_unix_micros) =
+                (record.log_offset.0, record.unix_micros);
         }
     }
 
@@ -76,7 +76,7 @@ impl History {
         self.state.lock().collections.keys().copied().collect()
     }
 
-    /// The verified instances, as request metadata.
+    /// Returns the verified instances as a header value.
     pub(crate) fn instances(&self) -> Option<String> {
         let state = self.state.lock();
         (!state.instances.is_empty()).then(|| state.instances.join(","))
@@ -110,8 +110,8 @@ impl History {
 
     pub(crate) fn fail(&self, address: &str, reason: &str) {
         let message = format!(
-            "the log at {address} was replaced or rolled back to an older copy ({reason}); reconcile your consumers \
-             with its contents, then connect again"
+            "the log at {address} was replaced or rolled back to an older copy ({reason}); reconcile your \
+             consumers with its contents, then connect again"
         );
         self.failure.send_replace(Some(Error::Remote { kind: ErrorKind::Repair, message }));
     }
@@ -152,14 +152,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_most_recently_changed_collections_are_kept() {
+    fn least_recently_changed_collections_are_evicted() {
         let mut state = State::default();
         for n in 1..=1_030 {
             state.observe(StreamId::from_u128(0), n, n);
             state.observe(StreamId::from_u128(n.into()), n, 1);
         }
         assert_eq!(state.collections.len(), MAX_OBSERVATIONS);
-        let kept = [0, 7, 8, 1_030].map(|n| state.collections.contains_key(&StreamId::from_u128(n)));
-        assert_eq!(kept, [true, false, true, true]);
+        let is_tracked = [0, 7, 8, 1_030].map(|n| state.collections.contains_key(&StreamId::from_u128(n)));
+        assert_eq!(is_tracked, [true, false, true, true]);
     }
 }

@@ -1,10 +1,17 @@
 //! A client for the stratalog log service.
 //!
-//! [`connect`] returns the same [`Ingest`] handle as a local log, backed by a connection to `stratalogd`. Submits
-//! are retried idempotently, so no batch is written twice, and subscriptions resume after a reconnect.
+//! [`connect`] returns the same [`Ingest`] handle as a local log, backed by a connection to `stratalogd`.
+//! Submits are retried idempotently, so no batch is written twice, and subscriptions resume after a
+//! reconnect.
 //!
-//! A client belongs to the log that it first connected to. If that log is replaced or rolled back, subscriptions
-//! stop, and pulls and all later requests fail with [`ErrorKind::Repair`](stratalog::ErrorKind::Repair).
+//! Requests are retried until their [deadline](ClientOptions::deadline). They then fail with
+//! [`Unreachable`](stratalog::ingest::Error::Unreachable) if nothing was written, and otherwise with
+//! [`OutcomeUnknown`](stratalog::ingest::Error::OutcomeUnknown).
+//!
+//! A client is bound to the log that it first connected to. If that log is replaced or rolled back,
+//! subscriptions stop and all later requests fail with [`ErrorKind::Repair`](stratalog::ErrorKind::Repair).
+//!
+//! # Examples
 //!
 //! ```no_run
 //! use stratalog::ingest::{Consumer, OperationRecord, Producer};

@@ -60,9 +60,9 @@ impl ClientOptions {
         ClientOptions::default()
     }
 
-    /// Sets the time limit for each request, including retries. Defaults to 30 seconds and is capped at one day.
+    /// Sets the time limit for each request, including retries.
     ///
-    /// Some methods, such as `subscribe`, make several requests.
+    /// Defaults to 30 seconds and is capped at one day. Methods such as `subscribe` make several requests.
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline.min(MAX_DEADLINE);
@@ -83,7 +83,7 @@ impl ClientOptions {
         self
     }
 
-    /// Sets the PEM-encoded CA certificate. It is required for `https`, since the system's roots are not used.
+    /// Sets the PEM-encoded CA certificate. `https` requires one, since the system's roots are not used.
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn root_certificate(mut self, certificate: impl Into<Vec<u8>>) -> Self {
@@ -102,9 +102,9 @@ impl ClientOptions {
     /// Connects to a service, such as `http://127.0.0.1:50051`.
     ///
     /// # Errors
-    /// Returns [`Error::Unreachable`] if the service does not respond before the deadline, [`Error::Remote`] if it
-    /// rejects the token, and [`LogError::Invalid`] for a malformed address, token or certificate, or for TLS
-    /// options with an `http` address.
+    /// Returns [`Error::Unreachable`] if the service does not respond before the deadline, [`Error::Remote`]
+    /// if it rejects the token, and [`LogError::Invalid`] for a malformed address, token or certificate, or
+    /// for TLS options with an `http` address.
     pub fn connect(&self, address: &str) -> Result<Ingest> {
         backend::connect(address, self)
     }
@@ -114,8 +114,8 @@ impl ClientOptions {
         let endpoint =
             Endpoint::from_shared(address.to_owned()).ok().filter(|endpoint| is_origin(endpoint, address));
         let Some(endpoint) = endpoint else {
-            let expected = "expected one such as http://127.0.0.1:50051, without credentials, path or query";
-            return Err(invalid(format!("invalid address: {expected}")));
+            let hint = "use a URL such as http://127.0.0.1:50051, without credentials, path or query";
+            return Err(invalid(format!("invalid address: {hint}")));
         };
         let endpoint = endpoint
             .connect_timeout(self.deadline.min(NETWORK_TIMEOUT))
@@ -135,38 +135,35 @@ impl ClientOptions {
         if endpoint.uri().scheme_str() != Some("https") {
             if self.root.is_some() || self.identity.is_some() {
                 return Err(invalid(format!(
-                    "address {address} is not encrypted, but certificates were given; use https:// or remove them"
+                    "{address} is not encrypted, but certificates were given; use https:// or remove them"
                 )));
             }
             return Ok(endpoint);
         }
-        let root = self.root.as_ref().ok_or_else(|| {
-            invalid(format!(
-                "address {address}: expected the certificate that signed the service's, found none"
-            ))
-        })?;
+        let root = self
+            .root
+            .as_ref()
+            .ok_or_else(|| invalid(format!("connecting to {address} requires a root certificate")))?;
         let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(root));
         if let Some((certificate, key)) = &self.identity {
             tls = tls.identity(Identity::from_pem(certificate, key.expose_secret()));
         }
-        endpoint.tls_config(tls).map_err(|error| invalid(format!("certificates: expected PEM form: {error}")))
+        endpoint.tls_config(tls).map_err(|error| invalid(format!("invalid certificate or key: {error}")))
     }
 
     #[cfg(not(feature = "tls"))]
     fn configure_tls(&self, endpoint: Endpoint, address: &str) -> Result<Endpoint> {
-        match endpoint.uri().scheme_str() == Some("https") {
-            false => Ok(endpoint),
-            true => {
-                Err(invalid(format!("address {address}: this program was built without TLS (feature `tls`)")))
-            }
+        if endpoint.uri().scheme_str() == Some("https") {
+            return Err(invalid(format!("connecting to {address} requires the `tls` feature")));
         }
+        Ok(endpoint)
     }
 
     pub(crate) fn authorization(&self) -> Result<Option<MetadataValue<Ascii>>> {
         let Some(token) = &self.token else { return Ok(None) };
         let mut value: MetadataValue<Ascii> = format!("Bearer {}", token.expose_secret())
             .parse()
-            .map_err(|_| invalid("token: expected visible ASCII characters, found others".to_owned()))?;
+            .map_err(|_| invalid("the token must contain only printable ASCII characters".to_owned()))?;
         value.set_sensitive(true);
         Ok(Some(value))
     }
@@ -182,6 +179,6 @@ fn is_origin(endpoint: &Endpoint, address: &str) -> bool {
     address.strip_suffix('/').unwrap_or(address).eq_ignore_ascii_case(&format!("{scheme}://{host}{port}"))
 }
 
-fn invalid(text: String) -> Error {
-    LogError::Invalid(text).into()
+fn invalid(message: String) -> Error {
+    LogError::Invalid(message).into()
 }

@@ -8,6 +8,9 @@ use backon::{BackoffBuilder as _, ExponentialBuilder};
 use stratalog::ErrorKind;
 use stratalog::backend::Runtime;
 use stratalog::ingest::{Error, Result};
+use stratalog_proto::idempotency::RequestId;
+use stratalog_proto::v1::ingest_client::IngestClient;
+use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, status};
 use tokio::time::{self, Instant};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
@@ -15,9 +18,6 @@ use tonic::{Code, ConnectError, Request, Response, Status};
 
 use crate::ClientOptions;
 use crate::history::{History, MAX_INSTANCES};
-use stratalog_proto::idempotency::RequestId;
-use stratalog_proto::v1::ingest_client::IngestClient;
-use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, status};
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
@@ -176,17 +176,17 @@ impl RpcClient {
 
     /// Converts a status with which the service rejected a request.
     pub(crate) fn rejection(&self, status: &Status) -> Error {
-        let text = match status.code() {
+        let message = match status.code() {
             Code::Unimplemented => format!(
-                "{} does not implement stratalog.v1.Ingest; Chroma's own log service provides only chroma.LogService",
+                "{} does not implement stratalog.v1.Ingest; connect to stratalogd, not Chroma's log service",
                 self.address
             ),
             _ => format!("{}: {}", self.address, status.message()),
         };
-        Error::Remote { kind: ErrorKind::InvalidArgument, message: text }
+        Error::Remote { kind: ErrorKind::InvalidArgument, message }
     }
 
-    /// Awaits a call. If a service instance rejects it as unverified, verifies that instance so that a retry can succeed.
+    /// Awaits a call. If an unverified service instance rejects it, verifies the instance for the next retry.
     pub(crate) async fn with_verification<T>(
         self: &Arc<Self>,
         call: impl Future<Output = Result<T, Status>>,
@@ -229,7 +229,7 @@ impl RpcClient {
         }
     }
 
-    /// Whether the instance that rejected a call has been verified since, so that a retry need not back off.
+    /// Returns whether the instance that rejected a call is now verified, so that a retry need not back off.
     pub(crate) fn is_now_verified(&self, status: &Status) -> bool {
         rejecting_instance(status).is_some_and(|instance| self.history.is_verified(instance))
     }
@@ -252,33 +252,28 @@ pub(crate) fn is_transport_error(code: Code) -> bool {
     )
 }
 
-/// The service instance that rejected a call without executing it, because the client had not verified it.
+/// Returns the service instance's ID if it rejected the call because the client has not verified it.
 pub(crate) fn rejecting_instance(status: &Status) -> Option<&str> {
     status.metadata().get(INSTANCE_HEADER)?.to_str().ok()
 }
 
 /// Returns whether the request failed before a connection was established.
 fn is_connect_error(status: &Status) -> bool {
-    let mut cause = status.source();
-    while let Some(error) = cause {
-        if error.is::<ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+    causes(status).any(|error| error.is::<ConnectError>())
+}
+
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    std::iter::successors(status.source(), |&error| error.source())
 }
 
 /// Formats a status with its chain of causes.
 pub(crate) fn describe(status: &Status) -> String {
-    let mut text = status.message().to_owned();
-    let mut cause = status.source();
-    while let Some(error) = cause {
+    let mut message = status.message().to_owned();
+    for error in causes(status) {
         let detail = error.to_string();
-        if !text.contains(&detail) {
-            text = format!("{text}: {detail}");
+        if !message.contains(&detail) {
+            message = format!("{message}: {detail}");
         }
-        cause = error.source();
     }
-    text
+    message
 }

@@ -1,4 +1,4 @@
-//! A copy of the service's log in a directory here.
+//! Downloads a snapshot of the service's log into a local directory.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -9,56 +9,58 @@ use std::sync::Arc;
 use stratalog::ingest::{Error, Result};
 use stratalog::stats::SnapshotReport;
 use stratalog::{Error as LogError, Log};
-
-use crate::rpc::{RpcClient, describe, is_transport_error};
 use stratalog_proto::status;
 use stratalog_proto::v1::SnapshotRequest;
+
+use crate::rpc::{RpcClient, describe, is_transport_error};
 
 /// Downloads the files and takes a local snapshot of them, which verifies them before `target` is replaced.
 pub(crate) fn fetch(rpc: &Arc<RpcClient>, target: &Path) -> Result<SnapshotReport> {
     let download_dir = create_download_directory(target)?;
-    let (from, into) = (Arc::clone(rpc), download_dir.clone());
-    let received = rpc.runtime.run(async move { receive(&from, &into).await }).flatten();
-    let report = received.and_then(|()| Ok(Log::open_read_only(&download_dir)?.snapshot(target)?));
+    let (client, path) = (Arc::clone(rpc), download_dir.clone());
+    let result = rpc.runtime.run(async move { download(&client, &path).await }).flatten();
+    let report = result.and_then(|()| Ok(Log::open_read_only(&download_dir)?.snapshot(target)?));
     let _ = fs::remove_dir_all(&download_dir);
     report
 }
 
-/// Creates a private directory next to `target`, so that its files can be linked rather than copied. Falls back to the
-/// system's temporary directory if `target` exists but its parent is not writable.
+/// Creates a private directory next to `target`, so that its files can be linked rather than copied.
+///
+/// Falls back to the system's temporary directory if `target` exists but its parent is not writable.
 fn create_download_directory(target: &Path) -> Result<PathBuf> {
     let mut name = target.file_name().unwrap_or_default().to_owned();
     name.push(format!(".received-{:016x}", uuid::Uuid::new_v4().as_u64_pair().1));
     let create = |path: &Path| DirBuilder::new().mode(0o700).create(path);
-    let is_denied =
-        |e: &io::Error| matches!(e.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem);
+    let is_denied = |error: &io::Error| {
+        matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem)
+    };
     let mut path = target.with_file_name(&name);
-    let mut created = create(&path);
-    if created.as_ref().is_err_and(is_denied) && target.is_dir() {
+    let mut result = create(&path);
+    if result.as_ref().is_err_and(is_denied) && target.is_dir() {
         path = std::env::temp_dir().join(name);
-        created = create(&path);
+        result = create(&path);
     }
-    created.map_err(|error| io_error(&path, error))?;
+    result.map_err(|error| io_error(&path, error))?;
     Ok(path)
 }
 
-async fn receive(rpc: &RpcClient, download_dir: &Path) -> Result<()> {
+async fn download(rpc: &RpcClient, download_dir: &Path) -> Result<()> {
     let unreachable = |reason| Error::Unreachable { address: rpc.address.clone(), reason };
-    let failed = |status: &tonic::Status| match status::from_status(status) {
+    let to_error = |status: &tonic::Status| match status::from_status(status) {
         Some(error) => error,
         None if is_transport_error(status.code()) => unreachable(describe(status)),
         None => rpc.rejection(status),
     };
     let response = rpc.client().snapshot(rpc.streaming_request(SnapshotRequest {})).await;
-    let mut parts = response.map_err(|status| failed(&status))?.into_inner();
-    let mut open: Option<(PathBuf, File)> = None;
+    let mut parts = response.map_err(|status| to_error(&status))?.into_inner();
+    let mut current: Option<(PathBuf, File)> = None;
     loop {
-        let part = parts.message().await.map_err(|status| failed(&status))?;
+        let part = parts.message().await.map_err(|status| to_error(&status))?;
         let Some(part) = part else {
             return Err(unreachable("the snapshot download ended prematurely".to_owned()));
         };
         if (part.is_last || !part.file.is_empty())
-            && let Some((path, file)) = open.take()
+            && let Some((path, file)) = current.take()
         {
             file.sync_all().map_err(|error| io_error(&path, error))?;
         }
@@ -68,16 +70,16 @@ async fn receive(rpc: &RpcClient, download_dir: &Path) -> Result<()> {
         }
         if !part.file.is_empty() {
             if Path::new(&part.file).file_name().is_none_or(|name| name != part.file.as_str()) {
-                let text = format!("snapshot: expected the name of a file, found {:?}", part.file);
-                return Err(LogError::Invalid(text).into());
+                let message = format!("the snapshot contains an invalid file name: {:?}", part.file);
+                return Err(LogError::Invalid(message).into());
             }
             let path = download_dir.join(&part.file);
             let mode = (part.mode | 0o600) & 0o666;
             let file = File::options().write(true).create_new(true).mode(mode).open(&path);
             let file = file.map_err(|error| io_error(&path, error))?;
-            open = Some((path, file));
+            current = Some((path, file));
         }
-        if let Some((path, file)) = &mut open {
+        if let Some((path, file)) = &mut current {
             file.write_all(&part.bytes).map_err(|error| io_error(path, error))?;
         }
     }

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 
 use crate::support::{address, options, schema, sql};
 
-fn longest_wait() -> Duration {
+fn timeout() -> Duration {
     Duration::from_secs(std::env::var("WAIT").map_or(20, |wait| wait.parse().unwrap()))
 }
 
@@ -33,12 +33,12 @@ impl Backend for Postgres {
         Ok(Some(self.ingest()))
     }
 
-    fn has_one_order(&self) -> bool {
+    fn has_global_order(&self) -> bool {
         false
     }
 
-    fn longest_wait(&self) -> Duration {
-        longest_wait()
+    fn timeout(&self) -> Duration {
+        timeout()
     }
 }
 
@@ -110,12 +110,12 @@ impl Backend for Served {
         Ok(Some(self.ingest()))
     }
 
-    fn has_one_order(&self) -> bool {
+    fn has_global_order(&self) -> bool {
         false
     }
 
-    fn longest_wait(&self) -> Duration {
-        longest_wait()
+    fn timeout(&self) -> Duration {
+        timeout()
     }
 }
 

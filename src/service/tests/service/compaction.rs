@@ -1,196 +1,286 @@
-//! The compactor is told what there is to compact, and its place never gets lost.
+//! Compaction offsets and retention, which apply only to the collections that Chroma owns.
 
 use std::time::{Duration, Instant};
 
+use stratalog::ingest::{self, Ingest, Producer as _};
+use stratalog::{LogOffset, StreamId};
 use stratalog_service::chroma::*;
+use stratalog_service::v1;
+use stratalog_service::{COMPACTION_CURSOR, Config, Server, migrate};
+use testkit::TIMEOUT;
 use tonic::Code;
 
-use crate::running::{Running, new_id, refused, run};
+use crate::support::*;
 
-fn collect(id: &str) -> GarbageCollectPhase2Request {
-    GarbageCollectPhase2Request {
-        log_to_collect: Some(garbage_collect_phase2_request::LogToCollect::CollectionId(id.to_owned())),
-        database_name: "default".into(),
+#[tokio::test(flavor = "multi_thread")]
+async fn collection_is_dirty_from_min_size_until_compacted() {
+    let (mut service, id, small) = (TestServer::start().await, new_id(), new_id());
+    service.push(&id, 10).await.unwrap();
+    service.push(&small, 9).await.unwrap();
+    assert_eq!(service.dirty(10).await, [(id.clone(), 1)]);
+    service.update(&id, 4).await.unwrap();
+    assert_eq!((service.scout(&id).await, service.dirty(10).await), ((11, 5), vec![]));
+    let mut dirty = service.dirty(1).await;
+    dirty.sort();
+    assert_eq!(dirty, [(id.clone(), 5), (small.clone(), 1)]);
+    service.update(&id, 10).await.unwrap();
+    service.update(&small, 9).await.unwrap();
+    assert_eq!(service.dirty(0).await, []);
+    service.rollback(&id, 3).await.unwrap();
+    assert_eq!((service.scout(&id).await, service.dirty(1).await), ((11, 4), vec![(id, 4)]));
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_collection_is_dirty_regardless_of_size() {
+    let mut service = TestServer::with_config(|config| config.limits.compact_after_seconds = 1).await;
+    let id = new_id();
+    let start = Instant::now();
+    service.push(&id, 1).await.unwrap();
+    assert!(service.dirty(10).await.is_empty() || start.elapsed() >= Duration::from_secs(1));
+    tokio::time::sleep(Duration::from_millis(1_100)).await;
+    assert_eq!(service.dirty(10).await, [(id, 1)]);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn compaction_offset_is_monotonic_and_bounded() {
+    let (mut service, id) = (TestServer::start().await, new_id());
+    service.push(&id, 10).await.unwrap();
+    for (position, compacted) in [(5, 6), (3, 6), (5, 6), (0, 6), (10, 11)] {
+        service.update(&id, position).await.unwrap();
+        assert_eq!(service.scout(&id).await, (11, compacted));
+    }
+    assert_rejected(service.update(&id, 11).await, Code::FailedPrecondition, "position 11");
+    assert_rejected(service.update(&id, -1).await, Code::InvalidArgument, "found -1");
+    assert_rejected(service.rollback(&id, 11).await, Code::FailedPrecondition, "position 11");
+    assert_rejected(service.rollback(&new_id(), 0).await, Code::NotFound, "compaction");
+    service.shutdown().await;
+}
+
+/// When a cluster switches to this service, its compactor reports positions for unknown collections.
+#[tokio::test(flavor = "multi_thread")]
+async fn unknown_collection_continues_at_reported_offset() {
+    let (mut service, id) = (TestServer::start().await, new_id());
+    for (position, next) in [(100, 101), (150, 151), (50, 151), (150, 151), (5_000, 5_001)] {
+        service.update(&id, position).await.unwrap();
+        assert_eq!(service.scout(&id).await, (next, next));
+    }
+    assert_eq!(service.push(&id, 3).await.unwrap().first_inserted_record_offset, Some(5_001));
+    assert_eq!(service.dirty(1).await, [(id.clone(), 5_001)]);
+    assert_eq!(service.pull(&id, 5_001, 3).await.unwrap().len(), 3);
+    assert_rejected(service.update(&new_id(), i64::MAX - 1).await, Code::InvalidArgument, "log_offset");
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_collection_is_not_dirty_until_written() {
+    let (mut service, id, other) = (TestServer::start().await, new_id(), new_id());
+    service.push(&id, 5).await.unwrap();
+    service.push(&other, 5).await.unwrap();
+    service.report_deleted(&[&id]).await;
+    assert_eq!(service.dirty(1).await, [(other, 1)]);
+    service.push(&id, 1).await.unwrap();
+    assert!(service.dirty(1).await.contains(&(id, 1)));
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn confirmed_deletion_purges_only_unused_collections() {
+    let mut service = TestServer::with_config(|config| config.retention.deleted_seconds = 1).await;
+    let (id, active) = (new_id(), new_id());
+    for id in [&id, &active] {
+        service.push(id, 5).await.unwrap();
+    }
+    service.report_deleted(&[&id, &active]).await;
+    tokio::time::sleep(Duration::from_millis(1_100)).await;
+    service.scout(&active).await;
+    service.report_deleted(&[&id, &active]).await;
+    assert_rejected(service.pull(&id, 1, 5).await, Code::NotFound, "purged");
+    assert_eq!(service.pull(&active, 1, 5).await.unwrap().len(), 5);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retention_settings_prevent_purging() {
+    let mut service = TestServer::with_config(|config| config.retention.deleted_seconds = 0).await;
+    let (deleted, compacted) = (new_id(), new_id());
+    for id in [&deleted, &compacted] {
+        service.push(id, 10).await.unwrap();
+    }
+    for _ in 0..3 {
+        service.report_deleted(&[&deleted]).await;
+    }
+    // Compacted records are retained for an hour by default.
+    service.update(&compacted, 6).await.unwrap();
+    service.collect_garbage(&compacted).await;
+    for id in [&deleted, &compacted] {
+        assert_eq!(service.pull(id, 1, 10).await.unwrap().len(), 10);
+    }
+    service.shutdown().await;
+}
+
+/// Chroma never requests a purge, so the service runs one every ten seconds.
+#[tokio::test]
+async fn compacted_records_are_purged_in_background() {
+    let mut service = TestServer::with_config(|config| config.retention.compacted_seconds = 0).await;
+    let id = new_id();
+    service.push(&id, 10).await.unwrap();
+    service.update(&id, 6).await.unwrap();
+    advance_clock(Duration::from_secs(10)).await;
+    let deadline = Instant::now() + TIMEOUT;
+    while service.pull(&id, 1, 1).await.is_ok() {
+        assert!(Instant::now() < deadline, "the records were not purged");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!(service.pull(&id, 7, 4).await.unwrap().len(), 4);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn compaction_backlog_applies_backpressure() {
+    let mut service = TestServer::with_config(|config| config.limits.max_uncompacted_records = 10).await;
+    let id = new_id();
+    service.push(&id, 10).await.unwrap();
+    let status = service.push(&id, 1).await.unwrap_err();
+    assert_eq!(status.metadata().get("backoff-reason").unwrap(), "compaction");
+    assert_rejected(service.push(&id, 1).await, Code::ResourceExhausted, "log needs compaction; too full");
+    service.update(&id, 1).await.unwrap();
+    service.push(&id, 1).await.unwrap();
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn garbage_collection_purges_compacted_records() {
+    let mut service = TestServer::with_config(|config| config.retention.compacted_seconds = 0).await;
+    let id = new_id();
+    service.push(&id, 10).await.unwrap();
+    service.collect_garbage(&id).await;
+    assert_eq!(service.pull(&id, 1, 10).await.unwrap().len(), 10, "uncompacted records must be kept");
+    service.update(&id, 6).await.unwrap();
+    service.collect_garbage(&id).await;
+    let status = service.pull(&id, 6, 2).await.unwrap_err();
+    assert_eq!(status.metadata().get("pull-logs-reason").unwrap(), "purged");
+    assert_rejected(service.pull(&id, 6, 2).await, Code::NotFound, "Some entries have been purged");
+    assert_eq!(service.pull(&id, 7, 4).await.unwrap().len(), 4);
+    service.shutdown().await;
+}
+
+fn purge_promptly(config: &mut Config) {
+    (config.retention.compacted_seconds, config.retention.deleted_seconds) = (0, 1);
+}
+
+/// Writes five records through the library, and optionally a `compaction` cursor.
+fn write(log: &Ingest, id: &str, compacted: Option<usize>) {
+    let id = StreamId::named(id);
+    let seq_ids = log.submit_embeddings(id, &vec![ingest::OperationRecord::delete("a"); 5]).unwrap();
+    if let Some(offset) = compacted {
+        log.advance_cursor(id, COMPACTION_CURSOR, seq_ids[offset - 1]).unwrap();
     }
 }
 
-#[test]
-fn a_collection_is_named_from_so_many_records_on_until_it_is_compacted() {
-    run(async {
-        let (mut service, id, small) = (Running::with(|_| ()).await, new_id(), new_id());
-        service.push(&id, 10).await.unwrap();
-        service.push(&small, 9).await.unwrap();
-        assert_eq!(service.dirty(10).await, [(id.clone(), 1)]);
-        service.update(&id, 4).await.unwrap();
-        assert_eq!((service.scout(&id).await, service.dirty(10).await), ((11, 5), vec![]));
-        let mut all = service.dirty(1).await;
-        all.sort();
-        assert_eq!(all, [(id.clone(), 5), (small.clone(), 1)]);
-        service.update(&id, 10).await.unwrap();
-        service.update(&small, 9).await.unwrap();
-        assert_eq!(service.dirty(0).await, []);
-        service.rollback(&id, 3).await.unwrap();
-        assert_eq!((service.scout(&id).await, service.dirty(1).await), ((11, 4), vec![(id, 4)]));
-        service.end().await;
-    });
+fn record_count(service: &TestServer, id: &str) -> u64 {
+    let range = service.ingest.log_offsets(StreamId::named(id)).unwrap();
+    range.end.0 - range.start.0
 }
 
-#[test]
-fn a_collection_that_waits_for_long_is_named_whatever_its_size() {
-    run(async {
-        let mut service = Running::with(|config| config.limits.compact_after_seconds = 1).await;
-        let id = new_id();
-        service.push(&id, 1).await.unwrap();
-        assert_eq!(service.dirty(10).await, []);
-        tokio::time::sleep(Duration::from_millis(1_100)).await;
-        assert_eq!(service.dirty(10).await, [(id, 1)]);
-        service.end().await;
-    });
+async fn dirty_ids(service: &mut TestServer) -> Vec<String> {
+    let ids: Vec<_> = service.dirty(1).await.into_iter().map(|(id, _)| id).collect();
+    let response = service.client.inspect_dirty_log(InspectDirtyLogRequest {}).await.unwrap();
+    assert_eq!(response.into_inner().markers.len(), ids.len());
+    ids
 }
 
-#[test]
-fn an_update_never_goes_back_and_never_past_the_end() {
-    run(async {
-        let (mut service, id) = (Running::with(|_| ()).await, new_id());
-        service.push(&id, 10).await.unwrap();
-        for (to, compacted) in [(5, 6), (3, 6), (5, 6), (0, 6), (10, 11)] {
-            service.update(&id, to).await.unwrap();
-            assert_eq!(service.scout(&id).await, (11, compacted));
+async fn purge_compacted(service: &mut TestServer, id: &str) {
+    // Each round purges up to one reported position.
+    for _ in 0..2 {
+        service.collect_garbage(id).await;
+    }
+}
+
+/// Reports the collections as deleted both before and after their retention period.
+async fn confirm_deleted(service: &mut TestServer, ids: &[String]) {
+    service.report_deleted(ids).await;
+    tokio::time::sleep(Duration::from_millis(1_100)).await;
+    service.report_deleted(ids).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ownership_survives_migration() {
+    let (source, target) = (TestLog::directory_only(), TestLog::new());
+    let mut service = TestServer::with_log(&source, |_| ()).await;
+    let ids = [(); 5].map(|()| new_id());
+    let [pushed, chroma_fork, submitted, library, library_fork] = &ids;
+    service.push(pushed, 5).await.unwrap();
+    service.update(pushed, 2).await.unwrap();
+    service.fork(pushed, chroma_fork).await.unwrap();
+    let mut stub = service.ingest_client().await;
+    let operations = (0..5).map(record).collect();
+    stub.submit(v1::SubmitRequest { collection: submitted.clone(), operations, ..Default::default() })
+        .await
+        .unwrap();
+    write(&service.ingest, library, None);
+    service.ingest.fork_log(StreamId::named(pushed), StreamId::named(library_fork), LogOffset(1)).unwrap();
+    assert_eq!(dirty_ids(&mut service).await, ids[..2]);
+    service.shutdown().await;
+
+    let [from, to] = [&source, &target].map(|log| migrate::open(&log.arguments()[1], true).unwrap());
+    migrate::run(&from, &to, &[], false, |_, _| ()).unwrap();
+    drop((from, to));
+    let mut service = TestServer::with_log(&target, purge_promptly).await;
+    assert_eq!(dirty_ids(&mut service).await, ids[..2]);
+    for id in &ids {
+        service.scout(id).await;
+        service.update(id, 3).await.unwrap();
+        purge_compacted(&mut service, id).await;
+    }
+    assert_eq!(ids.each_ref().map(|id| record_count(&service, id)), [2, 2, 5, 5, 5]);
+    confirm_deleted(&mut service, &ids).await;
+    assert_eq!(ids.each_ref().map(|id| record_count(&service, id)), [0, 0, 5, 5, 5]);
+
+    // Chroma no longer owns the ID of a deleted collection.
+    write(&service.ingest, pushed, None);
+    assert!(!dirty_ids(&mut service).await.contains(pushed));
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn chroma_owns_its_forks_without_a_push() {
+    let (mut service, ids) = (TestServer::with_config(purge_promptly).await, [new_id(), new_id()]);
+    write(&service.ingest, &ids[0], None);
+    service.fork(&ids[0], &ids[1]).await.unwrap();
+    assert_eq!(dirty_ids(&mut service).await, ids[1..]);
+    confirm_deleted(&mut service, &ids).await;
+    assert_eq!(ids.map(|id| record_count(&service, &id)), [5, 0]);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unmarked_collections_are_still_compacted() {
+    let (log, ids) = (TestLog::new(), [(); 4].map(|()| new_id()));
+    let [compacted, imported, queried, pushed] = &ids;
+    let handle = log.open();
+    ids.iter().for_each(|id| write(&handle, id, (id == compacted).then_some(2)));
+    let mut config = Config::default();
+    config.listen.set_port(0);
+    log.configure(&mut config);
+    let server = Server::bind(handle, config).await.unwrap();
+    server.continue_collection(StreamId::named(imported), LogOffset(0)).unwrap();
+    let error = server.continue_collection(StreamId::named(pushed), LogOffset(100)).unwrap_err();
+    assert!(error.to_string().contains("stratalogd advance"), "{error}");
+    drop(server);
+
+    let mut service = TestServer::with_log(&log, purge_promptly).await;
+    assert_eq!(dirty_ids(&mut service).await, ids[..2]);
+    service.scout(queried).await;
+    service.push(pushed, 1).await.unwrap();
+    assert_eq!(dirty_ids(&mut service).await, ids);
+    for id in &ids {
+        for position in [3, 4] {
+            service.update(id, position).await.unwrap();
         }
-        refused(service.update(&id, 11).await, Code::FailedPrecondition, "position 11");
-        refused(service.update(&id, -1).await, Code::InvalidArgument, "found -1");
-        refused(service.rollback(&id, 11).await, Code::FailedPrecondition, "position 11");
-        refused(service.rollback(&new_id(), 0).await, Code::NotFound, "compaction");
-        service.end().await;
-    });
-}
-
-/// A cluster moves here: its compactor says where each collection stands, and this log has no record of any.
-#[test]
-fn a_collection_that_moves_here_goes_on_where_it_was() {
-    run(async {
-        let (mut service, id) = (Running::with(|_| ()).await, new_id());
-        for (to, next) in [(100, 101), (150, 151), (50, 151), (150, 151), (5_000, 5_001)] {
-            service.update(&id, to).await.unwrap();
-            assert_eq!(service.scout(&id).await, (next, next));
-        }
-        assert_eq!(service.push(&id, 3).await.unwrap().first_inserted_record_offset, Some(5_001));
-        assert_eq!(service.dirty(1).await, [(id.clone(), 5_001)]);
-        assert_eq!(service.pull(&id, 5_001, 3).await.unwrap().len(), 3);
-        refused(service.update(&new_id(), i64::MAX - 1).await, Code::InvalidArgument, "log_offset");
-        service.end().await;
-    });
-}
-
-#[test]
-fn a_deleted_collection_is_not_named_until_it_is_written_to() {
-    run(async {
-        let (mut service, id, other) = (Running::with(|_| ()).await, new_id(), new_id());
-        service.push(&id, 5).await.unwrap();
-        service.push(&other, 5).await.unwrap();
-        let request =
-            PurgeDirtyForCollectionRequest { collection_ids: vec![id.clone()], topology_name: None };
-        service.client.purge_dirty_for_collection(request).await.unwrap();
-        assert_eq!(service.dirty(1).await, [(other, 1)]);
-        service.push(&id, 1).await.unwrap();
-        assert!(service.dirty(1).await.contains(&(id, 1)));
-        service.end().await;
-    });
-}
-
-#[test]
-fn a_deleted_collection_is_dropped_when_that_is_said_again_and_not_if_it_is_in_use() {
-    run(async {
-        let mut service = Running::with(|config| config.retention.deleted_seconds = 1).await;
-        let (id, used) = (new_id(), new_id());
-        for id in [&id, &used] {
-            service.push(id, 5).await.unwrap();
-        }
-        for round in 0..2 {
-            let collection_ids = vec![id.clone(), used.clone()];
-            let request = PurgeDirtyForCollectionRequest { collection_ids, topology_name: None };
-            service.client.purge_dirty_for_collection(request).await.unwrap();
-            if round == 0 {
-                tokio::time::sleep(Duration::from_millis(1_100)).await;
-                service.scout(&used).await;
-            }
-        }
-        refused(service.pull(&id, 1, 5).await, Code::NotFound, "purged");
-        assert_eq!(service.pull(&used, 1, 5).await.unwrap().len(), 5);
-        service.end().await;
-    });
-}
-
-#[test]
-fn records_stay_where_the_configuration_says_so() {
-    run(async {
-        let mut service = Running::with(|config| config.retention.deleted_seconds = 0).await;
-        let (deleted, compacted) = (new_id(), new_id());
-        for id in [&deleted, &compacted] {
-            service.push(id, 10).await.unwrap();
-        }
-        for _ in 0..3 {
-            let collection_ids = vec![deleted.clone()];
-            let request = PurgeDirtyForCollectionRequest { collection_ids, topology_name: None };
-            service.client.purge_dirty_for_collection(request).await.unwrap();
-        }
-        // An hour, by default.
-        service.update(&compacted, 6).await.unwrap();
-        service.client.garbage_collect_phase2(collect(&compacted)).await.unwrap();
-        for id in [&deleted, &compacted] {
-            assert_eq!(service.pull(id, 1, 10).await.unwrap().len(), 10);
-        }
-        service.end().await;
-    });
-}
-
-/// A log server is not asked to purge. It looks every ten seconds.
-#[test]
-fn what_was_compacted_is_purged_without_a_request() {
-    run(async {
-        let mut service = Running::with(|config| config.retention.compacted_seconds = 0).await;
-        let id = new_id();
-        service.push(&id, 10).await.unwrap();
-        service.update(&id, 6).await.unwrap();
-        let over = Instant::now() + Duration::from_secs(120);
-        while service.pull(&id, 1, 1).await.is_ok() {
-            assert!(Instant::now() < over, "expected them to be purged");
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-        assert_eq!(service.pull(&id, 7, 4).await.unwrap().len(), 4);
-        service.end().await;
-    });
-}
-
-#[test]
-fn a_collection_too_far_ahead_of_the_compactor_takes_no_more() {
-    run(async {
-        let mut service = Running::with(|config| config.limits.max_uncompacted_records = 10).await;
-        let id = new_id();
-        service.push(&id, 10).await.unwrap();
-        let full = service.push(&id, 1).await.unwrap_err();
-        assert_eq!(full.metadata().get("backoff-reason").unwrap(), "compaction");
-        refused(service.push(&id, 1).await, Code::ResourceExhausted, "log needs compaction; too full");
-        service.update(&id, 1).await.unwrap();
-        service.push(&id, 1).await.unwrap();
-        service.end().await;
-    });
-}
-
-#[test]
-fn what_was_compacted_long_enough_ago_is_purged_and_a_pull_says_so() {
-    run(async {
-        let mut service = Running::with(|config| config.retention.compacted_seconds = 0).await;
-        let id = new_id();
-        service.push(&id, 10).await.unwrap();
-        service.client.garbage_collect_phase2(collect(&id)).await.unwrap();
-        assert_eq!(service.pull(&id, 1, 10).await.unwrap().len(), 10, "nobody has compacted them");
-        service.update(&id, 6).await.unwrap();
-        service.client.garbage_collect_phase2(collect(&id)).await.unwrap();
-        let purged = service.pull(&id, 6, 2).await.unwrap_err();
-        assert_eq!(purged.metadata().get("pull-logs-reason").unwrap(), "purged");
-        refused(service.pull(&id, 6, 2).await, Code::NotFound, "Some entries have been purged");
-        assert_eq!(service.pull(&id, 7, 4).await.unwrap().len(), 4);
-        service.end().await;
-    });
+        purge_compacted(&mut service, id).await;
+    }
+    assert_eq!(ids.map(|id| record_count(&service, &id)), [1, 1, 1, 2]);
+    service.shutdown().await;
 }

@@ -1,17 +1,15 @@
-//! On a full volume the service starts, rejects new records, and lets clients of both interfaces free space.
+//! On a full volume, the service starts, rejects new records, and lets clients of both APIs free space.
 
 use std::sync::Arc;
 
 use stratalog::ingest::{Error, IngestOptions, OperationRecord, Producer as _};
 use stratalog::storage::{SimulatedStorage, Storage as _};
 use stratalog::{ErrorKind, SeqId, StreamId};
-use stratalog_client::ClientOptions;
 use stratalog_proto::status;
-use stratalog_service::chroma::garbage_collect_phase2_request::LogToCollect;
-use stratalog_service::chroma::{GarbageCollectPhase2Request, PushLogsRequest};
+use stratalog_service::chroma::PushLogsRequest;
 use tonic::Code;
 
-use crate::running::{Running, new_id, push, record, refused, run};
+use crate::support::*;
 
 const VOLUME_BYTES: u64 = 2 << 20;
 const NO_SPACE: &str = "No space left on device";
@@ -23,48 +21,44 @@ fn volume() -> SimulatedStorage {
 }
 
 /// Returns the volume after the service was killed and another program took the remaining space.
-fn killed_and_filled(disk: &SimulatedStorage) -> SimulatedStorage {
+fn kill_and_fill(disk: &SimulatedStorage) -> SimulatedStorage {
     let disk = disk.after_kill();
     disk.set_capacity(Some(VOLUME_BYTES - disk.space().unwrap().available_bytes));
     disk
 }
 
-async fn serve(disk: &SimulatedStorage) -> Running {
+async fn serve(disk: &SimulatedStorage) -> TestServer {
     let ingest = IngestOptions::new().open_storage(Arc::new(disk.clone())).unwrap();
-    Running::over(ingest, |config| config.retention.compacted_seconds = 0).await
+    TestServer::with_ingest(ingest, |config| config.retention.compacted_seconds = 0).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pushes_are_rejected_until_chroma_has_compacted() {
+    let (disk, id) = (volume(), new_id());
+    let mut request = PushLogsRequest { records: vec![record(1)], ..push_request(&id) };
+    request.records[0].id = "x".repeat(20_000);
+    let (mut first, mut pushed) = (serve(&disk).await, 0);
+    let result = loop {
+        match first.client.push_logs(request.clone()).await {
+            Ok(_) => pushed += 1,
+            result => break result,
+        }
+    };
+    assert_rejected(result, Code::ResourceExhausted, NO_SPACE);
+
+    let mut service = serve(&kill_and_fill(&disk)).await;
+    first.shutdown().await;
+    assert_rejected(service.client.push_logs(request.clone()).await, Code::ResourceExhausted, NO_SPACE);
+    assert_eq!(service.scout(&id).await, (pushed + 1, 1));
+    service.update(&id, pushed).await.unwrap();
+    service.collect_garbage(&id).await;
+    let response = service.client.push_logs(request).await.unwrap().into_inner();
+    assert_eq!(response.first_inserted_record_offset, Some(pushed + 1));
+    service.shutdown().await;
 }
 
 #[test]
-fn pushes_are_rejected_until_chroma_has_compacted() {
-    run(async {
-        let (disk, id) = (volume(), new_id());
-        let mut request = PushLogsRequest { records: vec![record(1)], ..push(&id) };
-        request.records[0].id = "x".repeat(20_000);
-        let (mut first, mut pushed) = (serve(&disk).await, 0);
-        let rejected = loop {
-            match first.client.push_logs(request.clone()).await {
-                Ok(_) => pushed += 1,
-                rejected => break rejected,
-            }
-        };
-        refused(rejected, Code::ResourceExhausted, NO_SPACE);
-
-        let mut service = serve(&killed_and_filled(&disk)).await;
-        first.end().await;
-        refused(service.client.push_logs(request.clone()).await, Code::ResourceExhausted, NO_SPACE);
-        assert_eq!(service.scout(&id).await, (pushed + 1, 1));
-        service.update(&id, pushed).await.unwrap();
-        let log_to_collect = Some(LogToCollect::CollectionId(id));
-        let collect = GarbageCollectPhase2Request { log_to_collect, database_name: "default".into() };
-        service.client.garbage_collect_phase2(collect).await.unwrap();
-        let response = service.client.push_logs(request).await.unwrap().into_inner();
-        assert_eq!(response.first_inserted_record_offset, Some(pushed + 1));
-        service.end().await;
-    });
-}
-
-#[test]
-fn a_new_client_can_move_cursors_purge_and_delete() {
+fn new_client_can_free_space() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (disk, id) = (volume(), StreamId::from_u128(1));
     let record = OperationRecord::delete("x".repeat(20_000));
@@ -76,12 +70,11 @@ fn a_new_client_can_move_cursors_purge_and_delete() {
     let end = first.ingest.log_offsets(id).unwrap().end;
 
     for delete in [false, true] {
-        let service = runtime.block_on(serve(&killed_and_filled(&disk)));
+        let service = runtime.block_on(serve(&kill_and_fill(&disk)));
         let error = service.ingest.submit_embedding(id, &record).unwrap_err();
         assert_eq!(status::to_status(&error).code(), Code::ResourceExhausted);
 
-        let options = ClientOptions::new().deadline(std::time::Duration::from_secs(120));
-        let client = options.connect(&format!("http://{}", service.address)).unwrap();
+        let client = connect(service.address);
         let error = client.submit_embedding(id, &record).unwrap_err();
         assert!(error.kind() == ErrorKind::Retry && error.to_string().contains(NO_SPACE), "{error}");
         client.advance_cursor(id, "consumer", last).unwrap();
@@ -93,14 +86,14 @@ fn a_new_client_can_move_cursors_purge_and_delete() {
         client.submit_embedding(id, &record).unwrap();
         assert_eq!(client.log_offsets(id).unwrap(), end..end.next());
         client.close().unwrap();
-        runtime.block_on(service.end());
+        runtime.block_on(service.shutdown());
     }
-    runtime.block_on(first.end());
+    runtime.block_on(first.shutdown());
 }
 
 /// Copy-on-write and network file systems can run out of space after the batch was handed to them.
 #[test]
-fn a_write_or_sync_without_space_is_not_reported_as_a_rejection() {
+fn enospc_during_write_or_sync_is_not_a_rejection() {
     for operation in ["write", "sync"] {
         let source = Arc::new(std::io::ErrorKind::StorageFull.into());
         let error = Error::Log(stratalog::Error::Io { operation, file: "segment".into(), source });

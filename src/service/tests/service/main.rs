@@ -1,36 +1,27 @@
-//! What Chroma's clients are promised, over a real connection.
+//! End-to-end tests of the service and its client.
 //!
-//! The suite runs on either backend: see [`backend`]. The only tests that always use a directory are those that call
-//! `TestLog::directory_only` or pass their own storage to `Running::over`, and those in [`unprivileged`].
+//! The tests use a log directory, or PostgreSQL if `TEST_BACKEND=postgres`. That setting does not affect
+//! [`unprivileged`] or tests that call `TestLog::directory_only` or `TestServer::with_ingest`.
 #![allow(clippy::unwrap_used)]
 
-mod abandoned;
-mod access;
-mod backend;
-mod bad_network;
-mod behind_chroma;
+mod advance;
+mod auth;
+mod cancellation;
 mod compaction;
-mod conditions;
 mod configuration;
 mod conformance;
-mod ending;
-mod extreme_numbers;
-mod forks;
 mod full_volume;
-mod hostile;
-mod killed;
-mod lost_answers;
-mod older_clients;
-mod operators;
-mod own_interface;
-mod ownership;
-mod push_and_pull;
-mod refusals;
+mod hostile_input;
+mod ingest_service;
+mod legacy_clients;
+mod log_service;
+mod proxy;
 mod restores;
-mod running;
+mod retries;
 mod secrets;
-mod status;
+mod shutdown;
+mod support;
+mod telemetry;
 #[cfg(feature = "tls")]
 mod tls;
-mod traces;
 mod unprivileged;

@@ -2,49 +2,37 @@
 
 use std::fmt::Debug;
 use std::net::SocketAddr;
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::thread;
-use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use stratalog::ingest::{Consumer as _, Error, Ingest, LogRecord, OperationRecord, Producer as _};
 use stratalog::{
     ErrorKind, Log, LogOffset, PullOptions, SeqId, StreamId, SubscribeOptions, SubscriptionId,
     SubscriptionState,
 };
-use stratalog_client::ClientOptions;
-use tokio::net::{TcpListener, TcpStream};
+use testkit::{TIMEOUT, wait_until};
 use tokio::runtime::Runtime;
 
-use crate::backend::{TestLog, is_postgres};
-use crate::running::Running;
+use crate::proxy;
+use crate::support::*;
 
 const A: StreamId = StreamId::from_u128(1);
 const B: StreamId = StreamId::from_u128(2);
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A service behind a proxy, whose address outlives restarts.
 struct Deployment {
-    service: Option<Running>,
+    service: Option<TestServer>,
     address: SocketAddr,
-    upstream: Arc<Mutex<Option<SocketAddr>>>,
+    upstream: proxy::Upstream,
     runtime: Runtime,
 }
 
 impl Deployment {
     fn new(log: &TestLog) -> Self {
         let runtime = Runtime::new().unwrap();
-        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
-        let address = listener.local_addr().unwrap();
-        let mut deployment = Deployment { service: None, address, upstream: Arc::default(), runtime };
-        let upstream = Arc::clone(&deployment.upstream);
-        deployment.runtime.spawn(async move {
-            while let Ok((mut client, _)) = listener.accept().await {
-                let Some(upstream) = *upstream.lock() else { continue };
-                let Ok(mut server) = TcpStream::connect(upstream).await else { continue };
-                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
-            }
-        });
+        let upstream = proxy::Upstream::default();
+        let address = runtime.block_on(proxy::switchable(upstream.clone()));
+        let mut deployment = Deployment { service: None, address, upstream, runtime };
         deployment.serve(log);
         deployment
     }
@@ -52,7 +40,7 @@ impl Deployment {
     fn stop(&mut self) {
         *self.upstream.lock() = None;
         if let Some(service) = self.service.take() {
-            self.runtime.block_on(service.end());
+            self.runtime.block_on(service.shutdown());
         }
     }
 
@@ -63,14 +51,14 @@ impl Deployment {
     /// Restarts the service on `log`, and runs `prepare` before clients can reconnect.
     fn serve_after(&mut self, log: &TestLog, prepare: impl FnOnce(&Ingest)) {
         self.stop();
-        let service = self.runtime.block_on(Running::on(log, |config| config.allow_reset = true));
+        let service = self.runtime.block_on(TestServer::with_log(log, |config| config.allow_reset = true));
         prepare(&service.ingest);
         *self.upstream.lock() = Some(service.address);
         self.service = Some(service);
     }
 
     fn connect(&self) -> Ingest {
-        ClientOptions::new().deadline(TIMEOUT).connect(&format!("http://{}", self.address)).unwrap()
+        connect(self.address)
     }
 
     fn ingest(&self) -> &Ingest {
@@ -96,17 +84,9 @@ fn log_and_copy() -> (TestLog, TestLog) {
     (log, copy)
 }
 
-fn wait_until(condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out");
-        thread::sleep(Duration::from_millis(10));
-    }
-}
-
 #[track_caller]
-fn assert_refused<T: Debug>(outcome: Result<T, impl Into<Error>>) {
-    let error = outcome.map_err(Into::into).unwrap_err();
+fn assert_log_replaced<T: Debug>(result: Result<T, impl Into<Error>>) {
+    let error = result.map_err(Into::into).unwrap_err();
     assert!(
         error.kind() == ErrorKind::Repair && error.to_string().contains("replaced or rolled back"),
         "{error}"
@@ -123,8 +103,9 @@ struct Subscriber {
 impl Subscriber {
     fn new(client: &Ingest) -> Self {
         let (tx, offsets) = mpsc::channel();
-        let consume =
-            move |records: &[LogRecord]| Ok(records.iter().try_for_each(|one| tx.send(one.log_offset.0))?);
+        let consume = move |records: &[LogRecord]| {
+            Ok(records.iter().try_for_each(|entry| tx.send(entry.log_offset.0))?)
+        };
         let options = SubscribeOptions::new()
             .start(stratalog::Start::Cursor("consumer".into()))
             .advance_cursor(true)
@@ -138,7 +119,9 @@ impl Subscriber {
 
     fn receive(&self, first: u64, last: u64) {
         (first..=last).for_each(|offset| assert_eq!(self.offsets.recv_timeout(TIMEOUT), Ok(offset)));
-        wait_until(|| self.client.cursors(A).unwrap().iter().any(|cursor| cursor.log_offset.0 == last));
+        wait_until("the cursor advances", || {
+            self.client.cursors(A).unwrap().iter().any(|cursor| cursor.log_offset.0 == last)
+        });
     }
 
     /// The subscription must stop without a call from the application, and deliver nothing more.
@@ -146,13 +129,13 @@ impl Subscriber {
     fn assert_stops(&self) {
         assert_eq!(self.offsets.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
         let status = || self.client.subscription(&self.id).unwrap().unwrap();
-        wait_until(|| status().state == SubscriptionState::Stopped);
+        wait_until("the subscription stops", || status().state == SubscriptionState::Stopped);
         assert!(status().last_error.unwrap().contains("older copy"), "{:?}", status());
     }
 }
 
 #[test]
-fn every_restore_of_a_snapshot_stops_subscribers_before_their_cursor_moves() {
+fn snapshot_restore_stops_subscribers_before_cursor_moves() {
     let mut deployment = Deployment::new(&TestLog::directory_only());
     let mut subscriber = Subscriber::new(&deployment.connect());
     write(deployment.ingest(), A, 10);
@@ -176,18 +159,18 @@ fn every_restore_of_a_snapshot_stops_subscribers_before_their_cursor_moves() {
 #[test]
 fn no_request_reaches_a_different_log() {
     let calls: &[fn(&Ingest)] = &[
-        |client| assert_refused(client.submit_embedding(A, &OperationRecord::delete("a"))),
-        |client| assert_refused(client.read_log(A, LogOffset(1), 1, 1)),
-        |client| assert_refused(client.pull(A, PullOptions::new())),
-        |client| assert_refused(client.subscribe(A, SubscribeOptions::new(), Box::new(|_| Ok(())))),
-        |client| assert_refused(client.advance_cursor(A, "consumer", SeqId(5))),
-        |client| assert_refused(client.purge_upto(A, SeqId(5))),
-        |client| assert_refused(client.fork_log(A, B, LogOffset(1))),
-        |client| assert_refused(client.continue_log(B, LogOffset(50))),
-        |client| assert_refused(client.delete_log(A)),
-        |client| assert_refused(client.reset()),
-        |client| assert_refused(client.status()),
-        |client| assert_refused(client.snapshot(&TestLog::directory_only().directory())),
+        |client| assert_log_replaced(client.submit_embedding(A, &OperationRecord::delete("a"))),
+        |client| assert_log_replaced(client.read_log(A, LogOffset(1), 1, 1)),
+        |client| assert_log_replaced(client.pull(A, PullOptions::new())),
+        |client| assert_log_replaced(client.subscribe(A, SubscribeOptions::new(), Box::new(|_| Ok(())))),
+        |client| assert_log_replaced(client.advance_cursor(A, "consumer", SeqId(5))),
+        |client| assert_log_replaced(client.purge_upto(A, SeqId(5))),
+        |client| assert_log_replaced(client.fork_log(A, B, LogOffset(1))),
+        |client| assert_log_replaced(client.continue_log(B, LogOffset(50))),
+        |client| assert_log_replaced(client.delete_log(A)),
+        |client| assert_log_replaced(client.reset()),
+        |client| assert_log_replaced(client.status()),
+        |client| assert_log_replaced(client.snapshot(&TestLog::directory_only().directory())),
     ];
     let mut deployment = Deployment::new(&TestLog::new());
     write(deployment.ingest(), B, 1);
@@ -203,36 +186,36 @@ fn no_request_reaches_a_different_log() {
 }
 
 #[test]
-fn an_empty_log_fails_waiting_consumers_and_receives_no_retried_submit() {
+fn empty_replacement_log_fails_consumers_and_retries() {
     let mut deployment = Deployment::new(&TestLog::new());
     write(deployment.ingest(), B, 1);
     let subscriber = Subscriber::new(&deployment.connect());
     let (consumer, producer) = (deployment.connect(), deployment.connect());
     let mut pull = consumer.pull(A, PullOptions::new()).unwrap();
-    let waiting = thread::spawn(move || pull.next_batch(Some(TIMEOUT)));
+    let puller = thread::spawn(move || pull.next_batch(Some(TIMEOUT)));
     deployment.stop();
     let pending = producer.submit_async(A, &[OperationRecord::delete("a")], &Default::default()).unwrap();
     deployment.serve(&TestLog::new());
     assert!(pending.wait().unwrap_err().to_string().contains("replaced or rolled back"));
-    assert_refused(waiting.join().unwrap());
+    assert_log_replaced(puller.join().unwrap());
     subscriber.assert_stops();
     assert_eq!(deployment.ingest().status().unwrap().newest_seq_id, SeqId(0));
 }
 
 #[test]
-fn a_rollback_that_keeps_the_identity_is_detected() {
+fn rollback_with_same_log_id_is_detected() {
     let (log, copy) = log_and_copy();
     let mut deployment = Deployment::new(&log);
     let (producer, unaffected) = (deployment.connect(), deployment.connect());
     assert_eq!(unaffected.read_log(A, LogOffset(1), 100, u64::MAX).unwrap().len(), 10);
     write(&producer, A, 20);
     deployment.serve(&copy);
-    assert_refused(producer.submit_embedding(A, &OperationRecord::delete("a")));
+    assert_log_replaced(producer.submit_embedding(A, &OperationRecord::delete("a")));
     assert_eq!(unaffected.log_offsets(A).unwrap().end, LogOffset(11));
 }
 
 #[test]
-fn a_rollback_is_detected_after_the_log_has_grown_again() {
+fn rollback_is_detected_after_log_regrows() {
     let (log, copy) = log_and_copy();
     write_offline(&log, A, 20);
     let mut deployment = Deployment::new(&log);
@@ -250,7 +233,7 @@ fn a_rollback_is_detected_after_the_log_has_grown_again() {
 }
 
 #[test]
-fn a_subscriber_of_an_idle_collection_skips_nothing_after_a_rollback() {
+fn idle_subscriber_skips_nothing_after_rollback() {
     let (log, copy) = log_and_copy();
     let mut deployment = Deployment::new(&log);
     let subscriber = Subscriber::new(&deployment.connect());
@@ -264,7 +247,7 @@ fn a_subscriber_of_an_idle_collection_skips_nothing_after_a_rollback() {
 }
 
 #[test]
-fn a_producer_detects_a_rollback_of_a_directory_that_others_have_written_to() {
+fn producer_detects_rollback_after_other_writes() {
     let (log, copy) = (TestLog::directory_only(), TestLog::directory_only());
     write_offline(&log, A, 10);
     log.copy_to(&copy);
@@ -272,11 +255,11 @@ fn a_producer_detects_a_rollback_of_a_directory_that_others_have_written_to() {
     let producer = deployment.connect();
     write(&producer, A, 20);
     deployment.serve_after(&copy, |ingest| write(ingest, A, 100));
-    assert_refused(producer.submit_embedding(A, &OperationRecord::delete("a")));
+    assert_log_replaced(producer.submit_embedding(A, &OperationRecord::delete("a")));
 }
 
 #[test]
-fn a_restore_in_place_stops_subscribers() {
+fn in_place_restore_stops_subscribers() {
     // With no records, the collection is missing from the copy altogether.
     for copied in [0, 10] {
         let (log, copy) = (TestLog::new(), TestLog::new());
@@ -292,13 +275,13 @@ fn a_restore_in_place_stops_subscribers() {
             subscriber.assert_stops();
             write_offline(&log, A, 100);
             let ingest = deployment.ingest();
-            for outcome in [
+            for result in [
                 ingest.read_log(A, LogOffset(31), 1, 1).map(drop),
                 ingest.advance_cursor(A, "consumer", SeqId(30)).map(drop),
                 ingest.purge_upto(A, SeqId(30)).map(drop),
                 ingest.submit_embedding(A, &OperationRecord::delete("a")).map(drop),
             ] {
-                assert_eq!(outcome.unwrap_err().kind(), ErrorKind::Repair);
+                assert_eq!(result.unwrap_err().kind(), ErrorKind::Repair);
             }
         } else {
             deployment.stop();
@@ -334,7 +317,7 @@ fn restarts_purges_forks_and_resets_are_not_mistaken_for_rollbacks() {
 
 /// The new instance rejects the stream while the client is still sending it.
 #[test]
-fn a_large_submit_after_a_restart_is_written_once() {
+fn large_submit_after_restart_is_written_once() {
     let log = TestLog::new();
     let mut deployment = Deployment::new(&log);
     let client = deployment.connect();

@@ -8,6 +8,8 @@ use stratalog::ingest::{Ingest, OperationRecord, Producer as _};
 use stratalog_client::ClientOptions;
 use stratalog_service::Config;
 
+use crate::support::*;
+
 const SECRET: &str = "hunter2";
 
 const MALFORMED: [&str; 17] = [
@@ -30,11 +32,11 @@ const MALFORMED: [&str; 17] = [
     "http://log:hunter2@db:1",
 ];
 
-/// Runs the daemon to completion, checks that it leaks no secret, and returns whether it succeeded and its output.
+/// Runs the daemon to completion and checks that it leaks no secret. Returns its success and its output.
 fn run(arguments: &[&str], variables: &[(&str, &str)], config: &str) -> (bool, String) {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("config"), config).unwrap();
-    let output = Command::new(env!("CARGO_BIN_EXE_stratalogd"))
+    let output = Command::new(STRATALOGD)
         .current_dir(&directory)
         .args(arguments)
         // No interface has this address, so a configuration that is wrongly accepted cannot hang the test.
@@ -42,13 +44,13 @@ fn run(arguments: &[&str], variables: &[(&str, &str)], config: &str) -> (bool, S
         .envs(variables.iter().copied())
         .output()
         .unwrap();
-    let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    assert!(!printed.contains(SECRET), "{arguments:?} {config}: {printed}");
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(!text.contains(SECRET), "{arguments:?} {config}: {text}");
     for entry in directory.path().read_dir().unwrap() {
         let name = entry.unwrap().file_name();
         assert!(name == "config" || name == "stratalog-data", "{arguments:?} created {name:?}");
     }
-    (output.status.success(), printed)
+    (output.status.success(), text)
 }
 
 #[test]
@@ -58,8 +60,8 @@ fn printed_configuration_is_redacted() {
         "a=postgres://log@db/a?password=hunter2&sslmode=require b=postgres://log:hunter2@db/b",
         "postgres://log@db/log?schema=second&sslrootcert=/etc/root.pem",
     ] {
-        let (_, printed) = run(&["--print-config", "--backend", address], &[], "");
-        assert!(printed.contains(&address.replace(SECRET, "[REDACTED]")), "{printed}");
+        let (_, text) = run(&["--print-config", "--backend", address], &[], "");
+        assert!(text.contains(&address.replace(SECRET, "[REDACTED]")), "{text}");
     }
     for address in MALFORMED {
         let variables = [("STRATALOG_BACKEND", address), ("STRATALOG_TRACE_ENDPOINT", address)];
@@ -69,12 +71,12 @@ fn printed_configuration_is_redacted() {
         (config.backend, config.trace_endpoint) = (Some(address.into()), Some(address.into()));
         assert!(!format!("{config:?}").contains(SECRET));
     }
-    let (_, printed) = run(&["--backend", "postgres://log:[REDACTED]@db/log"], &[], "");
-    assert!(printed.contains("--print-config"), "{printed}");
+    let (_, text) = run(&["--backend", "postgres://log:[REDACTED]@db/log"], &[], "");
+    assert!(text.contains("--print-config"), "{text}");
 }
 
 #[test]
-fn malformed_and_misplaced_addresses_are_refused_without_being_shown() {
+fn invalid_addresses_are_rejected_without_being_printed() {
     let directory = tempfile::tempdir().unwrap();
     let source = Ingest::open(directory.path()).unwrap();
     source.submit_embedding(StreamId::from_u128(1), &OperationRecord::delete("a")).unwrap();
@@ -97,7 +99,7 @@ fn malformed_and_misplaced_addresses_are_refused_without_being_shown() {
 }
 
 #[test]
-fn configuration_errors_name_the_location_but_not_the_value() {
+fn configuration_errors_omit_values() {
     for (config, location) in [
         ("\nbackend = \"postgres://log:hunter2@db/log", "line 2"),
         ("backend = postgres://log:hunter2@db/log", "line 1"),
@@ -109,13 +111,13 @@ fn configuration_errors_name_the_location_but_not_the_value() {
         ("[tls]\ncertificate = 'config'\nkey = '-----BEGIN PRIVATE KEY-----hunter2'", "path of a PEM file"),
         ("trace_endpoint = 'http://log:hunter2@collector:4317'", "trace_endpoint"),
     ] {
-        let (succeeded, printed) = run(&["--config", "config"], &[], config);
-        assert!(!succeeded && printed.contains(location), "{config}: {printed}");
+        let (succeeded, text) = run(&["--config", "config"], &[], config);
+        assert!(!succeeded && text.contains(location), "{config}: {text}");
     }
 }
 
 #[test]
-fn incomplete_or_unsupported_tls_settings_are_refused() {
+fn invalid_tls_settings_are_rejected() {
     let certificate =
         ("STRATALOG_TLS__CERTIFICATE", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/server.pem"));
     let key = ("STRATALOG_TLS__KEY", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/server.key"));
@@ -130,15 +132,15 @@ fn incomplete_or_unsupported_tls_settings_are_refused() {
         (&[traces("grpcs://collector:4317")], "trace_endpoint"),
         (&[traces("http://collector:4317"), ("OTEL_EXPORTER_OTLP_CERTIFICATE", "a")], "OTLP_CERTIFICATE"),
     ] {
-        let (succeeded, printed) = run(&[], variables, "");
-        assert!(!succeeded && printed.contains(reason), "{variables:?}: {printed}");
+        let (succeeded, text) = run(&[], variables, "");
+        assert!(!succeeded && text.contains(reason), "{variables:?}: {text}");
     }
 }
 
 #[test]
-fn the_client_shows_no_secret() {
-    let shown = format!("{:?}", ClientOptions::new().token(SECRET).identity("certificate", [251, 252]));
-    assert!(!shown.contains(SECRET) && !shown.contains("251, 252"), "{shown}");
+fn client_redacts_secrets() {
+    let debug = format!("{:?}", ClientOptions::new().token(SECRET).identity("certificate", [251, 252]));
+    assert!(!debug.contains(SECRET) && !debug.contains("251, 252"), "{debug}");
     for address in
         MALFORMED.into_iter().chain(["http://db:1?token=hunter2", "http://db:1#hunter2", "http://a:hunter2"])
     {
@@ -148,7 +150,7 @@ fn the_client_shows_no_secret() {
 }
 
 #[test]
-fn the_client_refuses_tls_options_on_a_plaintext_address() {
+fn client_rejects_tls_options_for_plaintext_address() {
     let options = ClientOptions::new().deadline(Duration::ZERO);
     for options in [options.clone().root_certificate("root"), options.identity("certificate", "key")] {
         let error = options.connect("http://127.0.0.1:1").unwrap_err().to_string();

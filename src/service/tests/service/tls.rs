@@ -1,7 +1,7 @@
-//! Encrypted connections, and clients that must show a certificate.
+//! TLS and mutual TLS.
 //!
-//! The certificates in `tests/data` are good for 100 years, for `localhost` and 127.0.0.1, and made by `openssl req` and
-//! `openssl x509`. Their keys protect nothing.
+//! The certificates in `tests/data` were generated with `openssl req` and `openssl x509`, for testing only.
+//! They are valid for `localhost` and 127.0.0.1 for 100 years.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,62 +11,58 @@ use stratalog::{LogOffset, StreamId};
 use stratalog_client::ClientOptions;
 use stratalog_service::Config;
 
-use crate::running::{Running, run};
+use crate::support::*;
 
-fn data(name: &str) -> PathBuf {
+fn data_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name)
 }
 
 fn read(name: &str) -> Vec<u8> {
-    std::fs::read(data(name)).unwrap()
+    std::fs::read(data_path(name)).unwrap()
 }
 
-/// As a file says it.
-fn encrypted(client_ca: Option<&str>) -> impl FnOnce(&mut Config) {
-    let mut text = format!("[tls]\ncertificate = {:?}\nkey = {:?}\n", data("server.pem"), data("server.key"));
+/// Returns a function that enables TLS by loading a configuration file.
+fn enable_tls(client_ca: Option<&str>) -> impl FnOnce(&mut Config) {
+    let mut text =
+        format!("[tls]\ncertificate = {:?}\nkey = {:?}\n", data_path("server.pem"), data_path("server.key"));
     if let Some(roots) = client_ca {
-        text += &format!("client_ca = {:?}\n", data(roots));
+        text += &format!("client_ca = {:?}\n", data_path(roots));
     }
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), text).unwrap();
+    let file = temp_file(&text);
     move |config| config.tls = Config::load(Some(file.path())).unwrap().tls
 }
 
-/// Connects, submits a record, and says how that went.
-async fn submit(address: String, options: ClientOptions) -> Result<LogOffset, Error> {
-    let submit = move || {
-        let client = options.deadline(Duration::from_secs(2)).connect(&address)?;
-        let record = OperationRecord::delete("a");
-        Ok(client.submit_with(StreamId::from_u128(1), &[record], &Default::default())?.first_log_offset)
-    };
-    tokio::task::spawn_blocking(submit).await.unwrap()
+fn submit(address: &str, options: ClientOptions) -> Result<LogOffset, Error> {
+    let (client, records) = (options.connect(address)?, [OperationRecord::delete("a")]);
+    Ok(client.submit_with(StreamId::from_u128(1), &records, &Default::default())?.first_log_offset)
 }
 
-#[test]
-fn a_client_that_has_the_certificate_that_signed_is_served() {
-    run(async {
-        let service = Running::with(encrypted(None)).await;
-        let address = format!("https://{}", service.address);
-        let told = submit(address.clone(), ClientOptions::new().root_certificate(read("root.pem"))).await;
-        assert_eq!(told.unwrap(), LogOffset(1));
-        let without = submit(address.clone(), ClientOptions::new()).await.unwrap_err().to_string();
-        assert!(without.contains("expected the certificate that signed"), "{without}");
-        // Signed by another.
-        submit(address, ClientOptions::new().root_certificate(read("client.pem"))).await.unwrap_err();
-        submit(format!("http://{}", service.address), ClientOptions::new()).await.unwrap_err();
-        service.end().await;
-    });
+/// Uses a short deadline, because the client retries a failed handshake until it expires.
+fn submit_error(address: &str, options: ClientOptions) -> String {
+    submit(address, options.deadline(Duration::from_millis(500))).unwrap_err().to_string()
 }
 
-#[test]
-fn where_clients_must_show_a_certificate_others_are_not_served() {
-    run(async {
-        let service = Running::with(encrypted(Some("root.pem"))).await;
-        let address = format!("https://{}", service.address);
-        let options = ClientOptions::new().root_certificate(read("root.pem"));
-        submit(address.clone(), options.clone()).await.unwrap_err();
-        let shown = options.identity(read("client.pem"), read("client.key"));
-        assert_eq!(submit(address, shown).await.unwrap(), LogOffset(1));
-        service.end().await;
-    });
+#[tokio::test(flavor = "multi_thread")]
+async fn client_needs_matching_root_certificate() {
+    let service = TestServer::with_config(enable_tls(None)).await;
+    let address = format!("https://{}", service.address);
+    let options = ClientOptions::new().root_certificate(read("root.pem"));
+    assert_eq!(submit(&address, options).unwrap(), LogOffset(1));
+    let error = submit_error(&address, ClientOptions::new());
+    assert!(error.contains("requires a root certificate"), "{error}");
+    // This certificate did not sign the server's.
+    submit_error(&address, ClientOptions::new().root_certificate(read("client.pem")));
+    submit_error(&format!("http://{}", service.address), ClientOptions::new());
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mutual_tls_requires_client_certificate() {
+    let service = TestServer::with_config(enable_tls(Some("root.pem"))).await;
+    let address = format!("https://{}", service.address);
+    let options = ClientOptions::new().root_certificate(read("root.pem"));
+    submit_error(&address, options.clone());
+    let options = options.identity(read("client.pem"), read("client.key"));
+    assert_eq!(submit(&address, options).unwrap(), LogOffset(1));
+    service.shutdown().await;
 }

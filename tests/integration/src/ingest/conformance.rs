@@ -1,84 +1,65 @@
-//! The whole contract, on both forms of `Ingest`, and with both deliveries.
+//! Runs the conformance suite on in-memory and persistent logs, with both delivery modes.
 
+use stratalog::Delivery;
 use stratalog::ingest::{ConsumerOptions, Ingest, IngestOptions, Result};
-use stratalog::{Delivery, Options};
 use tempfile::TempDir;
-use testkit::conformance::{Backend, PROMISES};
+use testkit::conformance::{self, Backend};
+use testkit::small_options;
 
-/// Small segments, so that purges free some; small batches, so that one over the limit costs little.
+/// Uses small segments so that purges reclaim some, and the lowest batch limit that the suite allows.
 fn options() -> IngestOptions {
-    IngestOptions::new()
-        .log(Options::new().segment_bytes(64 << 10).checkpoint_bytes(64 << 10).max_batch_records(100_000))
+    IngestOptions::new().log(small_options().max_batch_records(100_000))
 }
 
-struct Ephemeral(Ingest);
-
-impl Backend for Ephemeral {
-    fn ingest(&self) -> Ingest {
-        self.0.clone()
-    }
-}
-
-impl Drop for Ephemeral {
-    fn drop(&mut self) {
-        // Callbacks that hold the ingest would keep it for ever.
-        let _ = self.0.close();
-    }
-}
-
-fn in_memory() -> Ephemeral {
-    Ephemeral(options().ephemeral().unwrap())
-}
-
-struct Persistent {
+struct Local {
     ingest: Ingest,
-    directory: TempDir,
+    directory: Option<TempDir>,
 }
 
-impl Backend for Persistent {
+impl Backend for Local {
     fn ingest(&self) -> Ingest {
         self.ingest.clone()
     }
 
     fn restart(&mut self) -> Result<Option<Ingest>> {
+        let Some(directory) = &self.directory else { return Ok(None) };
         self.ingest.close()?;
-        self.ingest = options().open(self.directory.path())?;
+        self.ingest = options().open(directory.path())?;
         Ok(Some(self.ingest()))
     }
 }
 
-impl Drop for Persistent {
+impl Drop for Local {
     fn drop(&mut self) {
+        // Closing breaks the reference cycle of callbacks that hold a handle.
         let _ = self.ingest.close();
     }
 }
 
-fn in_a_directory() -> Persistent {
-    let directory = tempfile::tempdir().unwrap();
-    Persistent { ingest: options().open(directory.path()).unwrap(), directory }
+fn in_memory(delivery: Delivery) -> Local {
+    let options = options().consumers(ConsumerOptions::new().delivery(delivery));
+    Local { ingest: options.ephemeral().unwrap(), directory: None }
 }
 
-/// The thread that submits calls the subscribers that do not say otherwise.
-fn inline() -> Ephemeral {
-    Ephemeral(options().consumers(ConsumerOptions::new().delivery(Delivery::Inline)).ephemeral().unwrap())
+fn on_disk() -> Local {
+    let directory = tempfile::tempdir().unwrap();
+    Local { ingest: options().open(directory.path()).unwrap(), directory: Some(directory) }
 }
 
 mod ephemeral {
-    testkit::conformance_tests!(super::in_memory());
+    testkit::conformance_tests!(super::in_memory(super::Delivery::Threaded));
 }
 
 mod ephemeral_inline {
-    testkit::conformance_tests!(super::inline());
+    testkit::conformance_tests!(super::in_memory(super::Delivery::Inline));
 }
 
 mod persistent {
-    testkit::conformance_tests!(super::in_a_directory());
+    testkit::conformance_tests!(super::on_disk());
 }
 
 #[test]
-fn every_promise_has_a_name_of_its_own() {
-    let mut names: Vec<_> = PROMISES.iter().map(|promise| promise.name()).collect();
-    assert!(names.len() >= 45, "{}", names.len());
-    names.sort_unstable();
-    assert!(names.array_windows().all(|[a, b]| a != b), "{names:?}");
+fn batch_at_configured_limit_is_accepted() {
+    let ingest = IngestOptions::new().log(small_options().max_batch_records(100)).ephemeral().unwrap();
+    conformance::check("large_batch_is_accepted", Local { ingest, directory: None }).unwrap();
 }

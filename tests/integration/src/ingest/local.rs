@@ -1,26 +1,23 @@
-//! What `Ingest` promises beside the contract: foreign bytes in a collection, purging by itself,
-//! its handles, and what is appended past it.
+//! Behaviour of the local backend that the conformance suite does not cover.
 
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use stratalog::ingest::{
-    Condition, Consumer, ConsumerOptions, Error, Ingest, IngestOptions, LogRecord, OperationRecord, Producer,
-    SubmitOptions,
+    Condition, Consumer as _, ConsumerOptions, Error, Ingest, IngestOptions, LogRecord, OperationRecord,
+    Producer as _, SubmitOptions,
 };
-use stratalog::storage::MemoryStorage;
+use stratalog::storage::{MemoryStorage, Storage as _};
 use stratalog::{
-    Batch, Delivery, Error as LogError, Log, LogOffset, Options, ProducerId, SeqId, Start, StreamId,
-    SubscribeOptions, SubscriptionId, SubscriptionState, SubscriptionStatus,
+    Batch, Delivery, Error as LogError, Log, LogOffset, ProducerId, SeqId, Start, StreamId, SubscribeOptions,
+    SubscriptionId, SubscriptionState, SubscriptionStatus,
 };
-
-/// Longer than anything here takes, also on a machine that is 20 times slower: a wait of this length hangs.
-const LONG: Duration = Duration::from_secs(120);
+use testkit::{TIMEOUT, manual_options, wait_until, with_timeout};
 
 const COLLECTION: StreamId = StreamId::from_u128(7);
 
-fn small() -> IngestOptions {
-    IngestOptions::new().log(Options::new().segment_bytes(64 << 10).checkpoint_bytes(64 << 10))
+fn small_segments() -> IngestOptions {
+    IngestOptions::new().log(testkit::small_options())
 }
 
 fn record(n: u64) -> OperationRecord {
@@ -31,62 +28,48 @@ fn records(count: u64) -> Vec<OperationRecord> {
     (0..count).map(record).collect()
 }
 
-/// Subscribes a consumer that sends every SeqId it gets.
+/// Subscribes with a callback that forwards each SeqId to the returned channel.
 fn subscribe(
     ingest: &Ingest,
     options: SubscribeOptions,
 ) -> stratalog::ingest::Result<(SubscriptionId, mpsc::Receiver<u64>)> {
-    let (tell, told) = mpsc::channel();
+    let (tx, rx) = mpsc::channel();
     let consume = move |records: &[LogRecord]| {
-        records.iter().try_for_each(|one| tell.send(one.seq_id.0)).map_err(Into::into)
+        records.iter().try_for_each(|entry| tx.send(entry.seq_id.0)).map_err(Into::into)
     };
-    Ok((ingest.subscribe(COLLECTION, options, Box::new(consume))?, told))
+    Ok((ingest.subscribe(COLLECTION, options, Box::new(consume))?, rx))
 }
 
-fn take(told: &mpsc::Receiver<u64>, count: usize) -> Vec<u64> {
-    (0..count).map(|_| told.recv_timeout(LONG).unwrap()).collect()
+fn take(rx: &mpsc::Receiver<u64>, count: usize) -> Vec<u64> {
+    (0..count).map(|_| rx.recv_timeout(TIMEOUT).unwrap()).collect()
 }
 
-/// Waits until the status says so.
-fn until(
-    ingest: &Ingest,
-    id: &SubscriptionId,
-    says: impl Fn(&SubscriptionStatus) -> bool,
-) -> SubscriptionStatus {
-    let over = Instant::now() + LONG;
-    loop {
-        let status = ingest.subscription(id).unwrap().unwrap();
-        if says(&status) {
-            return status;
-        }
-        assert!(Instant::now() < over, "{status:?}");
-        std::thread::sleep(Duration::from_millis(1));
-    }
+fn wait_until_stopped(ingest: &Ingest, id: &SubscriptionId) -> SubscriptionStatus {
+    let status = || ingest.subscription(id).unwrap().unwrap();
+    wait_until("the subscription stops", || status().state == SubscriptionState::Stopped);
+    status()
 }
 
 #[test]
-fn bytes_that_are_no_operation_record_stop_a_subscription_at_once_and_are_never_skipped() {
+fn undecodable_record_stops_subscription() {
     for delivery in [Delivery::Threaded, Delivery::Inline] {
-        let ingest = Ingest::ephemeral().unwrap();
-        // Were it tried again, it would be for ever.
+        let ingest = log_with_undecodable_record();
+        // With unlimited attempts, the subscription stops only if the error is permanent.
         let options = SubscribeOptions::new().start(SeqId(0)).delivery(delivery).max_attempts(None);
-        ingest.submit_embeddings(COLLECTION, &records(3)).unwrap();
-        ingest.log().unwrap().append(COLLECTION, &Batch::one(b"not a record")).unwrap();
-        ingest.submit_embeddings(COLLECTION, &records(2)).unwrap();
-        let (id, told) = subscribe(&ingest, options).unwrap();
-        let status = until(&ingest, &id, |status| status.state == SubscriptionState::Stopped);
+        let (id, rx) = subscribe(&ingest, options).unwrap();
+        let status = wait_until_stopped(&ingest, &id);
         let error = status.last_error.unwrap();
         assert!(error.contains("SeqId 4") && error.contains("operation record"), "{error}");
         assert_eq!(status.failures, 1);
-        assert_eq!(told.try_iter().collect::<Vec<_>>(), [1, 2, 3], "those before it, once");
-        // What the error says to do.
-        let (_, told) = subscribe(&ingest, SubscribeOptions::new().start(SeqId(4))).unwrap();
-        assert_eq!(take(&told, 2), [5, 6]);
+        assert_eq!(rx.try_iter().collect::<Vec<_>>(), [1, 2, 3]);
+        // The error recommends resubscribing after the record.
+        let (_, rx) = subscribe(&ingest, SubscribeOptions::new().start(SeqId(4))).unwrap();
+        assert_eq!(take(&rx, 2), [5, 6]);
     }
 }
 
 #[test]
-fn what_is_appended_past_it_is_delivered_too() {
+fn direct_log_appends_are_delivered() {
     let ingest = Ingest::ephemeral().unwrap();
     let (_, threaded) = subscribe(&ingest, SubscribeOptions::new()).unwrap();
     let (_, inline) = subscribe(&ingest, SubscribeOptions::new().delivery(Delivery::Inline)).unwrap();
@@ -97,21 +80,22 @@ fn what_is_appended_past_it_is_delivered_too() {
 }
 
 #[test]
-fn what_was_appended_past_it_is_delivered_when_deliver_returns() {
+fn deliver_waits_for_direct_log_appends() {
     let ingest = Ingest::ephemeral().unwrap();
-    let (_, told) = subscribe(&ingest, SubscribeOptions::new().delivery(Delivery::Inline)).unwrap();
+    let (_, rx) = subscribe(&ingest, SubscribeOptions::new().delivery(Delivery::Inline)).unwrap();
     let mut payload = Vec::new();
     record(1).encode_into(&mut payload).unwrap();
     for n in 1..=200 {
         ingest.log().unwrap().append(COLLECTION, &Batch::one(&payload)).unwrap();
         ingest.deliver(COLLECTION).unwrap();
-        assert_eq!(told.try_iter().last(), Some(n));
+        assert_eq!(rx.try_iter().last(), Some(n));
     }
 }
 
 #[test]
-fn the_default_delivery_is_the_one_it_was_opened_with() {
-    let ingest = small().consumers(ConsumerOptions::new().delivery(Delivery::Inline)).ephemeral().unwrap();
+fn default_delivery_mode_is_configurable() {
+    let ingest =
+        small_segments().consumers(ConsumerOptions::new().delivery(Delivery::Inline)).ephemeral().unwrap();
     let (_, inline) = subscribe(&ingest, SubscribeOptions::new()).unwrap();
     for n in 1..=50 {
         ingest.submit_embedding(COLLECTION, &record(n)).unwrap();
@@ -120,33 +104,34 @@ fn the_default_delivery_is_the_one_it_was_opened_with() {
 }
 
 #[test]
-fn an_advancing_cursor_purges_by_itself_and_frees_segments_if_asked_to() {
+fn purge_on_advance_reclaims_segments() {
     for (purge, by_subscription) in [(true, false), (true, true), (false, false), (false, true)] {
-        let ingest = small().consumers(ConsumerOptions::new().purge_on_advance(purge)).ephemeral().unwrap();
+        let ingest =
+            small_segments().consumers(ConsumerOptions::new().purge_on_advance(purge)).ephemeral().unwrap();
         ingest.advance_cursor(COLLECTION, "c", SeqId(0)).unwrap();
         let options =
             SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true).delivery(Delivery::Inline);
-        let subscribed = by_subscription.then(|| subscribe(&ingest, options).unwrap());
-        let mut most = 0;
+        let subscription = by_subscription.then(|| subscribe(&ingest, options).unwrap());
+        let mut max_segments = 0;
         for _ in 0..60 {
             let last = *ingest.submit_embeddings(COLLECTION, &records(50)).unwrap().last().unwrap();
             if !by_subscription {
                 ingest.advance_cursor(COLLECTION, "c", last).unwrap();
             }
-            most = most.max(ingest.log().unwrap().stats().segments);
+            max_segments = max_segments.max(ingest.log().unwrap().stats().segments);
         }
-        if let Some((id, told)) = &subscribed {
-            assert_eq!(take(told, 3_000).len(), 3_000);
-            until(&ingest, id, |_| ingest.backlog(COLLECTION, "c").unwrap() == 0);
+        if let Some((_, rx)) = &subscription {
+            assert_eq!(take(rx, 3_000).len(), 3_000);
+            wait_until("the cursor catches up", || ingest.backlog(COLLECTION, "c").unwrap() == 0);
         }
-        // Some 700 KiB in segments of 64 KiB.
-        assert_eq!(most > 8, !purge, "{most} segments, purge {purge}, by subscription {by_subscription}");
+        // The test writes about 700 KiB into 64 KiB segments.
+        assert_eq!(max_segments > 8, !purge, "{max_segments} segments, {purge}, {by_subscription}");
         ingest.close().unwrap();
     }
 }
 
 #[test]
-fn a_retry_of_another_length_is_refused_and_writes_nothing() {
+fn retry_with_different_length_is_rejected() {
     let ingest = Ingest::ephemeral().unwrap();
     let options = SubmitOptions::new().producer(ProducerId::from_u128(1), 1);
     ingest.submit_with(COLLECTION, &records(3), &options).unwrap();
@@ -155,7 +140,7 @@ fn a_retry_of_another_length_is_refused_and_writes_nothing() {
         ingest.submit_async(COLLECTION, &records(2), &options).and_then(|pending| pending.wait()),
     ] {
         assert!(
-            matches!(&retry, Err(Error::Log(LogError::Invalid(why))) if why.contains("3 records")),
+            matches!(&retry, Err(Error::Log(LogError::Invalid(message))) if message.contains("3 records")),
             "{retry:?}"
         );
     }
@@ -163,38 +148,39 @@ fn a_retry_of_another_length_is_refused_and_writes_nothing() {
 }
 
 #[test]
-fn a_condition_on_ids_is_refused_where_it_cannot_read_what_was_written() {
+fn id_condition_fails_on_undecodable_record() {
     let ingest = Ingest::ephemeral().unwrap();
     ingest.log().unwrap().append(COLLECTION, &Batch::one(b"not a record")).unwrap();
-    let none = |since| Condition::NoneWritten { ids: vec!["a".into()], since: LogOffset(since) };
-    let submit =
-        |since| ingest.submit_with(COLLECTION, &records(1), &SubmitOptions::new().condition(none(since)));
-    let refused = submit(0).unwrap_err().to_string();
-    assert!(refused.contains("log offset 1") && refused.contains("operation record"), "{refused}");
+    let unwritten = |since| Condition::NoneWritten { ids: vec!["a".into()], since: LogOffset(since) };
+    let submit = |since| {
+        ingest.submit_with(COLLECTION, &records(1), &SubmitOptions::new().condition(unwritten(since)))
+    };
+    let error = submit(0).unwrap_err().to_string();
+    assert!(error.contains("log offset 1") && error.contains("operation record"), "{error}");
     assert_eq!(submit(1).unwrap().first_seq_id, SeqId(2));
 }
 
 #[test]
-fn a_condition_on_ids_waits_for_what_others_have_on_their_way_and_no_longer() {
+fn id_condition_waits_for_batches_in_flight() {
     let ingest = Ingest::ephemeral().unwrap();
-    let none = SubmitOptions::new()
-        .condition(Condition::NoneWritten { ids: vec!["mine".into()], since: LogOffset(0) });
+    let unwritten = SubmitOptions::new()
+        .condition(Condition::NoneWritten { ids: vec!["guarded".into()], since: LogOffset(0) });
     for round in 0..50u64 {
-        // Nobody waits for these: they are committed in the background.
-        let on_the_way: Vec<_> = (0..10)
+        // These batches are committed in the background.
+        let in_flight: Vec<_> = (0..10)
             .map(|n| ingest.submit_async(COLLECTION, &[record(n)], &SubmitOptions::new()).unwrap())
             .collect();
         let collection = StreamId::from_u128(100 + u128::from(round));
         drop(ingest.submit_async(collection, &[record(1)], &SubmitOptions::new()).unwrap());
-        ingest.submit_with(collection, &[OperationRecord::add("mine")], &none).unwrap();
-        let again = ingest.submit_with(collection, &[OperationRecord::add("mine")], &none);
-        assert!(matches!(again, Err(Error::IdConflict { log_offset: LogOffset(2), .. })), "{again:?}");
-        on_the_way.into_iter().for_each(|pending| assert_eq!(pending.wait().unwrap().count, 1));
+        ingest.submit_with(collection, &[OperationRecord::add("guarded")], &unwritten).unwrap();
+        let result = ingest.submit_with(collection, &[OperationRecord::add("guarded")], &unwritten);
+        assert!(matches!(result, Err(Error::IdConflict { log_offset: LogOffset(2), .. })), "{result:?}");
+        in_flight.into_iter().for_each(|pending| assert_eq!(pending.wait().unwrap().count, 1));
     }
 }
 
 #[test]
-fn a_submit_is_awaited_in_any_executor() {
+fn async_submit_works_without_tokio() {
     let ingest = Ingest::ephemeral().unwrap();
     let seq_ids = pollster::block_on(async {
         let first = ingest.submit_async(COLLECTION, &records(2), &SubmitOptions::new())?;
@@ -206,9 +192,9 @@ fn a_submit_is_awaited_in_any_executor() {
 }
 
 #[test]
-fn the_last_handle_closes_it() {
+fn dropping_last_handle_closes_log() {
     let storage = MemoryStorage::new();
-    let open = || small().open_storage(Arc::new(storage.clone()));
+    let open = || small_segments().open_storage(Arc::new(storage.clone()));
     let ingest = open().unwrap();
     let clone = ingest.clone();
     ingest.submit_embeddings(COLLECTION, &records(3)).unwrap();
@@ -223,59 +209,59 @@ fn the_last_handle_closes_it() {
 }
 
 #[test]
-fn a_callback_may_close_it() {
+fn callback_can_close_log() {
     for delivery in [Delivery::Threaded, Delivery::Inline] {
         let ingest = Ingest::ephemeral().unwrap();
-        let (inside, (tell, told)) = (ingest.clone(), mpsc::channel());
+        let (handle, (tx, rx)) = (ingest.clone(), mpsc::channel());
         let consume = move |_: &[LogRecord]| {
-            tell.send(inside.close())?;
+            tx.send(handle.close())?;
             Ok(())
         };
         ingest.subscribe(COLLECTION, SubscribeOptions::new().delivery(delivery), Box::new(consume)).unwrap();
         ingest.submit_embedding(COLLECTION, &record(1)).unwrap();
-        told.recv_timeout(LONG).unwrap().unwrap();
+        rx.recv_timeout(TIMEOUT).unwrap().unwrap();
         assert!(matches!(ingest.submit_embedding(COLLECTION, &record(2)), Err(Error::Log(LogError::Closed))));
     }
 }
 
 #[test]
-fn a_forked_collection_is_read_and_written_as_any_other() {
+fn fork_supports_cursors_conditions_and_subscriptions() {
     let ingest = Ingest::ephemeral().unwrap();
     ingest.submit_embeddings(COLLECTION, &records(3)).unwrap();
     ingest.advance_cursor(COLLECTION, "compaction", SeqId(2)).unwrap();
-    let branch = StreamId::from_u128(8);
-    ingest.log().unwrap().fork(COLLECTION, branch, LogOffset(1)).unwrap();
-    assert_eq!(ingest.backlog(branch, "compaction").unwrap(), 1);
-    let written = |id: &str| Condition::NoneWritten { ids: vec![id.to_owned()], since: LogOffset(1) };
+    let fork = StreamId::from_u128(8);
+    ingest.log().unwrap().fork(COLLECTION, fork, LogOffset(1)).unwrap();
+    assert_eq!(ingest.backlog(fork, "compaction").unwrap(), 1);
+    let unwritten = |id: &str| Condition::NoneWritten { ids: vec![id.to_owned()], since: LogOffset(1) };
     let submit = |id: &str| {
-        let options = SubmitOptions::new().condition(written(id));
-        ingest.submit_with(branch, &[record(9)], &options)
+        let options = SubmitOptions::new().condition(unwritten(id));
+        ingest.submit_with(fork, &[record(9)], &options)
     };
     assert!(matches!(submit("id 2"), Err(Error::IdConflict { log_offset: LogOffset(3), .. })));
     submit("id 0").unwrap();
     ingest.delete_log(COLLECTION).unwrap();
-    let (tell, told) = mpsc::channel();
+    let (tx, rx) = mpsc::channel();
     let consume = move |records: &[LogRecord]| {
         records
             .iter()
-            .try_for_each(|one| tell.send((one.log_offset.0, one.record.id().to_owned())))
+            .try_for_each(|entry| tx.send((entry.log_offset.0, entry.record.id().to_owned())))
             .map_err(Into::into)
     };
-    ingest.subscribe(branch, SubscribeOptions::new().start(SeqId(0)), Box::new(consume)).unwrap();
+    ingest.subscribe(fork, SubscribeOptions::new().start(SeqId(0)), Box::new(consume)).unwrap();
     let expected = [(1, 0), (2, 1), (3, 2), (4, 9)].map(|(offset, n)| (offset, format!("id {n}")));
-    assert_eq!(expected.each_ref().map(|_| told.recv_timeout(LONG).unwrap()), expected);
+    assert_eq!(expected.each_ref().map(|_| rx.recv_timeout(TIMEOUT).unwrap()), expected);
 }
 
 #[test]
-fn over_a_log_that_is_read_only_one_subscribes_and_writes_nothing() {
+fn read_only_log_allows_subscriptions_but_not_writes() {
     let directory = tempfile::tempdir().unwrap();
     let writer = Ingest::open(directory.path()).unwrap();
     writer.submit_embeddings(COLLECTION, &records(3)).unwrap();
     writer.close().unwrap();
     let ingest = IngestOptions::new().wrap(Log::open_read_only(directory.path()).unwrap()).unwrap();
-    let (_, told) = subscribe(&ingest, SubscribeOptions::new().start(SeqId(0))).unwrap();
-    assert_eq!(take(&told, 3), [1, 2, 3]);
-    let refused = [
+    let (_, rx) = subscribe(&ingest, SubscribeOptions::new().start(SeqId(0))).unwrap();
+    assert_eq!(take(&rx, 3), [1, 2, 3]);
+    let results = [
         ("submit", ingest.submit_embeddings(COLLECTION, &records(1)).map(drop)),
         ("purge_upto", ingest.purge_upto(COLLECTION, SeqId(2)).map(drop)),
         ("delete_log", ingest.delete_log(COLLECTION)),
@@ -283,7 +269,118 @@ fn over_a_log_that_is_read_only_one_subscribes_and_writes_nothing() {
         ("advance_cursor", ingest.advance_cursor(COLLECTION, "c", SeqId(2)).map(drop)),
         ("reset", ingest.reset()),
     ];
-    for (call, outcome) in refused {
-        assert!(matches!(outcome, Err(Error::Log(LogError::ReadOnly))), "{call}: {outcome:?}");
+    for (method, result) in results {
+        assert!(matches!(result, Err(Error::Log(LogError::ReadOnly))), "{method}: {result:?}");
     }
+}
+
+/// Returns a log with six records, the fourth of which is not an operation record.
+fn log_with_undecodable_record() -> Ingest {
+    let ingest = Ingest::ephemeral().unwrap();
+    ingest.submit_embeddings(COLLECTION, &records(3)).unwrap();
+    ingest.log().unwrap().append(COLLECTION, &Batch::one(b"not a record")).unwrap();
+    ingest.submit_embeddings(COLLECTION, &records(2)).unwrap();
+    ingest
+}
+
+#[test]
+fn progress_before_undecodable_record_is_kept() {
+    for (delivery, batch_size) in
+        [Delivery::Threaded, Delivery::Inline].into_iter().flat_map(|d| [(d, 1), (d, 2), (d, 100)])
+    {
+        let ingest = log_with_undecodable_record();
+        let options =
+            SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true).delivery(delivery);
+        let options = options.max_batch_records(batch_size).max_attempts(None);
+        let (id, rx) = subscribe(&ingest, options).unwrap();
+        let status = wait_until_stopped(&ingest, &id);
+        assert_eq!(rx.try_iter().collect::<Vec<_>>(), [1, 2, 3]);
+        assert_eq!((status.seq_id, status.log_offset), (SeqId(3), LogOffset(3)));
+        assert_eq!((status.delivered, status.lag_records, status.failures), (3, 3, 1));
+        assert!(status.last_error.unwrap().contains("SeqId 4"));
+        assert_eq!(ingest.cursors(COLLECTION).unwrap()[0].seq_id, SeqId(3));
+        assert_eq!(ingest.backlog(COLLECTION, "c").unwrap(), 3);
+        assert_eq!(ingest.status().unwrap().subscriptions[0].delivered, 3);
+    }
+}
+
+#[test]
+fn failed_batch_before_undecodable_record_is_redelivered() {
+    let ingest = log_with_undecodable_record();
+    let (tx, rx) = mpsc::channel();
+    let mut calls = 0;
+    let consume = move |records: &[LogRecord]| {
+        calls += 1;
+        tx.send(records.iter().map(|entry| entry.seq_id.0).collect::<Vec<_>>())?;
+        if calls < 3 { Err("not yet".into()) } else { Ok(()) }
+    };
+    ingest.subscribe(COLLECTION, SubscribeOptions::new().start(SeqId(0)), Box::new(consume)).unwrap();
+    // The iterator ends when the subscription stops and drops its callback.
+    assert_eq!(rx.iter().collect::<Vec<_>>(), vec![vec![1, 2, 3]; 3]);
+}
+
+#[test]
+fn wait_commits_without_background_threads() {
+    with_timeout(|| {
+        let directory = tempfile::tempdir().unwrap();
+        let ingest = IngestOptions::new().log(manual_options()).open(directory.path()).unwrap();
+        let pending = ingest.submit_async(COLLECTION, &records(1), &SubmitOptions::new()).unwrap();
+        assert_eq!(pending.wait().unwrap().count, 1);
+    });
+}
+
+#[test]
+fn id_condition_sees_staged_batches_without_background_threads() {
+    with_timeout(|| {
+        let directory = tempfile::tempdir().unwrap();
+        let ingest = IngestOptions::new().log(manual_options()).open(directory.path()).unwrap();
+        let submit_if_new = |n| {
+            let condition = Condition::NoneWritten { ids: vec![record(n).id], since: LogOffset(0) };
+            ingest.submit_with(COLLECTION, &[record(n)], &SubmitOptions::new().condition(condition))
+        };
+        let _staged = ingest.submit_async(COLLECTION, &[record(1)], &SubmitOptions::new()).unwrap();
+        assert_eq!(submit_if_new(2).unwrap().count, 1);
+        let _staged = ingest.submit_async(COLLECTION, &[record(3)], &SubmitOptions::new()).unwrap();
+        assert!(matches!(submit_if_new(3), Err(Error::IdConflict { .. })));
+    });
+}
+
+#[test]
+fn batch_size_error_matches_chroma_wording() {
+    for (limit, text) in [(999, "999"), (1_000, "1,000"), (41_666, "41,666"), (1_048_576, "1,048,576")] {
+        let error = Error::BatchSize { size: 2_000_001, limit }.to_string();
+        assert!(error.starts_with(&format!("Cannot submit more than {text} embeddings at once.")), "{error}");
+        assert!(error.contains("batch of 2,000,001"), "{error}");
+    }
+}
+
+fn now_micros() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as i64
+}
+
+#[test]
+fn records_are_timestamped_at_submit() {
+    let directory = tempfile::tempdir().unwrap();
+    for ingest in [Ingest::ephemeral().unwrap(), Ingest::open(directory.path()).unwrap()] {
+        let mut before = now_micros();
+        for n in 0..3 {
+            let seq_id = ingest.submit_embedding(COLLECTION, &OperationRecord::add(format!("{n}"))).unwrap();
+            let after = now_micros();
+            let record = ingest.log().unwrap().reader(seq_id..).unwrap().next_record().unwrap().unwrap();
+            let timestamp = record.unix_micros;
+            assert!((before..=after).contains(&timestamp), "{timestamp} is outside {before}..={after}");
+            before = timestamp;
+        }
+        let backlog = ingest.backlogs("c", 1).unwrap();
+        assert!((now_micros() - backlog[0].first_unix_micros) < 3_600_000_000, "{backlog:?}");
+    }
+}
+
+#[test]
+fn memory_storages_with_system_clock_are_seeded_differently() {
+    // Log IDs and segment salts are derived from these random numbers.
+    let storage = MemoryStorage::with_system_clock();
+    let others = [MemoryStorage::with_system_clock(), storage.copy().unwrap()];
+    assert!(others.iter().all(|other| other.random() != storage.random()));
+    assert!(others.iter().all(|other| (other.unix_micros() - now_micros()).abs() < 3_600_000_000));
 }

@@ -1,11 +1,7 @@
-//! The ingest layer: the contract that every backend keeps, and what the local one adds.
+//! Tests of the ingest API on a local log.
 
 mod conformance;
-mod conformance_finds_faults;
 mod crash;
-mod foreign;
+mod faulty_backends;
 mod local;
-mod maintenance_by_caller;
 mod records;
-mod refusals;
-mod times;

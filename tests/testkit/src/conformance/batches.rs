@@ -1,143 +1,247 @@
-//! What is submitted is one batch: all of it or nothing, its SeqIds position by position.
+//! Batch atomicity, limits and idempotent retries.
 
-use super::Checked;
-use super::client::Client;
-use super::ensure::{ensure, ensure_eq, ensure_refused, refused};
-use super::samples::{collection, given, ids, numbers, record, records, seq_ids};
-use stratalog::SeqId;
-use stratalog::SubscribeOptions;
-use stratalog::ingest::Producer as _;
-use stratalog::ingest::{Encoding, Error, OperationRecord, Result, SubmitOptions};
+use stratalog::ingest::{Condition, Encoding, Error, OperationRecord, Producer as _, Result, SubmitOptions};
+use stratalog::{Error as LogError, LogOffset, ProducerId, SeqId, SubscribeOptions};
 
-pub(super) fn an_empty_batch_returns_nothing_and_writes_nothing(ingest: &Client) -> Checked {
-    ensure_eq!(ingest.submit_embeddings(collection(1), &[])?, [], "SeqIds of nothing");
+use super::support::*;
+use super::{Backend, TestResult};
+
+pub(super) fn empty_batch_writes_nothing(ingest: &Client) -> TestResult {
+    assert_eq!(ingest.submit_embeddings(collection(1), &[])?, []);
     let options = SubmitOptions::new();
-    ensure_eq!(
-        ingest.submit_async(collection(1), &[], &options)?.wait()?.count,
-        0,
-        "SeqIds of nothing, awaited"
-    );
-    ensure_eq!(ingest.status()?.newest_seq_id, SeqId(0), "the newest SeqId");
-    ensure_eq!(ingest.submit_embedding(collection(1), &record(0))?, SeqId(1), "the first SeqId");
+    assert_eq!(ingest.submit_async(collection(1), &[], &options)?.wait()?.count, 0);
+    assert_eq!(ingest.status()?.newest_seq_id, SeqId(0));
+    assert_eq!(ingest.submit_embedding(collection(1), &record(0))?, SeqId(1));
     Ok(())
 }
 
-pub(super) fn seq_ids_are_returned_position_by_position_also_with_duplicate_ids(ingest: &Client) -> Checked {
+pub(super) fn duplicate_ids_get_distinct_seq_ids(ingest: &Client) -> TestResult {
     let names = ["a", "b", "a", "a", "c", "b"];
-    let batch: Vec<_> =
-        (0u8..).zip(names).map(|(k, name)| OperationRecord::upsert(name).embedding([f32::from(k)])).collect();
-    let returned = ingest.submit_embeddings(collection(1), &batch)?;
-    ensure_eq!(returned, numbers(1..=6), "SeqIds returned");
+    let batch: Vec<_> = (0u8..)
+        .zip(names)
+        .map(|(index, name)| OperationRecord::upsert(name).embedding([f32::from(index)]))
+        .collect();
+    let assigned = ingest.submit_embeddings(collection(1), &batch)?;
+    assert_eq!(assigned, seq_range(1..=6));
     let stored = ingest.read(1)?;
-    ensure_eq!(seq_ids(&stored), returned, "SeqIds stored");
-    for (k, stored) in stored.iter().enumerate() {
-        ensure_eq!(stored.to_record(), batch[k], "record {k}");
+    assert_eq!(seq_ids(&stored), assigned);
+    for (index, stored) in stored.iter().enumerate() {
+        assert_eq!(stored.to_record(), batch[index], "index = {index}");
     }
     Ok(())
 }
 
-pub(super) fn one_record_submitted_alone_is_a_batch_of_one(ingest: &Client) -> Checked {
+pub(super) fn single_records_get_consecutive_seq_ids(ingest: &Client) -> TestResult {
     for n in 1..=5 {
-        ensure_eq!(ingest.submit_embedding(collection(1), &record(n))?, SeqId(n), "SeqId of record {n}");
+        assert_eq!(ingest.submit_embedding(collection(1), &record(n))?, SeqId(n), "n = {n}");
     }
     let stored = ingest.read(1)?;
-    ensure_eq!(ids(&stored), ["id 1", "id 2", "id 3", "id 4", "id 5"], "ids");
+    assert_eq!(ids(&stored), ["id 1", "id 2", "id 3", "id 4", "id 5"]);
     Ok(())
 }
 
-pub(super) fn the_batch_limit_is_a_constant_of_at_least_100_000(ingest: &Client) -> Checked {
+pub(super) fn batch_limits_are_constant_and_large_enough(ingest: &Client) -> TestResult {
     let limit = ingest.max_batch_size();
-    ensure!(limit >= 100_000, "expected at least 100,000 records, found {limit}");
+    assert!(limit >= 100_000, "{limit:?}");
     let bytes = ingest.max_batch_bytes();
-    ensure!(bytes >= 1 << 20, "expected at least 1 MiB, found {bytes} bytes");
+    assert!(bytes >= 1 << 20, "{bytes:?}");
     ingest.submit(1, 0..100)?;
-    ensure_eq!(ingest.max_batch_size(), limit, "records, asked a second time");
-    ensure_eq!(ingest.max_batch_bytes(), bytes, "bytes, asked a second time");
+    assert_eq!(ingest.max_batch_size(), limit);
+    assert_eq!(ingest.max_batch_bytes(), bytes);
     Ok(())
 }
 
-pub(super) fn a_batch_at_the_limit_is_taken(ingest: &Client) -> Checked {
-    let size = ingest.max_batch_size();
-    let returned = ingest.submit_embeddings(collection(1), &vec![OperationRecord::delete("a"); size])?;
-    ensure_eq!(returned.len(), size, "SeqIds returned");
-    ensure_eq!(returned.last(), Some(&SeqId(size as u64)), "the last SeqId");
-    ensure_eq!(ingest.read(1)?.len(), size, "records stored");
+pub(super) fn large_batch_is_accepted(ingest: &Client) -> TestResult {
+    check_batch_size(ingest, ingest.max_batch_size().min(2_000))
+}
+
+pub(super) fn largest_batch_is_accepted_exhaustive(ingest: &Client) -> TestResult {
+    check_batch_size(ingest, ingest.max_batch_size())
+}
+
+fn check_batch_size(ingest: &Client, size: usize) -> TestResult {
+    let assigned = ingest.submit_embeddings(collection(1), &vec![OperationRecord::delete("a"); size])?;
+    assert_eq!(assigned.len(), size);
+    assert_eq!(assigned.last(), Some(&SeqId(size as u64)));
+    assert_eq!(ingest.read(1)?.len(), size);
     Ok(())
 }
 
-pub(super) fn a_batch_over_the_limit_is_refused_by_name_and_nothing_is_written(ingest: &Client) -> Checked {
+pub(super) fn oversized_batch_is_rejected(ingest: &Client) -> TestResult {
     let limit = ingest.max_batch_size();
     let too_many = vec![OperationRecord::delete("a"); limit + 1];
-    let text = format!("Cannot submit more than {limit} embeddings at once.");
+    let expected = format!("Cannot submit more than {limit} embeddings at once.");
     let options = SubmitOptions::new();
-    let submitted = [
+    let results = [
         ingest.submit_embeddings(collection(1), &too_many),
-        ingest.submit_async(collection(1), &too_many, &options).and_then(|pending| pending.wait()).map(given),
+        ingest
+            .submit_async(collection(1), &too_many, &options)
+            .and_then(|pending| pending.wait())
+            .map(assigned_seq_ids),
     ];
-    for submitted in submitted {
-        let error = refused(submitted, "a batch of one too many")?;
-        let said = error.to_string().replace(',', "");
-        ensure!(said.contains(&text), "expected the text {text:?}, found {said:?}");
-        ensure_refused!(
-            Err::<(), _>(error),
-            Error::BatchSize { size, limit: named } if (size, named) == (limit as u64 + 1, limit as u64),
-            "a batch of one too many"
-        );
+    for result in results {
+        let message = result.as_ref().unwrap_err().to_string().replace(',', "");
+        assert!(message.contains(&expected), "{message}");
+        let limit = limit as u64;
+        assert_err!(result, Error::BatchSize { size, limit: max } if (size, max) == (limit + 1, limit));
     }
-    ensure_eq!(ingest.status()?.newest_seq_id, SeqId(0), "the newest SeqId");
+    assert_eq!(ingest.status()?.newest_seq_id, SeqId(0));
     Ok(())
 }
 
-pub(super) fn a_record_that_cannot_be_encoded_refuses_its_whole_batch(ingest: &Client) -> Checked {
+pub(super) fn invalid_record_rejects_whole_batch(ingest: &Client) -> TestResult {
     let mut mismatched = record(1);
     mismatched.encoding = Some(Encoding::Int32);
-    for bad in [mismatched, OperationRecord::delete("x".repeat(70_000))] {
-        let batch = [record(0), bad, record(2)];
-        ensure_refused!(
-            ingest.submit_embeddings(collection(1), &batch),
-            Error::Record { index: 1, .. },
-            "a record that cannot be encoded"
-        );
+    for invalid in [mismatched, OperationRecord::delete("x".repeat(70_000))] {
+        let batch = [record(0), invalid, record(2)];
+        assert_err!(ingest.submit_embeddings(collection(1), &batch), Error::Record { index: 1, .. });
     }
-    ensure_eq!(ingest.status()?.newest_seq_id, SeqId(0), "the newest SeqId");
+    assert_eq!(ingest.status()?.newest_seq_id, SeqId(0));
     Ok(())
 }
 
-pub(super) fn batches_of_many_producers_stay_in_one_piece(ingest: &Client) -> Checked {
-    let producers = ingest.threads(4, |ingest, producer| {
-        let numbers = (0..30).map(|n| producer * 1_000 + n * 7);
-        numbers.map(|n| ingest.submit(1, n..n + 7)).collect::<Result<Vec<_>>>()
+pub(super) fn concurrent_batches_are_not_interleaved(ingest: &Client) -> TestResult {
+    let producers = ingest.spawn_threads(4, |ingest, producer| {
+        let starts = (0..30).map(|n| producer * 1_000 + n * 7);
+        starts.map(|n| ingest.submit(1, n..n + 7)).collect::<Result<Vec<_>>>()
     });
-    let mut all = Vec::new();
-    for returned in producers.join()? {
-        let returned = returned?;
-        for (n, batch) in returned.iter().enumerate() {
+    let mut all_seq_ids = Vec::new();
+    for assigned in producers.join()? {
+        let assigned = assigned?;
+        for (n, batch) in assigned.iter().enumerate() {
             let first = batch.first().copied().unwrap_or_default();
-            ensure_eq!(*batch, numbers(first.0..=first.0 + 6), "SeqIds of batch {n}");
+            assert_eq!(*batch, seq_range(first.0..=first.0 + 6), "n = {n}");
         }
-        ensure!(returned.is_sorted(), "a producer's later batch got earlier SeqIds");
-        all.extend(returned.into_iter().flatten());
+        assert!(assigned.is_sorted(), "a producer's later batch got earlier SeqIds");
+        all_seq_ids.extend(assigned.into_iter().flatten());
     }
-    all.sort_unstable();
-    ensure_eq!(all, numbers(1..=4 * 30 * 7), "all SeqIds");
+    all_seq_ids.sort_unstable();
+    assert_eq!(all_seq_ids, seq_range(1..=4 * 30 * 7));
     Ok(())
 }
 
-pub(super) fn an_awaited_submit_gives_what_a_blocking_one_gives(ingest: &Client) -> Checked {
+pub(super) fn async_submits_keep_their_order(ingest: &Client) -> TestResult {
     let options = SubmitOptions::new();
     let pending: Vec<_> = (0..10u64)
         .map(|n| ingest.submit_async(collection(1), &records(n * 3..n * 3 + 3), &options))
         .collect::<Result<_>>()?;
     for (n, pending) in (0..10u64).zip(pending) {
-        ensure_eq!(given(pending.wait()?), numbers(n * 3 + 1..=n * 3 + 3), "SeqIds of batch {n}");
+        assert_eq!(assigned_seq_ids(pending.wait()?), seq_range(n * 3 + 1..=n * 3 + 3), "n = {n}");
     }
-    ensure_eq!(ingest.read(1)?.len(), 30, "records stored");
+    assert_eq!(ingest.read(1)?.len(), 30);
     Ok(())
 }
 
-pub(super) fn a_submit_that_nobody_awaits_is_written_all_the_same(ingest: &Client) -> Checked {
-    let mut seen = ingest.seen(1, SubscribeOptions::new())?;
+pub(super) fn dropped_async_submit_is_still_written(ingest: &Client) -> TestResult {
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new())?;
     drop(ingest.submit_async(collection(1), &records(0..2), &SubmitOptions::new())?);
-    ensure_eq!(ids(&seen.take(2)?), ["id 0", "id 1"], "ids delivered");
+    assert_eq!(ids(&subscriber.take(2)?), ["id 0", "id 1"]);
+    Ok(())
+}
+
+const PRODUCER: ProducerId = ProducerId::from_u128(0x5eed);
+
+fn idempotent(producer: ProducerId, sequence: u64) -> SubmitOptions {
+    SubmitOptions::new().producer(producer, sequence)
+}
+
+fn record_count(ingest: &Client) -> TestResult<usize> {
+    Ok(ingest.read(1)?.len())
+}
+
+pub(super) fn retry_is_idempotent(ingest: &Client) -> TestResult {
+    for sequence in [1, 2, 7] {
+        let first = ingest.submit_with(collection(1), &records(0..3), &idempotent(PRODUCER, sequence))?;
+        ingest.submit(2, 0..1)?;
+        let newest = ingest.status()?.newest_seq_id;
+        for _ in 0..2 {
+            let retry = ingest.submit_with(collection(1), &records(0..3), &idempotent(PRODUCER, sequence))?;
+            assert_eq!(retry, first, "sequence = {sequence}");
+        }
+        let async_retry =
+            ingest.submit_async(collection(1), &records(0..3), &idempotent(PRODUCER, sequence))?.wait()?;
+        assert_eq!(async_retry, first, "sequence = {sequence}");
+        assert_eq!(ingest.status()?.newest_seq_id, newest);
+    }
+    assert_eq!(record_count(ingest)?, 9);
+    Ok(())
+}
+
+pub(super) fn retry_after_restart_is_idempotent(backend: &mut dyn Backend) -> TestResult {
+    let ingest = Client::new(backend);
+    ingest.submit_with(collection(1), &records(0..2), &idempotent(PRODUCER, 1))?;
+    let first = ingest.submit_with(collection(1), &records(2..5), &idempotent(PRODUCER, 2))?;
+    ingest.submit(1, 5..6)?;
+    drop(ingest);
+    let Some(ingest) = Client::restart(backend)? else { return Ok(()) };
+    let retry = ingest.submit_with(collection(1), &records(2..5), &idempotent(PRODUCER, 2))?;
+    assert_eq!(retry, first);
+    assert_eq!(record_count(&ingest)?, 6);
+    let third = ingest.submit_with(collection(1), &records(6..7), &idempotent(PRODUCER, 3))?;
+    assert_eq!(third.count, 1);
+    assert_eq!(record_count(&ingest)?, 7);
+    Ok(())
+}
+
+pub(super) fn stale_sequence_is_rejected(ingest: &Client) -> TestResult {
+    ingest.submit_with(collection(1), &records(0..1), &idempotent(PRODUCER, 5))?;
+    for stale in [0, 4] {
+        assert_err!(
+            ingest.submit_with(collection(1), &records(0..1), &idempotent(PRODUCER, stale)),
+            Error::Log(LogError::StaleSequence { producer: PRODUCER, last: 5, found }) if found == stale
+        );
+    }
+    assert_eq!(record_count(ingest)?, 1);
+    Ok(())
+}
+
+pub(super) fn producer_sequences_are_independent(ingest: &Client) -> TestResult {
+    let mut first = Vec::new();
+    for n in 0..5 {
+        first.push(ingest.submit_with(
+            collection(1),
+            &records(0..2),
+            &idempotent(ProducerId::from_u128(n), 1),
+        )?);
+    }
+    for (n, first) in (0..).zip(first) {
+        let retry =
+            ingest.submit_with(collection(1), &records(0..2), &idempotent(ProducerId::from_u128(n), 1))?;
+        assert_eq!(retry, first, "n = {n}");
+    }
+    assert_eq!(record_count(ingest)?, 10);
+    Ok(())
+}
+
+pub(super) fn conditional_retry_is_idempotent(ingest: &Client) -> TestResult {
+    let batch = [OperationRecord::upsert("a")];
+    let next = Condition::NextOffset(LogOffset(1));
+    let unwritten = Condition::NoneWritten { ids: vec!["a".into()], since: LogOffset(1) };
+    for (sequence, condition) in [(1, next), (2, unwritten)] {
+        let options = idempotent(PRODUCER, sequence).condition(condition);
+        let first = ingest.submit_with(collection(1), &batch, &options)?;
+        // The first attempt has invalidated the condition.
+        assert_eq!(ingest.submit_with(collection(1), &batch, &options)?, first, "sequence = {sequence}");
+        let async_retry = ingest.submit_async(collection(1), &batch, &options)?.wait()?;
+        assert_eq!(async_retry, first, "sequence = {sequence}");
+    }
+    assert_eq!(record_count(ingest)?, 2);
+    Ok(())
+}
+
+pub(super) fn retry_of_removed_batch_is_idempotent(ingest: &Client) -> TestResult {
+    for (sequence, removal) in (1..).zip(["purged", "deleted", "reset"]) {
+        let first = ingest.submit_with(collection(1), &records(0..3), &idempotent(PRODUCER, sequence))?;
+        match removal {
+            "purged" => drop(ingest.purge_upto(collection(1), first.last_seq_id().unwrap_or_default())?),
+            "deleted" => ingest.delete_log(collection(1))?,
+            _ => ingest.reset()?,
+        }
+        let offsets = ingest.log_offsets(collection(1))?;
+        assert!(offsets.is_empty(), "{offsets:?}");
+        let retry = ingest.submit_with(collection(1), &records(0..3), &idempotent(PRODUCER, sequence))?;
+        assert_eq!(retry, first, "removal = {removal}");
+        assert_eq!(ingest.log_offsets(collection(1))?, offsets);
+    }
     Ok(())
 }

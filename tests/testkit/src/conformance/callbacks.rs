@@ -1,155 +1,267 @@
-//! Leaving, and what a callback may do while it is called.
+//! Unsubscribing, and reentrant calls or panics in callbacks, wakers and observers.
 
-use std::sync::mpsc;
-use std::sync::{Arc, OnceLock};
+use std::future::Future as _;
+use std::panic::resume_unwind;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock, mpsc};
+use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use super::Checked;
-use super::client::Client;
-use super::ensure::{ensure, ensure_eq};
-use super::samples::{collection, ids, numbers, record, seq_ids};
-use super::seen::{Gate, longest, until};
-use stratalog::SeqId;
-use stratalog::{Delivery, SubscribeOptions};
+use parking_lot::Mutex;
+use stratalog::ingest::SubmitOptions;
+use stratalog::{CommitObserver, Delivery, SeqId, StreamId, SubscribeOptions};
 
-pub(super) fn unsubscribing_an_unknown_id_is_no_error(ingest: &Client) -> Checked {
-    ingest.unsubscribe(&"nobody".into())?;
-    let seen = ingest.seen(1, SubscribeOptions::new())?;
-    ingest.unsubscribe(&seen.id)?;
-    ingest.unsubscribe(&seen.id)?;
+use super::TestResult;
+use super::support::*;
+
+pub(super) fn unsubscribe_ignores_unknown_id(ingest: &Client) -> TestResult {
+    ingest.unsubscribe(&"unknown".into())?;
+    let subscriber = ingest.subscriber(1, SubscribeOptions::new())?;
+    ingest.unsubscribe(&subscriber.id)?;
+    ingest.unsubscribe(&subscriber.id)?;
     Ok(())
 }
 
-pub(super) fn no_call_follows_an_unsubscribe(ingest: &Client) -> Checked {
+pub(super) fn unsubscribe_stops_delivery(ingest: &Client) -> TestResult {
     for round in 0..20 {
-        let mut seen = ingest.seen(1, SubscribeOptions::new())?;
-        let producer = ingest.threads(1, |ingest, _| {
+        let mut subscriber = ingest.subscriber(1, SubscribeOptions::new())?;
+        let producer = ingest.spawn_threads(1, |ingest, _| {
             (0..20).try_for_each(|n| ingest.submit_embedding(collection(1), &record(n)).map(drop))
         });
         if round % 2 == 0 {
-            seen.take(1)?;
+            subscriber.take(1)?;
         }
-        ingest.unsubscribe(&seen.id)?;
-        seen.so_far();
+        ingest.unsubscribe(&subscriber.id)?;
+        subscriber.drain();
         producer.join()?.pop().unwrap_or(Ok(()))?;
-        let mut fence = ingest.seen(1, SubscribeOptions::new())?;
+        let mut sentinel = ingest.subscriber(1, SubscribeOptions::new())?;
         ingest.submit_embedding(collection(1), &record(99))?;
-        fence.take(1)?;
-        ingest.unsubscribe(&fence.id)?;
-        ensure_eq!(seen.so_far(), [], "records delivered after unsubscribe returned");
+        sentinel.take(1)?;
+        ingest.unsubscribe(&sentinel.id)?;
+        assert_eq!(subscriber.drain(), []);
     }
     Ok(())
 }
 
-pub(super) fn unsubscribe_waits_for_the_call_that_runs(ingest: &Client) -> Checked {
+pub(super) fn unsubscribe_waits_for_running_callback(ingest: &Client) -> TestResult {
     let threaded = SubscribeOptions::new().delivery(Delivery::Threaded);
-    let (mut seen, gate) = Gate::consumer(ingest, threaded)?;
-    let id = seen.id.clone();
+    let (mut subscriber, gate) = ingest.blocking_subscriber(threaded)?;
+    let id = subscriber.id.clone();
     ingest.submit_embedding(collection(1), &record(0))?;
-    seen.call()?;
-    let (tell, told) = mpsc::channel();
-    let leaver = ingest.threads(1, move |ingest, _| {
-        let outcome = ingest.unsubscribe(&id);
-        let _ = tell.send(());
-        outcome
+    subscriber.next_batch()?;
+    let (tx, rx) = mpsc::channel();
+    let unsubscriber = ingest.spawn_threads(1, move |ingest, _| {
+        let result = ingest.unsubscribe(&id);
+        let _ = tx.send(());
+        result
     });
-    let early = told.recv_timeout(Duration::from_millis(50));
-    ensure!(early.is_err(), "unsubscribe returned while the callback was running");
-    gate.open_once();
-    told.recv_timeout(longest()).map_err(|_| "unsubscribe did not return after the call")?;
-    leaver.join()?.pop().unwrap_or(Ok(()))?;
+    let result = rx.recv_timeout(Duration::from_millis(50));
+    assert!(result.is_err(), "unsubscribe returned while the callback was running");
+    gate.send(())?;
+    rx.recv_timeout(ingest.timeout).map_err(|_| "unsubscribe did not return after the call")?;
+    unsubscriber.join()?.pop().unwrap_or(Ok(()))?;
     ingest.submit_embedding(collection(1), &record(1))?;
-    ensure_eq!(seen.so_far(), [], "records delivered after unsubscribe returned");
+    assert_eq!(subscriber.drain(), []);
     Ok(())
 }
 
-/// Subscribes a consumer that unsubscribes itself in its first call, and says whether it ever ran again.
-pub(super) fn unsubscribes_itself(ingest: &Client, delivery: Delivery) -> Checked {
-    // A callback knows its id only once its subscription is there.
-    let known = Arc::new(OnceLock::new());
-    let (own, inside) = (Arc::clone(&known), ingest.clone());
+/// Checks that a callback that unsubscribes itself is never called again.
+fn check_unsubscribe_from_callback(ingest: &Client, delivery: Delivery) -> TestResult {
+    // The ID is not known until `subscribe` returns.
+    let id_cell = Arc::new(OnceLock::new());
+    let (callback_id, client) = (Arc::clone(&id_cell), ingest.clone());
     let options = SubscribeOptions::new().delivery(delivery).max_batch_records(1);
-    let mut seen = ingest.calling(1, options, move |_| {
-        let id = own.get().ok_or("called before anything was submitted")?;
-        Ok(inside.unsubscribe(id)?)
+    let mut subscriber = ingest.subscriber_with(1, options, move |_| {
+        let id = callback_id.get().ok_or("called before anything was submitted")?;
+        Ok(client.unsubscribe(id)?)
     })?;
-    let _ = known.set(seen.id.clone());
-    let returned = ingest.submit(1, 0..3)?;
-    ensure_eq!(seq_ids(&seen.take(1)?), returned[..1], "SeqIds delivered ({delivery:?})");
-    until(ingest, &seen.id, "its status to be gone", |status| status.is_none())?;
-    let mut fence = ingest.seen(1, SubscribeOptions::new())?;
+    let _ = id_cell.set(subscriber.id.clone());
+    let assigned = ingest.submit(1, 0..3)?;
+    assert_eq!(seq_ids(&subscriber.take(1)?), assigned[..1], "{delivery:?}");
+    ingest.wait_for_status(&subscriber.id, |status| status.is_none())?;
+    let mut sentinel = ingest.subscriber(1, SubscribeOptions::new())?;
     ingest.submit_embedding(collection(1), &record(3))?;
-    fence.take(1)?;
-    ensure_eq!(seen.so_far(), [], "records delivered after it left ({delivery:?})");
+    sentinel.take(1)?;
+    assert_eq!(subscriber.drain(), [], "{delivery:?}");
     Ok(())
 }
 
-pub(super) fn a_callback_may_unsubscribe_itself(ingest: &Client) -> Checked {
-    unsubscribes_itself(ingest, Delivery::Threaded)
+pub(super) fn callback_can_unsubscribe_itself(ingest: &Client) -> TestResult {
+    check_unsubscribe_from_callback(ingest, Delivery::Threaded)
 }
 
-/// Subscribes a consumer that submits, from inside, to its own collection and to another one, until
-/// there are enough.
-pub(super) fn submits_from_inside(ingest: &Client, delivery: Delivery) -> Checked {
-    let (inside, options) = (ingest.clone(), SubscribeOptions::new().delivery(delivery));
-    let mut seen = ingest.calling(1, options.clone(), move |records| {
-        for offset in records.iter().map(|one| one.log_offset.0).filter(|offset| *offset < 10) {
-            inside.submit_embedding(collection(1), &record(offset + 1))?;
-            inside.submit_embedding(collection(2), &record(offset))?;
+/// Checks that a callback can submit to both its own collection and another one.
+fn check_submit_from_callback(ingest: &Client, delivery: Delivery) -> TestResult {
+    let (client, options) = (ingest.clone(), SubscribeOptions::new().delivery(delivery));
+    let mut subscriber = ingest.subscriber_with(1, options.clone(), move |records| {
+        for offset in records.iter().map(|entry| entry.log_offset.0).filter(|offset| *offset < 10) {
+            client.submit_embedding(collection(1), &record(offset + 1))?;
+            client.submit_embedding(collection(2), &record(offset))?;
         }
         Ok(())
     })?;
-    let mut other = ingest.seen(2, options)?;
+    let mut other = ingest.subscriber(2, options)?;
     ingest.submit_embedding(collection(1), &record(1))?;
-    let due: Vec<_> = (1..=10).map(|n| format!("id {n}")).collect();
-    let found = seen.take(10)?;
-    let mut offsets: Vec<_> = found.iter().map(|r| r.log_offset.0).collect();
-    // A call that submits may be told of it only when it has returned.
+    let expected: Vec<_> = (1..=10).map(|n| format!("id {n}")).collect();
+    let actual = subscriber.take(10)?;
+    let mut offsets: Vec<_> = actual.iter().map(|r| r.log_offset.0).collect();
+    // Batches are reported when their callback returns, so nested calls could appear out of order.
     offsets.sort_unstable();
-    ensure_eq!(offsets, (1..=10).collect::<Vec<_>>(), "log_offsets delivered ({delivery:?})");
-    ensure_eq!(ids(&other.take(9)?), due[..9], "ids delivered of the other collection ({delivery:?})");
+    assert_eq!(offsets, (1..=10).collect::<Vec<_>>(), "{delivery:?}");
+    assert_eq!(ids(&other.take(9)?), expected[..9], "{delivery:?}");
     Ok(())
 }
 
-pub(super) fn a_callback_may_submit(ingest: &Client) -> Checked {
-    submits_from_inside(ingest, Delivery::Threaded)
+pub(super) fn callback_can_submit(ingest: &Client) -> TestResult {
+    check_submit_from_callback(ingest, Delivery::Threaded)
 }
 
-pub(super) fn a_callback_may_subscribe_another(ingest: &Client) -> Checked {
+pub(super) fn inline_callback_can_submit(ingest: &Client) -> TestResult {
+    check_submit_from_callback(ingest, Delivery::Inline)
+}
+
+pub(super) fn inline_callback_can_unsubscribe_itself(ingest: &Client) -> TestResult {
+    check_unsubscribe_from_callback(ingest, Delivery::Inline)
+}
+
+pub(super) fn callback_can_subscribe(ingest: &Client) -> TestResult {
     for delivery in [Delivery::Threaded, Delivery::Inline] {
         ingest.submit(1, 0..3)?;
         let newest = ingest.status()?.newest_seq_id;
-        let (inside, (tell, told)) = (ingest.clone(), mpsc::channel());
+        let (client, (tx, rx)) = (ingest.clone(), mpsc::channel());
         let options = SubscribeOptions::new().delivery(delivery);
-        let mut options_inside = Some(options.clone().start(SeqId(0)));
-        let outer = ingest.calling(1, options, move |_| {
-            let Some(options) = options_inside.take() else { return Ok(()) };
-            let _ = tell.send(inside.seen(1, options)?);
+        let mut inner_options = Some(options.clone().start(SeqId(0)));
+        let outer = ingest.subscriber_with(1, options, move |_| {
+            let Some(options) = inner_options.take() else { return Ok(()) };
+            let _ = tx.send(client.subscriber(1, options)?);
             Ok(())
         })?;
         ingest.submit_embedding(collection(1), &record(3))?;
-        let mut seen = told.recv_timeout(longest())?;
-        let due = numbers(1..=newest.0 + 1);
-        ensure_eq!(seq_ids(&seen.take(due.len())?), due, "SeqIds the inner one got ({delivery:?})");
+        let mut subscriber = rx.recv_timeout(ingest.timeout)?;
+        let expected = seq_range(1..=newest.0 + 1);
+        assert_eq!(seq_ids(&subscriber.take(expected.len())?), expected, "{delivery:?}");
         ingest.unsubscribe(&outer.id)?;
     }
     Ok(())
 }
 
-pub(super) fn a_callback_may_advance_a_cursor(ingest: &Client) -> Checked {
+pub(super) fn callback_can_advance_cursor(ingest: &Client) -> TestResult {
     for (delivery, name) in [(Delivery::Threaded, "threaded"), (Delivery::Inline, "inline")] {
-        let inside = ingest.clone();
+        let client = ingest.clone();
         let options = SubscribeOptions::new().delivery(delivery);
-        let mut seen = ingest.calling(1, options, move |records| {
+        let mut subscriber = ingest.subscriber_with(1, options, move |records| {
             if let Some(last) = records.last() {
-                inside.advance_cursor(collection(1), name, last.seq_id)?;
+                client.advance_cursor(collection(1), name, last.seq_id)?;
             }
             Ok(())
         })?;
-        let returned = ingest.submit(1, 0..5)?;
-        seen.take(5)?;
-        let found = ingest.cursor(1, name)?.map(|(seq_id, _)| seq_id);
-        ensure_eq!(found, returned.last().copied(), "the cursor ({delivery:?})");
+        let assigned = ingest.submit(1, 0..5)?;
+        subscriber.take(5)?;
+        let actual = ingest.cursor(1, name)?.map(|(seq_id, _)| seq_id);
+        assert_eq!(actual, assigned.last().copied(), "{delivery:?}");
     }
     Ok(())
+}
+
+/// The number of attempts to poll a submit before it has completed.
+const MAX_ATTEMPTS: usize = 10_000;
+
+type Task = Box<dyn FnOnce() + Send>;
+
+struct TaskWaker(Mutex<Option<Task>>);
+
+impl Wake for TaskWaker {
+    fn wake(self: Arc<Self>) {
+        let task = self.0.lock().take();
+        task.into_iter().for_each(|task| task());
+    }
+}
+
+/// Runs `task` inside the waker of a submit to collection 1, and returns its result.
+fn run_in_waker<T: Send + 'static>(
+    ingest: &Client,
+    task: impl FnOnce(&Client) -> T + Send + 'static,
+) -> TestResult<T> {
+    let ((tx, rx), client) = (mpsc::channel(), ingest.clone());
+    let task: Task = Box::new(move || drop(tx.send(task(&client))));
+    let waker = Waker::from(Arc::new(TaskWaker(Mutex::new(Some(task)))));
+    for _ in 0..MAX_ATTEMPTS {
+        let mut pending = ingest.submit_async(collection(1), &[record(0)], &SubmitOptions::new())?;
+        if Pin::new(&mut pending).poll(&mut Context::from_waker(&waker)).is_pending() {
+            return Ok(rx
+                .recv_timeout(ingest.timeout)
+                .map_err(|error| format!("the waker failed: {error}"))?);
+        }
+    }
+    Err("every submit completed before it was polled".into())
+}
+
+pub(super) fn waker_can_block_on_submit(ingest: &Client) -> TestResult {
+    let last = run_in_waker(ingest, |ingest| ingest.submit_embedding(collection(1), &record(1)))??;
+    assert_eq!(ingest.newest(1)?, last);
+    Ok(())
+}
+
+pub(super) fn waker_can_unsubscribe_while_callback_submits(ingest: &Client) -> TestResult {
+    let (client, (tx, rx), (resume_tx, resume_rx)) = (ingest.clone(), mpsc::channel(), mpsc::channel());
+    let options = SubscribeOptions::new().delivery(Delivery::Threaded);
+    let mut subscriber = ingest.subscriber_with(2, options, move |_| {
+        tx.send(())?;
+        resume_rx.recv()?;
+        (0..3).try_for_each(|n| client.submit_embedding(collection(1), &record(n)).map(drop))?;
+        Ok(())
+    })?;
+    ingest.submit_embedding(collection(2), &record(0))?;
+    rx.recv_timeout(ingest.timeout)?;
+    let id = subscriber.id.clone();
+    run_in_waker(ingest, move |ingest| {
+        let _ = resume_tx.send(());
+        ingest.unsubscribe(&id)
+    })??;
+    assert_eq!(subscriber.next_batch()?.len(), 1);
+    Ok(())
+}
+
+pub(super) fn waker_can_close_backend(ingest: &Client) -> TestResult {
+    run_in_waker(ingest, |ingest| ingest.close())??;
+    assert!(ingest.status().is_err());
+    Ok(())
+}
+
+pub(super) fn panicking_waker_does_not_block_submits(ingest: &Client) -> TestResult {
+    let result = run_in_waker(ingest, |_| -> () { resume_unwind(Box::new("injected panic")) });
+    assert!(result.is_err());
+    let next = ingest.submit_embedding(collection(1), &record(1))?;
+    assert!(next > SeqId(1), "{next:?}");
+    Ok(())
+}
+
+/// Reports each commit, then panics.
+struct PanickingObserver(mpsc::Sender<StreamId>);
+
+impl CommitObserver for PanickingObserver {
+    fn committed(&self, stream: StreamId) {
+        let _ = self.0.send(stream);
+        resume_unwind(Box::new("injected panic"));
+    }
+
+    fn log_advanced(&self) {}
+
+    fn closed(&self) {
+        resume_unwind(Box::new("injected panic"));
+    }
+}
+
+pub(super) fn panicking_observer_is_isolated(ingest: &Client) -> TestResult {
+    let (tx, rx) = mpsc::channel();
+    let observers =
+        [mpsc::channel().0, tx].map(|tx| Arc::new(PanickingObserver(tx)) as Arc<dyn CommitObserver>);
+    observers.iter().try_for_each(|observer| ingest.observe(Arc::downgrade(observer)))?;
+    for n in 1..=2 {
+        let mut subscriber = ingest.subscriber(n, SubscribeOptions::new())?;
+        ingest.submit(n, 0..3)?;
+        subscriber.take(3)?;
+        while rx.recv_timeout(ingest.timeout)? != collection(n) {}
+    }
+    Ok(ingest.close()?)
 }

@@ -1,14 +1,12 @@
-//! A submit on a condition: written if it holds, a conflict that can be acted on if not.
+//! Conditional submits and their conflicts.
 
-use super::client::Client;
-use super::ensure::{ensure_eq, ensure_refused};
-use super::samples::{collection, given, numbers, record, records};
-use super::{Checked, Fallible};
-use stratalog::Error as LogError;
 use stratalog::ingest::{Condition, Error, OperationRecord, Result, SubmitOptions};
-use stratalog::{LogOffset, SeqId};
+use stratalog::{Error as LogError, LogOffset, SeqId};
 
-fn at(next: u64) -> SubmitOptions {
+use super::TestResult;
+use super::support::*;
+
+fn at_offset(next: u64) -> SubmitOptions {
     SubmitOptions::new().condition(Condition::NextOffset(LogOffset(next)))
 }
 
@@ -18,180 +16,166 @@ fn none_written(ids: &[&str], since: u64) -> SubmitOptions {
 }
 
 fn upsert(ingest: &Client, id: &str, options: &SubmitOptions) -> Result<Vec<SeqId>> {
-    ingest.submit_with(collection(1), &[OperationRecord::upsert(id)], options).map(given)
+    ingest.submit_with(collection(1), &[OperationRecord::upsert(id)], options).map(assigned_seq_ids)
 }
 
-pub(super) fn a_submit_at_the_expected_offset_is_written(ingest: &Client) -> Checked {
-    ensure_eq!(ingest.submit_with(collection(1), &records(0..3), &at(1))?.count, 3, "SeqIds at log_offset 1");
+pub(super) fn offset_condition_accepts_next_offset(ingest: &Client) -> TestResult {
+    assert_eq!(ingest.submit_with(collection(1), &records(0..3), &at_offset(1))?.count, 3);
     ingest.submit(2, 0..3)?;
-    ensure_eq!(ingest.submit_with(collection(1), &records(3..5), &at(4))?.count, 2, "SeqIds at log_offset 4");
-    ensure_eq!(ingest.submit_with(collection(1), &[], &at(99))?.count, 0, "SeqIds of nothing");
+    assert_eq!(ingest.submit_with(collection(1), &records(3..5), &at_offset(4))?.count, 2);
+    assert_eq!(ingest.submit_with(collection(1), &[], &at_offset(99))?.count, 0);
     Ok(())
 }
 
-pub(super) fn a_submit_at_another_offset_is_a_conflict_that_names_both(ingest: &Client) -> Checked {
+pub(super) fn offset_conflict_reports_both_offsets(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..3)?;
-    for wrong in [0, 1, 3, 5] {
-        ensure_refused!(
-            ingest.submit_with(collection(1), &records(0..1), &at(wrong)),
+    for offset in [0, 1, 3, 5] {
+        assert_err!(
+            ingest.submit_with(collection(1), &records(0..1), &at_offset(offset)),
             Error::Log(LogError::Conflict { stream, expected, next })
-                if (stream, expected, next) == (collection(1), LogOffset(wrong), LogOffset(4)),
-            "log_offset {wrong} where 4 is due"
+                if (stream, expected, next) == (collection(1), LogOffset(offset), LogOffset(4))
         );
     }
-    ensure_eq!(ingest.status()?.newest_seq_id, SeqId(3), "the newest SeqId");
+    assert_eq!(ingest.status()?.newest_seq_id, SeqId(3));
     Ok(())
 }
 
-pub(super) fn a_submit_is_written_if_none_of_the_ids_was(ingest: &Client) -> Checked {
+pub(super) fn id_condition_accepts_unwritten_ids(ingest: &Client) -> TestResult {
     upsert(ingest, "a", &none_written(&["a", "b"], 0))?;
     upsert(ingest, "b", &none_written(&["b", "c"], 0))?;
     upsert(ingest, "c", &none_written(&["b", "c"], 2))?;
     upsert(ingest, "d", &none_written(&[], 0))?;
-    // Another collection's ids are other ids.
+    // Record IDs are scoped to their collection.
     ingest.submit_with(collection(2), &[OperationRecord::add("a")], &none_written(&["a"], 0))?;
-    ensure_eq!(ingest.read(1)?.len(), 4, "records stored");
+    assert_eq!(ingest.read(1)?.len(), 4);
     Ok(())
 }
 
-pub(super) fn an_id_written_meanwhile_is_a_conflict_that_names_it(ingest: &Client) -> Checked {
+pub(super) fn id_conflict_reports_latest_write(ingest: &Client) -> TestResult {
     ingest.submit(2, 0..1)?;
     for id in ["a", "b", "a", "c"] {
         upsert(ingest, id, &SubmitOptions::new())?;
     }
-    let third = SeqId(if ingest.has_one_order { 4 } else { 3 });
+    let third = SeqId(if ingest.has_global_order { 4 } else { 3 });
     for (ids, since) in [(vec!["x", "a"], 0), (vec!["a"], 2)] {
-        ensure_refused!(
+        assert_err!(
             upsert(ingest, "d", &none_written(&ids, since)),
             Error::IdConflict { stream, id, log_offset, seq_id }
                 if (stream, id.as_str(), log_offset, seq_id)
-                    == (collection(1), "a", LogOffset(3), third),
-            "{ids:?} since {since}"
+                    == (collection(1), "a", LogOffset(3), third)
         );
     }
-    // A delete writes its id as well.
+    // A delete counts as a write.
     ingest.submit_embedding(collection(1), &OperationRecord::delete("e"))?;
-    ensure_refused!(
+    assert_err!(
         upsert(ingest, "d", &none_written(&["e"], 4)),
-        Error::IdConflict { log_offset: LogOffset(5), .. },
-        "an id that was deleted meanwhile"
+        Error::IdConflict { log_offset: LogOffset(5), .. }
     );
-    ensure_eq!(ingest.read(1)?.len(), 5, "records stored");
+    assert_eq!(ingest.read(1)?.len(), 5);
     Ok(())
 }
 
-pub(super) fn ids_written_before_do_not_count(ingest: &Client) -> Checked {
+pub(super) fn id_condition_ignores_earlier_writes(ingest: &Client) -> TestResult {
     for id in ["a", "b", "a"] {
         upsert(ingest, id, &SubmitOptions::new())?;
     }
     upsert(ingest, "a", &none_written(&["a"], 3))?;
-    ensure_refused!(
+    assert_err!(
         upsert(ingest, "a", &none_written(&["a"], 3)),
-        Error::IdConflict { log_offset: LogOffset(4), .. },
-        "an id that was written by the one before"
+        Error::IdConflict { log_offset: LogOffset(4), .. }
     );
-    ensure_refused!(
-        upsert(ingest, "b", &none_written(&["b"], 99)),
-        Error::Log(LogError::OutOfRange { .. }),
-        "a condition since a log_offset that no record has"
-    );
+    assert_err!(upsert(ingest, "b", &none_written(&["b"], 99)), Error::Log(LogError::OutOfRange { .. }));
     Ok(())
 }
 
-pub(super) fn a_condition_on_what_was_purged_is_refused(ingest: &Client) -> Checked {
+pub(super) fn id_condition_on_purged_range_fails(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
     ingest.purge_upto(collection(1), SeqId(3))?;
-    ensure_refused!(
+    assert_err!(
         upsert(ingest, "x", &none_written(&["x"], 2)),
-        Error::Log(LogError::Purged { log_offset: LogOffset(3), .. }),
-        "a condition since a log_offset that was purged"
+        Error::Log(LogError::Purged { log_offset: LogOffset(3), .. })
     );
-    ensure_eq!(upsert(ingest, "x", &none_written(&["x"], 3))?.len(), 1, "SeqIds after the purge point");
+    assert_eq!(upsert(ingest, "x", &none_written(&["x"], 3))?.len(), 1);
     Ok(())
 }
 
-/// Four threads that submit at the same time: how many were written, and why the others were not.
+/// Runs `submit` on four threads at once. Returns the number of successes, and the failures.
 fn race(
     ingest: &Client,
     submit: impl Fn(&Client, u64) -> Result<Vec<SeqId>> + Clone + Send + 'static,
-) -> Fallible<(usize, Vec<Result<Vec<SeqId>>>)> {
-    let (won, lost): (Vec<_>, _) = ingest.threads(4, submit).join()?.into_iter().partition(Result::is_ok);
-    Ok((won.len(), lost))
+) -> TestResult<(usize, Vec<Result<Vec<SeqId>>>)> {
+    let (successes, failures): (Vec<_>, _) =
+        ingest.spawn_threads(4, submit).join()?.into_iter().partition(Result::is_ok);
+    Ok((successes.len(), failures))
 }
 
-pub(super) fn of_two_that_want_the_same_offset_one_gets_it(ingest: &Client) -> Checked {
+pub(super) fn racing_offset_conditions_have_one_winner(ingest: &Client) -> TestResult {
     for next in 1..=20 {
-        let submit =
-            move |ingest: &Client, n| ingest.submit_with(collection(1), &[record(n)], &at(next)).map(given);
-        let (won, lost) = race(ingest, submit)?;
-        ensure_eq!(won, 1, "submits that got log_offset {next}");
-        for lost in lost {
-            ensure_refused!(
-                lost,
-                Error::Log(LogError::Conflict { next: due, .. }) if due.0 == next + 1,
-                "a submit that wanted log_offset {next} as well"
-            );
+        let submit = move |ingest: &Client, n| {
+            ingest.submit_with(collection(1), &[record(n)], &at_offset(next)).map(assigned_seq_ids)
+        };
+        let (successes, failures) = race(ingest, submit)?;
+        assert_eq!(successes, 1);
+        for result in failures {
+            assert_err!(result, Error::Log(LogError::Conflict { next: actual, .. }) if actual.0 == next + 1);
         }
     }
     Ok(())
 }
 
-pub(super) fn of_two_that_looked_at_the_same_id_one_gets_it(ingest: &Client) -> Checked {
+pub(super) fn racing_id_conditions_have_one_winner(ingest: &Client) -> TestResult {
     for round in 0..20 {
-        // All four have read up to here.
+        // All four threads have read up to this offset.
         let since = round * 2;
-        let (won, lost) = race(ingest, move |ingest, n| {
+        let (successes, failures) = race(ingest, move |ingest, n| {
             let ids = ["contended", "other"];
             upsert(ingest, ids[n as usize % 2], &none_written(&ids[n as usize % 2..][..1], since))
         })?;
-        ensure_eq!(won, 2, "submits that wrote the two ids in round {round}");
-        for lost in lost {
-            ensure_refused!(
-                lost,
-                Error::IdConflict { log_offset, .. } if log_offset.0 > since,
-                "the later submit of round {round}"
-            );
+        assert_eq!(successes, 2, "round = {round}");
+        for result in failures {
+            assert_err!(result, Error::IdConflict { log_offset, .. } if log_offset.0 > since);
         }
     }
     Ok(())
 }
 
-pub(super) fn writers_of_other_ids_are_in_nobodys_way(ingest: &Client) -> Checked {
-    let producers = ingest.threads(4, |ingest, n| {
-        (0..25).try_for_each(|k| {
-            let id = format!("{n} {k}");
+pub(super) fn disjoint_id_conditions_do_not_conflict(ingest: &Client) -> TestResult {
+    let producers = ingest.spawn_threads(4, |ingest, n| {
+        (0..25).try_for_each(|index| {
+            let id = format!("{n} {index}");
             upsert(ingest, &id, &none_written(&[&id], 0)).map(drop)
         })
     });
     producers.join()?.into_iter().collect::<Result<()>>()?;
-    ensure_eq!(ingest.read(1)?.len(), 100, "records stored");
+    assert_eq!(ingest.read(1)?.len(), 100);
     Ok(())
 }
 
-pub(super) fn an_awaited_conditional_submit_conflicts_in_the_same_way(ingest: &Client) -> Checked {
+pub(super) fn async_submit_enforces_conditions(ingest: &Client) -> TestResult {
     let submit = |id: &str, options: &SubmitOptions| {
-        ingest.submit_async(collection(1), &[OperationRecord::upsert(id)], options).and_then(|p| p.wait())
+        ingest
+            .submit_async(collection(1), &[OperationRecord::upsert(id)], options)
+            .and_then(|pending| pending.wait())
     };
-    ensure_eq!(given(submit("a", &none_written(&["a"], 0))?), [SeqId(1)], "SeqIds");
-    ensure_refused!(
+    assert_eq!(assigned_seq_ids(submit("a", &none_written(&["a"], 0))?), [SeqId(1)]);
+    assert_err!(
         submit("a", &none_written(&["a"], 0)),
-        Error::IdConflict { log_offset: LogOffset(1), seq_id: SeqId(1), .. },
-        "an id that was written"
+        Error::IdConflict { log_offset: LogOffset(1), seq_id: SeqId(1), .. }
     );
-    ensure_refused!(
-        submit("b", &at(1)),
-        Error::Log(LogError::Conflict { next: LogOffset(2), .. }),
-        "an offset that was taken"
-    );
-    // Several on their way at once, without a wait in between. None overtakes one that has a condition.
+    assert_err!(submit("b", &at_offset(1)), Error::Log(LogError::Conflict { next: LogOffset(2), .. }));
+    // Pipelined batches must not overtake a conditional batch.
     let pending: Vec<_> = (0..10)
         .map(|n| {
-            let id = format!("own {n}");
+            let id = format!("id {n}");
             let options = if n % 2 == 0 { none_written(&[&id], 0) } else { SubmitOptions::new() };
             ingest.submit_async(collection(1), &[OperationRecord::add(&*id)], &options)
         })
         .collect::<Result<_>>()?;
-    let all = pending.into_iter().map(|p| p.wait().map(given)).collect::<Result<Vec<_>>>()?.concat();
-    ensure_eq!(all, numbers(2..=11), "SeqIds of those on their way at once");
+    let assigned = pending
+        .into_iter()
+        .map(|pending| pending.wait().map(assigned_seq_ids))
+        .collect::<Result<Vec<_>>>()?
+        .concat();
+    assert_eq!(assigned, seq_range(2..=11));
     Ok(())
 }

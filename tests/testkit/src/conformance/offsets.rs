@@ -1,135 +1,198 @@
-//! Collections by their own numbers: what is there, reading, cursors, forks, collections that move.
+//! Assignment of SeqIds and log offsets, and the operations that use offsets.
 
 use std::sync::{Arc, mpsc};
 
-use parking_lot::Mutex;
-
-use super::client::Client;
-use super::ensure::{ensure, ensure_eq, ensure_refused};
-use super::samples::{collection, ids, records};
-use super::seen::longest;
-use super::{Checked, Fallible};
-use stratalog::CommitObserver;
-use stratalog::Error as LogError;
-use stratalog::SubscribeOptions;
 use stratalog::ingest::{Error, OperationRecord};
-use stratalog::{LogOffset, SeqId, StreamId};
+use stratalog::{CommitObserver, Error as LogError, LogOffset, SeqId, StreamId, SubscribeOptions};
 
-const LARGE: u64 = 1 << 30;
+use super::support::*;
+use super::{Backend, TestResult};
 
-/// The ids that are read from a log_offset on.
-fn read(ingest: &Client, n: u64, from: u64, most: usize) -> Fallible<Vec<String>> {
-    Ok(ids(&ingest.read_log(collection(n), LogOffset(from), most, LARGE)?))
+pub(super) fn seq_ids_are_contiguous(ingest: &Client) -> TestResult {
+    let mut expected = [1; 4];
+    for n in 0..30 {
+        let sequence = if ingest.has_global_order { 0 } else { n as usize % 4 };
+        for seq_id in ingest.submit(n % 4, 0..1 + n % 3)? {
+            assert_eq!(seq_id, SeqId(expected[sequence]));
+            expected[sequence] += 1;
+        }
+    }
+    let newest = expected.iter().max().map(|expected| SeqId(expected - 1));
+    assert_eq!(Some(ingest.status()?.newest_seq_id), newest);
+    Ok(())
 }
 
-pub(super) fn log_offsets_say_what_is_there_and_what_is_due(ingest: &Client) -> Checked {
-    let range = |n, from, to, when: &str| -> Checked {
-        ensure_eq!(ingest.log_offsets(collection(n))?, LogOffset(from)..LogOffset(to), "log_offsets {when}");
-        Ok(())
-    };
-    range(1, 1, 1, "of a new collection")?;
+pub(super) fn log_offsets_are_contiguous_per_collection(ingest: &Client) -> TestResult {
+    for n in 0..30 {
+        ingest.submit(n % 3, 0..1 + n % 2)?;
+        // A cursor update may consume a SeqId, but never a log offset.
+        ingest.advance_cursor(collection(n % 3), "reader", SeqId(n / 3))?;
+    }
+    for n in 0..3 {
+        let stored = ingest.read(n)?;
+        for (expected, record) in (1..).zip(&stored) {
+            assert_eq!(record.log_offset, LogOffset(expected));
+        }
+        assert!(seq_ids(&stored).is_sorted_by(|a, b| a < b), "{stored:?}");
+        assert_eq!(stored.len(), 15, "n = {n}");
+    }
+    Ok(())
+}
+
+pub(super) fn numbering_continues_after_restart(backend: &mut dyn Backend) -> TestResult {
+    let ingest = Client::new(backend);
+    ingest.submit(1, 0..3)?;
+    ingest.submit(2, 0..2)?;
+    drop(ingest);
+    let Some(ingest) = Client::restart(backend)? else { return Ok(()) };
+    let expected = SeqId(if ingest.has_global_order { 6 } else { 4 });
+    assert_eq!(ingest.submit_embedding(collection(1), &record(3))?, expected);
+    let stored = ingest.read_after(1, expected.previous())?;
+    assert_eq!(stored.first().map(|r| r.log_offset), Some(LogOffset(4)));
+    Ok(())
+}
+
+/// Deletes the collection that holds the newest record, and returns that record's position.
+fn delete_newest(backend: &dyn Backend) -> TestResult<(SeqId, LogOffset)> {
+    let ingest = Client::new(backend);
     ingest.submit(2, 0..2)?;
     ingest.submit(1, 0..5)?;
-    range(1, 1, 6, "of five records")?;
-    let second = ingest.seq_id_at(collection(1), LogOffset(2))?;
-    ingest.purge_upto(collection(1), second.ok_or("expected a SeqId at log_offset 2")?)?;
-    range(1, 3, 6, "after a purge of two")?;
+    let newest = ingest.read(1)?.pop().ok_or("the collection is empty")?;
     ingest.delete_log(collection(1))?;
-    range(1, 6, 6, "after a delete")
+    Ok((newest.seq_id, newest.log_offset))
 }
 
-pub(super) fn a_collection_is_read_from_any_log_offset_in_slices(ingest: &Client) -> Checked {
+fn check_next_record_follows(backend: &dyn Backend, seq_id: SeqId, log_offset: LogOffset) -> TestResult {
+    let ingest = Client::new(backend);
+    let start = ingest.newest(1)?;
+    let next = ingest.submit_embedding(collection(1), &record(9))?;
+    assert!(next > seq_id, "{next:?}");
+    let stored = ingest.read_after(1, start)?;
+    let actual = stored.first().map(|r| (r.seq_id, r.log_offset));
+    assert_eq!(actual, Some((next, log_offset.next())));
+    Ok(())
+}
+
+pub(super) fn numbering_continues_after_delete(backend: &mut dyn Backend) -> TestResult {
+    let (seq_id, log_offset) = delete_newest(backend)?;
+    check_next_record_follows(backend, seq_id, log_offset)
+}
+
+pub(super) fn numbering_continues_after_delete_and_restart(backend: &mut dyn Backend) -> TestResult {
+    let (seq_id, log_offset) = delete_newest(backend)?;
+    if Client::restart(backend)?.is_none() {
+        return Ok(());
+    }
+    check_next_record_follows(backend, seq_id, log_offset)
+}
+
+pub(super) fn timestamps_never_decrease(ingest: &Client) -> TestResult {
+    for n in 0..50 {
+        ingest.submit_embedding(collection(1), &record(n))?;
+    }
+    let timestamps: Vec<_> = ingest.read(1)?.iter().map(|r| r.unix_micros).collect();
+    assert_eq!(timestamps.len(), 50);
+    assert!(timestamps.is_sorted(), "{timestamps:?}");
+    Ok(())
+}
+
+const MAX_BYTES: u64 = 1 << 30;
+
+/// Returns the IDs of up to `max_records` records, starting at log offset `from`.
+fn read_ids(ingest: &Client, n: u64, from: u64, max_records: usize) -> TestResult<Vec<String>> {
+    Ok(ids(&ingest.read_log(collection(n), LogOffset(from), max_records, MAX_BYTES)?))
+}
+
+pub(super) fn log_offsets_track_live_range(ingest: &Client) -> TestResult {
+    assert_eq!(ingest.log_offsets(collection(1))?, LogOffset(1)..LogOffset(1));
+    ingest.submit(2, 0..2)?;
+    ingest.submit(1, 0..5)?;
+    assert_eq!(ingest.log_offsets(collection(1))?, LogOffset(1)..LogOffset(6));
+    ingest.purge_upto(collection(1), ingest.seq_id_at(collection(1), LogOffset(2))?.unwrap())?;
+    assert_eq!(ingest.log_offsets(collection(1))?, LogOffset(3)..LogOffset(6));
+    ingest.delete_log(collection(1))?;
+    assert_eq!(ingest.log_offsets(collection(1))?, LogOffset(6)..LogOffset(6));
+    Ok(())
+}
+
+pub(super) fn read_log_respects_start_and_limits(ingest: &Client) -> TestResult {
     ingest.submit(2, 0..3)?;
     ingest.submit(1, 0..10)?;
-    ensure_eq!(read(ingest, 1, 4, 3)?, ["id 3", "id 4", "id 5"], "ids of three from log_offset 4 on");
-    ensure_eq!(read(ingest, 1, 9, 100)?, ["id 8", "id 9"], "ids from log_offset 9 on");
-    ensure_eq!(read(ingest, 1, 11, 100)?.len(), 0, "records at the end");
-    ensure_eq!(read(ingest, 3, 1, 100)?.len(), 0, "records of a collection without any");
-    let one = ingest.read_log(collection(1), LogOffset(1), 100, 1)?;
-    ensure_eq!(ids(&one), ["id 0"], "ids within 1 byte: never less than one record");
+    assert_eq!(read_ids(ingest, 1, 4, 3)?, ["id 3", "id 4", "id 5"]);
+    assert_eq!(read_ids(ingest, 1, 9, 100)?, ["id 8", "id 9"]);
+    assert_eq!(read_ids(ingest, 1, 11, 100)?.len(), 0);
+    assert_eq!(read_ids(ingest, 3, 1, 100)?.len(), 0);
+    // A read returns at least one record, regardless of the byte limit.
+    assert_eq!(ids(&ingest.read_log(collection(1), LogOffset(1), 100, 1)?), ["id 0"]);
     Ok(())
 }
 
-pub(super) fn what_was_purged_is_not_read(ingest: &Client) -> Checked {
+pub(super) fn reading_purged_offset_fails(ingest: &Client) -> TestResult {
     let seq_ids = ingest.submit(1, 0..5)?;
     ingest.purge_upto(collection(1), seq_ids[2])?;
-    ensure_refused!(
-        ingest.read_log(collection(1), LogOffset(3), 10, LARGE),
-        Error::Log(LogError::Purged { log_offset: LogOffset(3), .. }),
-        "reading from a log_offset that was purged"
+    assert_err!(
+        ingest.read_log(collection(1), LogOffset(3), 10, MAX_BYTES),
+        Error::Log(LogError::Purged { log_offset: LogOffset(3), .. })
     );
-    ensure_eq!(read(ingest, 1, 4, 10)?.len(), 2, "records after the purge point");
+    assert_eq!(read_ids(ingest, 1, 4, 10)?.len(), 2);
     Ok(())
 }
 
-pub(super) fn a_cursor_is_put_at_a_log_offset(ingest: &Client) -> Checked {
+pub(super) fn log_offset_maps_to_seq_id(ingest: &Client) -> TestResult {
     ingest.submit(2, 0..3)?;
-    let given = ingest.submit(1, 0..5)?;
-    ensure_eq!(ingest.seq_id_at(collection(1), LogOffset(0))?, Some(SeqId(0)), "SeqId before the first");
-    ensure_eq!(ingest.seq_id_at(collection(1), LogOffset(4))?, Some(given[3]), "SeqId at log_offset 4");
-    ensure_eq!(ingest.seq_id_at(collection(1), LogOffset(6))?, None, "SeqId of what is not there");
-    ingest.advance_cursor(collection(1), "c", given[3])?;
-    ensure_eq!(ingest.cursor(1, "c")?, Some((given[3], LogOffset(4))), "the cursor");
+    let assigned = ingest.submit(1, 0..5)?;
+    assert_eq!(ingest.seq_id_at(collection(1), LogOffset(0))?, Some(SeqId(0)));
+    assert_eq!(ingest.seq_id_at(collection(1), LogOffset(4))?, Some(assigned[3]));
+    assert_eq!(ingest.seq_id_at(collection(1), LogOffset(6))?, None);
+    ingest.advance_cursor(collection(1), "c", assigned[3])?;
+    assert_eq!(ingest.cursor(1, "c")?, Some((assigned[3], LogOffset(4))));
     ingest.purge_log(collection(1))?;
-    ensure_eq!(ingest.seq_id_at(collection(1), LogOffset(2))?, Some(given[3]), "SeqId of what was purged");
+    // A purged offset maps to the purge point.
+    assert_eq!(ingest.seq_id_at(collection(1), LogOffset(2))?, Some(assigned[3]));
     Ok(())
 }
 
-pub(super) fn a_log_offset_is_found_by_its_seq_id(ingest: &Client) -> Checked {
+pub(super) fn seq_id_maps_to_log_offset(ingest: &Client) -> TestResult {
     let first = ingest.submit(1, 0..3)?;
     let others = ingest.submit(2, 0..2)?;
     let second = ingest.submit(1, 3..5)?;
-    let at = |seq_id| ingest.log_offset_at(collection(1), seq_id);
-    ensure_eq!(at(SeqId(0))?, LogOffset(0), "log_offset before the first record");
-    ensure_eq!(at(first[1])?, LogOffset(2), "log_offset of the second record");
-    if ingest.has_one_order {
-        ensure_eq!(at(others[1])?, LogOffset(3), "log_offset at the SeqId of another collection");
+    let offset_at = |seq_id| ingest.log_offset_at(collection(1), seq_id);
+    assert_eq!(offset_at(SeqId(0))?, LogOffset(0));
+    assert_eq!(offset_at(first[1])?, LogOffset(2));
+    if ingest.has_global_order {
+        assert_eq!(offset_at(others[1])?, LogOffset(3));
     }
-    ensure_eq!(at(second[1])?, LogOffset(5), "log_offset of the newest record");
-    ensure_refused!(
-        at(SeqId(1 << 40)),
-        Error::Log(LogError::NotCommitted { .. }),
-        "the log_offset at a SeqId that is not committed"
-    );
+    assert_eq!(offset_at(second[1])?, LogOffset(5));
+    assert_err!(offset_at(SeqId(1 << 40)), Error::Log(LogError::NotCommitted { .. }));
     Ok(())
 }
 
-pub(super) fn the_status_of_a_collection_counts_every_submit(ingest: &Client) -> Checked {
+pub(super) fn collection_status_is_current(ingest: &Client) -> TestResult {
     let before = ingest.collection(collection(1))?;
-    ensure_eq!((before.newest_seq_id, before.purged), (SeqId(0), None), "status of a new collection");
-    let given = ingest.submit(1, 0..3)?;
+    assert_eq!((before.newest_seq_id, before.purged), (SeqId(0), None));
+    let assigned = ingest.submit(1, 0..3)?;
     let others = ingest.submit(2, 0..2)?;
     let status = ingest.collection(collection(1))?;
-    ensure_eq!(status.newest_seq_id, given[2], "newest SeqId");
-    ensure_eq!(status.log_offsets, LogOffset(1)..LogOffset(4), "log_offsets");
-    ensure!(
-        status.committed >= given[2],
-        "expected all up to {} counted, found {}",
-        given[2],
-        status.committed
-    );
-    ensure!(!status.is_fork, "expected a collection that began by itself, found a fork");
-    ingest.purge_upto(collection(1), given[1])?;
+    assert_eq!(status.newest_seq_id, assigned[2]);
+    assert_eq!(status.log_offsets, LogOffset(1)..LogOffset(4));
+    assert!(status.committed >= assigned[2]);
+    assert!(!status.is_fork);
+    ingest.purge_upto(collection(1), assigned[1])?;
     let purged = ingest.collection(collection(1))?;
-    ensure_eq!(purged.purged.map(|point| point.log_offset), Some(LogOffset(2)), "purge point");
-    ensure_eq!(purged.log_offsets, LogOffset(3)..LogOffset(4), "log_offsets after a purge");
+    assert_eq!(purged.purged.map(|point| point.log_offset), Some(LogOffset(2)));
+    assert_eq!(purged.log_offsets, LogOffset(3)..LogOffset(4));
     ingest.fork_log(collection(1), collection(3), LogOffset(3))?;
-    ensure!(ingest.collection(collection(3))?.is_fork, "expected a fork, found a collection like others");
-    ensure!(
-        purged.committed >= others[1],
-        "expected all up to {} counted, found {}",
-        others[1],
-        purged.committed
-    );
+    assert!(ingest.collection(collection(3))?.is_fork);
+    assert!(purged.committed >= others[1]);
     Ok(())
 }
 
-/// Tells which collections it was told of.
-struct Told(Mutex<mpsc::Sender<StreamId>>);
+/// Forwards commit notifications to a channel.
+struct ChannelObserver(mpsc::Sender<StreamId>);
 
-impl CommitObserver for Told {
+impl CommitObserver for ChannelObserver {
     fn committed(&self, stream: StreamId) {
-        let _ = self.0.lock().send(stream);
+        let _ = self.0.send(stream);
     }
 
     fn log_advanced(&self) {}
@@ -137,88 +200,85 @@ impl CommitObserver for Told {
     fn closed(&self) {}
 }
 
-pub(super) fn an_observer_is_told_which_collections_get_records(ingest: &Client) -> Checked {
-    let (tell, told) = mpsc::channel();
-    let observer: Arc<dyn CommitObserver> = Arc::new(Told(Mutex::new(tell)));
+pub(super) fn observer_is_notified_of_commits(ingest: &Client) -> TestResult {
+    let (tx, rx) = mpsc::channel();
+    let observer: Arc<dyn CommitObserver> = Arc::new(ChannelObserver(tx));
     ingest.observe(Arc::downgrade(&observer))?;
-    // A backend may need to be told which collections matter.
-    let _seen = (1..3).map(|n| ingest.seen(n, SubscribeOptions::new())).collect::<Result<Vec<_>, _>>()?;
+    // A remote backend reports only the collections that have a subscription.
+    let _subscribers =
+        (1..3).map(|n| ingest.subscriber(n, SubscribeOptions::new())).collect::<Result<Vec<_>, _>>()?;
     for n in [1, 2, 1] {
         ingest.submit(n, 0..2)?;
-        // What was said before may be said again.
-        while told.recv_timeout(longest())? != collection(n) {}
+        // Earlier notifications may be repeated.
+        while rx.recv_timeout(ingest.timeout)? != collection(n) {}
     }
     drop(observer);
     ingest.submit(1, 0..1)?;
-    // It may still have been on its way; then it is gone.
-    while told.recv_timeout(longest()).is_ok() {}
-    ensure_eq!(told.try_recv(), Err(mpsc::TryRecvError::Disconnected), "the observer after its end");
+    // A notification in flight can keep the observer alive briefly.
+    while rx.recv_timeout(ingest.timeout).is_ok() {}
+    assert_eq!(rx.try_recv(), Err(mpsc::TryRecvError::Disconnected));
     Ok(())
 }
 
-pub(super) fn a_backlog_says_where_it_begins(ingest: &Client) -> Checked {
-    let first = |name: &str| -> Fallible<Vec<_>> {
-        let found = ingest.backlogs(name, 1)?;
-        Ok(found.iter().map(|one| (one.stream, one.first_log_offset.0, one.records)).collect())
+pub(super) fn backlog_reports_first_offset(ingest: &Client) -> TestResult {
+    let backlogs = |name: &str| -> TestResult<Vec<_>> {
+        let entries = ingest.backlogs(name, 1)?;
+        Ok(entries.iter().map(|entry| (entry.stream, entry.first_log_offset.0, entry.records)).collect())
     };
     ingest.submit(1, 0..5)?;
-    ensure_eq!(first("c")?, [(collection(1), 1, 5)], "backlogs without a cursor");
+    assert_eq!(backlogs("c")?, [(collection(1), 1, 5)]);
     let third = ingest.seq_id_at(collection(1), LogOffset(3))?.ok_or("expected a SeqId")?;
     ingest.advance_cursor(collection(1), "c", third)?;
-    ensure_eq!(first("c")?, [(collection(1), 4, 2)], "backlogs after a cursor at 3");
+    assert_eq!(backlogs("c")?, [(collection(1), 4, 2)]);
     let newest = ingest.newest(1)?;
     ingest.advance_cursor(collection(1), "c", newest)?;
-    ensure_eq!(first("c")?, [], "backlogs of one that is through");
+    assert_eq!(backlogs("c")?, []);
     ingest.submit(2, 0..1)?;
-    ensure_eq!(first("c")?, [(collection(2), 1, 1)], "backlogs after a submit elsewhere");
+    assert_eq!(backlogs("c")?, [(collection(2), 1, 1)]);
     ingest.rollback_cursor(collection(1), "c", third)?;
-    let both = [(collection(1), 4, 2), (collection(2), 1, 1)];
-    ensure_eq!(first("c")?, both, "backlogs after a rollback");
+    let expected = [(collection(1), 4, 2), (collection(2), 1, 1)];
+    assert_eq!(backlogs("c")?, expected);
     ingest.advance_cursor(collection(1), "c", newest)?;
-    first("c")?;
+    backlogs("c")?;
     ingest.drop_cursor(collection(1), "c")?;
-    let both = [(collection(1), 1, 5), (collection(2), 1, 1)];
-    ensure_eq!(first("c")?, both, "backlogs after the cursor was dropped");
+    let expected = [(collection(1), 1, 5), (collection(2), 1, 1)];
+    assert_eq!(backlogs("c")?, expected);
     ingest.fork_log(collection(2), collection(3), LogOffset(1))?;
-    ensure_eq!(first("c")?.len(), 3, "backlogs after a fork");
+    assert_eq!(backlogs("c")?.len(), 3);
     Ok(())
 }
 
-pub(super) fn a_fork_has_the_same_records_and_goes_its_own_way(ingest: &Client) -> Checked {
+pub(super) fn fork_shares_records_then_diverges(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
-    ensure_eq!(
-        ingest.fork_log(collection(1), collection(2), LogOffset(3))?,
-        LogOffset(5),
-        "the last of both"
-    );
+    assert_eq!(ingest.fork_log(collection(1), collection(2), LogOffset(3))?, LogOffset(5));
+    let mut subscriber =
+        ingest.subscriber(2, SubscribeOptions::new().start(stratalog::Start::cursor("c")))?;
+    assert_eq!(ids(&subscriber.take(3)?), ["id 2", "id 3", "id 4"]);
     ingest.submit(1, 10..11)?;
     ingest.submit(2, 20..21)?;
-    ensure_eq!(read(ingest, 1, 4, 9)?, ["id 3", "id 4", "id 10"], "ids of the source from log_offset 4 on");
-    ensure_eq!(read(ingest, 2, 3, 9)?, ["id 2", "id 3", "id 4", "id 20"], "ids of the fork");
+    assert_eq!(read_ids(ingest, 1, 4, 9)?, ["id 3", "id 4", "id 10"]);
+    assert_eq!(read_ids(ingest, 2, 3, 9)?, ["id 2", "id 3", "id 4", "id 20"]);
     ingest.delete_log(collection(1))?;
-    ensure_eq!(read(ingest, 2, 3, 9)?.len(), 4, "records of the fork after its source was deleted");
-    ensure_refused!(
+    assert_eq!(read_ids(ingest, 2, 3, 9)?.len(), 4);
+    assert_err!(
         ingest.fork_log(collection(1), collection(2), LogOffset(1)),
-        Error::Log(LogError::StreamExists { stream }) if stream == collection(2),
-        "a fork into a collection that exists"
+        Error::Log(LogError::StreamExists { stream }) if stream == collection(2)
     );
     Ok(())
 }
 
-pub(super) fn a_collection_that_moves_here_goes_on_with_its_numbers(ingest: &Client) -> Checked {
+pub(super) fn continue_log_sets_next_offset(ingest: &Client) -> TestResult {
     ingest.submit(2, 0..1)?;
     ingest.continue_log(collection(1), LogOffset(5_001))?;
-    ensure_eq!(ingest.log_offsets(collection(1))?, LogOffset(5_001)..LogOffset(5_001), "log_offsets");
-    ensure_eq!(ingest.backlog(collection(1), "c")?, 0, "records of none");
+    assert_eq!(ingest.log_offsets(collection(1))?, LogOffset(5_001)..LogOffset(5_001));
+    assert_eq!(ingest.backlog(collection(1), "c")?, 0);
     let appended = ingest.submit_with(collection(1), &records(0..2), &Default::default())?;
-    ensure_eq!(appended.first_log_offset, LogOffset(5_001), "the first log_offset");
-    let mut seen = ingest.seen(1, SubscribeOptions::new().start(SeqId(appended.first_seq_id.0 - 1)))?;
-    ensure_eq!(ids(&seen.take(2)?), ["id 0", "id 1"], "ids delivered");
-    ensure!(
-        ingest.continue_log(collection(1), LogOffset(9_000)).is_err(),
-        "expected a refusal: the collection holds records"
-    );
+    assert_eq!(appended.first_log_offset, LogOffset(5_001));
+    let mut subscriber =
+        ingest.subscriber(1, SubscribeOptions::new().start(SeqId(appended.first_seq_id.0 - 1)))?;
+    assert_eq!(ids(&subscriber.take(2)?), ["id 0", "id 1"]);
+    assert!(ingest.continue_log(collection(1), LogOffset(9_000)).is_err());
     ingest.submit_embedding(collection(1), &OperationRecord::add("x"))?;
-    ensure_eq!(ingest.log_offsets(collection(1))?.end, LogOffset(5_004), "the next log_offset");
+    assert_eq!(ingest.log_offsets(collection(1))?.end, LogOffset(5_004));
     Ok(())
 }

@@ -1,115 +1,107 @@
-//! A subscription gets exactly its range of its collection.
+//! Subscription ranges, IDs and status.
 
-use super::Checked;
-use super::client::Client;
-use super::ensure::{ensure, ensure_eq, ensure_refused};
-use super::samples::{collection, ids, numbers, record, seq_ids};
-use super::seen::until;
-use stratalog::Error as LogError;
-use stratalog::ingest::Consumer as _;
-use stratalog::ingest::Error;
-use stratalog::{LogOffset, SeqId};
-use stratalog::{SubscribeOptions, SubscriptionId, SubscriptionState};
+use stratalog::ingest::{Consumer as _, Error};
+use stratalog::{Error as LogError, LogOffset, SeqId, SubscribeOptions, SubscriptionId, SubscriptionState};
 
-pub(super) fn start_none_delivers_only_what_commits_after_the_call(ingest: &Client) -> Checked {
+use super::TestResult;
+use super::support::*;
+
+pub(super) fn default_start_delivers_only_new_records(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
-    let mut seen = ingest.seen(1, SubscribeOptions::new().start(None))?;
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(None))?;
     ingest.submit(1, 5..7)?;
-    ensure_eq!(seq_ids(&seen.take(2)?), numbers(6..=7), "SeqIds delivered");
+    assert_eq!(seq_ids(&subscriber.take(2)?), seq_range(6..=7));
     Ok(())
 }
 
-pub(super) fn start_0_is_an_ordinary_start(ingest: &Client) -> Checked {
-    // Also in a log that is empty.
-    let mut early = ingest.seen(1, SubscribeOptions::new().start(SeqId(0)))?;
+pub(super) fn start_at_zero_delivers_all_records(ingest: &Client) -> TestResult {
+    // The first subscription starts while the log is still empty.
+    let mut early = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)))?;
     ingest.submit(1, 0..5)?;
-    let mut late = ingest.seen(1, SubscribeOptions::new().start(ingest.min_seqid()))?;
-    ensure_eq!(seq_ids(&early.take(5)?), numbers(1..=5), "SeqIds delivered to the first");
-    ensure_eq!(seq_ids(&late.take(5)?), numbers(1..=5), "SeqIds delivered to the later");
+    let mut late = ingest.subscriber(1, SubscribeOptions::new().start(ingest.min_seqid()))?;
+    assert_eq!(seq_ids(&early.take(5)?), seq_range(1..=5));
+    assert_eq!(seq_ids(&late.take(5)?), seq_range(1..=5));
     Ok(())
 }
 
-pub(super) fn the_newest_seq_id_is_an_ordinary_start(ingest: &Client) -> Checked {
+pub(super) fn start_at_newest_delivers_next_record(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
-    let mut seen = ingest.seen(1, SubscribeOptions::new().start(SeqId(5)))?;
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(5)))?;
     ingest.submit_embedding(collection(1), &record(5))?;
-    ensure_eq!(seq_ids(&seen.take(1)?), [SeqId(6)], "SeqIds delivered");
+    assert_eq!(seq_ids(&subscriber.take(1)?), [SeqId(6)]);
     Ok(())
 }
 
-pub(super) fn start_is_exclusive_and_end_inclusive(ingest: &Client) -> Checked {
+pub(super) fn start_is_exclusive_and_end_inclusive(ingest: &Client) -> TestResult {
     for n in 0..4 {
         ingest.submit(1, n * 5..n * 5 + 5)?;
     }
     for (start, end) in [(0, 20), (0, 1), (4, 5), (5, 6), (3, 12), (19, 20), (7, 8)] {
         let options = SubscribeOptions::new().start(SeqId(start)).end(SeqId(end));
-        let mut seen = ingest.seen(1, options)?;
-        seen.ended(ingest)?;
-        ensure_eq!(seq_ids(&seen.so_far()), numbers(start + 1..=end), "SeqIds above {start} up to {end}");
+        let mut subscriber = ingest.subscriber(1, options)?;
+        ingest.wait_until_ended(&subscriber.id)?;
+        assert_eq!(seq_ids(&subscriber.drain()), seq_range(start + 1..=end));
     }
     Ok(())
 }
 
-pub(super) fn a_subscription_ends_by_itself_when_its_end_is_reached(ingest: &Client) -> Checked {
+pub(super) fn subscription_ends_at_end_of_range(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
-    let mut seen = ingest.seen(1, SubscribeOptions::new().start(SeqId(0)).end(SeqId(5)))?;
-    // Nothing is submitted any more: it must not wait for something beyond its end.
-    seen.ended(ingest)?;
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)).end(SeqId(5)))?;
+    // The subscription must end without waiting for a later record.
+    ingest.wait_until_ended(&subscriber.id)?;
     ingest.submit(1, 5..8)?;
-    let mut fence = ingest.seen(1, SubscribeOptions::new().start(SeqId(5)))?;
-    fence.take(3)?;
-    ensure_eq!(seq_ids(&seen.so_far()), numbers(1..=5), "SeqIds delivered");
+    let mut sentinel = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(5)))?;
+    sentinel.take(3)?;
+    assert_eq!(seq_ids(&subscriber.drain()), seq_range(1..=5));
     Ok(())
 }
 
-pub(super) fn an_end_that_is_still_to_come_is_waited_for(ingest: &Client) -> Checked {
-    let mut seen = ingest.seen(1, SubscribeOptions::new().end(SeqId(3)))?;
+pub(super) fn subscription_waits_for_future_end(ingest: &Client) -> TestResult {
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().end(SeqId(3)))?;
     ingest.submit_embedding(collection(1), &record(0))?;
-    ensure_eq!(seq_ids(&seen.take(1)?), [SeqId(1)], "SeqIds delivered first");
-    // One batch that reaches beyond the end.
+    assert_eq!(seq_ids(&subscriber.take(1)?), [SeqId(1)]);
+    // This batch straddles the end.
     ingest.submit(1, 1..6)?;
-    seen.ended(ingest)?;
-    ensure_eq!(seq_ids(&seen.so_far()), numbers(2..=3), "SeqIds delivered then");
+    ingest.wait_until_ended(&subscriber.id)?;
+    assert_eq!(seq_ids(&subscriber.drain()), seq_range(2..=3));
     Ok(())
 }
 
-pub(super) fn an_end_that_belongs_to_another_collection_ends_it_as_well(ingest: &Client) -> Checked {
+pub(super) fn end_can_belong_to_another_collection(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..2)?;
-    let mut seen = ingest.seen(1, SubscribeOptions::new().start(SeqId(0)).end(SeqId(4)))?;
-    // Where each collection has its own numbers, the end belongs to this one.
-    let (other, last) = if ingest.has_one_order { (2, 2) } else { (1, 4) };
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)).end(SeqId(4)))?;
+    // Without a global order, only the collection's own records can reach the end.
+    let (other, last) = if ingest.has_global_order { (2, 2) } else { (1, 4) };
     ingest.submit(other, 0..3)?;
-    seen.ended(ingest)?;
-    ensure_eq!(seq_ids(&seen.so_far()), numbers(1..=last), "SeqIds delivered");
+    ingest.wait_until_ended(&subscriber.id)?;
+    assert_eq!(seq_ids(&subscriber.drain()), seq_range(1..=last));
     Ok(())
 }
 
-pub(super) fn a_start_at_or_after_the_end_is_an_error(ingest: &Client) -> Checked {
+pub(super) fn empty_range_is_rejected(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..5)?;
     for (start, end) in [(0, 0), (3, 3), (4, 2), (5, 1)] {
-        ensure_refused!(
-            ingest.seen(1, SubscribeOptions::new().start(SeqId(start)).end(SeqId(end))),
-            Error::Log(LogError::OutOfRange { .. }),
-            "start {start} and end {end}"
+        assert_err!(
+            ingest.subscriber(1, SubscribeOptions::new().start(SeqId(start)).end(SeqId(end))),
+            Error::Log(LogError::OutOfRange { .. })
         );
     }
-    // From now on, up to what is there already: nothing could ever come.
-    ensure_refused!(
-        ingest.seen(1, SubscribeOptions::new().end(SeqId(5))),
-        Error::Log(LogError::OutOfRange { .. }),
-        "no start and an end that has passed"
+    // The default start is the newest SeqId, so this range is empty too.
+    assert_err!(
+        ingest.subscriber(1, SubscribeOptions::new().end(SeqId(5))),
+        Error::Log(LogError::OutOfRange { .. })
     );
-    ensure_eq!(ingest.status()?.subscriptions.len(), 0, "subscriptions");
+    assert_eq!(ingest.status()?.subscriptions.len(), 0);
     Ok(())
 }
 
-pub(super) fn a_start_beyond_the_newest_seq_id_is_an_error(ingest: &Client) -> Checked {
+pub(super) fn start_past_newest_record_is_rejected(ingest: &Client) -> TestResult {
     for newest in [0, 5].map(SeqId) {
-        for beyond in [newest.next(), SeqId(1_000_000), ingest.max_seqid(), SeqId(u64::MAX)] {
-            ensure_refused!(
-                ingest.seen(1, SubscribeOptions::new().start(beyond)),
-                Error::Log(LogError::NotCommitted { .. }),
-                "a start at {beyond} where {newest} is the newest"
+        for start in [newest.next(), SeqId(1_000_000), ingest.max_seqid(), SeqId(u64::MAX)] {
+            assert_err!(
+                ingest.subscriber(1, SubscribeOptions::new().start(start)),
+                Error::Log(LogError::NotCommitted { .. })
             );
         }
         ingest.submit(1, 0..5)?;
@@ -117,88 +109,85 @@ pub(super) fn a_start_beyond_the_newest_seq_id_is_an_error(ingest: &Client) -> C
     Ok(())
 }
 
-pub(super) fn an_id_in_use_is_an_error_and_free_again_after_unsubscribe(ingest: &Client) -> Checked {
-    let named = || SubscribeOptions::new().id("indexer");
-    let seen = ingest.seen(1, named())?;
-    ensure_eq!(seen.id, SubscriptionId::from("indexer"), "the id");
-    for taken in [1, 2] {
-        ensure_refused!(
-            ingest.seen(taken, named()),
-            Error::Log(LogError::SubscriptionConflict { subscription, cursor: None }) if subscription == "indexer",
-            "an id in use"
+pub(super) fn subscription_ids_are_unique(ingest: &Client) -> TestResult {
+    let options = || SubscribeOptions::new().id("indexer");
+    let subscriber = ingest.subscriber(1, options())?;
+    assert_eq!(subscriber.id, SubscriptionId::from("indexer"));
+    for n in [1, 2] {
+        assert_err!(
+            ingest.subscriber(n, options()),
+            Error::Log(LogError::SubscriptionConflict { subscription, cursor: None })
+                if subscription == "indexer"
         );
     }
-    ingest.unsubscribe(&seen.id)?;
-    ingest.seen(2, named())?;
-    let (one, other) = (ingest.seen(1, SubscribeOptions::new())?, ingest.seen(1, SubscribeOptions::new())?);
-    ensure!(one.id != other.id, "expected ids of their own, found {} twice", one.id);
+    ingest.unsubscribe(&subscriber.id)?;
+    ingest.subscriber(2, options())?;
+    let first = ingest.subscriber(1, SubscribeOptions::new())?;
+    assert_ne!(first.id, ingest.subscriber(1, SubscribeOptions::new())?.id);
     Ok(())
 }
 
-pub(super) fn other_collections_are_not_delivered(ingest: &Client) -> Checked {
+pub(super) fn other_collections_are_not_delivered(ingest: &Client) -> TestResult {
     ingest.submit(2, 0..5)?;
-    let mut seen = ingest.seen(1, SubscribeOptions::new().start(SeqId(0)))?;
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)))?;
     for n in 0..20 {
         ingest.submit_embedding(collection(n % 2), &record(n))?;
     }
     let odd: Vec<_> = (0..10).map(|n| format!("id {}", n * 2 + 1)).collect();
-    ensure_eq!(ids(&seen.take(10)?), odd, "ids delivered");
-    ensure_eq!(ingest.read(3)?, [], "records of a collection without any");
+    assert_eq!(ids(&subscriber.take(10)?), odd);
+    assert_eq!(ingest.read(3)?, []);
     Ok(())
 }
 
-pub(super) fn every_subscription_gets_everything(ingest: &Client) -> Checked {
-    let mut all = Vec::new();
+pub(super) fn every_subscriber_receives_all_records(ingest: &Client) -> TestResult {
+    let mut subscribers = Vec::new();
     for _ in 0..8 {
-        let seen = ingest.seen(1, SubscribeOptions::new().start(SeqId(0)))?;
+        let subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)))?;
         ingest.submit(1, 0..5)?;
-        all.push(seen);
+        subscribers.push(subscriber);
     }
-    for (k, seen) in all.iter_mut().enumerate() {
-        ensure_eq!(seq_ids(&seen.take(40)?), numbers(1..=40), "SeqIds delivered to subscription {k}");
+    for (index, subscriber) in subscribers.iter_mut().enumerate() {
+        assert_eq!(seq_ids(&subscriber.take(40)?), seq_range(1..=40), "index = {index}");
     }
     Ok(())
 }
 
-pub(super) fn records_are_delivered_in_batches_within_the_limit_asked_for(ingest: &Client) -> Checked {
+pub(super) fn delivery_respects_batch_limit(ingest: &Client) -> TestResult {
     ingest.submit(1, 0..100)?;
     let options = SubscribeOptions::new().start(SeqId(0)).end(SeqId(100)).max_batch_records(32);
-    let mut seen = ingest.seen(1, options)?;
+    let mut subscriber = ingest.subscriber(1, options)?;
     let mut sizes = Vec::new();
     while sizes.iter().sum::<usize>() < 100 {
-        sizes.push(seen.call()?.len());
+        sizes.push(subscriber.next_batch()?.len());
     }
-    ensure!(
-        sizes.iter().all(|size| (1..=32).contains(size)),
-        "expected 1 to 32 records a call, found {sizes:?}"
-    );
-    ensure!(sizes.len() < 50, "expected batches, found {} calls for 100 records", sizes.len());
+    assert!(sizes.iter().all(|size| (1..=32).contains(size)), "{sizes:?}");
+    assert!(sizes.len() < 50);
     Ok(())
 }
 
-pub(super) fn min_and_max_seq_id_are_0_and_i64_max(ingest: &Client) -> Checked {
-    ensure_eq!(ingest.min_seqid(), SeqId(0), "min_seqid");
-    ensure_eq!(ingest.max_seqid(), SeqId(i64::MAX as u64), "max_seqid");
-    let all = SubscribeOptions::new().start(ingest.min_seqid()).end(ingest.max_seqid());
-    let mut seen = ingest.seen(1, all)?;
+pub(super) fn seq_ids_range_from_zero_to_i64_max(ingest: &Client) -> TestResult {
+    assert_eq!(ingest.min_seqid(), SeqId(0));
+    assert_eq!(ingest.max_seqid(), SeqId(i64::MAX as u64));
+    let options = SubscribeOptions::new().start(ingest.min_seqid()).end(ingest.max_seqid());
+    let mut subscriber = ingest.subscriber(1, options)?;
     ingest.submit_embedding(collection(1), &record(0))?;
-    ensure_eq!(seen.take(1)?.len(), 1, "records between them");
+    assert_eq!(subscriber.take(1)?.len(), 1);
     Ok(())
 }
 
-pub(super) fn status_shows_where_a_subscription_stands(ingest: &Client) -> Checked {
-    ensure!(ingest.subscription(&"nobody".into())?.is_none(), "expected no status of an unknown id");
-    let mut seen = ingest.seen(1, SubscribeOptions::new().start(SeqId(0)).id("shown"))?;
+pub(super) fn status_reports_subscription_progress(ingest: &Client) -> TestResult {
+    assert!(ingest.subscription(&"unknown".into())?.is_none());
+    let mut subscriber = ingest.subscriber(1, SubscribeOptions::new().start(SeqId(0)).id("indexer"))?;
     ingest.submit(2, 0..2)?;
     ingest.submit(1, 0..5)?;
-    seen.take(5)?;
-    let last = SeqId(if ingest.has_one_order { 7 } else { 5 });
-    until(ingest, &seen.id, "a subscription that has taken all", |status| {
+    subscriber.take(5)?;
+    let last = SeqId(if ingest.has_global_order { 7 } else { 5 });
+    ingest.wait_for_status(&subscriber.id, |status| {
         status.is_some_and(|s| {
             (s.log_offset, s.lag_records, s.delivered, s.failures) == (LogOffset(5), 0, 5, 0)
                 && s.seq_id >= last
                 && s.state == SubscriptionState::Tailing
-                && (s.id == seen.id && s.stream == collection(1) && s.last_error.is_none())
+                && (s.id == subscriber.id && s.stream == collection(1) && s.last_error.is_none())
         })
     })
 }

@@ -1,0 +1,550 @@
+//! Pipelines batches to the service over a single stream.
+//!
+//! Batches are sent and acknowledged in submission order. After a disconnect, unacknowledged batches are
+//! resent, and the service deduplicates them by producer ID and sequence number. The outcome of a sent batch
+//! is unknown only if it times out, its retry is rejected, or an earlier batch from its producer fails in one
+//! of these ways.
+
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use stratalog::backend::{FailedBatches, Permit};
+use stratalog::ingest::{Error, Result};
+use stratalog::{Appended, Error as LogError, ErrorKind, LogOffset, ProducerId, SeqId};
+use stratalog_proto::status;
+use stratalog_proto::v1::{self, SubmitOutcome, SubmitRequest, submit_outcome};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{self, Instant};
+use tokio_stream::StreamExt as _;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Status, Streaming};
+
+use crate::producers::{Producer, ProducerPool};
+use crate::rpc::{self, RpcClient};
+
+/// Limits on the batches in flight, beyond which a submit blocks.
+pub(crate) const MAX_BATCHES: u32 = 1_024;
+pub(crate) const MAX_BYTES: u32 = 64 << 20;
+
+/// The result of a batch. The error is shared with [`FailedBatches`].
+pub(crate) type BatchResult = Result<Appended, Arc<Error>>;
+
+/// The reason reported when a batch times out on a healthy connection.
+const TIMED_OUT: &str = "timed out waiting for a response";
+
+/// A batch that the service has not yet acknowledged.
+#[derive(Debug)]
+pub(crate) struct InFlightBatch {
+    pub(crate) request: SubmitRequest,
+    /// The caller's result channel, or `None` once a failure has been reported.
+    pub(crate) waiter: Option<(oneshot::Sender<BatchResult>, Permit)>,
+    pub(crate) producer: BatchProducer,
+    pub(crate) deadline: Instant,
+    pub(crate) may_have_arrived: bool,
+    /// Whether the batch may have been sent on an earlier connection.
+    pub(crate) is_retry: bool,
+}
+
+/// The producer ID and sequence number that identify a batch.
+#[derive(Debug)]
+pub(crate) enum BatchProducer {
+    /// A producer from the client's pool, which has no other batch in flight.
+    Pooled(Producer),
+    /// A producer supplied by the caller, which may have several batches in flight.
+    Explicit(ProducerId, u64),
+}
+
+impl BatchProducer {
+    pub(crate) fn to_proto(&self) -> v1::Producer {
+        let (id, sequence) = match self {
+            BatchProducer::Pooled(producer) => (producer.id, producer.sequence),
+            BatchProducer::Explicit(id, sequence) => (*id, *sequence),
+        };
+        v1::Producer { id: Bytes::copy_from_slice(id.as_bytes()), sequence }
+    }
+
+    /// Returns the producer ID and sequence number if the caller supplied them.
+    fn explicit(&self) -> Option<(ProducerId, u64)> {
+        match self {
+            BatchProducer::Pooled(_) => None,
+            BatchProducer::Explicit(producer, sequence) => Some((*producer, *sequence)),
+        }
+    }
+}
+
+/// A request in the send queue of a connection.
+struct Outgoing {
+    request: SubmitRequest,
+    deadline: Instant,
+}
+
+impl Outgoing {
+    /// Adds the remaining time, so that the service does not write the batch after its caller has given up.
+    fn into_request(self) -> SubmitRequest {
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        SubmitRequest { timeout_ms: u32::try_from(remaining.as_millis()).ok(), ..self.request }
+    }
+}
+
+impl InFlightBatch {
+    fn outgoing(&self) -> Outgoing {
+        Outgoing { request: self.request.clone(), deadline: self.deadline }
+    }
+
+    /// Returns whether both batches have the same explicit producer.
+    fn has_same_producer(&self, other: &InFlightBatch) -> bool {
+        let producers = [self, other].map(|batch| batch.producer.explicit().map(|(producer, _)| producer));
+        producers[0].is_some() && producers[0] == producers[1]
+    }
+}
+
+/// The sending half of a [`SubmitStream`].
+#[derive(Debug)]
+pub(crate) struct SubmitHandle {
+    tx: mpsc::UnboundedSender<InFlightBatch>,
+    failures: Arc<Mutex<FailedBatches>>,
+}
+
+impl SubmitHandle {
+    /// Enqueues a batch. Fails if its producer has yet to receive the error of an earlier batch.
+    pub(crate) fn submit(&self, rpc: &RpcClient, batch: InFlightBatch) -> Result<()> {
+        // The lock is held while enqueuing, so that `expire` sees every batch that passed this check.
+        let mut failures = self.failures.lock();
+        failures.remove(batch.producer.explicit());
+        match failures.earlier_failure(batch.producer.explicit(), &rpc.address) {
+            Some(error) => Err(error),
+            None => self.tx.send(batch).map_err(|_| LogError::Closed.into()),
+        }
+    }
+}
+
+/// The background task that sends batches and reports their results.
+pub(crate) struct SubmitStream {
+    rpc: Arc<RpcClient>,
+    producers: Arc<ProducerPool>,
+    rx: mpsc::UnboundedReceiver<InFlightBatch>,
+    failures: Arc<Mutex<FailedBatches>>,
+    /// The unacknowledged batches, oldest first.
+    in_flight: VecDeque<InFlightBatch>,
+    /// A lower bound on the deadlines of the batches that still have a waiter.
+    next_deadline: Option<Instant>,
+    /// The most recent connection error, which is reported when a batch times out.
+    last_error: String,
+}
+
+impl SubmitStream {
+    pub(crate) fn new(rpc: &Arc<RpcClient>, producers: &Arc<ProducerPool>) -> (SubmitStream, SubmitHandle) {
+        let (tx, rx) = mpsc::unbounded_channel();
+        let failures = Arc::default();
+        let stream = SubmitStream {
+            rpc: Arc::clone(rpc),
+            producers: Arc::clone(producers),
+            rx,
+            failures: Arc::clone(&failures),
+            in_flight: VecDeque::new(),
+            next_deadline: None,
+            last_error: TIMED_OUT.to_owned(),
+        };
+        (stream, SubmitHandle { tx, failures })
+    }
+
+    /// Runs until the handle is dropped and every batch has completed.
+    pub(crate) async fn run(mut self) {
+        let mut delays = rpc::backoff();
+        while self.wait_for_batch().await {
+            if self.run_stream().await {
+                delays = rpc::backoff();
+            }
+            if self.in_flight.iter().any(|batch| batch.waiter.is_some())
+                && let Some(delay) = delays.next()
+            {
+                self.back_off(delay).await;
+            }
+        }
+    }
+
+    /// Waits for a batch to send. Returns `false` if none is left and the handle has been dropped.
+    async fn wait_for_batch(&mut self) -> bool {
+        // A failed batch must not be resent, because its caller may have resubmitted it.
+        self.in_flight.retain(|batch| batch.waiter.is_some());
+        if self.in_flight.is_empty()
+            && let Some(batch) = self.rx.recv().await
+        {
+            self.add(batch);
+        }
+        !self.in_flight.is_empty()
+    }
+
+    fn add(&mut self, batch: InFlightBatch) {
+        self.next_deadline = self.next_deadline.into_iter().chain([batch.deadline]).min();
+        self.in_flight.push_back(batch);
+    }
+
+    /// Runs one stream until it fails. Returns whether it made progress.
+    async fn run_stream(&mut self) -> bool {
+        let (outgoing, requests) = mpsc::unbounded_channel();
+        for batch in &mut self.in_flight {
+            batch.is_retry = batch.may_have_arrived;
+            let _ = outgoing.send(batch.outgoing());
+        }
+        // The transport starts sending as soon as it connects, before the service responds. This races with
+        // the deadlines: the transport sets the gate to `true` before its first send, and a timeout sets it
+        // to `false`, which guarantees that nothing is sent.
+        let send_gate = Arc::new(OnceLock::new());
+        let gate = Arc::clone(&send_gate);
+        let requests = UnboundedReceiverStream::new(requests).take_while(move |_| *gate.get_or_init(|| true));
+        let mut client = self.rpc.client();
+        let rpc = Arc::clone(&self.rpc);
+        let mut connect = pin!(rpc.with_verification(
+            client.submit_all(rpc.streaming_request(requests.map(Outgoing::into_request)))
+        ));
+        let result = loop {
+            tokio::select! {
+                result = &mut connect => break Some(result),
+                () = sleep_until(self.next_deadline) => if self.expire(&send_gate, Some(&outgoing)) {
+                    break None;
+                },
+            }
+        };
+        let made_progress = match result {
+            None => false,
+            Some(Ok(responses)) => {
+                TIMED_OUT.clone_into(&mut self.last_error);
+                self.exchange(&mut responses.into_inner(), &outgoing).await
+            }
+            Some(Err(status)) => {
+                self.last_error = rpc::describe(&status);
+                if rpc::rejecting_instance(&status).is_some() {
+                    // The service read none of the batches.
+                    return rpc.is_now_verified(&status);
+                }
+                if !rpc::is_transport_error(status.code()) {
+                    // A retry would be rejected too.
+                    while self.reject_oldest(&status, &send_gate) {}
+                }
+                false
+            }
+        };
+        // The service may have accepted the stream before any batch was sent.
+        let was_sent = *send_gate.get_or_init(|| false);
+        self.in_flight.iter_mut().for_each(|batch| batch.may_have_arrived |= was_sent);
+        made_progress
+    }
+
+    /// Sends new batches and handles responses on an open stream. Returns whether any batch completed.
+    async fn exchange(
+        &mut self,
+        responses: &mut Streaming<SubmitOutcome>,
+        outgoing: &mpsc::UnboundedSender<Outgoing>,
+    ) -> bool {
+        let (mut made_progress, mut is_closed) = (false, false);
+        // A queued batch is sent even after its deadline, with a timeout of 0.
+        let send_gate = OnceLock::from(true);
+        loop {
+            if is_closed && self.in_flight.is_empty() {
+                return made_progress;
+            }
+            tokio::select! {
+                result = responses.message() => match result {
+                    Ok(Some(outcome)) => {
+                        if !self.complete(outcome) {
+                            return made_progress;
+                        }
+                        made_progress = true;
+                    }
+                    Ok(None) => return made_progress,
+                    Err(status) => {
+                        self.last_error = rpc::describe(&status);
+                        if !rpc::is_transport_error(status.code()) {
+                            // Responses arrive in order, so the oldest batch caused the error.
+                            self.reject_oldest(&status, &send_gate);
+                        }
+                        return made_progress;
+                    }
+                },
+                batch = self.rx.recv(), if !is_closed => match batch {
+                    Some(batch) => {
+                        let _ = outgoing.send(batch.outgoing());
+                        self.add(batch);
+                    }
+                    None => is_closed = true,
+                },
+                () = sleep_until(self.next_deadline) => {
+                    self.expire(&send_gate, Some(outgoing));
+                    // Expired batches hold memory but no permit. Reconnecting frees them.
+                    if self.in_flight.len() > 2 * MAX_BATCHES as usize
+                        || self.expired_bytes() > MAX_BYTES as usize
+                    {
+                        return made_progress;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Completes the oldest batch. Returns `false` if the stream must be reopened, as after a log failure.
+    fn complete(&mut self, outcome: SubmitOutcome) -> bool {
+        let result = match outcome.outcome {
+            Some(submit_outcome::Outcome::Submitted(ack)) => {
+                Ok(Appended::new(SeqId(ack.first_seq_id), LogOffset(ack.first_log_offset), ack.count))
+            }
+            Some(submit_outcome::Outcome::Error(error)) => {
+                let status = Status::from(error);
+                Err(status::from_status(&status).unwrap_or_else(|| self.rpc.rejection(&status)))
+            }
+            None => Err(self.rpc.rejection(&Status::internal("the response has no outcome"))),
+        };
+        if let Err(error) = &result
+            && error.kind() == ErrorKind::Reopen
+        {
+            self.last_error = error.to_string();
+            return false;
+        }
+        let Some(batch) = self.in_flight.pop_front() else { return false };
+        if let (Ok(appended), Ok(id)) = (&result, batch.request.collection.parse()) {
+            self.rpc.history.record_append(id, appended);
+        }
+        // The log remembers only a producer's latest batch. If later batches were in flight too, a stale
+        // sequence number may mean that the first attempt succeeded.
+        let is_ambiguous = batch.is_retry
+            && matches!(&result, Err(Error::Log(LogError::StaleSequence { .. })))
+            && self.in_flight.iter().any(|later| later.has_same_producer(&batch));
+        let result = match result {
+            Err(error) if is_ambiguous => Err(self.outcome_unknown(&error.to_string())),
+            result => result,
+        };
+        if let BatchProducer::Pooled(producer) = batch.producer {
+            self.producers.release(producer);
+        }
+        if let Some((tx, permit)) = batch.waiter {
+            drop(permit);
+            let _ = tx.send(result.map_err(Arc::new));
+        }
+        true
+    }
+
+    fn outcome_unknown(&self, reason: &str) -> Error {
+        Error::OutcomeUnknown { address: self.rpc.address.clone(), reason: reason.to_owned() }
+    }
+
+    fn expired_bytes(&self) -> usize {
+        let expired = self.in_flight.iter().filter(|batch| batch.waiter.is_none());
+        expired.flat_map(|batch| &batch.request.records).map(|record| record.len()).sum()
+    }
+
+    /// Fails the oldest batch and any later ones from its producer. Returns `false` if nothing is in flight.
+    fn reject_oldest(&mut self, status: &Status, send_gate: &OnceLock<bool>) -> bool {
+        let Some(batch) = self.in_flight.pop_front() else { return false };
+        let Some((tx, permit)) = batch.waiter else { return true };
+        let error = if batch.is_retry {
+            self.outcome_unknown(&rpc::describe(status))
+        } else {
+            status::from_status(status).unwrap_or_else(|| self.rpc.rejection(status))
+        };
+        let explicit = batch.producer.explicit();
+        let error = self.failures.lock().insert(explicit, error);
+        if explicit.is_some() {
+            self.expire(send_gate, None);
+        }
+        drop(permit);
+        let _ = tx.send(Err(error));
+        true
+    }
+
+    /// Sleeps before reconnecting, while still enforcing deadlines.
+    async fn back_off(&mut self, delay: Duration) {
+        let end = Instant::now() + delay;
+        loop {
+            tokio::select! {
+                () = time::sleep_until(end) => return,
+                () = sleep_until(self.next_deadline) => self.expire(&OnceLock::from(false), None),
+            };
+        }
+    }
+
+    /// Fails the batches that have timed out, and any later ones from their producers (see
+    /// [`FailedBatches`]). Returns whether any batch failed.
+    ///
+    /// `send_gate` is closed, if still unset, before a queued batch is reported as unsent. Newly submitted
+    /// batches that have not failed are forwarded to `outgoing`.
+    fn expire(
+        &mut self,
+        send_gate: &OnceLock<bool>,
+        outgoing: Option<&mpsc::UnboundedSender<Outgoing>>,
+    ) -> bool {
+        let failures = Arc::clone(&self.failures);
+        let mut failures = failures.lock();
+        failures.prune();
+        let queued_count = self.in_flight.len();
+        while let Ok(batch) = self.rx.try_recv() {
+            self.add(batch);
+        }
+        let (now, mut failed) = (Instant::now(), Vec::new());
+        for (index, batch) in self.in_flight.iter_mut().enumerate() {
+            let explicit = batch.producer.explicit();
+            if batch.deadline > now && failures.earlier_failure(explicit, &self.rpc.address).is_none() {
+                continue;
+            }
+            let Some((tx, _)) = batch.waiter.take() else { continue };
+            let (address, reason) = (self.rpc.address.clone(), self.last_error.clone());
+            let was_sent =
+                index < queued_count && (batch.may_have_arrived || *send_gate.get_or_init(|| false));
+            let error = if was_sent {
+                Error::OutcomeUnknown { address, reason }
+            } else {
+                Error::Unreachable { address, reason }
+            };
+            failed.push((tx, failures.insert(explicit, error)));
+        }
+        drop(failures);
+        let mut unsent = self.in_flight.split_off(queued_count);
+        unsent.retain(|batch| batch.waiter.is_some());
+        if let Some(outgoing) = outgoing {
+            unsent.iter().for_each(|batch| drop(outgoing.send(batch.outgoing())));
+        }
+        self.in_flight.append(&mut unsent);
+        let pending = self.in_flight.iter().filter(|batch| batch.waiter.is_some());
+        self.next_deadline = pending.map(|batch| batch.deadline).min();
+        let has_failures = !failed.is_empty();
+        for (tx, error) in failed {
+            let _ = tx.send(Err(error));
+        }
+        has_failures
+    }
+}
+
+/// Sleeps until `deadline`, or forever if there is none.
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => time::sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use tokio::sync::Semaphore;
+
+    use super::*;
+    use crate::ClientOptions;
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    struct Fixture {
+        stream: SubmitStream,
+        handle: SubmitHandle,
+    }
+
+    impl Fixture {
+        fn new() -> Fixture {
+            let rpc = RpcClient::new("http://127.0.0.1:1", &ClientOptions::new()).unwrap();
+            let (stream, handle) = SubmitStream::new(&Arc::new(rpc), &Arc::new(ProducerPool::new(1)));
+            Fixture { stream, handle }
+        }
+
+        fn submit(
+            &self,
+            producer: BatchProducer,
+            deadline: Instant,
+        ) -> Result<oneshot::Receiver<BatchResult>> {
+            let permit = Arc::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
+            let (tx, rx) = oneshot::channel();
+            let batch = InFlightBatch {
+                request: SubmitRequest { producer: Some(producer.to_proto()), ..Default::default() },
+                waiter: Some((tx, permit)),
+                producer,
+                deadline,
+                may_have_arrived: false,
+                is_retry: false,
+            };
+            self.handle.submit(&self.stream.rpc, batch).map(|()| rx)
+        }
+
+        /// Expires overdue batches and returns the number still pending.
+        fn pending_after_expiry(&mut self) -> usize {
+            self.stream.expire(&OnceLock::from(false), None);
+            self.stream.in_flight.iter().filter(|batch| batch.waiter.is_some()).count()
+        }
+    }
+
+    fn explicit(producer: u128, sequence: u64) -> BatchProducer {
+        BatchProducer::Explicit(ProducerId::from_u128(producer), sequence)
+    }
+
+    /// A batch that was blocked by backpressure can have an earlier deadline than the batches ahead of it.
+    #[test]
+    fn batches_can_expire_out_of_order() {
+        let (mut fixture, now) = (Fixture::new(), Instant::now());
+        for deadline in [now + HOUR, now] {
+            let producer = BatchProducer::Pooled(fixture.stream.producers.take());
+            fixture.submit(producer, deadline).unwrap();
+        }
+        assert_eq!((fixture.pending_after_expiry(), fixture.stream.next_deadline), (1, Some(now + HOUR)));
+    }
+
+    #[test]
+    fn failed_batches_are_not_sent() {
+        let (mut fixture, now) = (Fixture::new(), Instant::now());
+        let _receivers = [(1, now), (2, now + HOUR)]
+            .map(|(sequence, deadline)| fixture.submit(explicit(7, sequence), deadline).unwrap());
+        let _unrelated = fixture.submit(explicit(8, 9), now + HOUR).unwrap();
+        let (tx, mut rx) = mpsc::unbounded_channel();
+        assert!(fixture.stream.expire(&OnceLock::from(true), Some(&tx)));
+        drop(tx);
+        let sequence = |outgoing: Outgoing| outgoing.request.producer.map(|producer| producer.sequence);
+        assert_eq!((rx.try_recv().ok().and_then(sequence), rx.try_recv().is_err()), (Some(9), true));
+    }
+
+    /// If a later batch were written, a retry of the failed one would be rejected as stale.
+    #[test]
+    fn later_batches_fail_until_error_is_received() {
+        let (mut fixture, now) = (Fixture::new(), Instant::now());
+        let mut first = fixture.submit(explicit(7, 1), now).unwrap();
+        let mut second = fixture.submit(explicit(7, 2), now + HOUR).unwrap();
+        let _unrelated = fixture.submit(explicit(8, 2), now + HOUR).unwrap();
+        assert_eq!(fixture.pending_after_expiry(), 1);
+        fixture.submit(explicit(7, 3), now + HOUR).unwrap_err();
+        assert!(matches!(&*first.try_recv().unwrap().unwrap_err(), Error::Unreachable { .. }));
+        fixture.submit(explicit(7, 3), now + HOUR).unwrap_err();
+        second.try_recv().unwrap().unwrap_err();
+        for sequence in 1..=3 {
+            fixture.submit(explicit(7, sequence), now + HOUR).unwrap();
+        }
+    }
+
+    /// This happens if the service restarts with a lower message size limit.
+    #[test]
+    fn rejection_fails_later_batches() {
+        let (mut fixture, deadline) = (Fixture::new(), Instant::now() + HOUR);
+        let rx = [1, 2].map(|sequence| fixture.submit(explicit(7, sequence), deadline).unwrap());
+        assert_eq!(fixture.pending_after_expiry(), 2);
+        let reject = |stream: &mut SubmitStream| {
+            stream.reject_oldest(&Status::out_of_range("large"), &OnceLock::from(true))
+        };
+        assert!(reject(&mut fixture.stream));
+        assert_eq!(fixture.pending_after_expiry(), 0);
+        // The second batch has already failed, but its error has not been received.
+        assert!(reject(&mut fixture.stream));
+        fixture.submit(explicit(7, 3), deadline).unwrap_err();
+        for mut rx in rx {
+            rx.try_recv().unwrap().unwrap_err();
+        }
+        fixture.submit(explicit(7, 1), deadline).unwrap();
+    }
+
+    #[test]
+    fn resubmitting_unblocks_later_batches() {
+        let (mut fixture, now) = (Fixture::new(), Instant::now());
+        let _rx = fixture.submit(explicit(7, 1), now).unwrap();
+        assert_eq!(fixture.pending_after_expiry(), 0);
+        fixture.submit(explicit(7, 2), now + HOUR).unwrap_err();
+        for sequence in 1..=2 {
+            fixture.submit(explicit(7, sequence), now + HOUR).unwrap();
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Bearer token authentication and address validation.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use stratalog::ingest::{Consumer as _, LogRecord, OperationRecord, Producer as _};
+use stratalog::{SeqId, StreamId, SubscribeOptions};
+use stratalog_client::ClientOptions;
+use stratalog_service::chroma::ScoutLogsRequest;
+use stratalog_service::{Config, Server};
+use testkit::{TIMEOUT, wait_until};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tonic::{Code, Request};
+
+use crate::proxy;
+use crate::support::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_require_token() {
+    let file = temp_file("open sesame\n");
+    let mut service =
+        TestServer::with_config(|config| config.token_file = Some(file.path().to_owned())).await;
+    let scout = |token: Option<&str>| {
+        let mut request =
+            Request::new(ScoutLogsRequest { collection_id: new_id(), database_name: "default".into() });
+        if let Some(token) = token {
+            request.metadata_mut().insert("authorization", token.parse().unwrap());
+        }
+        request
+    };
+    assert_rejected(
+        service.client.scout_logs(scout(None)).await,
+        Code::Unauthenticated,
+        "missing bearer token",
+    );
+    for header in ["open sesame", "Bearer open sesamo", "Bearer open", "Bearer "] {
+        assert_rejected(
+            service.client.scout_logs(scout(Some(header))).await,
+            Code::Unauthenticated,
+            "invalid bearer token",
+        );
+    }
+    service.client.scout_logs(scout(Some("Bearer open sesame"))).await.unwrap();
+    // Health checks need no token.
+    let mut health = tonic_health::pb::health_client::HealthClient::new(channel(service.address));
+    let request = tonic_health::pb::HealthCheckRequest { service: "chroma.LogService".into() };
+    assert_eq!(health.check(request).await.unwrap().into_inner().status, 1);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn malformed_token_fails_startup() {
+    for (token, expected) in [("", "a token"), ("schlüssel", "one line"), ("one\ntwo", "one line")] {
+        let file = temp_file(token);
+        let mut config = Config::default();
+        config.token_file = Some(file.path().to_owned());
+        config.listen.set_port(0);
+        let error = Server::bind(TestLog::new().open(), config).await.unwrap_err();
+        assert!(error.to_string().contains(&format!("must contain {expected}")), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn subscription_resumes_when_token_is_accepted_again() {
+    let (log, upstream) = (TestLog::new(), proxy::Upstream::default());
+    let address = proxy::switchable(upstream.clone()).await;
+    let start = async |token: &str| {
+        let file = temp_file(token);
+        let service =
+            TestServer::with_log(&log, |config| config.token_file = Some(file.path().to_owned())).await;
+        *upstream.lock() = Some(service.address);
+        service
+    };
+    let (id, mut service) = (StreamId::from_u128(1), start("old").await);
+    service.ingest.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
+    let is_ready = Arc::new(AtomicBool::new(false));
+    let (tx, mut rx) = mpsc::unbounded_channel();
+    let consume = {
+        let is_ready = Arc::clone(&is_ready);
+        move |records: &[LogRecord]| match is_ready.load(Ordering::SeqCst) {
+            true => Ok(tx.send(records.len())?),
+            false => Err("not yet".into()),
+        }
+    };
+    let client = ClientOptions::new().token("old").connect(&format!("http://{address}")).unwrap();
+    let options = SubscribeOptions::new().start(SeqId(0)).max_backoff(Duration::from_millis(10));
+    let subscription = client.subscribe(id, options.max_attempts(None), Box::new(consume)).unwrap();
+    *upstream.lock() = None;
+    service.shutdown().await;
+
+    service = start("new").await;
+    let last_error = || client.subscription(&subscription).unwrap().unwrap().last_error.unwrap_or_default();
+    wait_until("the token is rejected", || last_error().contains("invalid bearer token"));
+    *upstream.lock() = None;
+    service.shutdown().await;
+
+    is_ready.store(true, Ordering::SeqCst);
+    service = start("old").await;
+    assert_eq!(timeout(TIMEOUT, rx.recv()).await.unwrap(), Some(1));
+    drop(client);
+    service.shutdown().await;
+}
+
+#[test]
+fn malformed_address_is_rejected() {
+    for address in ["", "127.0.0.1", "ftp://127.0.0.1:1", "http://127.0.0.1:1/log", "http://"] {
+        let error = stratalog_client::connect(address).unwrap_err();
+        assert_eq!(error.kind(), stratalog::ErrorKind::InvalidArgument, "{address:?}: {error}");
+        assert!(error.to_string().contains("such as http://127.0.0.1:50051"), "{error}");
+    }
+}

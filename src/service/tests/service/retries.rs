@@ -1,0 +1,145 @@
+//! The client's retries and errors when requests or responses are lost.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use stratalog::ingest::{Error, OperationRecord, Producer as _, SubmitOptions};
+use stratalog::{Error as LogError, ErrorKind, LogOffset, ProducerId, StreamId};
+use stratalog_client::ClientOptions;
+use stratalog_proto::idempotency::RequestId;
+use stratalog_service::v1::{DeleteRequest, SubmitRequest};
+use testkit::wait_until;
+use tonic::{Code, Request};
+
+use crate::proxy;
+use crate::support::*;
+
+const COLLECTION: StreamId = StreamId::from_u128(1);
+
+const SHORT_DEADLINE: Duration = Duration::from_millis(250);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_response_reports_unknown_outcome() {
+    let service = TestServer::start().await;
+    // On a slow machine the batch can expire before it is written, so retry with longer deadlines.
+    for attempt in 0..8 {
+        let (id, discard) = (StreamId::named(&new_id()), Arc::new(AtomicBool::new(false)));
+        let address = proxy::lossy(service.address, Arc::clone(&discard)).await;
+        let client = connect_with_deadline(address, SHORT_DEADLINE * (1 << attempt));
+        discard.store(true, Ordering::SeqCst);
+        let error = client.submit_embedding(id, &OperationRecord::delete("a")).unwrap_err();
+        client.close().unwrap();
+        if service.ingest.log_offsets(id).unwrap().end == LogOffset(2) {
+            assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error}");
+            assert_eq!(error.kind(), ErrorKind::Conflict);
+            return service.shutdown().await;
+        }
+    }
+    panic!("the batch was never written");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stopped_service_reports_unreachable() {
+    let service = TestServer::start().await;
+    let client = connect_with_deadline(service.address, SHORT_DEADLINE);
+    service.shutdown().await;
+    let error = client.submit_embedding(COLLECTION, &OperationRecord::delete("a")).unwrap_err();
+    assert!(matches!(error, Error::Unreachable { .. }), "{error}");
+    let error = ClientOptions::new().deadline(SHORT_DEADLINE).connect(client.address()).unwrap_err();
+    assert!(matches!(error, Error::Unreachable { .. }), "{error}");
+}
+
+/// The caller may already have resubmitted the batch.
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_batch_is_not_sent_after_reconnect() {
+    let log = TestLog::new();
+    let service = TestServer::with_log(&log, |_| ()).await;
+    let address = service.address;
+    // The deadline expires between two connection attempts, at about 640 ms and 1,280 ms.
+    let client = connect_with_deadline(address, Duration::from_millis(800));
+    service.shutdown().await;
+    let submit = |id: &str| client.submit_embedding(COLLECTION, &OperationRecord::delete(id));
+    let error = submit("expired").unwrap_err();
+    assert!(matches!(error, Error::Unreachable { .. }), "{error}");
+    let service = TestServer::with_log(&log, |config| config.listen = address).await;
+    wait_until("a submit succeeds", || submit("new").is_ok());
+    let records = service.ingest.read_log(COLLECTION, LogOffset(1), 1_000, u64::MAX).unwrap();
+    assert!(records.iter().all(|entry| entry.record.id() == "new"), "{records:?}");
+    drop(client);
+    service.shutdown().await;
+}
+
+/// A second delete would drop the records that were written after the first.
+#[tokio::test(flavor = "multi_thread")]
+async fn delete_is_not_repeated_on_another_replica() {
+    let services = [
+        TestServer::with_config(|config| config.backend = Some("elsewhere".into())).await,
+        TestServer::with_config(|config| config.backend = Some("elsewhere".into())).await,
+    ];
+    let id = RequestId::random();
+    let delete = async |service: &TestServer, recipients: Option<&str>| {
+        let mut client = service.ingest_client().await;
+        let mut request = Request::new(DeleteRequest { collection: COLLECTION.to_string() });
+        id.insert_into(request.metadata_mut(), recipients);
+        client.delete(request).await.map(drop)
+    };
+    let [first, second] = &services;
+    delete(first, None).await.unwrap();
+    delete(first, Some("")).await.unwrap();
+    assert_rejected(delete(second, Some("")).await, Code::Aborted, "its outcome is unknown");
+    for service in services {
+        service.shutdown().await;
+    }
+}
+
+/// The log remembers only a producer's latest batch, so retries of earlier batches have an unknown outcome.
+#[tokio::test(flavor = "multi_thread")]
+async fn pipelined_batches_from_explicit_producer_are_written_once() {
+    let service = TestServer::start().await;
+    let client = connect(proxy::flaky(service.address, 7).await);
+    let mut unknown = 0;
+    for round in 0..30 {
+        let pending: Vec<_> = (1..=20)
+            .map(|k| {
+                let options = SubmitOptions::new().producer(ProducerId::from_u128(5), round * 20 + k);
+                client.submit_async(COLLECTION, &[OperationRecord::delete("a")], &options).unwrap()
+            })
+            .collect();
+        for submit in pending {
+            match submit.wait() {
+                Ok(appended) => assert_eq!(appended.count, 1),
+                Err(Error::OutcomeUnknown { .. }) => unknown += 1,
+                Err(error) => panic!("{error}"),
+            }
+        }
+    }
+    client.close().unwrap();
+    assert!(unknown < 600);
+    assert_eq!(service.ingest.log_offsets(COLLECTION).unwrap().end, LogOffset(601));
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oversized_request_fails_stream_after_earlier_responses() {
+    let service = TestServer::with_config(|config| config.limits.max_message_bytes = 1 << 16).await;
+    let mut client = service.ingest_client().await;
+    let mut record = Vec::new();
+    OperationRecord::delete("a").encode_into(&mut record).unwrap();
+    let batch = |count| SubmitRequest {
+        collection: COLLECTION.to_string(),
+        records: vec![record.clone().into(); count],
+        ..Default::default()
+    };
+    let requests = tokio_stream::iter([batch(1), batch(1 << 14), batch(1)]);
+    let mut responses = client.submit_all(requests).await.unwrap().into_inner();
+    assert!(responses.message().await.unwrap().is_some());
+    assert_eq!(responses.message().await.unwrap_err().code(), Code::OutOfRange);
+    let remote = connect(service.address);
+    let records = vec![OperationRecord::delete("a"); 1 << 14];
+    let error = remote.submit_embeddings(COLLECTION, &records).unwrap_err();
+    assert!(matches!(error, Error::Log(LogError::Limit { .. })), "{error}");
+    remote.submit_embedding(COLLECTION, &OperationRecord::delete("a")).unwrap();
+    drop(remote);
+    service.shutdown().await;
+}

@@ -1,0 +1,359 @@
+//! Test logs, servers and request builders.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use stratalog::Options;
+use stratalog::ingest::{Ingest, IngestOptions};
+use stratalog_client::ClientOptions;
+use stratalog_service::chroma::log_service_client::LogServiceClient;
+use stratalog_service::chroma::*;
+use stratalog_service::v1::ingest_client::IngestClient;
+use stratalog_service::{Config, Server};
+use tempfile::{NamedTempFile, TempDir};
+use testkit::TIMEOUT;
+use tokio::sync::oneshot;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+/// The lowest batch limit that the conformance suite allows.
+const MAX_BATCH_RECORDS: u64 = 100_000;
+
+pub(crate) fn is_postgres() -> bool {
+    match std::env::var("TEST_BACKEND").as_deref() {
+        Err(_) | Ok("directory") => false,
+        Ok("postgres") if cfg!(feature = "postgres") => true,
+        Ok(other) => panic!("TEST_BACKEND={other} is not a backend of this build"),
+    }
+}
+
+/// The location of a log, which can be opened repeatedly. Clones refer to the same log.
+#[derive(Clone)]
+pub(crate) struct TestLog {
+    parent: Arc<TempDir>,
+    /// `None` for a log in a directory.
+    pub(crate) schema: Option<String>,
+}
+
+impl TestLog {
+    /// Creates an empty log on the backend under test.
+    pub(crate) fn new() -> Self {
+        let schema = format!("test_{:x}", fastrand::u64(..));
+        TestLog { schema: is_postgres().then_some(schema), ..TestLog::directory_only() }
+    }
+
+    /// Creates an empty log in a directory, for tests of features that only directories have.
+    pub(crate) fn directory_only() -> Self {
+        TestLog { parent: Arc::new(tempfile::tempdir().unwrap()), schema: None }
+    }
+
+    pub(crate) fn directory(&self) -> PathBuf {
+        self.parent.path().join("log")
+    }
+
+    fn url(&self) -> Option<String> {
+        self.schema.as_ref().map(|schema| format!("{}?schema={schema}", postgres_url()))
+    }
+
+    pub(crate) fn open(&self) -> Ingest {
+        self.open_with(Options::new())
+    }
+
+    /// Opens the log. `options` apply only to a directory.
+    pub(crate) fn open_with(&self, options: Options) -> Ingest {
+        #[cfg(feature = "postgres")]
+        if let Some(url) = self.url() {
+            let options = stratalog_postgres::PostgresOptions::new()
+                .allow_single_node(true)
+                .connections(8)
+                .max_batch_records(MAX_BATCH_RECORDS as usize);
+            return options.connect(&url).unwrap();
+        }
+        let options = options.max_batch_records(MAX_BATCH_RECORDS);
+        IngestOptions::new().log(options).open(self.directory()).unwrap()
+    }
+
+    /// Overwrites `target` with an exact copy, identity included, as `cp -a` or a database restore does.
+    pub(crate) fn copy_to(&self, target: &TestLog) {
+        let status = if let Some((from, to)) = self.schema.as_ref().zip(target.schema.as_ref()) {
+            // Opening the log creates its tables.
+            target.open().close().unwrap();
+            let tables = ["log", "collections", "batches", "cursors", "calls"];
+            let copy =
+                |table| format!("delete from {to}.{table}; insert into {to}.{table} table {from}.{table};");
+            let psql = PathBuf::from(std::env::var("TEST_POSTGRES_BIN").unwrap_or_default()).join("psql");
+            Command::new(psql).args(["-Xq", "-d", &postgres_url(), "-c", &tables.map(copy).concat()]).status()
+        } else {
+            if target.directory().exists() {
+                std::fs::remove_dir_all(target.directory()).unwrap();
+            }
+            Command::new("cp").arg("-a").args([self.directory(), target.directory()]).status()
+        };
+        assert!(status.unwrap().success());
+    }
+
+    /// Points a service's configuration at this log.
+    pub(crate) fn configure(&self, config: &mut Config) {
+        config.directory = self.directory();
+        config.backend = self.url().map(Into::into);
+    }
+
+    /// Returns the arguments that make `stratalogd` serve this log.
+    pub(crate) fn arguments(&self) -> Vec<String> {
+        match self.url() {
+            Some(url) => vec!["--backend".into(), url, "--allow-single-node".into()],
+            None => vec!["--dir".into(), self.directory().display().to_string()],
+        }
+    }
+}
+
+fn postgres_url() -> String {
+    let Ok(url) = std::env::var("TEST_POSTGRES") else {
+        panic!("TEST_POSTGRES is not set; run the tests under `src/postgres/cluster --entry`");
+    };
+    url
+}
+
+/// An in-process service, with helpers that call Chroma's API.
+pub(crate) struct TestServer {
+    pub(crate) client: LogServiceClient<Channel>,
+    pub(crate) address: SocketAddr,
+    pub(crate) status_address: Option<SocketAddr>,
+    pub(crate) ingest: Ingest,
+    /// Keeps the temporary directory alive.
+    _log: Option<TestLog>,
+    shutdown_tx: oneshot::Sender<()>,
+    task: tokio::task::JoinHandle<Result<(), String>>,
+}
+
+impl TestServer {
+    /// Serves an empty log on the backend under test.
+    pub(crate) async fn start() -> Self {
+        Self::with_config(|_| ()).await
+    }
+
+    pub(crate) async fn with_config(configure: impl FnOnce(&mut Config)) -> Self {
+        Self::with_log(&TestLog::new(), configure).await
+    }
+
+    pub(crate) async fn with_log(log: &TestLog, configure: impl FnOnce(&mut Config)) -> Self {
+        let configure = |config: &mut Config| {
+            log.configure(config);
+            configure(config);
+        };
+        TestServer { _log: Some(log.clone()), ..Self::with_ingest(log.open(), configure).await }
+    }
+
+    /// Serves `ingest`, regardless of the backend under test.
+    pub(crate) async fn with_ingest(ingest: Ingest, configure: impl FnOnce(&mut Config)) -> Self {
+        let mut config = Config::default();
+        config.listen.set_port(0);
+        config.drain_ms = 0;
+        configure(&mut config);
+        Self::spawn(Server::bind(ingest.clone(), config).await.unwrap(), ingest)
+    }
+
+    fn spawn(server: Server, ingest: Ingest) -> Self {
+        let (address, status_address) = (server.address(), server.status_address());
+        let (shutdown_tx, rx) = oneshot::channel();
+        let signal = async { drop(rx.await) };
+        let task = tokio::spawn(async { server.run(signal).await.map_err(|error| error.to_string()) });
+        let client = LogServiceClient::new(channel(address)).max_decoding_message_size(usize::MAX);
+        TestServer { client, address, status_address, ingest, _log: None, shutdown_tx, task }
+    }
+
+    /// Shuts down gracefully, as on SIGTERM.
+    pub(crate) async fn shutdown(self) {
+        drop(self.shutdown_tx);
+        self.task.await.unwrap().unwrap();
+    }
+
+    /// Waits for the service to fail, and returns its error.
+    pub(crate) async fn wait_for_failure(self) -> String {
+        let _shutdown_tx = self.shutdown_tx;
+        self.task.await.unwrap().unwrap_err()
+    }
+
+    /// Returns a `stratalog.v1.Ingest` stub with its own connection.
+    pub(crate) async fn ingest_client(&self) -> IngestClient<Channel> {
+        IngestClient::connect(format!("http://{}", self.address)).await.unwrap()
+    }
+
+    pub(crate) async fn push(&mut self, id: &str, count: u64) -> Result<PushLogsResponse, Status> {
+        let records = (0..count).map(record).collect();
+        let request = PushLogsRequest { records, ..push_request(id) };
+        Ok(self.client.push_logs(request).await?.into_inner())
+    }
+
+    pub(crate) async fn pull(&mut self, id: &str, start: i64, size: i32) -> Result<Vec<LogRecord>, Status> {
+        let request = PullLogsRequest {
+            collection_id: id.into(),
+            start_from_offset: start,
+            batch_size: size,
+            end_timestamp: i64::MAX,
+            database_name: "default".into(),
+        };
+        Ok(self.client.pull_logs(request).await?.into_inner().records)
+    }
+
+    /// Returns the next log offset and the first uncompacted one.
+    pub(crate) async fn scout(&mut self, id: &str) -> (i64, i64) {
+        let request = ScoutLogsRequest { collection_id: id.into(), database_name: "default".into() };
+        let response = self.client.scout_logs(request).await.unwrap().into_inner();
+        assert!(!response.is_sealed);
+        (response.first_uninserted_record_offset, response.first_uncompacted_record_offset)
+    }
+
+    pub(crate) async fn update(&mut self, id: &str, log_offset: i64) -> Result<(), Status> {
+        self.client.update_collection_log_offset(offset_request(id, log_offset)).await.map(drop)
+    }
+
+    pub(crate) async fn rollback(&mut self, id: &str, log_offset: i64) -> Result<(), Status> {
+        self.client.rollback_collection_log_offset(offset_request(id, log_offset)).await.map(drop)
+    }
+
+    /// Returns the collections that need compaction, each with its first uncompacted offset.
+    pub(crate) async fn dirty(&mut self, min_compaction_size: u64) -> Vec<(String, i64)> {
+        let request = GetAllCollectionInfoToCompactRequest { min_compaction_size };
+        let response = self.client.get_all_collection_info_to_compact(request).await.unwrap().into_inner();
+        response
+            .all_collection_info
+            .into_iter()
+            .map(|info| (info.collection_id, info.first_log_offset))
+            .collect()
+    }
+
+    /// Forks a collection. Returns the fork's last compacted offset and its last offset.
+    pub(crate) async fn fork(&mut self, source: &str, target: &str) -> Result<(u64, u64), Status> {
+        let request = ForkLogsRequest {
+            source_collection_id: source.into(),
+            target_collection_id: target.into(),
+            database_name: "default".into(),
+            cmek: None,
+        };
+        let response = self.client.fork_logs(request).await?.into_inner();
+        Ok((response.compaction_offset, response.enumeration_offset))
+    }
+
+    pub(crate) async fn collect_garbage(&mut self, id: &str) {
+        let log_to_collect = Some(garbage_collect_phase2_request::LogToCollect::CollectionId(id.into()));
+        let request = GarbageCollectPhase2Request { log_to_collect, database_name: "default".into() };
+        self.client.garbage_collect_phase2(request).await.unwrap();
+    }
+
+    pub(crate) async fn report_deleted(&mut self, ids: &[impl ToString]) {
+        let collection_ids = ids.iter().map(ToString::to_string).collect();
+        let request = PurgeDirtyForCollectionRequest { collection_ids, topology_name: None };
+        self.client.purge_dirty_for_collection(request).await.unwrap();
+    }
+}
+
+pub(crate) const STRATALOGD: &str = env!("CARGO_BIN_EXE_stratalogd");
+
+/// A `stratalogd` process, which is killed with SIGKILL when dropped.
+pub(crate) struct Daemon(pub(crate) Child);
+
+impl Daemon {
+    /// Returns a command that serves `log` on a free port.
+    pub(crate) fn command(log: &TestLog) -> Command {
+        let mut command = Command::new(STRATALOGD);
+        command.args(["--listen", "127.0.0.1:0"]).args(log.arguments());
+        command
+    }
+
+    /// Starts the daemon, waits until it prints `text`, and closes its stdout. Returns the rest of the line.
+    pub(crate) fn spawn_until(command: &mut Command, text: &str) -> (Daemon, String) {
+        let mut daemon =
+            Daemon(command.env("STRATALOG_DRAIN_MS", "0").stdout(Stdio::piped()).spawn().unwrap());
+        let mut lines = BufReader::new(daemon.0.stdout.take().unwrap()).lines();
+        let suffix = lines.find_map(|line| Some(line.unwrap().split_once(text)?.1.to_owned()));
+        (daemon, suffix.unwrap_or_else(|| panic!("the daemon exited without printing {text:?}")))
+    }
+
+    /// Starts the daemon and waits until it is listening.
+    pub(crate) fn spawn(command: &mut Command) -> (Daemon, SocketAddr) {
+        let (daemon, suffix) = Daemon::spawn_until(command, "listening on ");
+        (daemon, suffix.split(',').next().unwrap().parse().unwrap())
+    }
+
+    /// Sends SIGTERM and asserts that the daemon exits cleanly.
+    pub(crate) fn terminate(mut self) {
+        // The shell's builtin is used because minimal systems have no `kill` program.
+        let script = format!("kill {}", self.0.id());
+        assert!(Command::new("sh").args(["-c", &script]).status().unwrap().success());
+        assert_eq!(self.0.wait().unwrap().code(), Some(0));
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+pub(crate) fn channel(address: SocketAddr) -> Channel {
+    Channel::from_shared(format!("http://{address}")).unwrap().connect_lazy()
+}
+
+pub(crate) fn connect(address: SocketAddr) -> Ingest {
+    ClientOptions::new().deadline(3 * TIMEOUT).connect(&format!("http://{address}")).unwrap()
+}
+
+/// Connects with a short deadline, retrying if a slow machine misses it.
+pub(crate) fn connect_with_deadline(address: SocketAddr, deadline: Duration) -> Ingest {
+    let options = ClientOptions::new().deadline(deadline);
+    (0..100).find_map(|_| options.connect(&format!("http://{address}")).ok()).unwrap()
+}
+
+/// Advances tokio's clock, which requires a single-threaded runtime.
+pub(crate) async fn advance_clock(duration: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(duration).await;
+    tokio::time::resume();
+}
+
+pub(crate) fn temp_file(contents: &str) -> NamedTempFile {
+    let file = NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), contents).unwrap();
+    file
+}
+
+/// Returns a unique collection ID.
+pub(crate) fn new_id() -> String {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    format!("c0110000-0000-4000-8000-{:012x}", NEXT.fetch_add(1, Ordering::Relaxed))
+}
+
+pub(crate) fn push_request(id: &str) -> PushLogsRequest {
+    PushLogsRequest { collection_id: id.into(), database_name: "default".into(), ..Default::default() }
+}
+
+pub(crate) fn offset_request(id: &str, log_offset: i64) -> UpdateCollectionLogOffsetRequest {
+    UpdateCollectionLogOffsetRequest { collection_id: id.into(), log_offset, database_name: "default".into() }
+}
+
+pub(crate) fn record(n: u64) -> OperationRecord {
+    OperationRecord {
+        id: format!("id {n}"),
+        vector: Some(Vector { dimension: 2, vector: vec![n as u8; 8].into(), encoding: 0 }),
+        metadata: None,
+        operation: Operation::Upsert.into(),
+    }
+}
+
+/// Asserts that a request failed with `code`, and that its message or metadata contains `text`.
+#[track_caller]
+pub(crate) fn assert_rejected<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, text: &str) {
+    let status = result.unwrap_err();
+    let details = format!("{} {:?}", status.message(), status.metadata());
+    assert!(
+        status.code() == code && details.contains(text),
+        "expected {code:?} and {text:?}, found {status:?}"
+    );
+}
