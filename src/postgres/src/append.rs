@@ -1,7 +1,7 @@
-//! Batches on their way into the database.
+//! The append queue, which implements group commit.
 //!
-//! Those of one collection are written in the order in which they were submitted. What waits while a commit is on its way
-//! is written by the next one, together: a collection has one transaction at a time, however many submit to it.
+//! Each collection has at most one transaction in flight per handle. Batches that arrive in the meantime are
+//! written together by the next transaction, in submission order.
 
 use std::collections::{HashMap, VecDeque};
 use std::mem;
@@ -20,35 +20,34 @@ use tokio::time::Instant;
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 use uuid::Uuid;
 
+use crate::failure::{decode_error, invalid};
 use crate::payload;
-use crate::query::{Outcome, Query, decode_sequence, encode_sequence, to_bigint, uuid};
+use crate::query::{Outcome, Query, decode_sequence, encode_sequence, params, to_bigint, uuid};
 use crate::store::{Collection, Store};
 
-/// Nothing is appended where the collection has less than is known of it: numbers would be given out again.
+/// Appends a group, unless the collection ends before the cached next log offset ($12). In that case the
+/// database has lost records, and appending would reuse their offsets.
 const APPEND: &str = "
-    select case when held.next < $12 then array[9, held.next, 0]
+    select case when state.next < $12 then array[9, state.next, 0]
         else append($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11) end
-    from locked($1) held";
+    from locked($1) state";
 
-/// Batches of this size take a second longer.
+/// The throughput assumed when extending the timeout of a large group.
 const BYTES_PER_SECOND: u64 = 8 << 20;
+/// A group fails at its earliest deadline, so only batches with similar deadlines are grouped.
+const MAX_DEADLINE_SPREAD: Duration = Duration::from_secs(2);
+const MAX_GROUP_BATCHES: usize = 256;
+/// A batch larger than this is committed in its own transaction.
+const MAX_GROUP_BYTES: usize = 1 << 20;
+/// Rows are read whole, so groups are split into rows of about this size.
+const TARGET_ROW_BYTES: usize = 256 << 10;
 
-/// Batches of one transaction have deadlines that are no further apart.
-const SIMILAR: Duration = Duration::from_secs(2);
-
-/// Batches of one transaction, and their bytes. One that is larger goes alone.
-const MOST_TOGETHER: usize = 256;
-const BYTES_TOGETHER: usize = 1 << 20;
-
-/// Bytes of a row, about.
-const ROW_BYTES: usize = 256 << 10;
-
-/// A batch that waits for its commit.
+/// An encoded batch waiting to be committed.
 pub(crate) struct QueuedBatch {
     pub(crate) records: Vec<u8>,
     pub(crate) count: u32,
     pub(crate) producer: Option<(ProducerId, u64)>,
-    /// The number that it must get.
+    /// The log offset at which a conditional batch must start.
     pub(crate) required_offset: Option<LogOffset>,
     pub(crate) deadline: Instant,
     pub(crate) cancellation: Cancellation,
@@ -56,161 +55,157 @@ pub(crate) struct QueuedBatch {
     pub(crate) _permit: Permit,
 }
 
-/// What a submitter is told. Until it takes a failure, the queue knows that it has not seen it.
+/// The result of a batch. [`FailedBatches`] uses the `Arc` to detect when an error has been received.
 pub(crate) type BatchResult = Result<Appended, Arc<Error>>;
 
 /// The batches waiting to be committed, by collection.
 pub(crate) struct AppendQueue {
     store: Arc<Store>,
-    waiting: Mutex<Waiting>,
+    state: Mutex<QueueState>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueueState {
+    /// A collection has an entry, possibly empty, exactly while a commit task is running for it.
     batches: HashMap<StreamId, VecDeque<QueuedBatch>>,
     failures: FailedBatches,
 }
 
-impl Waiting {
-    /// The outcome of a batch that was not written.
-    fn failed(&mut self, batch: QueuedBatch, error: Error) -> (QueuedBatch, BatchResult) {
-        let reason = self.failures.insert(batch.producer, error);
-        (batch, Err(reason))
+impl QueueState {
+    /// Records a batch's failure and pairs the batch with its result.
+    fn fail(&mut self, batch: QueuedBatch, error: Error) -> (QueuedBatch, BatchResult) {
+        let error = self.failures.insert(batch.producer, error);
+        (batch, Err(error))
     }
 }
 
 impl AppendQueue {
     pub(crate) fn new(store: Arc<Store>) -> Self {
-        AppendQueue { store, waiting: Mutex::default() }
+        AppendQueue { store, state: Mutex::default() }
     }
 
-    /// Puts a batch at the end. True if nothing waited there, so that a round has to begin.
-    fn add(&self, id: StreamId, batch: QueuedBatch, address: &str) -> bool {
-        let mut waiting = self.waiting.lock();
-        waiting.failures.remove(batch.producer);
-        if let Some(reason) = waiting.failures.earlier_failure(batch.producer, address) {
-            let refused = waiting.failed(batch, reason);
-            drop(waiting);
-            complete(vec![refused]);
-            return false;
+    /// Enqueues a batch, and starts a commit task if its collection has none.
+    pub(crate) fn submit(self: &Arc<Self>, id: StreamId, batch: QueuedBatch) {
+        let address = self.store.shard(id).address();
+        let mut state = self.state.lock();
+        state.failures.remove(batch.producer);
+        if let Some(error) = state.failures.earlier_failure(batch.producer, address) {
+            let result = state.fail(batch, error);
+            drop(state);
+            return complete(vec![result]);
         }
-        let is_first = !waiting.batches.contains_key(&id);
-        waiting.batches.entry(id).or_default().push_back(batch);
-        is_first
+        let was_idle = !state.batches.contains_key(&id);
+        state.batches.entry(id).or_default().push_back(batch);
+        drop(state);
+        if was_idle {
+            self.spawn_commit(id);
+        }
     }
 
-    /// The outcomes of batches that were not written, and of those that their producers submitted after them.
-    fn fail(
-        &self,
-        id: StreamId,
-        group: Vec<QueuedBatch>,
-        error: &Error,
-        address: &str,
-    ) -> Vec<(QueuedBatch, BatchResult)> {
-        let mut waiting = self.waiting.lock();
-        waiting.failures.prune();
-        let mut failed: Vec<_> =
-            group.into_iter().map(|batch| waiting.failed(batch, error.clone())).collect();
-        let later = waiting.batches.get_mut(&id).map(mem::take).unwrap_or_default();
-        for batch in later {
-            match waiting.failures.earlier_failure(batch.producer, address) {
-                Some(reason) => failed.push(waiting.failed(batch, reason)),
-                None => waiting.batches.entry(id).or_default().push_back(batch),
+    /// Fails a group, along with any later batches that its producers have queued.
+    fn fail(&self, id: StreamId, group: Vec<QueuedBatch>, error: &Error) -> Vec<(QueuedBatch, BatchResult)> {
+        let address = self.store.shard(id).address();
+        let mut state = self.state.lock();
+        state.failures.prune();
+        let mut results: Vec<_> = group.into_iter().map(|batch| state.fail(batch, error.clone())).collect();
+        let queued = state.batches.get_mut(&id).map(mem::take).unwrap_or_default();
+        for batch in queued {
+            match state.failures.earlier_failure(batch.producer, address) {
+                Some(cause) => results.push(state.fail(batch, cause)),
+                None => state.batches.entry(id).or_default().push_back(batch),
             }
         }
-        failed
+        results
     }
 
-    /// The batches that the next transaction writes. None: nothing waits, and whatever comes has to begin another round.
+    /// Dequeues the next group. If there is none, marks the collection as idle and returns `None`.
     fn next_group(&self, id: StreamId) -> Option<Vec<QueuedBatch>> {
-        let mut waiting = self.waiting.lock();
-        let of_collection = waiting.batches.get_mut(&id)?;
+        let mut state = self.state.lock();
+        let queue = state.batches.get_mut(&id)?;
         let (mut group, mut bytes) = (Vec::<QueuedBatch>::new(), 0);
-        while let Some(next) = of_collection.front() {
+        while let Some(next) = queue.front() {
             bytes += next.records.len();
-            let is_later = group.first().is_some_and(|first| next.deadline > first.deadline + SIMILAR);
-            if is_later || group.len() == MOST_TOGETHER || bytes > BYTES_TOGETHER && !group.is_empty() {
+            let exceeds_spread =
+                group.first().is_some_and(|first| next.deadline > first.deadline + MAX_DEADLINE_SPREAD);
+            if exceeds_spread
+                || group.len() == MAX_GROUP_BATCHES
+                || bytes > MAX_GROUP_BYTES && !group.is_empty()
+            {
                 break;
             }
-            group.extend(of_collection.pop_front());
+            group.extend(queue.pop_front());
         }
         if group.is_empty() {
-            waiting.batches.remove(&id);
+            state.batches.remove(&id);
             return None;
         }
         Some(group)
     }
-    /// Puts a batch at the end of its collection's queue.
-    pub(crate) fn submit(self: &Arc<Self>, id: StreamId, batch: QueuedBatch) {
-        if self.add(id, batch, self.store.shard(id).address()) {
-            self.write(id);
-        }
-    }
 
-    /// Writes what waits for a collection, one group after the other.
-    fn write(self: &Arc<Self>, id: StreamId) {
+    /// Spawns a task that commits one group and then spawns its successor.
+    fn spawn_commit(self: &Arc<Self>, id: StreamId) {
         let queue = Arc::clone(self);
         self.store.runtime.spawn(async move {
             let Some(group) = queue.next_group(id) else { return };
             let outcomes = queue.commit(id, group).await;
             // The next group starts first, because a waker may block on another batch for this collection.
-            queue.write(id);
+            queue.spawn_commit(id);
             task::block_in_place(|| complete(outcomes));
         });
     }
 
-    /// Writes batches in one transaction. Returns each that has an outcome now.
+    /// Writes a group in one transaction, and returns the completed batches with their results.
     async fn commit(&self, id: StreamId, group: Vec<QueuedBatch>) -> Vec<(QueuedBatch, BatchResult)> {
         let deadline = group.iter().map(|batch| batch.deadline).min().unwrap_or_else(Instant::now);
-        let database = self.store.shard(id);
+        let shard = self.store.shard(id);
         if let Err(error) = self.store.check_history(id) {
-            return self.fail(id, group, &error, database.address());
+            return self.fail(id, group, &error);
         }
-        let known = self.store.cached(id);
-        // A producer's sequence cannot replace the call number. It is not stored when a retry skips a cancelled batch, so
-        // a delayed first attempt could still write that batch.
-        let response = database
-            .call_once(|caller, number| append(id, &group, caller, number, known.next), deadline)
+        let cached = self.store.cached(id);
+        // A producer's sequence number cannot replace the request number. It is not stored when a retry skips
+        // a cancelled batch, so a delayed first attempt could still write that batch.
+        let response = shard
+            .call_once(|caller, number| append_query(id, &group, caller, number, cached.next), deadline)
             .await;
         let outcomes = match response.and_then(|response| response.outcomes()) {
             Ok(outcomes) => match outcomes[..] {
                 [Outcome::RecordsLost(next)] => {
-                    let error = self.store.record_loss(id, known.next, next);
-                    return self.fail(id, group, &error, database.address());
+                    let error = self.store.record_loss(id, cached.next, next);
+                    return self.fail(id, group, &error);
                 }
                 _ => outcomes,
             },
-            Err(error) => return self.fail(id, group, &error, database.address()),
+            Err(error) => return self.fail(id, group, &error),
         };
-        // Its commit has waited for the standbys. So all before it is there, too.
-        let written = outcomes.iter().filter_map(|outcome| match outcome {
+        // This commit was replicated, so all earlier records have been replicated too.
+        let end_offsets = outcomes.iter().filter_map(|outcome| match outcome {
             Outcome::Done(first, count) => Some(first + count),
             _ => None,
         });
-        if let Some(next) = written.max() {
+        if let Some(next) = end_offsets.max() {
             self.store.publish(id, Collection { next, ..Collection::default() });
         }
-        let result = |(batch, outcome)| {
-            let response = appended(id, &batch, outcome).map_err(Arc::new);
-            (batch, response)
+        let pair_with_result = |(batch, outcome)| {
+            let result = batch_result(id, &batch, outcome).map_err(Arc::new);
+            (batch, result)
         };
-        group.into_iter().zip(outcomes).map(result).collect()
+        group.into_iter().zip(outcomes).map(pair_with_result).collect()
     }
 }
 
 fn complete(outcomes: Vec<(QueuedBatch, BatchResult)>) {
-    // All give back their room first: a waker may close the log, which waits for that.
+    // Release every permit first, because a waker may close the log, which waits for all permits.
     let outcomes: Vec<_> = outcomes.into_iter().map(|(batch, result)| (batch.tx, result)).collect();
     for (tx, result) in outcomes {
-        // A waker that panics must not keep the others from their outcomes.
+        // A panicking waker must not prevent the remaining batches from completing.
         let _ = catch_unwind(AssertUnwindSafe(|| tx.send(result)));
     }
 }
 
 /// The offset condition of one batch, evaluated each time the statement is sent.
 ///
-/// A cancelled batch cannot be removed from its group, because a retry must line up with the stored results of an earlier
-/// attempt that may have committed. It requires offset 0 instead, which no record gets.
+/// A cancelled batch cannot be removed from its group, because a retry must line up with the stored results
+/// of an earlier attempt that may have committed. It requires offset 0 instead, which is never assigned.
 #[derive(Debug)]
 struct RequiredOffset {
     offset: Option<LogOffset>,
@@ -234,7 +229,7 @@ impl ToSql for RequiredOffset {
     to_sql_checked!();
 }
 
-fn append(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, known_next: u64) -> Query {
+fn append_query(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, cached_next: u64) -> Query {
     let records = group.iter().map(|batch| &batch.records[..]).collect::<Vec<_>>().concat();
     let sizes: Vec<_> = group.iter().map(|batch| batch.records.len() as i32).collect();
     let counts: Vec<_> = group.iter().map(|batch| batch.count as i32).collect();
@@ -247,53 +242,48 @@ fn append(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, known_
                 .unzip()
         })
         .unzip();
-    let required_offset: Vec<_> = group
+    let offsets: Vec<_> = group
         .iter()
         .map(|batch| RequiredOffset {
             offset: batch.required_offset,
             cancellation: batch.cancellation.clone(),
         })
         .collect();
-    let (bytes, (row_sizes, row_counts)) = (records.len() as u64, payload::split_rows(&records, ROW_BYTES));
-    let mut query = Query::write(
-        APPEND,
-        vec![
-            Box::new(uuid(id)),
-            Box::new(caller),
-            Box::new(number),
-            Box::new(records),
-            Box::new(sizes),
-            Box::new(counts),
-            Box::new(producers),
-            Box::new(sequences),
-            Box::new(required_offset),
-            Box::new(row_sizes),
-            Box::new(row_counts),
-            Box::new(to_bigint(known_next)),
-        ],
-    );
-    query.extra_timeout = Duration::from_secs(bytes / BYTES_PER_SECOND);
-    query
+    let extra_timeout = Duration::from_secs(records.len() as u64 / BYTES_PER_SECOND);
+    let (row_sizes, row_counts) = payload::split_rows(&records, TARGET_ROW_BYTES);
+    let (id, cached_next) = (uuid(id), to_bigint(cached_next));
+    let params = params![
+        id,
+        caller,
+        number,
+        records,
+        sizes,
+        counts,
+        producers,
+        sequences,
+        offsets,
+        row_sizes,
+        row_counts,
+        cached_next
+    ];
+    Query { extra_timeout, ..Query::write(APPEND, params) }
 }
 
-/// What became of a batch.
-fn appended(id: StreamId, batch: &QueuedBatch, outcome: Outcome) -> Result<Appended> {
+fn batch_result(id: StreamId, batch: &QueuedBatch, outcome: Outcome) -> Result<Appended> {
     match (outcome, batch.producer) {
         (Outcome::Done(first, count), _) => Ok(Appended::new(SeqId(first), LogOffset(first), count as u32)),
         (Outcome::StaleSequence(last), Some((producer, found))) => {
             Err(LogError::StaleSequence { producer, last: decode_sequence(last), found }.into())
         }
-        (Outcome::OtherCollection, Some((producer, number))) => Err(LogError::Invalid(format!(
-            "producer {producer} submitted its batch {number} to another collection, a retry must go there: found {id}"
-        ))
-        .into()),
+        (Outcome::OtherCollection, Some((producer, sequence))) => Err(invalid(format!(
+            "cannot retry batch {sequence} of producer {producer} in collection {id}: it was submitted to \
+             another collection"
+        ))),
         (Outcome::OffsetMismatch(next), _) => {
             batch.cancellation.check()?;
             let expected = batch.required_offset.unwrap_or_default();
             Err(LogError::Conflict { stream: id, expected, next: LogOffset(next) }.into())
         }
-        (other, _) => Err(Error::Log(LogError::Invalid(format!(
-            "collection {id}: expected an outcome of an append, found {other:?}"
-        )))),
+        _ => Err(decode_error("an append result")),
     }
 }

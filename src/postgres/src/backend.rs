@@ -17,16 +17,16 @@ use tokio::time::Instant;
 use tokio_postgres::Row;
 
 use crate::append::{AppendQueue, QueuedBatch};
-use crate::database::Database;
-use crate::failure::invalid;
+use crate::failure::{decode_error, invalid};
 use crate::fork::Fork;
 use crate::pool::Pool;
 use crate::query::{
-    Outcome, Query, Response, Value, get_cursor_name, get_id, get_u64, params, to_bigint, uuid,
+    Outcome, Param, Query, Response, get_cursor_name, get_id, get_u64, params, to_bigint, uuid,
 };
-use crate::session::{ConnectConfig, unexpected};
+use crate::session::ConnectConfig;
+use crate::shard::Shard;
 use crate::store::{Collection, Store, purged_error};
-use crate::{PostgresOptions, address, migrate, payload, tls, watch};
+use crate::{PostgresOptions, address, payload, schema, tls, watch};
 
 /// Matches the default of a local log.
 const MAX_BATCH_BYTES: u64 = 64 << 20;
@@ -35,12 +35,13 @@ const MAX_IN_FLIGHT_BATCHES: u32 = 256 << 10;
 const MAX_IN_FLIGHT_BYTES: u32 = 256 << 20;
 
 const COLLECTIONS: &str = "select id from collections where next > 1";
-const NEWEST: &str = "select coalesce(max(next), 1) - 1 from collections";
+const NEWEST_SEQ_ID: &str = "select coalesce(max(next), 1) - 1 from collections";
 const DELETE: &str = "select delete_all($1, $2, $3)";
 const CURSOR_NAMES: &str = "select name from cursors where collection = $1 order by name";
 const BACKLOGS: &str = "
     select id, next - 1 - consumed, consumed + 1,
-        (select micros from batches where collection = id and first <= consumed + 1 order by first desc limit 1)
+        (select micros from batches where collection = id and first <= consumed + 1
+         order by first desc limit 1)
     from (
         select id, next, greatest(purged, coalesce(applied, 0)) as consumed
         from collections left join cursors on collection = id and name = $1
@@ -72,11 +73,11 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
             log_id: OnceLock::new(),
             address,
         };
-        shards.push(Database::new(name, Pool::new(config, options.connections)));
+        shards.push(Shard::new(name, Pool::new(config, options.connections)));
     }
     let runtime = Runtime::new("stratalog-postgres")?;
     let deadline = Instant::now() + options.deadline;
-    let (log_id, shards) = runtime.run(async move { (migrate::open(&shards, deadline).await, shards) })?;
+    let (log_id, shards) = runtime.run(async move { (schema::open(&shards, deadline).await, shards) })?;
     let store = Arc::new(Store::new(runtime, shards, options.deadline));
     let info = BackendInfo {
         address: addresses.join(" "),
@@ -98,19 +99,14 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
 
 impl PostgresBackend {
     /// Runs an idempotent statement. A read may return data that has not been replicated yet.
-    fn call(&self, shard: &Arc<Database>, query: Query) -> Result<Response> {
+    fn call(&self, shard: &Arc<Shard>, query: Query) -> Result<Response> {
         let shard = Arc::clone(shard);
         self.store.run(|store| async move { shard.call(&query, store.deadline()).await })
     }
 
     /// Calls a stored function at most once. Its second and third parameters, which identify the request, are
     /// inserted into `params`.
-    fn call_once(
-        &self,
-        shard: &Arc<Database>,
-        sql: &'static str,
-        mut params: Vec<Value>,
-    ) -> Result<Response> {
+    fn call_once(&self, shard: &Arc<Shard>, sql: &'static str, mut params: Vec<Param>) -> Result<Response> {
         let shard = Arc::clone(shard);
         let query = move |caller, number| {
             params.splice(1..1, params![caller, number]);
@@ -134,7 +130,7 @@ impl PostgresBackend {
     ) -> Result<Cursor> {
         let (size, limit) = (name.len() as u64, MAX_CURSOR_NAME_BYTES);
         if size == 0 {
-            return Err(LogError::out_of_range("cursor", "a name of 1 to 255 bytes", "an empty one").into());
+            return Err(LogError::out_of_range("cursor", "a name of 1 to 255 bytes", "an empty name").into());
         } else if size > limit {
             return Err(LogError::Limit { resource: Resource::CursorNameBytes, size, limit }.into());
         }
@@ -168,18 +164,18 @@ impl PostgresBackend {
         self.store.runtime.spawn(async move { drop(store.reclaim(id).await) });
     }
 
-    fn metrics(&self, shard: &Arc<Database>) -> Result<Vec<(String, f64)>> {
-        let standbys = self.call(shard, Query::read(migrate::STANDBYS, params![]))?.scalar()?;
+    fn metrics(&self, shard: &Arc<Shard>) -> Result<Vec<(String, f64)>> {
+        let standbys = self.call(shard, Query::read(schema::STANDBYS, params![]))?.scalar()?;
         let stats = shard.pool.stats();
         let metrics = [
             ("timeline", f64::from(stats.timeline)),
             ("standbys", standbys as f64),
             ("connections_in_use", stats.in_use as f64),
-            ("connections_made", stats.opened as f64),
-            ("connections_lost", stats.losses as f64),
+            ("connections_opened", stats.opened as f64),
+            ("connections_lost", stats.lost as f64),
         ];
         // Values are numeric, so the primary's host is reported as part of a name.
-        let primary = stats.primary.map(|host| format!("leader_{}", shard.pool.config.address.host(host)));
+        let primary = stats.primary.map(|host| format!("primary_{}", shard.pool.config.address.host(host)));
         let metrics = metrics.into_iter().chain(primary.as_deref().map(|name| (name, 1.0)));
         let separator = if shard.name.is_empty() { "" } else { "_" };
         Ok(metrics.map(|(name, value)| (format!("{}{separator}{name}", shard.name), value)).collect())
@@ -288,7 +284,7 @@ impl Backend for PostgresBackend {
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
         let query = Query::read(BACKLOGS, params![name.as_bytes().to_vec(), to_bigint(min_records.max(1))]);
         let mut backlogs = self.read_all(query, |row| {
-            let micros: Option<i64> = row.try_get(3).map_err(|_| unexpected("a timestamp"))?;
+            let micros: Option<i64> = row.try_get(3).map_err(|_| decode_error("a timestamp"))?;
             Ok(Backlog::new(
                 get_id(row, 0)?,
                 get_u64(row, 1)?,
@@ -321,7 +317,7 @@ impl Backend for PostgresBackend {
                 Err(LogError::BlockedByCursor { stream: id, cursor, current: SeqId(offset), requested }
                     .into())
             }
-            _ => Err(unexpected("a purge point")),
+            _ => Err(decode_error("a purge point")),
         }
     }
 
@@ -371,7 +367,7 @@ impl Backend for PostgresBackend {
     fn status(&self) -> Result<IngestStatus> {
         let mut status = IngestStatus::default();
         status.cursors = self.store.run(|store| async move { store.cursors(None).await })?;
-        let newest = self.read_all(Query::read(NEWEST, params![]), |row| get_u64(row, 0))?;
+        let newest = self.read_all(Query::read(NEWEST_SEQ_ID, params![]), |row| get_u64(row, 0))?;
         status.newest_seq_id = SeqId(newest.into_iter().max().unwrap_or(0));
         status.log_id.clone_from(&self.log_id);
         for shard in &self.store.shards {

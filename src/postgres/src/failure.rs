@@ -1,23 +1,23 @@
-//! What went wrong with one try of a call, and what that means for the next.
+//! Classification of driver errors for the retry loop.
 
 use stratalog::ErrorKind;
 use stratalog::ingest::Error;
 
-/// Why one try has no answer.
+/// The failure of a single attempt to run a query.
 #[derive(Debug, Clone)]
 pub(crate) enum Failure {
-    /// It wrote nothing. Another one may succeed.
+    /// Nothing was written, and a retry may succeed.
     Transient(String),
-    /// It may have been carried out, or still be.
+    /// The query may have committed, or may still commit.
     Indeterminate(String),
-    /// Another one would fail as well.
+    /// A retry would fail in the same way.
     Fatal(Error),
 }
 
 impl Failure {
+    /// Classifies an error by its [SQLSTATE](https://www.postgresql.org/docs/current/errcodes-appendix.html).
     pub(crate) fn classify(error: &tokio_postgres::Error) -> Self {
-        let remote =
-            |kind| Failure::Fatal(stratalog::ingest::Error::Remote { kind, message: describe(error) }.into());
+        let remote = |kind| Failure::Fatal(Error::Remote { kind, message: describe(error) });
         let Some(code) = error.code() else {
             let cause = std::error::Error::source(error);
             let is_transport_error =
@@ -29,17 +29,18 @@ impl Failure {
             };
         };
         match code.code() {
-            // Two transactions in each other's way, a lock that others hold, a leader that became a standby, a server that
-            // starts, has too many connections or was told to cancel.
+            // Serialization failure, deadlock, lock timeout, demoted primary, server starting up, too many
+            // connections, and cancelled query.
             "40001" | "40P01" | "55P03" | "25006" | "57P03" | "53300" | "57014" => {
                 Failure::Transient(describe(error))
             }
-            // The connection failed, or the server ends. It may have committed.
+            // A connection failure or server shutdown can happen after the commit.
             code if code.starts_with("08") || code.starts_with("57") || code == "40003" => {
                 Failure::Indeterminate(describe(error))
             }
+            // Corrupt data or index.
             "XX001" | "XX002" => remote(ErrorKind::Repair),
-            // Its disk is full, or failed.
+            // Insufficient resources (such as a full disk), I/O errors and internal errors.
             code if ["53", "58", "XX"].iter().any(|class| code.starts_with(class)) => {
                 remote(ErrorKind::Retry)
             }
@@ -52,7 +53,13 @@ pub(crate) fn invalid(message: String) -> Error {
     stratalog::Error::Invalid(message).into()
 }
 
-/// The text with that of its cause.
+/// Returns the error for a response that does not have the expected shape.
+pub(crate) fn decode_error(item: &str) -> Error {
+    let message = format!("failed to decode {item} from the database; check that its schema is unmodified");
+    Error::Remote { kind: ErrorKind::InvalidArgument, message }
+}
+
+/// Formats a driver error together with its cause.
 pub(crate) fn describe(error: &tokio_postgres::Error) -> String {
     match std::error::Error::source(error) {
         Some(cause) => format!("{error}: {cause}"),

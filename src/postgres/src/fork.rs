@@ -17,7 +17,8 @@ use crate::store::{Collection, Store};
 const INSERT_COLLECTION: &str = "
     insert into collections values ($1, $2, $3, 0, $2::bigint - 1 > $3::bigint, true)
     on conflict (id) do update
-    set next = excluded.next, purged = excluded.purged, micros = excluded.micros, filled = excluded.filled, is_fork = true
+    set next = excluded.next, purged = excluded.purged, micros = excluded.micros, filled = excluded.filled,
+        is_fork = true
     where collections.next = 1 and not exists (select from cursors where collection = $1)
     returning true";
 const SET_TIMESTAMP: &str = "update collections set micros = $2 where id = $1";
@@ -85,8 +86,8 @@ impl Fork {
                 return Err(Error::OutcomeUnknown { address, reason });
             }
         }
-        // A commit silently skips replication if `synchronous_standby_names` was cleared. Reading the fork back
-        // confirms that it has reached a standby.
+        // A commit silently skips replication if `synchronous_standby_names` was cleared. Reading the fork
+        // back confirms that it has reached a standby.
         let reason = match self.store.collection(self.target).await {
             Ok(target) if target.is_fork => return Ok(LogOffset(source.next - 1)),
             Ok(_) => "the new primary does not have the fork".to_owned(),

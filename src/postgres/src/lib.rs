@@ -1,8 +1,8 @@
 //! A replicated, multi-writer stratalog backend on PostgreSQL.
 //!
-//! [`connect`] returns the same [`Ingest`] handle as a local log. PostgreSQL provides durability and replication:
-//! each commit waits for a synchronous standby. When Patroni or a managed service promotes a new primary, the
-//! backend reconnects to it. Any number of processes may write to the same collection.
+//! [`connect`] returns the same [`Ingest`] handle as a local log. PostgreSQL provides durability and
+//! replication: each commit waits for a synchronous standby. When Patroni or a managed service promotes a new
+//! primary, the backend reconnects to it. Any number of processes may write to the same collection.
 //!
 //! Collections are numbered independently, and a record's SeqId equals its log offset.
 //!
@@ -21,18 +21,16 @@
 mod address;
 mod append;
 mod backend;
-mod barrier;
-mod database;
 mod failure;
 mod fork;
-mod migrate;
 mod options;
 mod payload;
 mod pool;
 mod query;
+mod schema;
 mod security;
 mod session;
-mod shards;
+mod shard;
 mod store;
 mod tls;
 mod watch;

@@ -76,9 +76,10 @@ impl PostgresOptions {
         self
     }
 
-    /// Accepts a server without a synchronous standby, whose acknowledged records are lost if its storage is. Intended for
-    /// development and for replicated storage. Commits still wait for a standby whenever `synchronous_standby_names` is
-    /// set. Default: false.
+    /// Sets whether to accept a server without a synchronous standby. Defaults to `false`.
+    ///
+    /// Losing such a server's storage loses acknowledged records, so this is intended for development and for
+    /// replicated storage. Commits still wait for a standby whenever `synchronous_standby_names` is set.
     #[must_use]
     pub fn allow_single_node(mut self, allow: bool) -> Self {
         self.allow_single_node = allow;
@@ -92,14 +93,16 @@ impl PostgresOptions {
         self
     }
 
-    /// Connects to `postgres://USER@HOST,HOST,HOST/DATABASE`, which lists every host that can become the primary.
+    /// Connects to `postgres://USER@HOST,HOST,HOST/DATABASE`, which lists every host that can become the
+    /// primary.
     ///
-    /// A sharded log is addressed as `NAME=postgres://... NAME=postgres://...`. Shard names must never change.
+    /// A sharded log is addressed as `NAME=postgres://... NAME=postgres://...`. Shard names must never
+    /// change.
     ///
     /// # Errors
-    /// Returns [`Unreachable`](stratalog::ingest::Error::Unreachable) if no primary responds before the deadline,
-    /// and [`Invalid`](stratalog::Error::Invalid) for a malformed address, a server that could lose acknowledged
-    /// writes, a connection pooler, or a shard list that does not match the log.
+    /// Returns [`Unreachable`](stratalog::ingest::Error::Unreachable) if no primary responds before the
+    /// deadline, and [`Invalid`](stratalog::Error::Invalid) for a malformed address, a server that could lose
+    /// acknowledged writes, a connection pooler, or a shard list that does not match the log.
     pub fn connect(&self, address: &str) -> Result<Ingest> {
         backend::connect(address, self)
     }

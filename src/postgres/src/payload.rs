@@ -1,7 +1,7 @@
 //! The encoding of records in a row of the `batches` table.
 //!
-//! Each record is stored as its length, a CRC-32 of the length and payload (both little-endian `u32`), and the
-//! payload. Batches can therefore be concatenated, and every record is verified when it is read.
+//! Each record is stored as its length, a CRC-32 of the length and payload (both little-endian `u32`), and
+//! the payload. Batches can therefore be concatenated, and every record is verified when it is read.
 
 use byteorder::{ByteOrder as _, LittleEndian};
 use bytes::Bytes;
@@ -81,25 +81,25 @@ mod tests {
     }
 
     #[test]
-    fn records_come_back_also_from_joined_batches() {
-        let joined = [encode(&batch(&[b"one", b""])), encode(&batch(&[b"three"]))].concat();
-        assert_eq!(decode(Bytes::from(joined), 3).unwrap(), ["one", "", "three"]);
+    fn concatenated_batches_round_trip() {
+        let bytes = [encode(&batch(&[b"one", b""])), encode(&batch(&[b"three"]))].concat();
+        assert_eq!(decode(Bytes::from(bytes), 3).unwrap(), ["one", "", "three"]);
     }
 
     #[test]
-    fn rows_have_whole_records_and_all_of_them() {
+    fn rows_split_at_record_boundaries() {
         let bytes = encode(&batch(&[&[1; 50], &[2; 50], &[3; 500], &[4; 10]]));
         assert_eq!(split_rows(&bytes, 100), (vec![116, 508, 18], vec![2, 1, 1]));
         assert_eq!(split_rows(&bytes, 1 << 20), (vec![bytes.len() as i32], vec![4]));
     }
 
     #[test]
-    fn every_flipped_bit_and_every_missing_byte_is_found() {
+    fn detects_bit_flips_and_truncation() {
         let bytes = encode(&batch(&[b"some bytes", b"", b"more"]));
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode(Bytes::from(damaged), 3).is_err(), "bit {bit}");
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode(Bytes::from(corrupt), 3).is_err(), "bit {bit}");
         }
         for len in 0..bytes.len() {
             assert!(decode(Bytes::copy_from_slice(&bytes[..len]), 3).is_err(), "{len} bytes");

@@ -1,4 +1,7 @@
-//! The connections to a database: always to its newest leader.
+//! A connection pool that follows the primary across failovers.
+//!
+//! PostgreSQL increments its timeline on each promotion. If several hosts claim to be the primary, the pool
+//! picks the highest timeline, and it never returns to a lower one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,108 +9,109 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::error::Elapsed;
 use tokio::time::{self, Instant};
 
 use crate::failure::Failure;
 use crate::session::{ConnectConfig, Session};
 
-/// To connect to one host. A server that is stopped takes connections and says nothing.
-const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+/// The timeout for connecting to one host. A hung server accepts connections but never responds.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// After one leader has answered, the other hosts may say for so long that they are a newer one.
-const OTHERS_WITHIN: Duration = Duration::from_millis(200);
+/// The time that other hosts have to report a newer timeline after the first primary responds.
+const DISCOVERY_GRACE: Duration = Duration::from_millis(200);
 
 pub(crate) struct Pool {
     pub(crate) config: Arc<ConnectConfig>,
-    connections: usize,
-    room: Arc<Semaphore>,
+    capacity: usize,
+    semaphore: Arc<Semaphore>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
     idle: Vec<Session>,
-    /// The newest that was seen. What an older leader says no longer counts.
+    /// The highest timeline seen so far.
     timeline: u32,
-    /// The host that was the leader last.
+    /// The host index of the last known primary.
     primary: Option<usize>,
-    /// How often a connection was lost. Those from before are not used again.
-    losses: u64,
-    /// Connections that were made.
+    /// Incremented when a connection is lost. Sessions from earlier generations are not reused.
+    generation: u64,
+    /// The total number of connections opened.
     opened: u64,
 }
 
-/// A session in use.
+/// A session checked out of the pool. Dropping it instead of releasing it closes the connection.
 pub(crate) struct PooledSession {
     pub(crate) session: Session,
-    losses: u64,
-    _room: OwnedSemaphorePermit,
+    generation: u64,
+    _permit: OwnedSemaphorePermit,
 }
 
-/// For the operator.
+/// A snapshot of the pool's counters.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PoolStats {
     pub(crate) timeline: u32,
     pub(crate) in_use: usize,
     pub(crate) opened: u64,
-    pub(crate) losses: u64,
-    /// The host that was the leader last.
+    pub(crate) lost: u64,
+    /// The host index of the last known primary.
     pub(crate) primary: Option<usize>,
 }
 
 impl Pool {
-    pub(crate) fn new(config: ConnectConfig, connections: usize) -> Self {
-        let room = Arc::new(Semaphore::new(connections));
-        Pool { config: Arc::new(config), connections, room, state: Mutex::default() }
+    pub(crate) fn new(config: ConnectConfig, capacity: usize) -> Self {
+        let semaphore = Arc::new(Semaphore::new(capacity));
+        Pool { config: Arc::new(config), capacity, semaphore, state: Mutex::default() }
     }
 
-    /// An idle session, or a new one.
+    /// Returns an idle session or opens a new one, waiting if the pool is at capacity.
     pub(crate) async fn acquire(&self) -> Result<PooledSession, Failure> {
-        let room = Arc::clone(&self.room).acquire_owned().await;
-        let room = room.map_err(|_| Failure::Fatal(stratalog::Error::Closed.into()))?;
-        let losses = {
+        let permit = Arc::clone(&self.semaphore).acquire_owned().await;
+        let permit = permit.map_err(|_| Failure::Fatal(stratalog::Error::Closed.into()))?;
+        let generation = {
             let mut state = self.state.lock();
             while let Some(session) = state.idle.pop() {
                 if !session.is_closed() {
-                    return Ok(PooledSession { session, losses: state.losses, _room: room });
+                    return Ok(PooledSession { session, generation: state.generation, _permit: permit });
                 }
             }
-            state.losses
+            state.generation
         };
         let session = self.connect().await?;
-        Ok(PooledSession { session, losses, _room: room })
+        Ok(PooledSession { session, generation, _permit: permit })
     }
 
+    /// Returns a healthy session to the pool.
     pub(crate) fn release(&self, pooled: PooledSession) {
         let mut state = self.state.lock();
-        if pooled.losses == state.losses && pooled.session.timeline == state.timeline {
+        if pooled.generation == state.generation && pooled.session.timeline == state.timeline {
             state.idle.push(pooled.session);
         }
     }
 
-    /// The session got no answer. Others of the same time may get none either.
+    /// Closes a failed session and retires the rest of its generation, which has probably failed too.
     pub(crate) fn discard(&self, pooled: PooledSession) {
         let mut state = self.state.lock();
-        if pooled.losses == state.losses {
-            state.losses += 1;
+        if pooled.generation == state.generation {
+            state.generation += 1;
             state.primary = None;
             state.idle.clear();
         }
     }
 
-    /// Nothing is taken any more.
+    /// Closes the idle sessions and makes further calls to `acquire` fail.
     pub(crate) fn close(&self) {
-        self.room.close();
+        self.semaphore.close();
         self.state.lock().idle.clear();
     }
 
     pub(crate) fn stats(&self) -> PoolStats {
-        let (state, in_use) = (self.state.lock(), self.connections - self.room.available_permits());
-        let State { timeline, primary, losses, opened, .. } = *state;
-        PoolStats { timeline, in_use, opened, losses, primary }
+        let (state, in_use) = (self.state.lock(), self.capacity - self.semaphore.available_permits());
+        let State { timeline, primary, generation, opened, .. } = *state;
+        PoolStats { timeline, in_use, opened, lost: generation, primary }
     }
 
+    /// Connects to the last known primary, or probes all hosts concurrently if that fails.
     async fn connect(&self) -> Result<Session, Failure> {
         let primary = self.state.lock().primary;
         if let Some(primary) = primary
@@ -116,48 +120,49 @@ impl Pool {
         {
             return Ok(session);
         }
-        let mut asked = JoinSet::new();
+        let mut probes = JoinSet::new();
         for host in 0..self.config.address.hosts.len() {
             let config = Arc::clone(&self.config);
-            asked.spawn(async move { (host, connect(config, host).await) });
+            probes.spawn(async move { (host, connect(config, host).await) });
         }
-        let (mut found, mut refusals) = (Vec::new(), Vec::new());
+        let (mut reasons, mut fatal_errors) = (Vec::new(), Vec::new());
         let (mut newest, mut deadline) = (None::<(Session, usize)>, None);
-        while let Ok(Some(answered)) = next_until(&mut asked, deadline).await {
-            let Ok((host, response)) = answered else { continue };
-            match response {
+        while let Some(probe) = join_next_before(&mut probes, deadline).await {
+            let Ok((host, result)) = probe else { continue };
+            match result {
                 Ok(session) => {
-                    // One that has a successor may not know. It has a moment to answer, too.
-                    deadline.get_or_insert(Instant::now() + OTHERS_WITHIN);
+                    // This may be a deposed primary that has not noticed the failover yet.
+                    deadline.get_or_insert(Instant::now() + DISCOVERY_GRACE);
                     if newest.as_ref().is_none_or(|(newest, _)| session.timeline > newest.timeline) {
                         newest = Some((session, host));
                     }
                 }
-                Err(Failure::Fatal(error)) => refusals.push(error),
+                Err(Failure::Fatal(error)) => fatal_errors.push(error),
                 Err(Failure::Transient(reason) | Failure::Indeterminate(reason)) => {
-                    found.push(format!("{}: {reason}", self.config.address.host(host)));
+                    reasons.push(format!("{}: {reason}", self.config.address.host(host)));
                 }
             }
         }
         if let Some((session, host)) = newest {
             return self.accept(session, host);
         }
-        // While another leader is found, one host may be set up wrongly.
-        let was_well = self.state.lock().opened > 0;
-        match refusals.into_iter().next() {
-            Some(refusal) if found.is_empty() && !was_well => Err(Failure::Fatal(refusal)),
-            refusal => {
-                found.extend(refusal.map(|error| error.to_string()));
-                Err(Failure::Transient(format!("expected a leader, found {}", found.join("; "))))
+        // A misconfigured host is fatal only on the first connection, and only if no other host could become
+        // the primary.
+        let has_connected = self.state.lock().opened > 0;
+        match fatal_errors.into_iter().next() {
+            Some(fatal) if reasons.is_empty() && !has_connected => Err(Failure::Fatal(fatal)),
+            fatal => {
+                reasons.extend(fatal.map(|error| error.to_string()));
+                Err(Failure::Transient(format!("no primary is available ({})", reasons.join("; "))))
             }
         }
     }
 
-    /// Takes a session to a leader, unless there was a newer one.
+    /// Records `host` as the primary, unless a newer timeline has already been seen.
     fn accept(&self, session: Session, host: usize) -> Result<Session, Failure> {
         let mut state = self.state.lock();
         if session.timeline < state.timeline {
-            return Err(Failure::Transient("a leader that has a successor".to_owned()));
+            return Err(Failure::Transient("the only reachable primary has been deposed".to_owned()));
         }
         if session.timeline > state.timeline {
             state.idle.clear();
@@ -168,20 +173,18 @@ impl Pool {
     }
 }
 
-type Asked = (usize, Result<Session, Failure>);
-
-/// The next answer; an error if none came in time.
-async fn next_until(
-    asked: &mut JoinSet<Asked>,
+/// Waits for the next task. Returns `None` if none remain or the deadline expires.
+async fn join_next_before<T: 'static>(
+    tasks: &mut JoinSet<T>,
     deadline: Option<Instant>,
-) -> Result<Option<Result<Asked, JoinError>>, Elapsed> {
+) -> Option<Result<T, JoinError>> {
     match deadline {
-        Some(deadline) => time::timeout_at(deadline, asked.join_next()).await,
-        None => Ok(asked.join_next().await),
+        Some(deadline) => time::timeout_at(deadline, tasks.join_next()).await.ok()?,
+        None => tasks.join_next().await,
     }
 }
 
 async fn connect(config: Arc<ConnectConfig>, host: usize) -> Result<Session, Failure> {
-    let connected = time::timeout(CONNECT_WITHIN, Session::connect(&config, host)).await;
-    connected.unwrap_or_else(|_| Err(Failure::Transient(format!("no answer within {CONNECT_WITHIN:?}"))))
+    let result = time::timeout(CONNECT_TIMEOUT, Session::connect(&config, host)).await;
+    result.unwrap_or_else(|_| Err(Failure::Transient(format!("timed out after {CONNECT_TIMEOUT:?}"))))
 }

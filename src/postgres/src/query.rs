@@ -1,4 +1,4 @@
-//! One statement with its values, which can be sent again.
+//! Queries, responses, and conversions between Rust and SQL values.
 
 use std::time::Duration;
 
@@ -8,57 +8,56 @@ use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 use uuid::Uuid;
 
-use crate::session::unexpected;
+use crate::failure::decode_error;
 
 /// Boxes the parameters of a [`Query`].
 macro_rules! params {
-    ($($value:expr),*) => { vec![$(Box::new($value) as $crate::query::Value),*] };
+    ($($value:expr),*) => { vec![$(Box::new($value) as $crate::query::Param),*] };
 }
 pub(crate) use params;
 
-/// What can stand in a statement.
-pub(crate) type Value = Box<dyn ToSql + Send + Sync>;
+/// An owned query parameter.
+pub(crate) type Param = Box<dyn ToSql + Send + Sync>;
 
-/// One call of the database: a transaction of its own.
+/// A SQL statement that owns its parameters, so that it can be retried.
 pub(crate) struct Query {
-    pub(crate) text: &'static str,
-    pub(crate) values: Vec<Value>,
-    /// It writes: if its answer is lost, what it writes may be there.
+    pub(crate) sql: &'static str,
+    pub(crate) params: Vec<Param>,
+    /// Whether the statement modifies data, in which case a lost response leaves its outcome unknown.
     pub(crate) writes: bool,
-    /// What the first try may take, beyond the usual.
+    /// Time added to the timeout of each attempt.
     pub(crate) extra_timeout: Duration,
 }
 
 impl Query {
-    /// One that only looks.
-    pub(crate) fn read(text: &'static str, values: Vec<Value>) -> Self {
-        Query { text, values, writes: false, extra_timeout: Duration::ZERO }
+    pub(crate) fn read(sql: &'static str, params: Vec<Param>) -> Self {
+        Query { sql, params, writes: false, extra_timeout: Duration::ZERO }
     }
 
-    /// One that writes.
-    pub(crate) fn write(text: &'static str, values: Vec<Value>) -> Self {
-        Query { text, values, writes: true, extra_timeout: Duration::ZERO }
+    pub(crate) fn write(sql: &'static str, params: Vec<Param>) -> Self {
+        Query { sql, params, writes: true, extra_timeout: Duration::ZERO }
     }
 }
 
-/// What was found, and where.
+/// The result of a query.
 #[derive(Debug)]
 pub(crate) struct Response {
     pub(crate) rows: Vec<Row>,
-    /// Of the server that answered.
+    /// The timeline of the server that responded.
     pub(crate) timeline: u32,
 }
 
 impl Response {
     /// Decodes the result array of a stored function, with one outcome per operation.
     pub(crate) fn outcomes(&self) -> Result<Vec<Outcome>> {
-        let results = self.rows.first().and_then(|row| row.try_get::<_, Vec<i64>>(0).ok());
-        results.map(|results| Outcome::all(&results)).ok_or_else(|| unexpected("results"))
+        let values = self.rows.first().and_then(|row| row.try_get::<_, Vec<i64>>(0).ok());
+        let values = values.ok_or_else(|| decode_error("a result array"))?;
+        Ok(values.as_chunks().0.iter().copied().map(Outcome::decode).collect())
     }
 
     /// Decodes the result of a stored function that performs a single operation.
     pub(crate) fn outcome(&self) -> Result<Outcome> {
-        self.outcomes()?.first().copied().ok_or_else(|| unexpected("a result"))
+        self.outcomes()?.first().copied().ok_or_else(|| decode_error("a result"))
     }
 
     /// Decodes a single `bigint` result, or returns 0 if there are no rows.
@@ -69,82 +68,79 @@ impl Response {
 
 pub(crate) fn get_u64(row: &Row, column: usize) -> Result<u64> {
     let value = row.try_get::<_, i64>(column).ok().and_then(|value| u64::try_from(value).ok());
-    value.ok_or_else(|| unexpected("a non-negative number"))
+    value.ok_or_else(|| decode_error("a non-negative number"))
 }
 
 pub(crate) fn get_id(row: &Row, column: usize) -> Result<StreamId> {
-    let id: Uuid = row.try_get(column).map_err(|_| unexpected("a collection ID"))?;
+    let id: Uuid = row.try_get(column).map_err(|_| decode_error("a collection ID"))?;
     Ok(StreamId::from_bytes(id.into_bytes()))
 }
 
 pub(crate) fn get_cursor_name(row: &Row, column: usize) -> Result<String> {
     let name = row.try_get(column).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-    name.ok_or_else(|| unexpected("a cursor name"))
+    name.ok_or_else(|| decode_error("a cursor name"))
 }
 
 pub(crate) fn uuid(id: StreamId) -> Uuid {
     Uuid::from_bytes(*id.as_bytes())
 }
 
-/// What a function of the schema says happened.
+/// The result of one operation in a stored function. `schema.sql` lists the status codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Done: a number and what belongs to it.
+    /// Success, with two operation-specific values. For an append, the first log offset and record count.
     Done(u64, u64),
-    /// Another number is due.
+    /// The requested log offset is not allowed. Contains the collection's next log offset.
     OffsetMismatch(u64),
-    /// The caller has made later calls.
+    /// The producer has written a later batch. Contains that batch's encoded sequence number.
     StaleSequence(i64),
-    /// It is not there yet. The newest that is.
+    /// The position is past the end of the collection. Contains the newest log offset.
     NotCommitted(u64),
-    /// All up to here is purged.
+    /// The position has been purged. Contains the purge point.
     Purged(u64),
-    /// The cursor stands here.
+    /// A cursor's position prevents the operation. Contains that position.
     CursorAt(u64),
-    /// There is no such cursor.
+    /// The cursor does not exist.
     CursorNotFound,
-    /// It is there already.
+    /// The target collection is not empty.
     Exists,
-    /// The producer's batch went to another collection.
+    /// The batch is a retry of one that was written to a different collection.
     OtherCollection,
-    /// The collection has less than is known of it. This number is due there.
+    /// The database has lost acknowledged records. Contains the collection's next log offset.
     RecordsLost(u64),
 }
 
 impl Outcome {
-    /// The outcomes in an array of the schema.
-    pub(crate) fn all(results: &[i64]) -> Vec<Outcome> {
-        let number = |number: i64| u64::try_from(number).unwrap_or(0);
-        let outcome = |three: &[i64]| match *three {
-            [1, due, _] => Outcome::OffsetMismatch(number(due)),
-            [2, last, _] => Outcome::StaleSequence(last),
-            [3, newest, _] => Outcome::NotCommitted(number(newest)),
-            [4, upto, _] => Outcome::Purged(number(upto)),
-            [5, at, _] => Outcome::CursorAt(number(at)),
-            [6, ..] => Outcome::CursorNotFound,
-            [7, ..] => Outcome::Exists,
-            [8, ..] => Outcome::OtherCollection,
-            [9, next, _] => Outcome::RecordsLost(number(next)),
-            [_, first, second] => Outcome::Done(number(first), number(second)),
-            _ => Outcome::Done(0, 0),
-        };
-        results.chunks(3).map(outcome).collect()
+    fn decode([status, first, second]: [i64; 3]) -> Outcome {
+        let unsigned = |value| u64::try_from(value).unwrap_or(0);
+        match status {
+            1 => Outcome::OffsetMismatch(unsigned(first)),
+            2 => Outcome::StaleSequence(first),
+            3 => Outcome::NotCommitted(unsigned(first)),
+            4 => Outcome::Purged(unsigned(first)),
+            5 => Outcome::CursorAt(unsigned(first)),
+            6 => Outcome::CursorNotFound,
+            7 => Outcome::Exists,
+            8 => Outcome::OtherCollection,
+            9 => Outcome::RecordsLost(unsigned(first)),
+            _ => Outcome::Done(unsigned(first), unsigned(second)),
+        }
     }
 }
 
-/// A number as the database stores it: a log_offset is never more.
+/// Converts to a `bigint`, saturating at `i64::MAX`, which no log offset exceeds.
 pub(crate) fn to_bigint(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// Any number, in the same order.
+/// Maps the full range of sequence numbers to `bigint`, preserving their order.
 pub(crate) fn encode_sequence(number: u64) -> i64 {
     (number ^ 1 << 63) as i64
 }
 
-/// The number that was [`encode_sequence`].
-pub(crate) fn decode_sequence(stored: i64) -> u64 {
-    stored as u64 ^ 1 << 63
+/// Reverses [`encode_sequence`].
+pub(crate) fn decode_sequence(encoded: i64) -> u64 {
+    encoded as u64 ^ 1 << 63
 }
 
 #[cfg(test)]
@@ -152,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_of_any_size_keep_their_order() {
+    fn sequence_encoding_preserves_order() {
         let numbers = [0, 1, 5, i64::MAX as u64, 1 << 63, u64::MAX];
         assert!(numbers.map(encode_sequence).is_sorted_by(|a, b| a < b));
         assert_eq!(numbers.map(|number| decode_sequence(encode_sequence(number))), numbers);

@@ -1,31 +1,36 @@
--- Version 1. Numbers are log_offsets, from 1. The SeqId of a record is its log_offset.
+-- Schema version 1. Positions are log offsets, which start at 1 and also serve as SeqIds.
+-- Existing databases depend on the names of all tables, columns and functions, so these must not change.
 
+-- A single row that identifies the log and this shard.
 create table log (
     -- 0 until every shard of a new log has its tables.
     version int not null,
-    -- The same in all databases of a log.
+    -- The log's ID, which is the same on every shard.
     id uuid not null,
-    -- Of this database, and of all that the log is spread over, with a blank between them.
+    -- This shard's name.
     name text not null,
+    -- The names of all shards, sorted and separated by spaces.
     databases text not null,
-    -- Random. The log's id is the XOR of its shards' ids. Used only during creation; older logs lack this column.
+    -- A random ID, used only during creation: `id` is the XOR of all shard IDs. Older logs lack this column.
     shard_id uuid not null
 );
 
 create table collections (
     id uuid primary key,
-    -- Is given out next.
+    -- The next log offset to assign.
     next bigint not null default 1,
-    -- Every record up to here is gone.
+    -- The last purged log offset.
     purged bigint not null default 0,
-    -- When the newest batch was written. Times never decrease.
+    -- The newest batch's timestamp, in microseconds since the Unix epoch. It never decreases.
     micros bigint not null default 0,
-    -- Has records that are not purged.
+    -- Whether the collection has unpurged records.
     filled boolean not null default false,
     is_fork boolean not null default false
 ) with (fillfactor = 50);
 create index collections_filled on collections (id) where filled;
 
+-- Each row holds `count` consecutive records starting at log offset `first`, all with the timestamp `micros`.
+-- payload.rs describes the encoding of `records`.
 create table batches (
     collection uuid,
     first bigint,
@@ -39,62 +44,81 @@ alter table batches alter records set storage external;
 create table cursors (
     collection uuid,
     name bytea,
-    -- The last record that is applied.
+    -- The log offset of the last record that the consumer has processed.
     applied bigint not null,
     primary key (collection, name)
 ) with (fillfactor = 50);
 
--- The last batch of each producer, and the last of each program's own calls: what is made again gets the same results.
+-- The latest request of each caller and the latest batch of each producer, used to deduplicate retries.
 create table calls (
+    -- A caller ID or producer ID.
     caller uuid primary key,
+    -- The request number or producer sequence number.
     number bigint not null,
     results bigint[] not null,
+    -- The time of the request, used to expire the row.
     micros bigint not null,
-    -- Of a producer's batch.
+    -- The collection that a producer wrote to. Null for other callers.
     collection uuid
 ) with (fillfactor = 50);
 
--- Results are groups of three: what happened, and two numbers that belong to it.
---   0 done: the first number, the count    1 another number is due: that one
---   2 the caller has made later calls: the last    3 not there yet: the newest
---   4 purged: up to there    5 the cursor is elsewhere: there    6 no such cursor    7 exists already
---   8 the producer's batch went to another collection
+-- The functions below share these parameters:
+--   target  the collection ID
+--   given   the caller ID
+--   this    the caller's request number
+--   named   the cursor name
+--
+-- Most return one triple per operation, consisting of a status code and up to two values:
+--   0  success (for an append: first log offset, record count)
+--   1  offset mismatch (next log offset)
+--   2  stale sequence number (the producer's latest)
+--   3  not committed (newest log offset)
+--   4  purged (purge point)
+--   5  blocked by a cursor's position (that position)
+--   6  cursor not found
+--   7  collection not empty
+--   8  the original batch was written to another collection
+--   9  acknowledged records were lost (next log offset); produced by the query in append.rs
 
--- Locks a collection until the transaction ends, and makes it if it is new. What may only find something begins with this:
--- so it has something to commit, and the commit waits for the standbys, also where it only finds what was written before.
+-- Locks and returns a collection's row, creating it if necessary.
+--
+-- Locking a row writes WAL, which makes the commit wait for a standby. A retry must therefore call this even
+-- if it only returns stored results, because the first attempt may not have been replicated yet.
 create function locked(target uuid) returns collections language plpgsql as $$
 declare
-    held collections;
+    state collections;
 begin
-    select * into held from collections where id = target for no key update;
+    select * into state from collections where id = target for no key update;
     if not found then
         insert into collections (id) values (target) on conflict do nothing;
-        select * into held from collections where id = target for no key update;
+        select * into state from collections where id = target for no key update;
     end if;
-    return held;
+    return state;
 end $$;
 
--- The results of a call that was made before. Null if it was not.
+-- Returns the stored results of a request, or null if it has not been executed.
 create function made(given uuid, this bigint) returns bigint[] language plpgsql as $$
 declare
-    last calls;
+    previous calls;
 begin
-    select * into last from calls where caller = given;
-    if last.number > this then
-        raise 'call % came after call %', this, last.number using errcode = 'serialization_failure';
+    select * into previous from calls where caller = given;
+    if previous.number > this then
+        raise 'request % was superseded by %', this, previous.number using errcode = 'serialization_failure';
     end if;
-    return case when last.number = this then last.results end;
+    return case when previous.number = this then previous.results end;
 end $$;
 
-create function note(given uuid, this bigint, found_out bigint[], at bigint, target uuid default null) returns void
-language plpgsql as $$
+-- Stores the results (`found_out`) and timestamp (`at`) of a request.
+create function note(given uuid, this bigint, found_out bigint[], at bigint, target uuid default null)
+returns void language plpgsql as $$
 begin
     insert into calls values (given, this, found_out, at, target)
     on conflict (caller) do update
-    set number = excluded.number, results = excluded.results, micros = excluded.micros, collection = excluded.collection
+    set number = excluded.number, results = excluded.results, micros = excluded.micros,
+        collection = excluded.collection
     where calls.number < excluded.number;
     if not found then
-        raise 'call % came after a later one', this using errcode = 'serialization_failure';
+        raise 'request % was superseded', this using errcode = 'serialization_failure';
     end if;
 end $$;
 
@@ -102,122 +126,133 @@ create function micros_now() returns bigint language sql as $$
     select (extract(epoch from clock_timestamp()) * 1000000)::bigint
 $$;
 
--- Appends batches, each under its own condition. `records` has them one after the other, `sizes` and `counts` their bytes
--- and records. `due` has the number that a batch must get, or null. `row_sizes` and `row_counts` say how they are cut into
--- rows: one that is read for a part of it must not be long.
+-- Appends a group of batches, accepting or rejecting each one individually.
+--
+-- `records` is the concatenation of the batches. The next five arrays have one element per batch; `due` is
+-- its required first log offset, or null. `row_sizes` and `row_counts` split `records` into rows, so that a
+-- small read does not have to fetch a large group.
 create function append(
     target uuid, given uuid, this bigint,
     records bytea, sizes int[], counts int[], producers uuid[], sequences bigint[], due bigint[],
     row_sizes int[], row_counts int[]
 ) returns bigint[] language plpgsql as $$
 declare
-    held collections := locked(target);
+    state collections := locked(target);
     results bigint[] := made(given, this);
-    at bigint := greatest(held.micros, micros_now());
-    next_one bigint := held.next;
-    taken int[] := '{}';
-    last calls;
+    batch_micros bigint := greatest(state.micros, micros_now());
+    next_offset bigint := state.next;
+    accepted int[] := '{}';
+    previous calls;
 begin
     if results is not null then
         return results;
     end if;
     results := '{}';
-    for k in 1 .. cardinality(counts) loop
-        if producers[k] is not null then
-            select * into last from calls where caller = producers[k];
-            if last.number = sequences[k] and last.collection is distinct from target then
+    for i in 1 .. cardinality(counts) loop
+        if producers[i] is not null then
+            select * into previous from calls where caller = producers[i];
+            if previous.number = sequences[i] and previous.collection is distinct from target then
                 results := results || array[8, 0, 0]::bigint[];
                 continue;
-            elsif last.number = sequences[k] then
-                results := results || last.results;
+            elsif previous.number = sequences[i] then
+                results := results || previous.results;
                 continue;
-            elsif last.number > sequences[k] then
-                results := results || array[2, last.number, 0];
+            elsif previous.number > sequences[i] then
+                results := results || array[2, previous.number, 0];
                 continue;
             end if;
         end if;
-        if due[k] <> next_one then
-            results := results || array[1, next_one, 0];
+        if due[i] <> next_offset then
+            results := results || array[1, next_offset, 0];
             continue;
         end if;
-        if producers[k] is not null then
-            perform note(producers[k], sequences[k], array[0, next_one, counts[k]], at, target);
+        if producers[i] is not null then
+            perform note(producers[i], sequences[i], array[0, next_offset, counts[i]], batch_micros, target);
         end if;
-        results := results || array[0, next_one, counts[k]];
-        taken := taken || k;
-        next_one := next_one + counts[k];
+        results := results || array[0, next_offset, counts[i]];
+        accepted := accepted || i;
+        next_offset := next_offset + counts[i];
     end loop;
-    if cardinality(taken) > 0 then
-        if cardinality(taken) < cardinality(counts) then
-            select string_agg(substr(records, 1 + (select coalesce(sum(size), 0) from unnest(sizes[:k - 1]) size)::int, sizes[k]), '' order by k)
-            into records from unnest(taken) k;
+    if cardinality(accepted) > 0 then
+        if cardinality(accepted) < cardinality(counts) then
+            -- Remove the rejected and duplicate batches, and store the rest as one row.
+            select string_agg(
+                substr(records, 1 + (select coalesce(sum(n), 0) from unnest(sizes[:i - 1]) n)::int, sizes[i]),
+                '' order by i)
+            into records from unnest(accepted) i;
             row_sizes := array[length(records)];
-            row_counts := array[next_one - held.next];
+            row_counts := array[next_offset - state.next];
         end if;
         insert into batches
-        select target, held.next + counted - count, count, at, substr(records, (1 + measured - size)::int, size)
+        select target, state.next + total_count - count, count, batch_micros,
+            substr(records, (1 + total_size - size)::int, size)
         from (
-            select size, count, sum(size) over (order by k) as measured, sum(count) over (order by k) as counted
-            from unnest(row_sizes, row_counts) with ordinality cut (size, count, k)
-        ) cuts;
-        update collections set next = next_one, micros = at, filled = true where id = target;
+            select size, count,
+                sum(size) over (order by i) as total_size, sum(count) over (order by i) as total_count
+            from unnest(row_sizes, row_counts) with ordinality chunk (size, count, i)
+        ) chunks;
+        update collections set next = next_offset, micros = batch_micros, filled = true where id = target;
     end if;
     if given is not null then
-        perform note(given, this, results, at);
+        perform note(given, this, results, batch_micros);
     end if;
     return results;
 end $$;
 
--- Moves a cursor forward, and makes it if it is new.
+-- Moves a cursor forward, creating it if necessary.
 create function advance(target uuid, given uuid, this bigint, named bytea, upto bigint) returns bigint[]
 language plpgsql as $$
 declare
     results bigint[] := made(given, this);
-    held collections;
-    stands bigint;
+    state collections;
+    cursor_offset bigint;
 begin
     if results is not null then
         perform locked(target);
         return results;
     end if;
-    -- The usual case holds up no append.
+    -- The fast path does not lock the collection, so it never blocks appends.
     update cursors set applied = upto
     where collection = target and name = named and applied <= upto
         and upto < (select next from collections where id = target);
     if found then
         results := array[0, upto, 0];
     else
-        held := locked(target);
-        -- Locked as well: the usual case of another call may move it at the same time.
-        select applied into stands from cursors where collection = target and name = named for no key update;
+        state := locked(target);
+        -- Lock the cursor too, since a concurrent request may move it on the fast path.
+        select applied into cursor_offset from cursors
+        where collection = target and name = named for no key update;
         results := case
-            when upto >= held.next then array[3, held.next - 1, 0]
-            when stands > upto then array[5, stands, 0]
-            when stands is null and upto < held.purged then array[4, held.purged, 0]
+            when upto >= state.next then array[3, state.next - 1, 0]
+            when cursor_offset > upto then array[5, cursor_offset, 0]
+            when cursor_offset is null and upto < state.purged then array[4, state.purged, 0]
             else array[0, upto, 0]
         end;
         if results[1] = 0 then
-            insert into cursors values (target, named, upto) on conflict (collection, name) do update set applied = upto;
+            insert into cursors values (target, named, upto)
+            on conflict (collection, name) do update set applied = upto;
         end if;
     end if;
     perform note(given, this, results, micros_now());
     return results;
 end $$;
 
-create function roll_back(target uuid, given uuid, this bigint, named bytea, upto bigint) returns bigint[] language plpgsql as $$
+-- Moves an existing cursor back.
+create function roll_back(target uuid, given uuid, this bigint, named bytea, upto bigint) returns bigint[]
+language plpgsql as $$
 declare
-    held collections := locked(target);
+    state collections := locked(target);
     results bigint[] := made(given, this);
-    stands bigint;
+    cursor_offset bigint;
 begin
     if results is not null then
         return results;
     end if;
-    select applied into stands from cursors where collection = target and name = named;
+    select applied into cursor_offset from cursors where collection = target and name = named;
     results := case
-        when stands is null then array[6, 0, 0]
-        when upto > stands then array[5, stands, 0]
-        when upto < held.purged then array[4, held.purged, 0]
+        when cursor_offset is null then array[6, 0, 0]
+        when upto > cursor_offset then array[5, cursor_offset, 0]
+        when upto < state.purged then array[4, state.purged, 0]
         else array[0, upto, 0]
     end;
     if results[1] = 0 then
@@ -227,9 +262,11 @@ begin
     return results;
 end $$;
 
-create function drop_cursor(target uuid, given uuid, this bigint, named bytea) returns bigint[] language plpgsql as $$
+-- Deletes a cursor. The first result value is 1 if it existed.
+create function drop_cursor(target uuid, given uuid, this bigint, named bytea) returns bigint[]
+language plpgsql as $$
 declare
-    held collections := locked(target);
+    state collections := locked(target);
     results bigint[] := made(given, this);
 begin
     if results is null then
@@ -240,30 +277,30 @@ begin
     return results;
 end $$;
 
--- Purges up to a number; without one, what every cursor has passed. Rows are removed later, by `free`. `held_by` is the
--- cursor that is in the way.
+-- Moves the purge point to `upto`, or to the slowest cursor if `upto` is null. `free` deletes the rows later.
+-- Returns the purge point and whether any cursor exists. `held_by` names a cursor that blocks the purge.
 create function purge(target uuid, upto bigint, out result bigint[], out held_by bytea) language plpgsql as $$
 declare
-    held collections := locked(target);
-    least cursors;
+    state collections := locked(target);
+    slowest cursors;
 begin
-    select * into least from cursors where collection = target order by applied, name limit 1;
-    upto := coalesce(upto, least.applied, held.purged);
-    if upto >= held.next then
-        result := array[3, held.next - 1, 0];
-    elsif least.applied < upto then
-        result := array[5, least.applied, 0];
-        held_by := least.name;
+    select * into slowest from cursors where collection = target order by applied, name limit 1;
+    upto := coalesce(upto, slowest.applied, state.purged);
+    if upto >= state.next then
+        result := array[3, state.next - 1, 0];
+    elsif slowest.applied < upto then
+        result := array[5, slowest.applied, 0];
+        held_by := slowest.name;
     else
-        upto := greatest(upto, held.purged);
+        upto := greatest(upto, state.purged);
         update collections set purged = upto, filled = upto < next - 1 where id = target;
-        result := array[0, upto, (least.name is not null)::int];
+        result := array[0, upto, (slowest.name is not null)::int];
     end if;
 end $$;
 
--- Removes rows whose records are all purged, some at a time. Returns how many.
+-- Deletes up to `most` fully purged rows, and returns the number deleted.
 create function free(target uuid, most int) returns bigint language sql as $$
-    with gone as (
+    with deleted as (
         delete from batches where collection = target and first in (
             select first from batches
             where collection = target
@@ -272,10 +309,10 @@ create function free(target uuid, most int) returns bigint language sql as $$
             order by first limit most
         ) returning 1
     )
-    select count(*) from gone
+    select count(*) from deleted
 $$;
 
--- Purges all of a collection, and drops its cursors. Without a collection: of all.
+-- Purges all records and deletes all cursors of a collection, or of every collection if `target` is null.
 create function delete_all(target uuid, given uuid, this bigint) returns bigint[] language plpgsql as $$
 declare
     results bigint[];
@@ -292,57 +329,61 @@ begin
     return results;
 end $$;
 
--- Begins `target` with the records of `source` from a number on, and its cursors. One statement copies: it sees the source
--- as it is at one moment, and holds up no append to it.
-create function fork(source uuid, target uuid, given uuid, this bigint, start bigint) returns bigint[] language plpgsql as $$
+-- Copies the cursors of `source`, and its records from log offset `start`, to `target`. The copy is a single
+-- statement, so it sees a consistent snapshot without blocking appends to the source.
+create function fork(source uuid, target uuid, given uuid, this bigint, start bigint) returns bigint[]
+language plpgsql as $$
 declare
-    held collections := locked(target);
+    state collections := locked(target);
     results bigint[] := made(given, this);
-    due bigint;
+    source_next bigint;
 begin
     if results is not null then
         return results;
     end if;
-    select next into due from collections where id = source;
-    if held.next > 1 or exists (select from cursors where collection = target) then
+    select next into source_next from collections where id = source;
+    if state.next > 1 or exists (select from cursors where collection = target) then
         results := array[7, 0, 0];
-    elsif start > coalesce(due, 1) then
-        results := array[1, coalesce(due, 1), 0];
-    elsif due is null then
+    elsif start > coalesce(source_next, 1) then
+        results := array[1, coalesce(source_next, 1), 0];
+    elsif source_next is null then
         results := array[0, 0, 0];
     else
-        with begun as (
+        with forked as (
             update collections
             set next = origin.next, purged = greatest(origin.purged, start - 1), micros = origin.micros,
                 filled = greatest(origin.purged, start - 1) < origin.next - 1, is_fork = true
             from collections origin where collections.id = target and origin.id = source
             returning collections.next, collections.purged
-        ), copied as (
+        ), copied_batches as (
             insert into batches
-            select target, first, count, batches.micros, records from batches, begun
-            where collection = source and first + count - 1 > begun.purged
-                and first >= coalesce((select max(first) from batches where collection = source and first <= begun.purged + 1), 1)
-        ), applied as (
+            select target, first, count, batches.micros, records from batches, forked
+            where collection = source and first + count - 1 > forked.purged
+                and first >= coalesce(
+                    (select max(first) from batches where collection = source and first <= forked.purged + 1),
+                    1)
+        ), copied_cursors as (
             insert into cursors
-            select target, name, greatest(applied, begun.purged) from cursors, begun where collection = source
+            select target, name, greatest(applied, forked.purged)
+            from cursors, forked where collection = source
         )
-        select array[0, next - 1, 0] into results from begun;
+        select array[0, next - 1, 0] into results from forked;
     end if;
     perform note(given, this, results, micros_now());
     return results;
 end $$;
 
--- Lets the numbers of a collection without records go on at `start`.
+-- Sets the next log offset of an empty collection to `start`.
 create function continue_at(target uuid, start bigint) returns bigint[] language plpgsql as $$
 declare
-    held collections := locked(target);
+    state collections := locked(target);
 begin
-    if start < held.next then
-        return array[1, held.next, 0];
-    elsif start > held.next and held.purged < held.next - 1 then
+    if start < state.next then
+        return array[1, state.next, 0];
+    elsif start > state.next and state.purged < state.next - 1 then
         return array[7, 0, 0];
     end if;
-    if start > held.next then
+    if start > state.next then
         update collections set next = start, purged = start - 1 where id = target;
         update cursors set applied = start - 1 where collection = target;
     end if;

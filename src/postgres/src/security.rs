@@ -1,7 +1,8 @@
 //! Resolves the security settings of a connection from its URL and libpq's environment variables.
 //!
 //! The result is at least as strict as libpq's, and a requirement that cannot be met is an error. See
-//! <https://www.postgresql.org/docs/current/libpq-ssl.html> and <https://www.postgresql.org/docs/current/libpq-envars.html>.
+//! <https://www.postgresql.org/docs/current/libpq-ssl.html> and
+//! <https://www.postgresql.org/docs/current/libpq-envars.html>.
 
 use std::collections::HashMap;
 use std::env;
@@ -29,15 +30,15 @@ const UNSUPPORTED: [(&str, &[&str]); 11] = [
 
 /// Sets the TLS mode and channel binding. Returns the root certificate file if servers are to be verified.
 pub(crate) fn configure(config: &mut Config, url: &HashMap<String, String>) -> Result<Option<PathBuf>> {
-    let invalid = |text: &str| Err(Error::Invalid(text.to_owned()));
+    let invalid = |message: &str| Err(Error::Invalid(message.to_owned()));
     for (name, accepted) in UNSUPPORTED {
-        if variable(name).is_some_and(|value| !accepted.contains(&value.as_str())) {
+        if env_var(name).is_some_and(|value| !accepted.contains(&value.as_str())) {
             return invalid(&format!(
                 "the environment variable {name} is not supported; unset it to connect without it"
             ));
         }
     }
-    let setting = |key: &str, name| url.get(key).cloned().or_else(|| variable(name));
+    let setting = |key: &str, name| url.get(key).cloned().or_else(|| env_var(name));
     config.channel_binding(match setting("channel_binding", "PGCHANNELBINDING").as_deref() {
         Some("disable") => ChannelBinding::Disable,
         Some("prefer") | None => ChannelBinding::Prefer,
@@ -60,7 +61,7 @@ pub(crate) fn configure(config: &mut Config, url: &HashMap<String, String>) -> R
         || env::home_dir().map(|home| home.join(".postgresql/root.crt")).filter(|file| file.exists());
     let url_has_root = url.contains_key("sslrootcert");
     let mode = if url_has_root { url.get("sslmode").cloned() } else { setting("sslmode", "PGSSLMODE") };
-    let legacy_require = variable("PGREQUIRESSL").is_some_and(|value| value.starts_with('1'));
+    let legacy_require = env_var("PGREQUIRESSL").is_some_and(|value| value.starts_with('1'));
     let (mode, root) = match mode.as_deref().unwrap_or(if legacy_require { "require" } else { "prefer" }) {
         "disable" if url_has_root => {
             return invalid("sslmode=disable conflicts with sslrootcert; remove one of them");
@@ -78,7 +79,8 @@ pub(crate) fn configure(config: &mut Config, url: &HashMap<String, String>) -> R
         },
         _ => {
             return invalid(
-                "invalid sslmode or PGSSLMODE: expected disable, allow, prefer, require, verify-ca or verify-full",
+                "invalid sslmode or PGSSLMODE: expected disable, allow, prefer, require, verify-ca or \
+                 verify-full",
             );
         }
     };
@@ -86,6 +88,6 @@ pub(crate) fn configure(config: &mut Config, url: &HashMap<String, String>) -> R
     Ok(root)
 }
 
-fn variable(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     env::var_os(name).filter(|value| !value.is_empty()).map(|value| value.to_string_lossy().into_owned())
 }

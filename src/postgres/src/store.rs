@@ -14,29 +14,30 @@ use stratalog::{Cursor, Error as LogError, ErrorKind, LogOffset, PurgePoint, Rec
 use tokio::time::Instant;
 use tokio_postgres::Row;
 
-use crate::database::{CANCELLATION, Database};
+use crate::failure::decode_error;
+use crate::payload;
 use crate::query::{Query, get_cursor_name, get_id, get_u64, params, to_bigint, uuid};
-use crate::session::unexpected;
-use crate::{payload, shards};
+use crate::shard::{CANCELLATION, Shard, shard_index};
 
-const CURSORS: &str = "select collection, name, applied from cursors where $1::uuid is null or collection = $1 \
-     order by collection, name";
+const CURSORS: &str = "
+    select collection, name, applied from cursors where $1::uuid is null or collection = $1
+    order by collection, name";
 const COLLECTION: &str = "select next, purged, is_fork from collections where id = $1";
 
-/// Selects a collection and up to 1,000 of its rows from one snapshot. The rows start with the one that contains
-/// log offset $2, and end before log offset $3 or after $4 bytes.
+/// Selects a collection and up to 1,000 of its rows from one snapshot. The rows start with the one that
+/// contains log offset $2, and end before log offset $3 or after $4 bytes.
 const RECORDS: &str = "
-    select next, purged, is_fork, first, count, found.micros, records
+    select next, purged, is_fork, first, count, page.micros, records
     from collections left join lateral (
         select * from (
             select first, count, batches.micros, records,
-                sum(octet_length(records)) over (order by first) - octet_length(records) as before
+                sum(octet_length(records)) over (order by first) - octet_length(records) as preceding_bytes
             from batches
             where collection = id and $2 < next and $2 > purged and first < $3
                 and first >= (select max(first) from batches where collection = id and first <= $2)
             order by first limit 1000
-        ) sized where before < $4
-    ) found on true
+        ) candidates where preceding_bytes < $4
+    ) page on true
     where id = $1 order by first";
 
 /// Finds fully purged rows that were left behind, for example because the purging process exited.
@@ -69,7 +70,7 @@ impl Collection {
     pub(crate) fn from_row(row: &Row) -> Result<Self> {
         match (get_u64(row, 0)?, get_u64(row, 1)?, row.try_get(2)) {
             (next, purged, Ok(is_fork)) if next > purged => Ok(Collection { next, purged, is_fork }),
-            _ => Err(unexpected("the state of a collection")),
+            _ => Err(decode_error("the state of a collection")),
         }
     }
 
@@ -88,7 +89,7 @@ impl Collection {
 pub(crate) struct Store {
     pub(crate) runtime: Runtime,
     /// Sorted by name.
-    pub(crate) shards: Vec<Arc<Database>>,
+    pub(crate) shards: Vec<Arc<Shard>>,
     pub(crate) cache: Arc<StatusCache>,
     /// The collections that have lost acknowledged records.
     losses: Mutex<HashMap<StreamId, Error>>,
@@ -96,14 +97,14 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    pub(crate) fn new(runtime: Runtime, shards: Vec<Database>, timeout: Duration) -> Self {
+    pub(crate) fn new(runtime: Runtime, shards: Vec<Shard>, timeout: Duration) -> Self {
         let shards = shards.into_iter().map(Arc::new).collect();
         Store { runtime, shards, cache: Arc::default(), losses: Mutex::default(), timeout }
     }
 
     /// Returns the shard that stores a collection.
-    pub(crate) fn shard(&self, id: StreamId) -> &Arc<Database> {
-        &self.shards[shards::shard_index(self.shards.iter().map(|shard| shard.name.as_str()), id)]
+    pub(crate) fn shard(&self, id: StreamId) -> &Arc<Shard> {
+        &self.shards[shard_index(self.shards.iter().map(|shard| shard.name.as_str()), id)]
     }
 
     /// Returns the deadline of a request that starts now.
@@ -139,8 +140,8 @@ impl Store {
     /// Permanently fails a collection whose next log offset has moved backwards, and returns the error.
     pub(crate) fn record_loss(&self, id: StreamId, expected_next: u64, actual_next: u64) -> Error {
         let message = format!(
-            "collection {id}: expected records up to log offset {}, found them up to {}; the database has lost \
-             acknowledged writes and may have been restored from an older copy",
+            "collection {id}: expected newest log offset {}, found {}; the database has lost acknowledged \
+             writes and may have been restored from an older copy",
             expected_next - 1,
             actual_next.saturating_sub(1)
         );
@@ -231,7 +232,8 @@ impl Store {
         }
         let (mut records, mut next) = (Vec::new(), from);
         for batch in rows.iter().map(decode_batch) {
-            // Records before a gap are valid. If two rows overlap, either may be wrong, so the whole page fails.
+            // Records before a gap are valid. If two rows overlap, either may be wrong, so the whole page
+            // fails.
             let is_gap = batch.as_ref().is_none_or(|(first, ..)| *first > next);
             if is_gap && !records.is_empty() {
                 break;
@@ -257,7 +259,7 @@ impl Store {
     }
 
     /// Runs a query on each of `shards` and returns the rows once they have been replicated.
-    pub(crate) async fn read_durable(&self, shards: &[Arc<Database>], query: Query) -> Result<Vec<Row>> {
+    pub(crate) async fn read_durable(&self, shards: &[Arc<Shard>], query: Query) -> Result<Vec<Row>> {
         let mut rows = Vec::new();
         for shard in shards {
             rows.extend(shard.read_durable(&query, self.deadline()).await?.rows);
@@ -291,7 +293,7 @@ impl Store {
         }
     }
 
-    async fn reclaim_shard(&self, shard: &Database) -> Result<()> {
+    async fn reclaim_shard(&self, shard: &Shard) -> Result<()> {
         for row in shard.call(&Query::read(RECLAIMABLE, params![]), self.deadline()).await?.rows {
             self.reclaim(get_id(&row, 0)?).await?;
         }

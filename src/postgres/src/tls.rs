@@ -1,4 +1,4 @@
-//! Encrypted connections.
+//! TLS connectors, with a stub for builds without the `tls` feature.
 
 use stratalog::Result;
 use tokio_postgres::config::{Host, SslMode};
@@ -49,18 +49,15 @@ mod implementation {
     }
 
     fn read_roots(file: &Path) -> Result<RootCertStore> {
-        let wrong = |reason: String| {
-            Error::Invalid(format!(
-                "sslrootcert {}: expected certificates in PEM form: {reason}",
-                file.display()
-            ))
+        let invalid = |reason: String| {
+            Error::Invalid(format!("failed to load sslrootcert {}: {reason}", file.display()))
         };
         let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_file_iter(file).map_err(|error| wrong(error.to_string()))? {
-            let certificate = certificate.map_err(|error| wrong(error.to_string()))?;
-            roots.add(certificate).map_err(|error| wrong(error.to_string()))?;
+        for certificate in CertificateDer::pem_file_iter(file).map_err(|error| invalid(error.to_string()))? {
+            let certificate = certificate.map_err(|error| invalid(error.to_string()))?;
+            roots.add(certificate).map_err(|error| invalid(error.to_string()))?;
         }
-        if roots.is_empty() { Err(wrong("found none".to_owned())) } else { Ok(roots) }
+        if roots.is_empty() { Err(invalid("no PEM certificates found".to_owned())) } else { Ok(roots) }
     }
 
     /// Returns whether the server's certificate was rejected, in which case a retry is pointless.
@@ -103,7 +100,8 @@ mod implementation {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, rustls::Error> {
-            // rustls parses only X.509 v3, but `openssl x509 -req` creates v1 certificates before OpenSSL 3.2.
+            // rustls parses only X.509 v3, but `openssl x509 -req` creates v1 certificates before OpenSSL
+            // 3.2.
             let key = Certificate::from_der(certificate)
                 .and_then(|parsed| parsed.tbs_certificate.subject_public_key_info.to_der());
             match key {
@@ -129,8 +127,8 @@ mod implementation {
     pub(crate) type Tls = tokio_postgres::NoTls;
 
     pub(super) fn connector(_root: Option<&Path>) -> Result<Tls> {
-        let text = "this program was built without TLS; enable the `tls` feature, or set sslmode=disable to use plaintext";
-        Err(Error::Invalid(text.to_owned()))
+        let message = "built without TLS; enable the `tls` feature, or set sslmode=disable to use plaintext";
+        Err(Error::Invalid(message.to_owned()))
     }
 
     pub(crate) fn is_certificate_error(_: &tokio_postgres::Error) -> bool {

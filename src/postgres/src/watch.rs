@@ -7,8 +7,8 @@ use std::time::Duration;
 use stratalog::ingest::Result;
 use tokio::time::{self, Instant};
 
-use crate::database::Database;
 use crate::query::{Query, get_id, params, uuid};
+use crate::shard::Shard;
 use crate::store::{Collection, Store};
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -29,7 +29,7 @@ pub(crate) fn spawn(store: &Arc<Store>) {
     store.runtime.spawn(reclaim_periodically(Arc::downgrade(store)));
 }
 
-async fn poll_periodically(store: Weak<Store>, shard: Arc<Database>) {
+async fn poll_periodically(store: Weak<Store>, shard: Arc<Shard>) {
     let mut interval = MIN_POLL_INTERVAL;
     loop {
         time::sleep(interval).await;
@@ -42,7 +42,7 @@ async fn poll_periodically(store: Weak<Store>, shard: Arc<Database>) {
     }
 }
 
-async fn poll(store: &Store, shard: &Arc<Database>) -> Result<()> {
+async fn poll(store: &Store, shard: &Arc<Shard>) -> Result<()> {
     let ids = store.cache.in_use().into_iter().filter(|id| Arc::ptr_eq(store.shard(*id), shard));
     // Captured before the query, so that a concurrent append is not mistaken for data loss.
     let before: Vec<_> = ids.map(|id| (id, store.cached(id))).collect();

@@ -8,8 +8,9 @@ use crate::ingest::Error;
 
 /// The failed batches whose errors their producers have not yet received.
 ///
-/// A log rejects sequence numbers below a producer's latest, so a failed batch can be retried only if no later
-/// one was written. Later batches must therefore fail too, until the producer receives the error or resubmits.
+/// A log rejects sequence numbers below a producer's latest, so a failed batch can be retried only if no
+/// later one was written. Later batches must therefore fail too, until the producer receives the error or
+/// resubmits.
 ///
 /// Batches are identified by producer and sequence number. Those without a producer are not tracked.
 #[derive(Debug, Default)]

@@ -19,8 +19,8 @@ pub(crate) struct CachedFeed {
 impl CachedFeed {
     /// Runs a request for a subscription.
     ///
-    /// A server that also rejects a status query no longer accepts our credentials. That can be fixed, so it is
-    /// reported as an outage and the subscription keeps retrying.
+    /// A server that also rejects a status query no longer accepts our credentials. That can be fixed, so it
+    /// is reported as an outage and the subscription keeps retrying.
     fn request<T>(&self, id: StreamId, request: impl Fn() -> ingest::Result<T>) -> ingest::Result<T> {
         match request() {
             Err(error) if error.kind() == ErrorKind::InvalidArgument => {

@@ -72,7 +72,8 @@ pub enum ReadFrom {
 /// Storage for collections and their cursors.
 ///
 /// Methods may block and may be called from any thread, including from wakers. They must provide the
-/// guarantees and return the errors documented on the corresponding [`Ingest`](crate::ingest::Ingest) methods.
+/// guarantees and return the errors documented on the corresponding [`Ingest`](crate::ingest::Ingest)
+/// methods.
 #[allow(clippy::missing_errors_doc, reason = "the errors are documented on `Ingest`")]
 pub trait Backend: Send + Sync {
     /// Returns the backend's limits and capabilities.
@@ -89,7 +90,8 @@ pub trait Backend: Send + Sync {
     /// Submits a batch and blocks until it is committed.
     fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended>;
 
-    /// Reads committed records up to both limits. The first record is returned even if it exceeds `max_bytes`.
+    /// Reads committed records up to both limits. The first record is returned even if it exceeds
+    /// `max_bytes`.
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>>;
 
     /// Reads as many records as is efficient for a scan. The page is empty only at the end of the collection.

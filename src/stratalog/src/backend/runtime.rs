@@ -126,8 +126,8 @@ impl InFlightLimit {
     /// Reserves capacity for a batch of `bytes`, blocking for up to the backend's timeout.
     ///
     /// # Errors
-    /// Returns [`LogError::QueueFull`] instead of blocking if `fail_if_full` is set, [`Error::Unreachable`] on
-    /// timeout, and [`LogError::Closed`] once [`close`](Self::close) has been called.
+    /// Returns [`LogError::QueueFull`] instead of blocking if `fail_if_full` is set, [`Error::Unreachable`]
+    /// on timeout, and [`LogError::Closed`] once [`close`](Self::close) has been called.
     pub fn acquire(&self, runtime: &Runtime, bytes: usize, fail_if_full: bool) -> Result<Permit> {
         let check_open =
             || if self.is_closing.load(Ordering::SeqCst) { Err(LogError::Closed) } else { Ok(()) };

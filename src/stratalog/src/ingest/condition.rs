@@ -15,8 +15,8 @@ pub enum Condition {
     /// None of `ids` may have been written after `since`. Otherwise the submit fails with
     /// [`Error::IdConflict`].
     ///
-    /// If other writers keep overtaking the batch until the backend's timeout (30 seconds by default), it fails
-    /// with [`LogError::Conflict`].
+    /// If other writers keep overtaking the batch until the backend's timeout (30 seconds by default), it
+    /// fails with [`LogError::Conflict`].
     NoneWritten {
         /// The record IDs that the batch depends on.
         ids: Vec<String>,
@@ -26,7 +26,8 @@ pub enum Condition {
     },
 }
 
-/// Calls `write`, reducing [`Condition::NoneWritten`] to a scan and an offset condition if the backend needs it.
+/// Calls `write`, reducing [`Condition::NoneWritten`] to a scan and an offset condition if the backend needs
+/// it.
 pub(super) fn enforce<T>(
     backend: &dyn Backend,
     id: StreamId,
@@ -62,8 +63,8 @@ pub(super) fn enforce<T>(
     if options.producer.is_none() || matches!(error, Error::Unreachable { .. }) {
         return Err(error);
     }
-    // The conflicting record may come from an earlier attempt of this batch. No record has log offset 0, so this
-    // write either returns that attempt's result or fails.
+    // The conflicting record may come from an earlier attempt of this batch. No record has log offset 0, so
+    // this write either returns that attempt's result or fails.
     match write_at(LogOffset(0)) {
         Err(Error::Log(LogError::Conflict { .. })) => Err(error),
         result => result,

@@ -29,8 +29,8 @@ use crate::{
 ///
 /// # Errors
 ///
-/// Any fallible method can return a storage error, or [`LogError::Closed`] after `close`. Remote backends retry
-/// until their deadline, then return [`Error::Unreachable`] if nothing was written and
+/// Any fallible method can return a storage error, or [`LogError::Closed`] after `close`. Remote backends
+/// retry until their deadline, then return [`Error::Unreachable`] if nothing was written and
 /// [`Error::OutcomeUnknown`] otherwise. Methods list only their additional errors.
 ///
 /// # Examples
@@ -217,8 +217,8 @@ impl Ingest {
     /// collection, and stops before a record that cannot be decoded.
     ///
     /// # Errors
-    /// Returns [`LogError::Purged`] if `from` was purged, and [`Error::NotARecord`] if the first record cannot
-    /// be decoded.
+    /// Returns [`LogError::Purged`] if `from` was purged, and [`Error::NotARecord`] if the first record
+    /// cannot be decoded.
     pub fn read_log(
         &self,
         collection: StreamId,
@@ -309,8 +309,8 @@ impl Ingest {
     /// Durably moves a cursor back.
     ///
     /// # Errors
-    /// Returns [`LogError::CursorNotFound`] if it does not exist, [`LogError::Purged`] if `seq_id` is before the
-    /// purge point, and [`LogError::CursorDirection`] if `seq_id` is after the cursor.
+    /// Returns [`LogError::CursorNotFound`] if it does not exist, [`LogError::Purged`] if `seq_id` is before
+    /// the purge point, and [`LogError::CursorDirection`] if `seq_id` is after the cursor.
     pub fn rollback_cursor(&self, collection: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
         self.backend()?.rollback_cursor(collection, name, seq_id)
     }
@@ -357,7 +357,8 @@ impl Ingest {
         self.backend()?.reclaim()
     }
 
-    /// Creates `target` from the records of `source` starting at `from`, with the same log offsets and cursors.
+    /// Creates `target` from the records of `source` starting at `from`, with the same log offsets and
+    /// cursors.
     ///
     /// The collections are independent afterwards. Returns the last log offset they share.
     ///
@@ -413,8 +414,8 @@ impl Ingest {
     /// SeqIds and log offsets are not reused. Records submitted concurrently may survive.
     ///
     /// # Errors
-    /// The log service rejects resets unless configured to allow them. After any other error, some collections
-    /// may already be deleted; call this again to delete the rest.
+    /// The log service rejects resets unless configured to allow them. After any other error, some
+    /// collections may already be deleted; call this again to delete the rest.
     pub fn reset(&self) -> Result<()> {
         self.backend()?.reset(&|| {
             for status in self.0.subscriptions.statuses() {
@@ -488,7 +489,8 @@ impl Ingest {
     }
 }
 
-/// Rejects a retry whose length differs from the original batch, since the original SeqIds cannot apply to it.
+/// Rejects a retry whose length differs from the original batch, since the original SeqIds cannot apply to
+/// it.
 fn check_retry(appended: Appended, count: usize) -> Result<Appended> {
     if appended.count as usize == count {
         return Ok(appended);

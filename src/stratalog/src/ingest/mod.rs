@@ -3,9 +3,9 @@
 //! [`Ingest`] is the entry point. It implements [`Producer`] and [`Consumer`] on a local log or any other
 //! [backend](crate::backend). Each collection is stored as one stream.
 //!
-//! An [`OperationRecord`] describes one change to a collection. [`OperationRecord::encode_into`] serializes it,
-//! and [`RecordView::decode`] validates the bytes and reads them in place. With the `json` feature, `parse_line`
-//! and `write_line` convert records to and from JSON Lines. All conversions are lossless.
+//! An [`OperationRecord`] describes one change to a collection. [`OperationRecord::encode_into`] serializes
+//! it, and [`RecordView::decode`] validates the bytes and reads them in place. With the `json` feature,
+//! `parse_line` and `write_line` convert records to and from JSON Lines. All conversions are lossless.
 //!
 //! ```
 //! use bytes::Bytes;

@@ -1,20 +1,21 @@
-//! A connection is encrypted as the address and the environment demand, or it is refused.
+//! TLS negotiation for combinations of URL parameters and environment variables.
 
 use std::path::Path;
 use std::process::Command;
 
-use crate::processes::PrivateServer;
+use crate::servers::PrivateServer;
 use crate::support::{address, options, schema, sql};
 
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../service/tests/data");
 const ENCRYPTED: &str = "ssl: t";
 const PLAINTEXT: &str = "ssl: f";
 
-/// Connects once per (URL parameters, environment, expected output), in a child process that has that environment.
+/// Connects once per (URL parameters, environment, expected output), in a child process that has that
+/// environment.
 fn check(server: &PrivateServer, cases: &[(&str, &str, &str)]) {
     for (parameters, variables, expected) in cases {
         let output = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "encrypted::report_encryption", "--include-ignored", "--nocapture"])
+            .args(["--exact", "tls::report_encryption", "--include-ignored", "--nocapture"])
             .current_dir(DATA)
             .envs([
                 ("TEST_POSTGRES", server.address.as_str()),
@@ -24,15 +25,13 @@ fn check(server: &PrivateServer, cases: &[(&str, &str, &str)]) {
             .envs(variables.split_whitespace().map(|variable| variable.split_once('=').unwrap()))
             .output()
             .unwrap();
-        let printed = String::from_utf8_lossy(&output.stdout);
-        assert!(
-            output.status.success() && printed.contains(expected),
-            "{parameters} {variables}: {output:?}"
-        );
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && stdout.contains(expected), "{parameters} {variables}: {output:?}");
     }
 }
 
-/// Copies a file to the server and points a setting at it. The server writes the file because it must own its key.
+/// Copies a file to the server and points a setting at it. The server writes the file because it must own its
+/// key.
 fn install(server: &PrivateServer, setting: &str, name: &str) {
     let text = std::fs::read_to_string(Path::new(DATA).join(name)).unwrap();
     let lines = format!("select unnest(string_to_array('{}', E'\\n'))", text.trim());
@@ -58,7 +57,7 @@ fn report_encryption() {
 }
 
 #[test]
-fn connections_are_encrypted_as_requested_or_refused() {
+fn tls_settings_are_enforced() {
     let server = PrivateServer::start();
     let no_tls = "does not support TLS";
     check(
@@ -94,7 +93,7 @@ fn connections_are_encrypted_as_requested_or_refused() {
             ("", "PGSSLMODE=disable", PLAINTEXT),
             ("sslrootcert=client.pem", "", untrusted),
             ("sslmode=require", "PGSSLROOTCERT=client.pem", untrusted),
-            ("sslrootcert=server.key", "", "expected certificates"),
+            ("sslrootcert=server.key", "", "no PEM certificates"),
             ("sslrootcert=system", "", "not supported"),
             ("sslmode=disable&sslrootcert=root.pem", "", "conflicts"),
             ("sslmode=verify-ca", "", "needs a root certificate"),

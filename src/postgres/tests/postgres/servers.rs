@@ -1,14 +1,15 @@
-//! Servers that a test starts for itself.
+//! Private servers for tests that change server-wide state.
 
 use std::ffi::OsStr;
-use std::io::{BufRead as _, BufReader};
-use std::os::unix::fs::{MetadataExt as _, chown};
-use std::os::unix::process::CommandExt as _;
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
+use testkit::wait_until;
 
-use crate::support::{sql, until};
+use crate::support::sql;
 
 /// A child process that is shut down on drop.
 pub(crate) struct Process(Child);
@@ -26,25 +27,50 @@ impl Drop for Process {
     }
 }
 
-/// A PostgreSQL server whose configuration a test may change.
+/// A PostgreSQL server or cluster that belongs to one test, which may reconfigure or stop it.
 pub(crate) struct PrivateServer {
     pub(crate) address: String,
+    /// The directory that contains PostgreSQL's programs.
+    pub(crate) bin: String,
+    directory: String,
     _process: Process,
 }
 
 impl PrivateServer {
+    /// Starts a single node.
     pub(crate) fn start() -> PrivateServer {
-        let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/cluster"));
-        command.args(["--one", "sh", "-c", "echo $TEST_POSTGRES; exec sleep 600"]);
-        let mut process = Process::spawn(command.stdout(Stdio::piped()));
-        let address = BufReader::new(process.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-        PrivateServer { address, _process: process }
+        PrivateServer::with_flags(&["--one"])
     }
 
+    /// Runs the `cluster` script with `flags`.
+    pub(crate) fn with_flags(flags: &[&str]) -> PrivateServer {
+        // `cat` exits when its input closes, so the servers stop even if this process is killed.
+        let script = "printenv TEST_POSTGRES TEST_POSTGRES_BIN TEST_CLUSTER; exec cat";
+        let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/cluster"));
+        command.args(flags).args(["sh", "-c", script]);
+        let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
+        let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines();
+        let [address, bin, directory] =
+            [(); 3].map(|()| lines.next().expect("failed to start PostgreSQL").unwrap());
+        PrivateServer { address, bin, directory, _process: process }
+    }
+
+    /// Applies an action to a node. `cluster --help` lists the actions.
+    pub(crate) fn control(&self, action: &str, node: u32) {
+        let script = format!("{}/node", self.directory);
+        let output = Command::new(script).args([action, &node.to_string()]).output().unwrap();
+        assert!(output.status.success() || action == "kill", "{action} {node}: {output:?}");
+    }
+
+    pub(crate) fn sql(&self, statement: &str) -> String {
+        sql(&self.address, statement)
+    }
+
+    /// Changes a setting and waits for it to take effect.
     pub(crate) fn set(&self, setting: &str, value: &str) {
-        sql(&self.address, &format!("alter system set {setting} = '{value}'"));
-        sql(&self.address, "select pg_reload_conf()");
-        until(setting, || sql(&self.address, &format!("show {setting}")) == value);
+        self.sql(&format!("alter system set {setting} = '{value}'"));
+        self.sql("select pg_reload_conf()");
+        wait_until("the setting is applied", || self.sql(&format!("show {setting}")) == value);
     }
 }
 

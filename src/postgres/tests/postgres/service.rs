@@ -1,5 +1,4 @@
-//! A service that is killed between the write and the answer leaves no batch twice: the client sends it again under its
-//! number, to the next run or to another service.
+//! Crashes of a log service that stores its log in PostgreSQL.
 
 use std::collections::HashSet;
 use std::net::TcpListener;
@@ -12,16 +11,15 @@ use stratalog::ingest::{Ingest, Producer};
 use stratalog_client::ClientOptions;
 use stratalog_service::{Config, Server};
 
-use crate::support::{address, collection, open, options, record, schema};
+use crate::support::{address, collection, open, options, record, record_ids, schema};
 
-/// What the test below starts, and kills.
 #[test]
-#[ignore = "a part of another test"]
-fn a_process_that_serves() {
-    let told = |name: &str| std::env::var(name).unwrap();
-    let ingest = options(&told("SERVED_SCHEMA")).connect(&address()).unwrap();
+#[ignore = "runs as a child process of another test"]
+fn service_process() {
+    let env = |name: &str| std::env::var(name).unwrap();
+    let ingest = options(&env("SERVICE_SCHEMA")).connect(&address()).unwrap();
     let mut config = Config::default();
-    config.listen.set_port(told("SERVED_PORT").parse().unwrap());
+    config.listen.set_port(env("SERVICE_PORT").parse().unwrap());
     config.backend = Some(address().into());
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let server = Server::bind(ingest, config).await.unwrap();
@@ -32,19 +30,19 @@ fn a_process_that_serves() {
 struct Service {
     port: u16,
     schema: String,
-    running: Child,
+    child: Child,
 }
 
 impl Service {
     fn start(port: u16, schema: &str) -> Service {
-        let running = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "served_and_killed::a_process_that_serves", "--include-ignored"])
-            .envs([("SERVED_SCHEMA", schema), ("SERVED_PORT", &port.to_string())])
+        let child = Command::new(std::env::current_exe().unwrap())
+            .args(["--exact", "service::service_process", "--include-ignored"])
+            .envs([("SERVICE_SCHEMA", schema), ("SERVICE_PORT", &port.to_string())])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        Service { port, schema: schema.to_owned(), running }
+        Service { port, schema: schema.to_owned(), child }
     }
 
     fn client(&self) -> Ingest {
@@ -53,30 +51,30 @@ impl Service {
     }
 
     fn kill(&mut self) {
-        self.running.kill().unwrap();
-        self.running.wait().unwrap();
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
     }
 
-    fn start_again(&mut self) {
-        let (port, schema) = (self.port, self.schema.clone());
-        *self = Service::start(port, &schema);
+    fn restart(&mut self) {
+        *self = Service::start(self.port, &self.schema);
     }
 }
 
 impl Drop for Service {
     fn drop(&mut self) {
-        let _ = self.running.kill();
-        let _ = self.running.wait();
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 
+/// If the service dies between the commit and the response, the client's retry must be deduplicated.
 #[test]
-fn what_a_killed_service_wrote_without_an_answer_is_there_once() {
+fn killed_service_writes_each_batch_once() {
     const BATCHES: u64 = 150;
     let schema = schema();
     let reader = open(&schema);
-    let free = || TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let mut services = [free(), free()].map(|port| Service::start(port, &schema));
+    let free_port = || TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let mut services = [free_port(), free_port()].map(|port| Service::start(port, &schema));
     let clients: Vec<_> = (0..8).map(|n| services[n % 2].client()).collect();
     let writers: Vec<_> = (0u64..)
         .zip(clients)
@@ -94,19 +92,19 @@ fn what_a_killed_service_wrote_without_an_answer_is_there_once() {
         let service = &mut services[kills % 2];
         thread::sleep(Duration::from_millis(150));
         service.kill();
-        service.start_again();
+        service.restart();
         kills += 1;
-        // Time for it to start, and for clients to find it.
+        // Give the service time to start and its clients time to reconnect.
         thread::sleep(Duration::from_millis(300));
     }
     writers.into_iter().for_each(|writer| writer.join().unwrap());
     let records = reader.read_log(collection(1), LogOffset(1), 1 << 20, 1 << 30).unwrap();
-    let ids: Vec<_> = records.iter().map(|one| one.record.id().to_owned()).collect();
-    let different: HashSet<_> = ids.iter().collect();
-    assert_eq!((ids.len(), different.len()), (8 * 5 * BATCHES as usize, ids.len()), "after {kills} kills");
+    let ids = record_ids(&records);
+    let unique: HashSet<_> = ids.iter().collect();
+    assert_eq!((ids.len(), unique.len()), (8 * 5 * BATCHES as usize, ids.len()), "after {kills} kills");
     for batch in ids.chunks(5) {
-        let (first, _) = batch[0].rsplit_once(' ').unwrap();
-        assert!(batch.iter().enumerate().all(|(k, id)| *id == format!("{first} {k}")), "{batch:?}");
+        let (prefix, _) = batch[0].rsplit_once(' ').unwrap();
+        assert!(batch.iter().enumerate().all(|(k, id)| *id == format!("{prefix} {k}")), "{batch:?}");
     }
-    assert!(kills > 2, "expected that services were killed, found {kills} kills");
+    assert!(kills > 2, "the writers finished after only {kills} kills");
 }

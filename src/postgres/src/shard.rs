@@ -1,0 +1,248 @@
+//! One database of a log: request retries, the replication barrier and collection placement.
+//!
+//! A primary can expose commits that no standby has yet, either after a restart or because the wait for the
+//! standby was cancelled. A failover would lose them. Readers therefore follow a query with a *barrier*: a
+//! commit on the same primary, whose acknowledgement proves that all earlier commits are replicated.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use backon::{BackoffBuilder as _, ExponentialBuilder};
+use parking_lot::Mutex;
+use stratalog::StreamId;
+use stratalog::ingest::{Cancellation, Error, Result};
+use tokio::time::{self, Instant};
+use uuid::Uuid;
+
+use crate::failure::Failure;
+use crate::pool::Pool;
+use crate::query::{Query, Response};
+
+/// Writes a WAL record, so that the commit waits for a standby, without modifying any table.
+const BARRIER: &str = "select pg_logical_emit_message(true, 'stratalog', '')::text";
+/// The timeout of a first attempt, which detects a hung primary. It grows linearly with each retry.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The period after a barrier during which reads that return nothing new need no further barrier.
+const CONFIRMATION_TTL: Duration = Duration::from_secs(1);
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(5))
+    .with_max_delay(Duration::from_millis(200))
+    .without_max_times();
+
+tokio::task_local! {
+    /// The cancellation token of the current request. Unset in background tasks.
+    pub(crate) static CANCELLATION: Cancellation;
+}
+
+/// A database that stores a subset of a log's collections.
+pub(crate) struct Shard {
+    pub(crate) name: String,
+    pub(crate) pool: Pool,
+    barriers_started: AtomicU64,
+    /// The number and timeline of the last completed barrier. Locked while a barrier is in flight.
+    last_barrier: tokio::sync::Mutex<(u64, u32)>,
+    /// Idle caller IDs, each with its next request number. The server deduplicates requests by this pair.
+    callers: Mutex<Vec<(Uuid, i64)>>,
+    /// The time at which a barrier last confirmed the primary, and that primary's timeline.
+    last_confirmation: Mutex<Option<(Instant, u32)>>,
+}
+
+impl Shard {
+    pub(crate) fn new(name: String, pool: Pool) -> Self {
+        Shard {
+            name,
+            pool,
+            barriers_started: AtomicU64::new(0),
+            last_barrier: tokio::sync::Mutex::default(),
+            callers: Mutex::default(),
+            last_confirmation: Mutex::default(),
+        }
+    }
+
+    /// Returns the address without credentials.
+    pub(crate) fn address(&self) -> &str {
+        &self.pool.config.address.redacted
+    }
+
+    /// Runs an idempotent query, retrying transient failures until the deadline or cancellation.
+    pub(crate) async fn call(&self, query: &Query, deadline: Instant) -> Result<Response> {
+        let (mut delays, mut attempts, mut may_have_committed) = (BACKOFF.build(), 0, false);
+        let (start, mut reason) = (Instant::now(), "no connection".to_owned());
+        while let Some(result) = self.attempt(query, attempts, deadline).await {
+            attempts += 1;
+            match result {
+                Ok(response) => return Ok(response),
+                // An earlier attempt may have committed, so this error does not determine the outcome.
+                Err(Failure::Fatal(error)) if may_have_committed => {
+                    reason = error.to_string();
+                    break;
+                }
+                Err(Failure::Fatal(error)) => return Err(error),
+                Err(Failure::Transient(message)) => reason = message,
+                Err(Failure::Indeterminate(message)) => {
+                    may_have_committed |= query.writes;
+                    reason = message;
+                }
+            }
+            let Some(delay) = delays.next().filter(|delay| Instant::now() + *delay < deadline) else { break };
+            time::sleep(delay).await;
+        }
+        let address = self.address().to_owned();
+        let reason =
+            format!("{reason} (after {attempts} attempts in {:.1} s)", start.elapsed().as_secs_f64());
+        Err(if may_have_committed {
+            Error::OutcomeUnknown { address, reason }
+        } else {
+            Error::Unreachable { address, reason }
+        })
+    }
+
+    /// Sends a query once. Returns `None` if the deadline expires before it is sent, so that the caller can
+    /// report the previous attempt's more informative error.
+    async fn attempt(
+        &self,
+        query: &Query,
+        retries: u32,
+        deadline: Instant,
+    ) -> Option<Result<Response, Failure>> {
+        let pooled = time::timeout_at(deadline, self.pool.acquire()).await.ok()?;
+        if let Ok(Err(error)) = CANCELLATION.try_with(Cancellation::check) {
+            if let Ok(pooled) = pooled {
+                self.pool.release(pooled);
+            }
+            return Some(Err(Failure::Fatal(error.into())));
+        }
+        let mut pooled = match pooled {
+            Ok(pooled) => pooled,
+            Err(failure) => return Some(Err(failure)),
+        };
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
+            self.pool.release(pooled);
+            return None;
+        }
+        let timeout = (ATTEMPT_TIMEOUT * (retries + 1) + query.extra_timeout).min(remaining);
+        let response = time::timeout(timeout, pooled.session.call(query)).await;
+        let timeline = pooled.session.timeline;
+        let response = response.unwrap_or_else(|_| {
+            Err(Failure::Indeterminate("the primary timed out; it may be waiting for a standby".to_owned()))
+        });
+        match &response {
+            Ok(_) | Err(Failure::Fatal(_)) => self.pool.release(pooled),
+            Err(Failure::Indeterminate(_)) => self.pool.discard(pooled),
+            Err(Failure::Transient(_)) => {}
+        }
+        Some(response.map(|rows| Response { rows, timeline }))
+    }
+
+    /// Waits until every earlier commit on the primary is replicated, and returns the primary's timeline.
+    pub(crate) async fn barrier(&self, deadline: Instant) -> Result<u32> {
+        let commit = async {
+            // Concurrent callers share a commit, provided that it started after they arrived.
+            let min_number = self.barriers_started.load(Ordering::SeqCst) + 1;
+            let mut last_barrier = self.last_barrier.lock().await;
+            if last_barrier.0 < min_number {
+                let number = self.barriers_started.fetch_add(1, Ordering::SeqCst) + 1;
+                let response = self.call(&Query::write(BARRIER, Vec::new()), deadline).await?;
+                *last_barrier = (number, response.timeline);
+            }
+            Ok(last_barrier.1)
+        };
+        let timeline = match time::timeout_at(deadline, commit).await {
+            // A barrier changes no data, so it does not matter whether it committed.
+            Ok(Err(Error::OutcomeUnknown { address, reason })) => Err(Error::Unreachable { address, reason }),
+            Ok(result) => result,
+            Err(_) => Err(Error::Unreachable {
+                address: self.address().to_owned(),
+                reason: "a commit timed out; the server may be down or waiting for a synchronous standby"
+                    .to_owned(),
+            }),
+        }?;
+        *self.last_confirmation.lock() = Some((Instant::now(), timeline));
+        Ok(timeline)
+    }
+
+    /// Returns whether a recent barrier confirmed that `response` came from the current primary.
+    ///
+    /// A deposed primary may keep serving stale reads, but it cannot complete a barrier.
+    pub(crate) fn is_recently_confirmed(&self, response: &Response) -> bool {
+        let last_confirmation = *self.last_confirmation.lock();
+        last_confirmation.is_some_and(|(time, timeline)| {
+            timeline == response.timeline && time.elapsed() < CONFIRMATION_TTL
+        })
+    }
+
+    /// Runs a query and returns its response once the data it read is replicated.
+    pub(crate) async fn read_durable(&self, query: &Query, deadline: Instant) -> Result<Response> {
+        loop {
+            let response = self.call(query, deadline).await?;
+            // A barrier on a newer primary proves nothing about rows read from the old one.
+            if self.barrier(deadline).await? == response.timeline {
+                return Ok(response);
+            }
+        }
+    }
+
+    /// Runs a write at most once, despite retries. `query` receives the caller ID and request number.
+    pub(crate) async fn call_once(
+        &self,
+        query: impl FnOnce(Uuid, i64) -> Query,
+        deadline: Instant,
+    ) -> Result<Response> {
+        let (caller, number) = self.callers.lock().pop().unwrap_or_else(|| (Uuid::new_v4(), 1));
+        let response = self.call(&query(caller, number), deadline).await?;
+        // The ID is reused only after a success, because a failed request may still be in flight.
+        self.callers.lock().push((caller, number + 1));
+        Ok(response)
+    }
+}
+
+/// Returns the index in `names` of the shard that stores a collection, using rendezvous hashing.
+pub(crate) fn shard_index<'a>(names: impl Iterator<Item = &'a str>, collection: StreamId) -> usize {
+    let scores = names.enumerate().map(|(index, name)| (score(name, collection), index));
+    scores.max().map_or(0, |(_, index)| index)
+}
+
+/// Hashes a shard name and collection ID with FNV-1a, followed by the SplitMix64 finalizer.
+///
+/// The result determines where existing data is stored, so this function must never change.
+fn score(name: &str, collection: StreamId) -> u64 {
+    let bytes = name.bytes().chain([0]).chain(*collection.as_bytes());
+    let hash = bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
+    });
+    let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    hash ^ (hash >> 31)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn placements(names: &[&str]) -> Vec<usize> {
+        (0..10_000).map(|n| shard_index(names.iter().copied(), StreamId::from_u128(n << 64 | n))).collect()
+    }
+
+    #[test]
+    fn collections_are_spread_evenly() {
+        let placements = placements(&["a", "b", "c", "d"]);
+        for index in 0..4 {
+            let count = placements.iter().filter(|shard| **shard == index).count();
+            assert!((2_300..2_700).contains(&count), "shard {index} has {count} collections");
+        }
+    }
+
+    #[test]
+    fn adding_shard_moves_nothing_between_old_shards() {
+        let (old, new) = (placements(&["a", "b", "c"]), placements(&["a", "b", "c", "d"]));
+        assert!(old.iter().zip(&new).all(|(before, after)| before == after || *after == 3));
+    }
+
+    #[test]
+    fn placement_is_stable() {
+        let shards: Vec<_> =
+            (0..16).map(|n| shard_index(["north", "south"].into_iter(), StreamId::from_u128(n))).collect();
+        assert_eq!(shards, [0, 0, 1, 0, 1, 0, 0, 1, 1, 1, 1, 1, 0, 0, 1, 1]);
+    }
+}

@@ -1,0 +1,214 @@
+//! Ordering and deduplication of appends under concurrency, failures and cancellation.
+
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use stratalog::ingest::{Cancellation, Condition, Error, Ingest, OperationRecord, Producer, SubmitOptions};
+use stratalog::{Error as LogError, LogOffset, ProducerId};
+
+use crate::support::{address, collection, open, options, record, record_ids, schema, sql, subscribe};
+
+#[test]
+fn async_submits_preserve_order() {
+    let ingest = open(&schema());
+    let submit = |n: usize| {
+        let (id, record) = (collection(n as u128 % 3), record(format!("{n:04}")));
+        ingest.submit_async(id, &[record], &SubmitOptions::new()).unwrap()
+    };
+    let pending: Vec<_> = (0..3_000).map(submit).collect();
+    for (n, pending) in pending.into_iter().enumerate() {
+        assert_eq!(pending.wait().unwrap().first_log_offset, LogOffset(n as u64 / 3 + 1));
+    }
+    for k in 0..3 {
+        let ids = record_ids(&ingest.read_log(collection(k), LogOffset(1), 100_000, 1 << 30).unwrap());
+        assert!(ids.len() == 1_000 && ids.is_sorted(), "missing or reordered records: {ids:?}");
+    }
+}
+
+#[test]
+fn batches_from_two_handles_are_atomic_and_delivered_to_both() {
+    let schema = schema();
+    let handles = [open(&schema), open(&schema)];
+    let subscribers = handles.each_ref().map(|ingest| subscribe(ingest, collection(1)));
+    thread::scope(|scope| {
+        for writer in 0..8 {
+            let ingest = &handles[writer % 2];
+            scope.spawn(move || {
+                for n in 0..25 {
+                    let batch: Vec<_> = (0..7).map(|k| record(format!("{writer} {n} {k}"))).collect();
+                    ingest.submit_embeddings(collection(1), &batch).unwrap();
+                }
+            });
+        }
+    });
+    for rx in subscribers {
+        let records: Vec<_> =
+            (0..8 * 25 * 7).map(|_| rx.recv_timeout(Duration::from_secs(20)).unwrap()).collect();
+        assert!((1..).zip(&records).all(|(offset, (log_offset, _))| offset == *log_offset));
+        for batch in records.chunks(7) {
+            let (prefix, _) = batch[0].1.rsplit_once(' ').unwrap();
+            let is_contiguous = batch.iter().enumerate().all(|(k, (_, id))| *id == format!("{prefix} {k}"));
+            assert!(is_contiguous, "interleaved batch: {batch:?}");
+        }
+    }
+}
+
+#[test]
+fn exactly_one_conditional_submit_wins() {
+    let schema = schema();
+    let handles = [open(&schema), open(&schema)];
+    for offset in 1..=20 {
+        let options = SubmitOptions::new().condition(Condition::NextOffset(LogOffset(offset)));
+        let submit = |ingest: &Ingest| ingest.submit_with(collection(1), &[record("a")], &options);
+        let results = thread::scope(|scope| {
+            let writers = handles.each_ref().map(|ingest| scope.spawn(move || submit(ingest)));
+            writers.map(|writer| writer.join().unwrap())
+        });
+        assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 1, "{results:?}");
+        assert!(results.iter().flat_map(|result| result.as_ref().err()).all(|error| {
+            matches!(error, Error::Log(LogError::Conflict { next, .. }) if *next == LogOffset(offset + 1))
+        }));
+    }
+}
+
+#[test]
+fn retry_through_another_handle_is_deduplicated() {
+    let schema = schema();
+    let (first, second) = (open(&schema), open(&schema));
+    for sequence in [0, 1, u64::MAX] {
+        let options = SubmitOptions::new().producer(ProducerId::from_u128(7), sequence);
+        let original = first.submit_with(collection(1), &[record("a"), record("b")], &options).unwrap();
+        assert_eq!(
+            second.submit_with(collection(1), &[record("a"), record("b")], &options).unwrap(),
+            original
+        );
+    }
+    assert_eq!(second.log_offsets(collection(1)).unwrap(), LogOffset(1)..LogOffset(7));
+}
+
+/// Opens a log whose server rejects large records as if its disk were full.
+fn open_rejecting_large_records(schema: &str) -> Ingest {
+    let ingest = open(schema);
+    let trigger = format!(
+        "create function {schema}.reject() returns trigger language plpgsql as \
+         $$ begin raise 'full' using errcode = 'disk_full'; end $$; \
+         create trigger reject before insert on {schema}.batches for each row \
+         when (length(new.records) > 1000000) execute function {schema}.reject()"
+    );
+    sql(&address(), &trigger);
+    ingest
+}
+
+fn large_record() -> OperationRecord {
+    record("large").embedding(vec![0.5; 300_000])
+}
+
+fn with_sequence(sequence: u64) -> SubmitOptions {
+    SubmitOptions::new().producer(ProducerId::from_u128(7), sequence)
+}
+
+#[test]
+fn later_batches_fail_until_failed_batch_is_retried() {
+    let schema = schema();
+    let ingest = open_rejecting_large_records(&schema);
+    let submit = |sequence| {
+        // A large batch is committed in its own transaction.
+        let record = if sequence == 1 { large_record() } else { record("small") };
+        ingest.submit_async(collection(1), &[record], &with_sequence(sequence)).unwrap()
+    };
+    let mut pending = vec![submit(1), submit(2)];
+    // This submit completes only after the first batch has failed.
+    ingest.submit_embedding(collection(1), &record("unrelated")).unwrap();
+    pending.push(submit(3));
+    for pending in pending {
+        pending.wait().unwrap_err();
+    }
+    sql(&address(), &format!("drop trigger reject on {schema}.batches"));
+    let offsets = [1, 2, 3].map(submit).map(|pending| pending.wait().unwrap().first_log_offset);
+    assert_eq!(offsets, [2, 3, 4].map(LogOffset));
+}
+
+#[test]
+fn producer_can_skip_batch_after_receiving_its_error() {
+    let ingest = open_rejecting_large_records(&schema());
+    ingest.submit_with(collection(1), &[large_record()], &with_sequence(1)).unwrap_err();
+    ingest.submit_with(collection(1), &[record("c")], &with_sequence(2)).unwrap();
+}
+
+#[test]
+fn batch_cannot_overtake_unreceived_failure() {
+    let schema = schema();
+    let ingest = open_rejecting_large_records(&schema);
+    let submit =
+        |sequence| ingest.submit_async(collection(1), &[large_record()], &with_sequence(sequence)).unwrap();
+    let [first, second] = [1, 2].map(submit);
+    first.wait().unwrap_err();
+    // This submit completes only after the second batch has failed too.
+    ingest.submit_embedding(collection(1), &record("unrelated")).unwrap();
+    sql(&address(), &format!("drop trigger reject on {schema}.batches"));
+    submit(1).wait().unwrap();
+    submit(3).wait().unwrap_err();
+    second.wait().unwrap_err();
+    for sequence in [2, 3] {
+        submit(sequence).wait().unwrap();
+    }
+}
+
+const ABANDONED: &str = "abandoned";
+
+/// Sends a withheld statement and waits until the server has executed it.
+type Deliver = Box<dyn FnOnce() + Send>;
+
+/// Starts a proxy that withholds the first statement containing [`ABANDONED`], cancels `token` and drops the
+/// client.
+fn start_proxy(token: Cancellation) -> (String, mpsc::Receiver<Deliver>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let host = address().split(['@', '/']).nth(3).unwrap().to_owned();
+    let url = address().replace(&host, &listener.local_addr().unwrap().to_string());
+    let (tx, rx) = mpsc::channel::<Deliver>();
+    thread::spawn(move || {
+        for client in listener.incoming() {
+            let (mut client, mut server) = (client.unwrap(), TcpStream::connect(&host).unwrap());
+            let (mut from, mut to) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+            thread::spawn(move || io::copy(&mut from, &mut to));
+            let (tx, token) = (tx.clone(), token.clone());
+            thread::spawn(move || {
+                let mut buffer = vec![0; 1 << 16];
+                while let Ok(length @ 1..) = client.read(&mut buffer) {
+                    if !token.is_cancelled() && String::from_utf8_lossy(&buffer[..length]).contains(ABANDONED)
+                    {
+                        token.cancel();
+                        client.shutdown(Shutdown::Both).unwrap();
+                        let deliver = move || {
+                            server.write_all(&buffer[..length]).unwrap();
+                            server.shutdown(Shutdown::Write).unwrap();
+                            let _ = server.read_to_end(&mut Vec::new());
+                        };
+                        return tx.send(Box::new(deliver)).unwrap();
+                    }
+                    server.write_all(&buffer[..length]).unwrap();
+                }
+                let _ = server.shutdown(Shutdown::Both);
+            });
+        }
+    });
+    (format!("{url}?sslmode=disable"), rx)
+}
+
+#[test]
+fn delayed_attempt_of_cancelled_batch_writes_nothing() {
+    for submit in [SubmitOptions::new(), SubmitOptions::new().producer(ProducerId::from_bytes([1; 16]), 1)] {
+        let (token, id) = (Cancellation::default(), collection(1));
+        let (url, withheld) = start_proxy(token.clone());
+        let ingest = options(&schema()).connect(&url).unwrap();
+        token.scope(|| ingest.submit_async(id, &[record(ABANDONED)], &submit)).unwrap().wait().unwrap_err();
+        ingest.submit_embedding(id, &record("acknowledged")).unwrap();
+
+        withheld.recv_timeout(Duration::from_secs(60)).unwrap()();
+        let records = ingest.read_log(id, LogOffset(1), 10, u64::MAX).unwrap();
+        assert_eq!(record_ids(&records), ["acknowledged"]);
+    }
+}

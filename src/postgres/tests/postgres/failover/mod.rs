@@ -1,0 +1,143 @@
+//! Node failures must not lose, duplicate or reorder acknowledged records.
+//!
+//! Each test starts its own three-node cluster, which needs etcd and Patroni. Run them with
+//! `cargo test --test postgres -- --ignored failover::`. `ROUNDS` sets how often each fault is injected, and
+//! `TEST_PARTITIONS=1` enables network partitions, which require root.
+
+mod cluster;
+mod workload;
+
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use stratalog::LogOffset;
+use stratalog::ingest::Producer;
+use testkit::wait_until;
+
+use self::cluster::Cluster;
+use self::workload::Workload;
+use crate::support::{collection, record, schema};
+
+/// Allows for Patroni's 20-second lease, plus a margin for slow machines.
+const MAX_DOWNTIME: Duration = Duration::from_secs(60);
+
+/// Injects a fault repeatedly under load. `inject` must undo the fault before it returns.
+fn run_with_fault(name: &str, max_downtime: Duration, inject: impl Fn(&Cluster, &Workload)) {
+    let rounds = std::env::var("ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
+    let cluster = Cluster::start();
+    let workload = Workload::start(&cluster);
+    let mut downtimes = Vec::new();
+    for _ in 0..rounds {
+        workload.wait_for_ack();
+        thread::sleep(Duration::from_secs(1));
+        workload.take_downtime();
+        inject(&cluster, &workload);
+        workload.wait_for_ack();
+        downtimes.push(workload.take_downtime());
+        cluster.wait_until_healthy();
+    }
+    let batches = workload.check();
+    println!("{name}: {rounds} rounds, {batches} batches, downtime {downtimes:.1?}");
+    assert!(downtimes.iter().all(|downtime| *downtime <= max_downtime), "downtime exceeded {max_downtime:?}");
+}
+
+#[test]
+#[ignore = "needs three nodes"]
+fn survives_primary_crash() {
+    run_with_fault("primary killed", MAX_DOWNTIME, |cluster, workload| {
+        let primary = cluster.primary();
+        cluster.nodes.control("kill", primary);
+        workload.wait_for_ack();
+        cluster.nodes.control("start", primary);
+    });
+}
+
+#[test]
+#[ignore = "needs three nodes"]
+fn survives_standby_crash() {
+    run_with_fault("standby killed", Duration::from_secs(15), |cluster, workload| {
+        let standby = cluster.standbys()[0];
+        cluster.nodes.control("kill", standby);
+        workload.wait_for_ack();
+        cluster.nodes.control("start", standby);
+    });
+}
+
+#[test]
+#[ignore = "needs three nodes"]
+fn survives_crash_of_all_nodes() {
+    run_with_fault("all killed", Duration::from_secs(90), |cluster, _| {
+        (1..=3).for_each(|node| cluster.nodes.control("kill", node));
+        thread::sleep(Duration::from_secs(1));
+        (1..=3).for_each(|node| cluster.nodes.control("start", node));
+    });
+}
+
+#[test]
+#[ignore = "needs three nodes"]
+fn survives_frozen_primary() {
+    run_with_fault("primary frozen", MAX_DOWNTIME, |cluster, workload| {
+        let primary = cluster.primary();
+        cluster.nodes.control("freeze", primary);
+        thread::sleep(Duration::from_secs(40));
+        workload.wait_for_ack();
+        cluster.nodes.control("thaw", primary);
+    });
+}
+
+#[test]
+#[ignore = "needs three nodes and network namespaces"]
+fn survives_partitioned_primary() {
+    if !Cluster::supports_partitions() {
+        return println!("SKIPPED: set TEST_PARTITIONS=1 and run as root");
+    }
+    run_with_fault("primary partitioned", MAX_DOWNTIME, |cluster, workload| {
+        let primary = cluster.primary();
+        cluster.nodes.control("partition", primary);
+        // Clients can still reach the old primary, which must not acknowledge unreplicated writes.
+        thread::sleep(Duration::from_secs(40));
+        workload.wait_for_ack();
+        cluster.nodes.control("heal", primary);
+    });
+}
+
+#[test]
+#[ignore = "needs three nodes"]
+fn rolled_back_record_is_never_read() {
+    let (cluster, schema) = (Cluster::start(), schema());
+    let [reader, writer] = [90, 3].map(|seconds| cluster.connect(&schema, Duration::from_secs(seconds)));
+    reader.submit_embedding(collection(1), &record("before")).unwrap();
+    writer.submit_embedding(collection(1), &record("before")).unwrap();
+    let (primary, standbys) = (cluster.primary(), cluster.standbys());
+    // Otherwise Patroni would remove the standbys from the quorum, and neither could be promoted.
+    cluster.nodes.control("pause", primary);
+    standbys.iter().for_each(|node| cluster.nodes.control("kill", *node));
+    writer.submit_embedding(collection(1), &record("rolled back")).unwrap_err();
+    // Cancelling the wait for a standby makes the record visible on the primary.
+    let cancel = "select count(pg_cancel_backend(pid)) from pg_stat_activity \
+                  where wait_event = 'SyncRep' and query like '%append%'";
+    let next_offset = format!("select max(next) from {schema}.collections");
+    wait_until("the record is visible on the primary", || {
+        cluster.query(primary, cancel);
+        cluster.query(primary, &next_offset).as_deref() == Some("4")
+    });
+    let (tx, rx) = mpsc::channel();
+    let handle = reader.clone();
+    thread::spawn(move || {
+        tx.send(handle.read_log(collection(1), LogOffset(3), 9, 1 << 20)).unwrap();
+    });
+    // The reader has fetched the record and now blocks on its barrier.
+    let barrier =
+        "select count(*) from pg_stat_activity where wait_event = 'SyncRep' and query like '%emit_message%'";
+    wait_until("the reader blocks", || cluster.query(primary, barrier).is_some_and(|count| count != "0"));
+    assert!(rx.try_recv().is_err());
+    cluster.nodes.control("kill", primary);
+    standbys.iter().for_each(|node| cluster.nodes.control("start", *node));
+    let records = rx.recv_timeout(Duration::from_secs(120)).unwrap().unwrap();
+    assert!(records.is_empty(), "read a record that the failover rolled back");
+    let seq_id = reader.submit_embedding(collection(1), &record("after")).unwrap();
+    assert_eq!(seq_id.0, 3);
+    cluster.nodes.control("start", primary);
+    cluster.wait_until_healthy();
+}

@@ -1,0 +1,19 @@
+//! Tests that need PostgreSQL. Run them with `src/postgres/cluster --one cargo test --test postgres`.
+//!
+//! Most tests use their own schema on that shared server. A test that changes server-wide settings, blocks
+//! commits or stops a node must start a [`servers::PrivateServer`] instead.
+#![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
+
+mod append;
+mod conformance;
+mod connect;
+mod corruption;
+mod failover;
+mod migrate;
+mod quorum;
+mod retention;
+mod servers;
+mod service;
+mod shards;
+mod support;
+mod tls;

@@ -1,0 +1,348 @@
+//! A write must not be acknowledged or visible until a standby has it.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use stratalog::ingest::{Consumer, Ingest, LogRecord, Producer, Result, SubmitOptions};
+use stratalog::{LogOffset, ProducerId, SeqId, SubscribeOptions};
+use stratalog_postgres::PostgresOptions;
+use stratalog_service::{Config, Server};
+use tempfile::TempDir;
+use testkit::wait_until;
+use tokio::sync::oneshot;
+
+use crate::servers::{PrivateServer, Process, ServerDirectory};
+use crate::support::{collection, options, record, schema, sql};
+
+const STANDBY_NAMES: &str = "ANY 1 (receiver)";
+/// How long to watch for a premature result. This is enough for a commit and one retry.
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
+
+/// A private primary with `pg_receivewal` as its synchronous standby.
+struct Cluster {
+    primary: PrivateServer,
+    standby: Child,
+    _directory: TempDir,
+}
+
+impl Cluster {
+    fn start() -> Cluster {
+        let (primary, directory) = (PrivateServer::start(), tempfile::tempdir().unwrap());
+        primary.set("synchronous_standby_names", STANDBY_NAMES);
+        let url = format!("{}?application_name=receiver", primary.address);
+        let standby = Command::new(format!("{}/pg_receivewal", primary.bin))
+            .args(["--synchronous", "--no-loop", "-d", &url, "-D"])
+            .arg(directory.path())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
+        let standbys =
+            "select count(*) from pg_stat_replication where state = 'streaming' and sync_state = 'quorum'";
+        wait_until("the standby is streaming", || primary.sql(standbys) == "1");
+        Cluster { primary, standby, _directory: directory }
+    }
+
+    /// Opens a log that requires a standby.
+    fn connect(&self, schema: &str) -> Ingest {
+        let options = PostgresOptions::new().schema(schema).connections(8).deadline(Duration::from_secs(60));
+        options.connect(&self.primary.address).unwrap()
+    }
+
+    /// Cancels the replication wait of a query that contains `pattern`. The server reports success with a
+    /// warning, and the commit becomes visible.
+    fn cancel_commit(&self, pattern: &str) {
+        let cancel = format!(
+            "select count(pg_cancel_backend(pid)) from pg_stat_activity \
+             where wait_event = 'SyncRep' and query like '%{pattern}%'"
+        );
+        wait_until("a commit blocks", || self.primary.sql(&cancel) != "0");
+    }
+
+    fn signal_standby(&self, signal: &str) {
+        assert!(
+            Command::new("kill").args([signal, &self.standby.id().to_string()]).status().unwrap().success()
+        );
+    }
+
+    /// Suspends the standby, which blocks all commits.
+    fn freeze_standby(&self) {
+        self.signal_standby("-STOP");
+    }
+
+    /// Commits one record, freezes the standby, and submits a second record on another thread.
+    fn start_blocked_submit(&self, ingest: &Ingest) -> mpsc::Receiver<Result<SeqId>> {
+        ingest.submit_embedding(collection(1), &record("before")).unwrap();
+        self.freeze_standby();
+        let ((tx, rx), ingest) = (mpsc::channel(), ingest.clone());
+        thread::spawn(move || tx.send(ingest.submit_embedding(collection(1), &record("a"))).unwrap());
+        rx
+    }
+
+    fn disconnect_standby(&self) {
+        self.signal_standby("-KILL");
+        wait_until("the standby disconnects", || {
+            self.primary.sql("select count(*) from pg_stat_replication") == "0"
+        });
+    }
+
+    fn thaw_standby(&self) {
+        self.signal_standby("-CONT");
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        let _ = self.standby.kill();
+        let _ = self.standby.wait();
+    }
+}
+
+#[test]
+fn cancelled_commit_is_not_acknowledged() {
+    let (cluster, schema) = (Cluster::start(), schema());
+    let ingest = cluster.connect(&schema);
+    let rx = cluster.start_blocked_submit(&ingest);
+    cluster.cancel_commit("append");
+    // The retry finds the first attempt's result, but must still wait for the standby.
+    assert!(rx.recv_timeout(QUIET_PERIOD).is_err(), "acknowledged an unreplicated write");
+    cluster.thaw_standby();
+    assert_eq!(rx.recv_timeout(Duration::from_secs(20)).unwrap().unwrap(), SeqId(2));
+    assert_eq!(ingest.log_offsets(collection(1)).unwrap().end, LogOffset(3));
+}
+
+#[test]
+fn deduplicated_retry_waits_for_standby() {
+    let (cluster, schema) = (Cluster::start(), schema());
+    let (first, second) = (cluster.connect(&schema), cluster.connect(&schema));
+    first.submit_embedding(collection(1), &record("before")).unwrap();
+    cluster.freeze_standby();
+    let options = SubmitOptions::new().producer(ProducerId::from_u128(7), 1);
+    let (tx, rx) = mpsc::channel();
+    let submit = |ingest: Ingest| {
+        let (tx, options) = (tx.clone(), options.clone());
+        thread::spawn(move || tx.send(ingest.submit_with(collection(1), &[record("a")], &options)).unwrap());
+    };
+    submit(first);
+    cluster.cancel_commit("append");
+    submit(second);
+    assert!(rx.recv_timeout(QUIET_PERIOD).is_err(), "acknowledged an unreplicated write");
+    cluster.thaw_standby();
+    let results = [(); 2].map(|()| rx.recv_timeout(Duration::from_secs(20)).unwrap().unwrap());
+    assert_eq!(results.map(|appended| appended.first_log_offset), [LogOffset(2); 2]);
+}
+
+#[test]
+fn role_database_and_url_settings_cannot_weaken_commits() {
+    let (cluster, name) = (Cluster::start(), schema());
+    cluster.primary.sql(&format!("create role {name} login superuser"));
+    cluster.primary.sql(&format!("create database {name}"));
+    for setting in ["client_min_messages = error", "synchronous_commit = off"] {
+        cluster.primary.sql(&format!("alter role {name} set {setting}; alter database {name} set {setting}"));
+    }
+    let urls = [
+        cluster.primary.address.replace("postgres@", &format!("{name}@")),
+        format!("{}?dbname={name}", cluster.primary.address),
+        format!(
+            "{}?options=-c%20client_min_messages%3Derror%20--synchronous-commit%3Doff",
+            cluster.primary.address
+        ),
+    ];
+    let waiting = "select pid from pg_stat_activity where wait_event = 'SyncRep' and query like '%append%'";
+    for url in urls {
+        for single_node in [false, true] {
+            let ingest = options(&schema()).allow_single_node(single_node).connect(&url).unwrap();
+            let rx = cluster.start_blocked_submit(&ingest);
+            wait_until("the commit blocks", || !cluster.primary.sql(waiting).is_empty());
+            let cancelled_pid = cluster.primary.sql(waiting);
+            cluster.cancel_commit("append");
+            wait_until("the retry blocks", || {
+                assert!(rx.try_recv().is_err(), "{url}: acknowledged a cancelled commit");
+                cluster.primary.sql(waiting).lines().any(|pid| pid != cancelled_pid)
+            });
+            cluster.thaw_standby();
+            assert_eq!(rx.recv_timeout(Duration::from_secs(30)).unwrap().unwrap(), SeqId(2));
+        }
+    }
+}
+
+#[test]
+fn unreplicated_record_is_invisible() {
+    let (cluster, schema) = (Cluster::start(), schema());
+    let (writer, reader) = (cluster.connect(&schema), cluster.connect(&schema));
+    writer.submit_embedding(collection(1), &record("before")).unwrap();
+    let (tx, rx) = mpsc::channel();
+    let delivery_tx = tx.clone();
+    let consume = move |records: &[LogRecord]| {
+        Ok(records
+            .iter()
+            .try_for_each(|entry| delivery_tx.send(format!("delivered {}", entry.record.id())))?)
+    };
+    reader.subscribe(collection(1), SubscribeOptions::new().start(SeqId(1)), Box::new(consume)).unwrap();
+    cluster.freeze_standby();
+    let write_handle = writer.clone();
+    let submit = thread::spawn(move || write_handle.submit_embedding(collection(1), &record("a")));
+    cluster.cancel_commit("append");
+    let next_offset = format!("select max(next) from {schema}.collections");
+    wait_until("the record is visible on the primary", || cluster.primary.sql(&next_offset) == "3");
+    let (read_tx, count_tx, read_handle, count_handle) = (tx.clone(), tx, reader.clone(), reader.clone());
+    thread::spawn(move || {
+        let records = read_handle.read_log(collection(1), LogOffset(2), 9, 1 << 20).unwrap();
+        read_tx.send(format!("read {}", records[0].record.id())).unwrap();
+    });
+    thread::spawn(move || {
+        count_tx.send(format!("counted {}", count_handle.log_offsets(collection(1)).unwrap().end)).unwrap();
+    });
+    let event = rx.recv_timeout(QUIET_PERIOD);
+    assert!(event.is_err(), "exposed an unreplicated record: {event:?}");
+    cluster.thaw_standby();
+    submit.join().unwrap().unwrap();
+    let mut events = [(); 3].map(|()| rx.recv_timeout(Duration::from_secs(20)).unwrap());
+    events.sort();
+    assert_eq!(events, ["counted 3", "delivered a", "read a"]);
+}
+
+/// Deleting rows before the purge point is replicated could leave a gap after a failover.
+#[test]
+fn purge_deletes_rows_only_after_replication() {
+    let (cluster, schema) = (Cluster::start(), schema());
+    let ingest = cluster.connect(&schema);
+    for n in 0..5 {
+        ingest.submit_embedding(collection(1), &record(format!("{n}"))).unwrap();
+    }
+    let rows = || cluster.primary.sql(&format!("select count(*) from {schema}.batches"));
+    cluster.freeze_standby();
+    let handle = ingest.clone();
+    let purge = thread::spawn(move || handle.purge_upto(collection(1), SeqId(3)));
+    // Make the purge's writes visible on the primary without replicating them.
+    (0..3).for_each(|_| cluster.cancel_commit(""));
+    thread::sleep(Duration::from_millis(500));
+    assert_eq!(rows(), "5");
+    cluster.thaw_standby();
+    assert_eq!(purge.join().unwrap().unwrap().seq_id, SeqId(3));
+    wait_until("the purged rows are deleted", || rows() == "2");
+    assert_eq!(ingest.log_offsets(collection(1)).unwrap().start.0, 4);
+}
+
+#[test]
+fn rejects_unsafe_server_settings() {
+    let (cluster, schema) = (Cluster::start(), schema());
+    for (setting, value) in [("fsync", "off"), ("full_page_writes", "off"), ("synchronous_standby_names", "")]
+    {
+        let previous = cluster.primary.sql(&format!("show {setting}"));
+        cluster.primary.set(setting, value);
+        let error =
+            PostgresOptions::new().schema(&schema).connect(&cluster.primary.address).unwrap_err().to_string();
+        assert!(error.contains(setting), "{setting}: {error}");
+        cluster.primary.set(setting, &previous);
+    }
+}
+
+#[test]
+fn database_owner_needs_only_pg_monitor() {
+    let (cluster, name) = (Cluster::start(), format!("user_{}", schema()));
+    cluster.primary.sql(&format!("create role {name} login"));
+    cluster.primary.sql(&format!("create database {name} owner {name}"));
+    let (_, host) = cluster.primary.address.rsplit_once('@').unwrap();
+    let url = format!("postgres://{name}@{}/{name}?schema=second", host.split('/').next().unwrap());
+    let error = PostgresOptions::new().connect(&url).map(drop).unwrap_err().to_string();
+    assert!(error.contains("grant pg_monitor"), "{error}");
+    cluster.primary.sql(&format!("grant pg_monitor to {name}"));
+    let ingest = PostgresOptions::new().connect(&url).unwrap();
+    assert_eq!(ingest.submit_embedding(collection(1), &record("a")).unwrap(), SeqId(1));
+}
+
+#[test]
+fn clearing_standby_names_does_not_acknowledge_commit() {
+    let (cluster, schema) = (Cluster::start(), schema());
+    let ingest = cluster.connect(&schema);
+    let rx = cluster.start_blocked_submit(&ingest);
+    let waiting =
+        "select count(*) from pg_stat_activity where wait_event = 'SyncRep' and query like '%append%'";
+    wait_until("the commit blocks", || cluster.primary.sql(waiting) != "0");
+    cluster.primary.set("synchronous_standby_names", "");
+    assert!(rx.recv_timeout(QUIET_PERIOD).is_err(), "acknowledged an unreplicated write");
+    cluster.primary.set("synchronous_standby_names", STANDBY_NAMES);
+    cluster.thaw_standby();
+    assert_eq!(rx.recv_timeout(Duration::from_secs(30)).unwrap().unwrap(), SeqId(2));
+    assert_eq!(ingest.log_offsets(collection(1)).unwrap().end, LogOffset(3));
+}
+
+#[test]
+fn rejects_primary_with_disconnected_standby() {
+    let cluster = Cluster::start();
+    cluster.disconnect_standby();
+    let options = PostgresOptions::new().schema(schema()).deadline(Duration::from_secs(3));
+    let error = options.connect(&cluster.primary.address).unwrap_err().to_string();
+    assert!(error.contains("no synchronous standby is connected"), "{error}");
+}
+
+/// Fetches `/metrics` and returns the response and its latency.
+fn scrape(endpoint: SocketAddr) -> (String, Duration) {
+    let start = Instant::now();
+    let mut connection = TcpStream::connect(endpoint).unwrap();
+    connection.write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
+    let mut response = String::new();
+    connection.read_to_string(&mut response).unwrap();
+    (response, start.elapsed())
+}
+
+#[test]
+fn stalled_replication_does_not_block_metrics_or_shutdown() {
+    let (cluster, schema) = (Cluster::start(), schema());
+    let ingest = cluster.connect(&schema);
+    ingest.submit_embedding(collection(1), &record("a")).unwrap();
+    let mut config = Config::default();
+    config.listen.set_port(0);
+    (config.status_listen, config.drain_ms) = (Some(([127, 0, 0, 1], 0).into()), 0);
+    config.backend = Some(cluster.primary.address.clone().into());
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let server = runtime.block_on(Server::bind(ingest.clone(), config)).unwrap();
+    let (status, (stop_tx, stop_rx)) = (server.status_address().unwrap(), oneshot::channel::<()>());
+    let task = runtime.spawn(server.run(async move { drop(stop_rx.await) }));
+    for line in
+        ["stratalog_newest_seq_id 1", "name=\"ready\"} 1", "name=\"standbys\"} 1", "name=\"primary_127.0.0.1"]
+    {
+        wait_until(line, || scrape(status).0.contains(line));
+    }
+
+    cluster.freeze_standby();
+    let writer = ingest.clone();
+    thread::spawn(move || writer.submit_embedding(collection(1), &record("b")));
+    for line in ["name=\"ready\"} 0", "stratalog_newest_seq_id 1", "name=\"standbys\"} 1"] {
+        wait_until(line, || scrape(status).0.contains(line));
+    }
+    assert!(scrape(status).1 < Duration::from_secs(10), "the scrape blocked on replication");
+    let start = Instant::now();
+    drop(stop_tx);
+    runtime.block_on(task).unwrap().unwrap();
+    assert!(start.elapsed() < Duration::from_secs(20), "shutdown blocked on replication");
+    runtime.shutdown_background();
+}
+
+#[test]
+fn single_node_mode_waits_for_standby_added_later() {
+    let (primary, directory) = (PrivateServer::start(), ServerDirectory::new());
+    let ingest = options("log").deadline(Duration::from_secs(120)).connect(&primary.address).unwrap();
+    ingest.submit_embedding(collection(1), &record("a")).unwrap();
+    primary.set("synchronous_standby_names", "*");
+    let backup = ["-R", "--no-sync", "--checkpoint=fast", "-D", "data", "-d", &primary.address];
+    assert!(directory.command("pg_basebackup").args(backup).status().unwrap().success());
+
+    let submit = thread::spawn(move || ingest.submit_embedding(collection(1), &record("b")));
+    let waiting = "select count(*) from pg_stat_activity where wait_event = 'SyncRep'";
+    wait_until("the commit blocks", || submit.is_finished() || sql(&primary.address, waiting) != "0");
+    assert!(!submit.is_finished(), "the commit did not wait for the standby");
+    let arguments = ["-D", "data", "-h", "", "-p", "5432", "--synchronous_standby_names=", "-k"];
+    let _standby = Process::spawn(directory.command("postgres").args(arguments).arg(directory.0.path()));
+    assert_eq!(submit.join().unwrap().unwrap(), SeqId(2));
+
+    drop(primary);
+    assert_eq!(sql(&directory.address(), "select pg_promote()"), "t");
+    let promoted = options("log").connect(&directory.address()).unwrap();
+    assert_eq!(promoted.log_offsets(collection(1)).unwrap().end, LogOffset(3));
+}

@@ -1,0 +1,175 @@
+//! Creation and validation of shards, and placement of collections.
+
+use std::thread;
+use std::time::Duration;
+
+use stratalog::ingest::{Ingest, Producer, Result};
+use stratalog::{LogOffset, SeqId};
+
+use crate::support::{address, collection, create_database, open, options, record, schema, sql};
+
+fn schemas<const N: usize>() -> [String; N] {
+    std::array::from_fn(|_| schema())
+}
+
+/// Builds an address in which each schema is one shard.
+fn shard_list(schemas: &[&String]) -> String {
+    schemas.iter().enumerate().map(|(n, schema)| format!("s{n}={}?schema={schema} ", address())).collect()
+}
+
+fn connect(shard_list: &str) -> Result<Ingest> {
+    options("unused").connect(shard_list)
+}
+
+fn exists(schema: &str) -> bool {
+    !sql(&address(), &format!("select to_regnamespace('{schema}')")).is_empty()
+}
+
+#[track_caller]
+fn assert_rejected(shard_list: &str, reason: &str) {
+    let error = connect(shard_list).unwrap_err().to_string();
+    assert!(error.contains(reason), "{error}");
+}
+
+#[test]
+fn wrong_shard_list_creates_nothing() {
+    let [a, b, other_a, other_b, empty] = &schemas();
+    connect(&shard_list(&[a, b])).unwrap().submit_embedding(collection(1), &record("a")).unwrap();
+    connect(&shard_list(&[other_a, other_b])).unwrap();
+    assert_rejected(&shard_list(&[a, empty]), "holds no log");
+    assert_rejected(&shard_list(&[empty, b]), "holds no log");
+    assert_rejected(&shard_list(&[b, a]), "expected shard s0, found s1");
+    assert_rejected(&shard_list(&[a, a]), "expected shard s1, found s0");
+    assert_rejected(&shard_list(&[a, b, empty]), "found s0 s1 s2");
+    assert_rejected(&shard_list(&[empty, a, b]), "found s0 s1 s2");
+    assert_rejected(&shard_list(&[a]), "found s0");
+    assert_rejected(&shard_list(&[a, other_b]), "different logs");
+    assert!(!exists(empty));
+    let ingest = connect(&shard_list(&[a, b])).unwrap();
+    assert_eq!(ingest.submit_embedding(collection(1), &record("b")).unwrap(), SeqId(2));
+}
+
+#[test]
+fn unreachable_or_duplicate_shard_creates_nothing() {
+    let [a] = &schemas();
+    let alias = address().replace("127.0.0.1", "localhost");
+    assert_rejected(&format!("{} s1={alias}?schema={a}", shard_list(&[a])), "same database");
+    let unreachable = format!("{} s1=postgres://log@127.0.0.1:1/log", shard_list(&[a]));
+    options("unused").deadline(Duration::from_secs(1)).connect(&unreachable).unwrap_err();
+    assert!(!exists(a));
+}
+
+#[test]
+fn concurrent_creators_agree_on_one_log() {
+    let shard_list = shard_list(&schemas::<3>().each_ref());
+    let ids = thread::scope(|scope| {
+        let creators =
+            [(); 6].map(|()| scope.spawn(|| connect(&shard_list).unwrap().status().unwrap().log_id));
+        creators.map(|creator| creator.join().unwrap())
+    });
+    assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
+}
+
+#[test]
+fn interrupted_creation_resumes_without_stale_shards() {
+    let [a, leftover, b, c] = &schemas();
+    // A conflicting table makes creation fail at the last shard.
+    sql(&address(), &format!("create schema {c}; create table {c}.calls ()"));
+    assert_rejected(&shard_list(&[a, leftover, c]), "already exists");
+    sql(&address(), &format!("drop table {c}.calls"));
+    let id = connect(&shard_list(&[a, b, c])).unwrap().status().unwrap().log_id;
+    assert_rejected(&shard_list(&[a, leftover, c]), "different logs");
+
+    // The state after a crash just before the last shard is activated.
+    sql(&address(), &format!("update {c}.log set version = 0, id = shard_id"));
+    assert_eq!(connect(&shard_list(&[a, b, c])).unwrap().status().unwrap().log_id, id);
+}
+
+#[test]
+fn opens_log_without_shard_ids() {
+    let [a, b, empty] = &schemas();
+    let id = connect(&shard_list(&[a, b])).unwrap().status().unwrap().log_id;
+    sql(&address(), &format!("alter table {a}.log drop shard_id; alter table {b}.log drop shard_id"));
+    assert_eq!(connect(&shard_list(&[a, b])).unwrap().status().unwrap().log_id, id);
+    assert_rejected(&shard_list(&[a, empty]), "holds no log");
+}
+
+#[test]
+fn detects_log_replaced_while_open() {
+    let [replaced, dropped] = &schemas();
+    let open_as = |schema: &str, name: &str| {
+        open(schema);
+        let url = format!("{}?application_name={name}", address());
+        options(schema).deadline(Duration::from_secs(5)).connect(&url).unwrap()
+    };
+    let (reader, writer) = (open_as(replaced, "reader"), open_as(replaced, "writer"));
+    let (reconnected, emptied) = (open_as(replaced, dropped), open_as(dropped, dropped));
+    sql(&address(), &format!("drop schema {replaced}, {dropped} cascade"));
+    let terminate = "select pg_terminate_backend(pid, 20000) from pg_stat_activity";
+    sql(&address(), &format!("{terminate} where application_name = '{dropped}'"));
+    let replacement = open(replaced);
+    thread::scope(|scope| {
+        let calls = [
+            scope.spawn(|| reader.log_offsets(collection(1)).map(drop)),
+            scope.spawn(|| writer.submit_embedding(collection(2), &record("a")).map(drop)),
+            scope.spawn(|| reconnected.submit_embedding(collection(3), &record("a")).map(drop)),
+            scope.spawn(|| emptied.check_ready()),
+        ];
+        for call in calls {
+            let error = call.join().unwrap().unwrap_err().to_string();
+            assert!(error.contains("no longer holds"), "{error}");
+        }
+    });
+    assert!(replacement.log_offsets(collection(3)).unwrap().is_empty());
+    assert!(!exists(dropped));
+}
+
+#[test]
+fn placement_depends_on_shard_names() {
+    let (schema, urls) = (schema(), [address(), create_database()]);
+    let open = |order: [usize; 2]| {
+        let names = ["north", "south"];
+        let address = order.map(|k| format!("{}={}", names[k], urls[k])).join(" ");
+        options(&schema).connect(&address).unwrap()
+    };
+    let ingest = open([0, 1]);
+    for n in 0..20 {
+        ingest.submit_embeddings(collection(n), &vec![record("a"); n as usize + 1]).unwrap();
+    }
+    ingest.close().unwrap();
+    let count =
+        |url: &str| sql(url, &format!("select count(*) from {schema}.collections")).parse::<u32>().unwrap();
+    let counts = [count(&urls[0]), count(&urls[1])];
+    assert!(counts[0] + counts[1] == 20 && counts.iter().all(|count| *count >= 3), "{counts:?}");
+    // The order of the shards in the address does not matter.
+    let ingest = open([1, 0]);
+    for n in 0..20 {
+        assert_eq!(ingest.log_offsets(collection(n)).unwrap().end, LogOffset(n as u64 + 2));
+    }
+    let backlogs = ingest.backlogs("nobody", 1).unwrap();
+    assert_eq!(
+        backlogs.iter().map(|backlog| backlog.stream).collect::<Vec<_>>(),
+        (0..20).map(collection).collect::<Vec<_>>()
+    );
+}
+
+#[test]
+fn fork_across_shards_preserves_records_and_timestamps() {
+    let (schema, north, south) = (schema(), address(), create_database());
+    let ingest = options(&schema).connect(&format!("north={north} south={south}")).unwrap();
+    for n in 0..5 {
+        ingest.submit_embedding(collection(1), &record(format!("{n}"))).unwrap();
+    }
+    let read = |id| ingest.read_log(id, LogOffset(2), 100, 1 << 20).unwrap();
+    // These targets cover both shards.
+    for target in 100..110 {
+        ingest.fork_log(collection(1), collection(target), LogOffset(2)).unwrap();
+        assert_eq!(read(collection(target)), read(collection(1)));
+        ingest.submit_embedding(collection(target), &record("after")).unwrap();
+        assert!(read(collection(target)).is_sorted_by_key(|entry| entry.unix_micros));
+    }
+    let count_forks =
+        |url: &str| sql(url, &format!("select count(*) from {schema}.collections where is_fork"));
+    assert_ne!(count_forks(&north), "0");
+    assert_ne!(count_forks(&south), "0");
+}

@@ -1,0 +1,75 @@
+//! Helpers for connecting to the shared server and for building and reading records.
+
+use std::process::{self, Command};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::mpsc;
+
+use stratalog::ingest::{Consumer, Ingest, LogRecord, OperationRecord};
+use stratalog::{SeqId, StreamId, SubscribeOptions};
+use stratalog_postgres::PostgresOptions;
+
+/// Returns the address of the shared server.
+pub(crate) fn address() -> String {
+    std::env::var("TEST_POSTGRES").expect("TEST_POSTGRES is not set; run under `src/postgres/cluster --one`")
+}
+
+/// Creates a database on the shared server and returns its address.
+pub(crate) fn create_database() -> String {
+    let (address, name) = (address(), schema());
+    sql(&address, &format!("create database {name}"));
+    format!("{}/{name}", address.rsplit_once('/').unwrap().0)
+}
+
+/// Returns a unique schema name.
+pub(crate) fn schema() -> String {
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    format!("test_{}_{}", process::id(), COUNT.fetch_add(1, Ordering::Relaxed))
+}
+
+pub(crate) fn options(schema: &str) -> PostgresOptions {
+    // A low batch limit makes it cheap to test oversized batches.
+    PostgresOptions::new().schema(schema).allow_single_node(true).connections(8).max_batch_records(100_000)
+}
+
+pub(crate) fn open(schema: &str) -> Ingest {
+    options(schema).connect(&address()).unwrap()
+}
+
+pub(crate) fn collection(n: u128) -> StreamId {
+    StreamId::from_u128(n)
+}
+
+pub(crate) fn record(id: impl Into<String>) -> OperationRecord {
+    OperationRecord::upsert(id).embedding([0.5, -1.0])
+}
+
+pub(crate) fn record_ids(records: &[LogRecord]) -> Vec<String> {
+    records.iter().map(|entry| entry.record.id().to_owned()).collect()
+}
+
+/// Subscribes from the start of a collection. The channel receives each record's log offset and ID.
+pub(crate) fn subscribe(ingest: &Ingest, id: StreamId) -> mpsc::Receiver<(u64, String)> {
+    let (tx, rx) = mpsc::channel();
+    let consume = move |records: &[LogRecord]| {
+        Ok(records
+            .iter()
+            .try_for_each(|entry| tx.send((entry.log_offset.0, entry.record.id().to_owned())))?)
+    };
+    ingest.subscribe(id, SubscribeOptions::new().start(SeqId(0)), Box::new(consume)).unwrap();
+    rx
+}
+
+/// Returns a `psql` command that prints bare values.
+pub(crate) fn psql(address: &str) -> Command {
+    let program = std::env::var("TEST_POSTGRES_BIN").map_or("psql".to_owned(), |bin| format!("{bin}/psql"));
+    let mut command = Command::new(program);
+    command.args(["-XAtq", "-d", address]);
+    command
+}
+
+/// Runs a statement on a separate connection and returns its output.
+pub(crate) fn sql(address: &str, statement: &str) -> String {
+    let output = psql(address).args(["-c", statement]).output().unwrap();
+    assert!(output.status.success(), "{statement}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
