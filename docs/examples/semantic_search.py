@@ -1,6 +1,6 @@
-"""Search by meaning, through a kill: ingest a sample, ask, kill the process, open again, get the same answers.
+"""Loads a sample into Chroma, kills the process, and checks that searches return the same results.
 
-    python docs/examples/semantic_search.py tests/data/debian-packages-minilm-1000.jsonl.gz
+python docs/examples/semantic_search.py tests/data/debian-packages-minilm-1000.jsonl.gz
 """
 
 import gzip
@@ -16,14 +16,14 @@ import stratalog.chroma
 from chromadb.api import ClientAPI
 
 
-def ask(client: ClientAPI, questions: list[list[float]]) -> list[list[str]]:
-    """The three nearest records to each vector."""
+def search(client: ClientAPI, queries: list[list[float]]) -> list[list[str]]:
+    """Return the IDs of the three nearest neighbours of each query vector."""
     collection = client.get_collection("packages", embedding_function=None)
-    return collection.query(query_embeddings=np.array(questions, dtype=np.float32), n_results=3)["ids"]
+    return collection.query(query_embeddings=np.array(queries, dtype=np.float32), n_results=3)["ids"]
 
 
-def ingest(directory: str, sample: str) -> None:
-    """Adds every record of a sample, asks, and is killed: nothing is closed."""
+def load_and_crash(directory: str, sample: str) -> None:
+    """Load the sample, print search results, and kill this process without closing the database."""
     client = stratalog.chroma.client(directory)
     collection = client.create_collection("packages", embedding_function=None)
     with gzip.open(sample, "rt") as lines:
@@ -36,25 +36,27 @@ def ingest(directory: str, sample: str) -> None:
             documents=[record["document"] for record in batch],
             metadatas=[record["metadata"] for record in batch],
         )
-    questions = [record["embedding"] for record in records[::250]]
-    print(json.dumps([questions, ask(client, questions)]), flush=True)
+    queries = [record["embedding"] for record in records[::250]]
+    print(json.dumps([queries, search(client, queries)]), flush=True)
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 def main() -> None:
     if len(sys.argv) == 3:
-        return ingest(sys.argv[1], sys.argv[2])
+        return load_and_crash(sys.argv[1], sys.argv[2])
     with tempfile.TemporaryDirectory() as directory:
-        killed = subprocess.run([sys.executable, __file__, directory, sys.argv[1]], stdout=subprocess.PIPE, check=False)
-        assert killed.returncode == -signal.SIGKILL
-        questions, before = json.loads(killed.stdout)
+        child = subprocess.run(
+            [sys.executable, __file__, directory, sys.argv[1]], stdout=subprocess.PIPE, check=False
+        )
+        assert child.returncode == -signal.SIGKILL
+        queries, before = json.loads(child.stdout)
         client = stratalog.chroma.client(directory)
-        after = ask(client, questions)
+        after = search(client, queries)
         client.close()
-        for answer in after:
-            print(", ".join(answer))
-        assert after == before, "expected the answers of before the kill"
-        print("the same answers as before the kill")
+        for ids in after:
+            print(", ".join(ids))
+        assert after == before, "search results changed after the crash"
+        print("Search results are identical after the crash.")
 
 
 if __name__ == "__main__":

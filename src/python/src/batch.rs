@@ -1,4 +1,4 @@
-//! Records on their way in, encoded once, whatever form they come in.
+//! Encodes Python records into batches.
 #![allow(unsafe_code, reason = "the buffer protocol exchanges raw pointers")]
 
 use pyo3::buffer::PyBuffer;
@@ -7,38 +7,37 @@ use pyo3::prelude::*;
 use pyo3::pybacked::{PyBackedBytes, PyBackedStr};
 use stratalog::ingest::{EmbeddingRef, EncodeError, Error, Metadata, OperationRef};
 
-use crate::errors::{exception, raised, wrong};
+use crate::errors::{exception, new_exception, unexpected_value};
 use crate::{metadata, record};
 
-/// Records that commit together, all or none, in the form in which the log stores them.
+/// Encoded records that are committed atomically.
 #[pyclass(frozen, module = "stratalog._native")]
 pub(crate) struct Batch(pub(crate) stratalog::Batch);
 
 #[pymethods]
 impl Batch {
-    /// Payloads as they are.
+    /// Builds a batch from raw payloads.
     #[staticmethod]
-    fn of_bytes(payloads: Vec<PyBackedBytes>) -> Batch {
+    fn from_bytes(payloads: Vec<PyBackedBytes>) -> Batch {
         let mut batch = stratalog::Batch::new();
         payloads.iter().for_each(|payload| batch.push(payload));
         Batch(batch)
     }
 
-    /// Records as dicts.
+    /// Builds a batch from `OperationRecord` dicts.
     #[staticmethod]
-    fn of_dicts(py: Python<'_>, records: &Bound<'_, PyAny>) -> PyResult<Batch> {
+    fn from_dicts(py: Python<'_>, records: &Bound<'_, PyAny>) -> PyResult<Batch> {
         let mut batch = stratalog::Batch::new();
         for (index, item) in records.try_iter()?.enumerate() {
-            let record = record::from_dict(&item?).map_err(|error| of_record(py, index, error))?;
+            let record = record::from_dict(&item?).map_err(|error| with_record_index(py, index, error))?;
             push(&mut batch, index, &OperationRef::from(&record))?;
         }
         Ok(Batch(batch))
     }
 
-    /// Records as columns: `embeddings` is the memory of an array of `len(ids)` rows of float32, which is read
-    /// in place.
+    /// Builds a batch from columns. `embeddings` must have `len(ids)` rows and is read without copying.
     #[staticmethod]
-    fn of_columns(
+    fn from_columns(
         py: Python<'_>,
         operation: &Bound<'_, PyAny>,
         ids: Vec<PyBackedStr>,
@@ -48,21 +47,23 @@ impl Batch {
         metadatas: Option<Vec<Bound<'_, PyAny>>>,
     ) -> PyResult<Batch> {
         let operation = record::operation(operation)?;
-        let matrix = embeddings.as_ref().map(|array| Matrix::of(array, ids.len())).transpose()?;
-        let of_each = |what: &str, len: Option<usize>| match len {
+        let matrix = embeddings.as_ref().map(|array| Matrix::new(array, ids.len())).transpose()?;
+        let check_len = |column: &str, len: Option<usize>| match len {
             Some(len) if len != ids.len() => {
-                Err(wrong(what, &format!("{}, one for each id", ids.len()), len))
+                Err(unexpected_value(column, &format!("{} items (one per ID)", ids.len()), len))
             }
             _ => Ok(()),
         };
-        of_each("documents", documents.as_ref().map(Vec::len))?;
-        of_each("uris", uris.as_ref().map(Vec::len))?;
-        of_each("metadatas", metadatas.as_ref().map(Vec::len))?;
+        check_len("documents", documents.as_ref().map(Vec::len))?;
+        check_len("uris", uris.as_ref().map(Vec::len))?;
+        check_len("metadatas", metadatas.as_ref().map(Vec::len))?;
         let metadatas: Vec<Option<Metadata>> = metadatas
             .iter()
             .flatten()
             .enumerate()
-            .map(|(index, given)| metadata::from_dict(given).map_err(|error| of_record(py, index, error)))
+            .map(|(index, dict)| {
+                metadata::from_dict(dict).map_err(|error| with_record_index(py, index, error))
+            })
             .collect::<PyResult<_>>()?;
         py.detach(|| {
             let mut batch = stratalog::Batch::new();
@@ -71,8 +72,8 @@ impl Batch {
                 if let Some(matrix) = &matrix {
                     record = record.embedding(EmbeddingRef::F32(matrix.row(index)));
                 }
-                record.document = text(&documents, index);
-                record.uri = text(&uris, index);
+                record.document = string_at(&documents, index);
+                record.uri = string_at(&uris, index);
                 record.metadata = metadatas.get(index).and_then(Option::as_ref);
                 push(&mut batch, index, &record)?;
             }
@@ -86,51 +87,52 @@ impl Batch {
 }
 
 pub(crate) fn push(batch: &mut stratalog::Batch, index: usize, record: &OperationRef<'_>) -> PyResult<()> {
-    let refused = |error: EncodeError| {
+    let record_error = |error: EncodeError| {
         let id = record.id.chars().take(64).collect();
         exception(Error::Record { index, id, error })
     };
-    batch.try_push_with(|bytes| record.encode_into(bytes)).map_err(refused)
+    batch.try_push_with(|bytes| record.encode_into(bytes)).map_err(record_error)
 }
 
-/// Says which record of a batch is wrong.
-pub(crate) fn of_record(py: Python<'_>, index: usize, error: PyErr) -> PyErr {
+/// Wraps `error` in a `RecordError` that identifies the record by its index in the batch.
+pub(crate) fn with_record_index(py: Python<'_>, index: usize, error: PyErr) -> PyErr {
     if !error.is_instance_of::<PyException>(py) {
-        return error; // an interrupt
+        return error; // `KeyboardInterrupt` and `SystemExit` must propagate unchanged.
     }
     let message = format!("record {index}: {}", error.value(py));
-    let named = raised("RecordError", message, &[("index", index as u64)]);
-    named.set_cause(py, Some(error));
-    named
+    let wrapped = new_exception("RecordError", message, &[("index", index as u64)]);
+    wrapped.set_cause(py, Some(error));
+    wrapped
 }
 
-fn text(column: &Option<Vec<Option<PyBackedStr>>>, index: usize) -> Option<&str> {
+fn string_at(column: &Option<Vec<Option<PyBackedStr>>>, index: usize) -> Option<&str> {
     column.as_ref()?.get(index)?.as_deref()
 }
 
-/// The rows of an array of two dimensions, in place.
+/// A borrowed view of a two-dimensional, C-contiguous array.
 struct Matrix<'a> {
-    numbers: &'a [f32],
+    values: &'a [f32],
     width: usize,
 }
 
 impl<'a> Matrix<'a> {
-    fn of(array: &'a PyBuffer<f32>, rows: usize) -> PyResult<Self> {
-        let &[found, width] = array.shape() else {
-            return Err(wrong("embeddings", "an array of two dimensions", array.dimensions()));
+    fn new(array: &'a PyBuffer<f32>, rows: usize) -> PyResult<Self> {
+        let &[height, width] = array.shape() else {
+            return Err(unexpected_value("embeddings", "2 dimensions", array.dimensions()));
         };
-        if found != rows {
-            return Err(wrong("embeddings", &format!("{rows} rows, one for each id"), found));
+        if height != rows {
+            return Err(unexpected_value("embeddings", &format!("{rows} rows (one per ID)"), height));
         }
-        let memory =
-            array.as_slice_ptr().ok_or_else(|| wrong("embeddings", "rows without gaps", "strides"))?;
-        // SAFETY: the buffer is held for as long as this lives, and has as many numbers as the pointer says.
-        // Python's other threads must not write to an array that is being submitted: `submit` says so.
-        Ok(Matrix { numbers: unsafe { memory.as_ref() }, width })
+        let memory = array
+            .as_slice_ptr()
+            .ok_or_else(|| unexpected_value("embeddings", "a C-contiguous array", "a strided array"))?;
+        // SAFETY: The buffer is borrowed for `'a`, and the pointer carries its length. `submit_columns`
+        // documents that other threads must not modify the array during the call.
+        Ok(Matrix { values: unsafe { memory.as_ref() }, width })
     }
 
     fn row(&self, index: usize) -> &'a [f32] {
         let start = index * self.width;
-        self.numbers.get(start..start + self.width).unwrap_or_default()
+        self.values.get(start..start + self.width).unwrap_or_default()
     }
 }

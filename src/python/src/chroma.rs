@@ -1,4 +1,4 @@
-//! Records as Chroma has them: enums for operations, documents and uris among the metadata.
+//! Conversion to and from Chroma's records, which use enums and store the document and URI as metadata.
 
 use pyo3::intern;
 use pyo3::prelude::*;
@@ -6,17 +6,17 @@ use pyo3::types::{PyDict, PyList};
 use stratalog::ingest::{self, Encoding, Metadata, MetadataValue, Operation, OperationRecord, OperationRef};
 
 use crate::batch::{self, Batch};
-use crate::errors::wrong;
+use crate::errors::{invalid_argument, unexpected_value};
 use crate::record::{self, numpy};
 use crate::{metadata, records::Records};
 
 const DOCUMENT: &str = "chroma:document";
 const URI: &str = "chroma:uri";
 
-/// Turns Chroma's records into those of the log, and back.
+/// Converts between Chroma's record types and the log's.
 #[pyclass(frozen, module = "stratalog._native")]
-pub(crate) struct ChromaForm {
-    /// By their codes.
+pub(crate) struct ChromaCodec {
+    /// The members of Chroma's `Operation` enum, indexed by operation code.
     operations: Vec<Py<PyAny>>,
     float32: Py<PyAny>,
     int32: Py<PyAny>,
@@ -24,17 +24,17 @@ pub(crate) struct ChromaForm {
 }
 
 #[pymethods]
-impl ChromaForm {
-    /// From the classes `Operation`, `ScalarEncoding` and `SparseVector`.
+impl ChromaCodec {
+    /// Creates a codec from Chroma's `Operation`, `ScalarEncoding` and `SparseVector` classes.
     #[new]
     fn new(
         operation: &Bound<'_, PyAny>,
         encoding: &Bound<'_, PyAny>,
         sparse_vector: Py<PyAny>,
     ) -> PyResult<Self> {
-        let known = [Operation::Add, Operation::Update, Operation::Upsert, Operation::Delete];
-        let operations = known.iter().map(|one| Ok(operation.getattr(one.name())?.unbind()));
-        Ok(ChromaForm {
+        let kinds = [Operation::Add, Operation::Update, Operation::Upsert, Operation::Delete];
+        let operations = kinds.iter().map(|kind| Ok(operation.getattr(kind.name())?.unbind()));
+        Ok(ChromaCodec {
             operations: operations.collect::<PyResult<_>>()?,
             float32: encoding.getattr(Encoding::Float32.name())?.unbind(),
             int32: encoding.getattr(Encoding::Int32.name())?.unbind(),
@@ -42,24 +42,24 @@ impl ChromaForm {
         })
     }
 
-    /// Chroma's `OperationRecord`s as a batch.
-    fn batch(&self, given: &Bound<'_, PyAny>) -> PyResult<Batch> {
+    /// Encodes Chroma `OperationRecord`s as a batch.
+    fn batch(&self, records: &Bound<'_, PyAny>) -> PyResult<Batch> {
         let mut batch = stratalog::Batch::new();
-        for (index, item) in given.try_iter()?.enumerate() {
-            let record = record::from_dict(&item?).and_then(with_texts);
-            let record = record.map_err(|error| batch::of_record(given.py(), index, error))?;
+        for (index, item) in records.try_iter()?.enumerate() {
+            let record = record::from_dict(&item?).and_then(extract_text_fields);
+            let record = record.map_err(|error| batch::with_record_index(records.py(), index, error))?;
             batch::push(&mut batch, index, &OperationRef::from(&record))?;
         }
         Ok(Batch(batch))
     }
 
-    /// Records as Chroma's `LogRecord`s.
+    /// Converts records into Chroma `LogRecord`s.
     fn log_records<'py>(&self, py: Python<'py>, records: &Records) -> PyResult<Bound<'py, PyList>> {
-        // Usually all vectors are alike, and rows of one array cost less than arrays.
+        // Embeddings usually share a shape and type, and row views are cheaper than separate arrays.
         let matrix = records.embeddings(py).ok();
         let list = PyList::empty(py);
-        for (row, one) in records.0.iter().enumerate() {
-            let embedding = match (&matrix, one.record.embedding()) {
+        for (row, entry) in records.0.iter().enumerate() {
+            let embedding = match (&matrix, entry.record.embedding()) {
                 (_, None) => py.None().into_bound(py),
                 (Some(matrix), Some(_)) => matrix.get_item(row)?,
                 (None, Some(view)) => {
@@ -67,22 +67,23 @@ impl ChromaForm {
                     numpy(py, view.bytes(), dtype)?
                 }
             };
-            list.append(self.log_record(py, one, embedding)?)?;
+            list.append(self.log_record(py, entry, embedding)?)?;
         }
         Ok(list)
     }
 }
 
-impl ChromaForm {
+impl ChromaCodec {
     fn log_record<'py>(
         &self,
         py: Python<'py>,
-        one: &ingest::LogRecord,
+        entry: &ingest::LogRecord,
         embedding: Bound<'py, PyAny>,
     ) -> PyResult<Bound<'py, PyDict>> {
-        let view = &one.record;
+        let view = &entry.record;
         let operation = self.operations.get(usize::from(view.operation().code()));
-        let operation = operation.ok_or_else(|| wrong("operation", "one of Chroma's", view.operation()))?;
+        let operation =
+            operation.ok_or_else(|| unexpected_value("operation", "a Chroma operation", view.operation()))?;
         let record = PyDict::new(py);
         record.set_item(intern!(py, "id"), view.id())?;
         record.set_item(intern!(py, "embedding"), embedding)?;
@@ -95,10 +96,10 @@ impl ChromaForm {
         )?;
         record.set_item(intern!(py, "metadata"), self.metadata(py, view)?)?;
         record.set_item(intern!(py, "operation"), operation)?;
-        let with_number = PyDict::new(py);
-        with_number.set_item(intern!(py, "log_offset"), one.seq_id.0)?;
-        with_number.set_item(intern!(py, "record"), record)?;
-        Ok(with_number)
+        let log_record = PyDict::new(py);
+        log_record.set_item(intern!(py, "log_offset"), entry.seq_id.0)?;
+        log_record.set_item(intern!(py, "record"), record)?;
+        Ok(log_record)
     }
 
     fn metadata<'py>(
@@ -106,14 +107,14 @@ impl ChromaForm {
         py: Python<'py>,
         view: &ingest::RecordView,
     ) -> PyResult<Option<Bound<'py, PyDict>>> {
-        let texts = [(intern!(py, DOCUMENT), view.document()), (intern!(py, URI), view.uri())];
+        let text_fields = [(intern!(py, DOCUMENT), view.document()), (intern!(py, URI), view.uri())];
         let metadata = view.metadata();
-        if metadata.is_none() && texts.iter().all(|(_, text)| text.is_none()) {
+        if metadata.is_none() && text_fields.iter().all(|(_, text)| text.is_none()) {
             return Ok(None);
         }
         let sparse_vector = self.sparse_vector.bind(py);
         let dict = metadata::to_dict(py, &metadata.unwrap_or_default(), Some(sparse_vector))?;
-        for (key, text) in texts {
+        for (key, text) in text_fields {
             if let Some(text) = text {
                 dict.set_item(key, text)?;
             }
@@ -122,12 +123,15 @@ impl ChromaForm {
     }
 }
 
-/// Moves document and uri from the metadata to their own fields. What is no text stays: `None` removes a document.
-fn with_texts(mut record: OperationRecord) -> PyResult<OperationRecord> {
+/// Moves the document and URI from the metadata into their own fields, and rejects sparse vectors.
+///
+/// Non-string values stay in the metadata, because Chroma uses `None` to remove a document.
+fn extract_text_fields(mut record: OperationRecord) -> PyResult<OperationRecord> {
     let entries = || record.metadata.iter().flat_map(Metadata::iter);
     if let Some((key, _)) = entries().find(|(_, value)| matches!(value, MetadataValue::SparseVector(_))) {
-        let expected = "what Chroma's local database can store";
-        return Err(wrong(&format!("metadata {key:?}"), expected, "a sparse vector"));
+        return Err(invalid_argument(format!(
+            "metadata {key:?} is a sparse vector, which Chroma's local database cannot store"
+        )));
     }
     let is_text = |(key, value): (&str, &MetadataValue)| {
         (key == DOCUMENT || key == URI) && matches!(value, MetadataValue::Str(_))
@@ -143,7 +147,8 @@ fn with_texts(mut record: OperationRecord) -> PyResult<OperationRecord> {
             other => rest.push((key, other)),
         }
     }
-    let rest = Metadata::try_from(rest).map_err(|error| wrong("metadata", "keys that differ", error))?;
+    let rest =
+        Metadata::try_from(rest).map_err(|error| unexpected_value("metadata", "unique keys", error))?;
     record.metadata = Some(rest);
     Ok(record)
 }

@@ -14,22 +14,27 @@ pub(crate) fn exception(error: impl Into<Error>) -> PyErr {
 }
 
 /// Returns the exception for an argument with the wrong type or value.
-pub(crate) fn wrong(name: &str, expected: &str, found: impl Display) -> PyErr {
-    raised("InvalidArgumentError", format!("{name}: expected {expected}, found {found}"), &[])
+pub(crate) fn unexpected_value(name: &str, expected: &str, found: impl Display) -> PyErr {
+    invalid_argument(format!("{name}: expected {expected}, found {found}"))
+}
+
+/// Returns an `InvalidArgumentError` with the given message.
+pub(crate) fn invalid_argument(message: impl Into<String>) -> PyErr {
+    new_exception("InvalidArgumentError", message.into(), &[])
 }
 
 /// Returns the exception for a stored payload that is not a valid operation record.
-pub(crate) fn undecodable(seq_id: SeqId, error: &DecodeError) -> PyErr {
-    raised("DecodeError", format!("SeqId {seq_id}: {error}"), &[("seq_id", seq_id.0)])
+pub(crate) fn decode_error(seq_id: SeqId, error: &DecodeError) -> PyErr {
+    new_exception("DecodeError", format!("SeqId {seq_id}: {error}"), &[("seq_id", seq_id.0)])
 }
 
 /// Instantiates `class` from `stratalog.errors` with the given attributes.
-pub(crate) fn raised(class: &str, message: String, fields: &[(&str, u64)]) -> PyErr {
-    let raise = |py: Python<'_>| -> PyResult<PyErr> {
+pub(crate) fn new_exception(class: &str, message: String, fields: &[(&str, u64)]) -> PyErr {
+    let instantiate = |py: Python<'_>| -> PyResult<PyErr> {
         let class = py.import("stratalog.errors")?.getattr(class)?;
         Ok(PyErr::from_value(class.call1((message, fields.into_py_dict(py)?))?))
     };
-    Python::attach(raise).unwrap_or_else(|failure| failure)
+    Python::attach(instantiate).unwrap_or_else(|failure| failure)
 }
 
 fn build(py: Python<'_>, error: &Error) -> PyResult<PyErr> {

@@ -1,11 +1,11 @@
-//! The native part of the Python package `stratalog`: what must be fast, and nothing else.
+//! The native extension of the `stratalog` Python package.
 //!
-//! The classes that users see are written in Python, in `stratalog/`. They call the ones here. Every call that
-//! waits, reads or copies much lets go of the interpreter.
+//! The public API is written in Python, in `package/stratalog`, and wraps the classes defined here. Calls
+//! that block, perform I/O or copy large buffers release the GIL.
 
 mod batch;
+mod callback;
 mod chroma;
-mod consume;
 mod errors;
 mod memory;
 mod metadata;
@@ -19,19 +19,19 @@ mod records;
 mod reports;
 mod store;
 
-/// `stratalog._native`.
+/// The `stratalog._native` module.
 #[pyo3::pymodule(name = "_native")]
 mod native {
     #[pymodule_export]
     use super::batch::Batch;
     #[pymodule_export]
-    use super::chroma::ChromaForm;
+    use super::chroma::ChromaCodec;
     #[pymodule_export]
     use super::memory::Memory;
     #[pymodule_export]
     use super::pending::Pending;
     #[pymodule_export]
-    use super::process::forked;
+    use super::process::refresh_pid;
     #[pymodule_export]
     use super::pull::Pull;
     #[pymodule_export]
@@ -43,7 +43,7 @@ mod native {
     #[pymodule_export]
     use super::reports::{compact, restore, snapshot, stat, subscription, verify};
     #[pymodule_export]
-    use super::store::Store;
+    use super::store::{Store, check_path};
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");

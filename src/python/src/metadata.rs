@@ -1,25 +1,26 @@
-//! Metadata as Python's dicts.
+//! Converts metadata to and from Python dicts.
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDict, PyFloat, PyInt, PyList, PyString};
 use stratalog::ingest::{Metadata, MetadataValue, SparseVector};
 
-use crate::errors::wrong;
+use crate::errors::unexpected_value;
 
 pub(crate) fn from_dict(dict: &Bound<'_, PyAny>) -> PyResult<Option<Metadata>> {
     if dict.is_none() {
         return Ok(None);
     }
     let Ok(dict) = dict.cast::<PyDict>() else {
-        return Err(wrong("metadata", "a dict or None", dict.get_type()));
+        return Err(unexpected_value("metadata", "a dict or None", dict.get_type()));
     };
     let mut entries = Vec::with_capacity(dict.len());
     for (key, value) in dict {
-        let name: String = key.extract().map_err(|_| wrong("metadata", "str as keys", key.get_type()))?;
+        let name: String =
+            key.extract().map_err(|_| unexpected_value("metadata", "str keys", key.get_type()))?;
         let value = from_value(&name, &value)?;
         entries.push((name, value));
     }
-    Metadata::try_from(entries).map(Some).map_err(|error| wrong("metadata", "keys that differ", error))
+    Metadata::try_from(entries).map(Some).map_err(|error| unexpected_value("metadata", "unique keys", error))
 }
 
 fn from_value(key: &str, value: &Bound<'_, PyAny>) -> PyResult<MetadataValue> {
@@ -29,13 +30,13 @@ fn from_value(key: &str, value: &Bound<'_, PyAny>) -> PyResult<MetadataValue> {
     if let Ok(text) = value.cast::<PyString>() {
         return Ok(MetadataValue::Str(text.to_str()?.to_owned()));
     }
-    // Before the ints: a bool is one of them.
-    if let Ok(truth) = value.cast::<PyBool>() {
-        return Ok(MetadataValue::Bool(truth.is_true()));
+    // `bool` is a subclass of `int`, so it must be checked first.
+    if let Ok(flag) = value.cast::<PyBool>() {
+        return Ok(MetadataValue::Bool(flag.is_true()));
     }
     if value.is_instance_of::<PyInt>() {
-        let range = || wrong(&format!("metadata {key:?}"), "an int of 64 bits", value);
-        return value.extract().map(MetadataValue::Int).map_err(|_| range());
+        let range_error = || unexpected_value(&format!("metadata {key:?}"), "a 64-bit int", value);
+        return value.extract().map(MetadataValue::Int).map_err(|_| range_error());
     }
     if value.is_instance_of::<PyFloat>() {
         return Ok(MetadataValue::Float(value.extract()?));
@@ -46,36 +47,37 @@ fn from_value(key: &str, value: &Bound<'_, PyAny>) -> PyResult<MetadataValue> {
     if value.hasattr("indices")? && value.hasattr("values")? {
         return from_sparse(key, value);
     }
-    let dimensions = value.getattr_opt("ndim")?.map_or(Ok(0), |found| found.extract::<usize>());
-    if dimensions.is_ok_and(|found| found == 0) && value.hasattr("item")? {
-        let item = value.call_method0("item")?; // a number of numpy's
+    let dimensions = value.getattr_opt("ndim")?.map_or(Ok(0), |ndim| ndim.extract::<usize>());
+    if dimensions.is_ok_and(|ndim| ndim == 0) && value.hasattr("item")? {
+        let item = value.call_method0("item")?; // Converts a NumPy scalar to a built-in type.
         if !item.get_type().is(value.get_type()) {
             return from_value(key, &item);
         }
     }
     let expected = "str, int, float, bool, None, a list of one of those types, or a SparseVector";
-    Err(wrong(&format!("metadata {key:?}"), expected, value.get_type()))
+    Err(unexpected_value(&format!("metadata {key:?}"), expected, value.get_type()))
 }
 
 fn from_list(key: &str, list: &Bound<'_, PyList>) -> PyResult<MetadataValue> {
-    let mixed = || wrong(&format!("metadata {key:?}"), "a list of str, of int, of float or of bool", list);
-    let all = |is: fn(&Bound<'_, PyAny>) -> bool| list.iter().all(|value| is(&value));
+    let type_error =
+        || unexpected_value(&format!("metadata {key:?}"), "a list of only str, int, float or bool", list);
+    let all = |predicate: fn(&Bound<'_, PyAny>) -> bool| list.iter().all(|value| predicate(&value));
     if all(|value| value.is_instance_of::<PyString>()) {
-        return Ok(MetadataValue::StrList(list.extract()?)); // an empty list too
+        return Ok(MetadataValue::StrList(list.extract()?)); // This includes the empty list.
     }
     if all(|value| value.is_instance_of::<PyBool>()) {
         return Ok(MetadataValue::BoolList(list.extract()?));
     }
     if list.iter().any(|value| value.is_instance_of::<PyBool>()) {
-        return Err(mixed());
+        return Err(type_error());
     }
     if all(|value| value.is_instance_of::<PyInt>()) {
-        return list.extract().map(MetadataValue::IntList).map_err(|_| mixed());
+        return list.extract().map(MetadataValue::IntList).map_err(|_| type_error());
     }
     if all(|value| value.is_instance_of::<PyFloat>()) {
         return Ok(MetadataValue::FloatList(list.extract()?));
     }
-    Err(mixed())
+    Err(type_error())
 }
 
 fn from_sparse(key: &str, value: &Bound<'_, PyAny>) -> PyResult<MetadataValue> {
@@ -84,10 +86,10 @@ fn from_sparse(key: &str, value: &Bound<'_, PyAny>) -> PyResult<MetadataValue> {
     let (indices, values) = (value.getattr("indices")?.extract()?, value.getattr("values")?.extract()?);
     SparseVector::from_parts(indices, values, labels)
         .map(MetadataValue::SparseVector)
-        .map_err(|error| wrong(&format!("metadata {key:?}"), "a sparse vector", error))
+        .map_err(|error| unexpected_value(&format!("metadata {key:?}"), "a sparse vector", error))
 }
 
-/// Sparse vectors are made by calling `sparse_vector`, or `stratalog.SparseVector`.
+/// Converts metadata to a dict. `sparse_vector` overrides the default class, `stratalog.SparseVector`.
 pub(crate) fn to_dict<'py>(
     py: Python<'py>,
     metadata: &Metadata,
@@ -109,7 +111,7 @@ fn to_value<'py>(
         MetadataValue::Str(text) => PyString::new(py, text).into_any(),
         MetadataValue::Int(number) => number.into_pyobject(py)?.into_any(),
         MetadataValue::Float(number) => number.into_pyobject(py)?.into_any(),
-        MetadataValue::Bool(truth) => truth.into_pyobject(py)?.to_owned().into_any(),
+        MetadataValue::Bool(flag) => flag.into_pyobject(py)?.to_owned().into_any(),
         MetadataValue::StrList(list) => PyList::new(py, list)?.into_any(),
         MetadataValue::IntList(list) => PyList::new(py, list)?.into_any(),
         MetadataValue::FloatList(list) => PyList::new(py, list)?.into_any(),

@@ -1,4 +1,4 @@
-//! Options, from keyword arguments.
+//! Converts keyword arguments into the library's option types.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use stratalog::ingest::{Condition, ConsumerOptions, IngestOptions, SubmitOptions
 use stratalog::{Delivery, Durability, LogOffset, Options, ProducerId, SeqId, Start, SubscribeOptions};
 use stratalog_client::ClientOptions;
 
-use crate::errors::wrong;
+use crate::errors::{invalid_argument, unexpected_value};
 
-/// Of an ingest and the log beneath it.
-pub(crate) fn of_ingest(given: &Bound<'_, PyDict>) -> PyResult<IngestOptions> {
+/// Parses the options of a local log.
+pub(crate) fn for_local(kwargs: &Bound<'_, PyDict>) -> PyResult<IngestOptions> {
     let (mut log, mut ingest) = (Options::new(), IngestOptions::new());
-    for (key, value) in given {
+    for (key, value) in kwargs {
         let name: String = key.extract()?;
         match name.as_str() {
             "durability" => log = log.durability(durability(&value)?),
@@ -29,9 +29,10 @@ pub(crate) fn of_ingest(given: &Bound<'_, PyDict>) -> PyResult<IngestOptions> {
                 ingest = ingest.consumers(ConsumerOptions::new().purge_on_advance(value.extract()?))
             }
             _ => {
-                let expected = "durability, segment_bytes, checkpoint_bytes, max_batch_records, max_batch_bytes, \
-                    max_record_bytes, queue_bytes, max_producers, recycle or purge_on_advance";
-                return Err(wrong("option", expected, name));
+                let expected = "durability, segment_bytes, checkpoint_bytes, max_batch_records, \
+                    max_batch_bytes, max_record_bytes, queue_bytes, max_producers, recycle or \
+                    purge_on_advance";
+                return Err(unexpected_value("option", expected, name));
             }
         }
     }
@@ -39,9 +40,9 @@ pub(crate) fn of_ingest(given: &Bound<'_, PyDict>) -> PyResult<IngestOptions> {
 }
 
 fn durability(value: &Bound<'_, PyAny>) -> PyResult<Durability> {
-    let expected = "\"sync\", \"buffered\", or the seconds between two syncs";
+    let expected = "\"sync\", \"buffered\", or a sync interval in seconds";
     if value.is_instance_of::<PyBool>() {
-        return Err(wrong("durability", expected, value));
+        return Err(unexpected_value("durability", expected, value));
     }
     if let Ok(seconds) = value.extract::<f64>() {
         return duration("durability", seconds).map(Durability::SyncEvery);
@@ -49,18 +50,19 @@ fn durability(value: &Bound<'_, PyAny>) -> PyResult<Durability> {
     match value.extract::<String>().as_deref() {
         Ok("sync") => Ok(Durability::Sync),
         Ok("buffered") => Ok(Durability::Buffered),
-        _ => Err(wrong("durability", expected, value)),
+        _ => Err(unexpected_value("durability", expected, value)),
     }
 }
 
-fn duration(what: &str, seconds: f64) -> PyResult<Duration> {
-    Duration::try_from_secs_f64(seconds).map_err(|_| wrong(what, "seconds, 0 or more", seconds))
+fn duration(name: &str, seconds: f64) -> PyResult<Duration> {
+    Duration::try_from_secs_f64(seconds)
+        .map_err(|_| unexpected_value(name, "a non-negative number of seconds", seconds))
 }
 
-/// Of a connection to a service.
-pub(crate) fn of_client(given: &Bound<'_, PyDict>) -> PyResult<ClientOptions> {
+/// Parses the options of a service connection.
+pub(crate) fn for_service(kwargs: &Bound<'_, PyDict>) -> PyResult<ClientOptions> {
     let (mut options, mut identity) = (ClientOptions::new(), (None, None));
-    for (key, value) in given {
+    for (key, value) in kwargs {
         let name: String = key.extract()?;
         match name.as_str() {
             "deadline" => options = options.deadline(duration("deadline", value.extract()?)?),
@@ -70,36 +72,42 @@ pub(crate) fn of_client(given: &Bound<'_, PyDict>) -> PyResult<ClientOptions> {
             "key" => identity.1 = Some(value.extract::<Vec<u8>>()?),
             _ => {
                 let expected = "deadline, token, root_certificate, certificate or key";
-                return Err(wrong("option", expected, name));
+                return Err(unexpected_value("option", expected, name));
             }
         }
     }
     match identity {
         (Some(certificate), Some(key)) => Ok(options.identity(certificate, key)),
         (None, None) => Ok(options),
-        _ => Err(wrong("certificate and key", "both, or none", "one of them")),
+        _ => Err(invalid_argument("certificate and key must be given together")),
     }
 }
 
-/// Of a log in PostgreSQL.
+/// Parses the options of a PostgreSQL connection.
 #[cfg(feature = "postgres")]
-pub(crate) fn of_database(given: &Bound<'_, PyDict>) -> PyResult<stratalog_postgres::PostgresOptions> {
+pub(crate) fn for_postgres(kwargs: &Bound<'_, PyDict>) -> PyResult<stratalog_postgres::PostgresOptions> {
     let mut options = stratalog_postgres::PostgresOptions::new();
-    for (key, value) in given {
+    for (key, value) in kwargs {
         let name: String = key.extract()?;
         options = match name.as_str() {
             "deadline" => options.deadline(duration("deadline", value.extract()?)?),
             "connections" => options.connections(value.extract()?),
             "schema" => options.schema(value.extract::<String>()?),
             "allow_single_node" => options.allow_single_node(value.extract()?),
-            _ => return Err(wrong("option", "deadline, connections, schema or allow_single_node", name)),
+            _ => {
+                return Err(unexpected_value(
+                    "option",
+                    "deadline, connections, schema or allow_single_node",
+                    name,
+                ));
+            }
         };
     }
     Ok(options)
 }
 
-/// Of one submit: a producer with its sequence number, and the log_offset that the first record must get.
-pub(crate) fn of_submit(producer: Option<(u128, u64)>, next_offset: Option<u64>) -> SubmitOptions {
+/// Builds submit options from a `(producer ID, sequence)` pair and the first record's required log offset.
+pub(crate) fn for_submit(producer: Option<(u128, u64)>, next_offset: Option<u64>) -> SubmitOptions {
     let mut options = SubmitOptions::new();
     if let Some((producer, sequence)) = producer {
         options = options.producer(ProducerId::from_u128(producer), sequence);
@@ -110,7 +118,7 @@ pub(crate) fn of_submit(producer: Option<(u128, u64)>, next_offset: Option<u64>)
     }
 }
 
-/// Where to begin: after a SeqId, after the cursor of a name, or with what comes next.
+/// Parses a start position: an exclusive SeqId, a cursor name, or `None` for new records only.
 pub(crate) fn start(value: &Bound<'_, PyAny>) -> PyResult<Start> {
     if value.is_none() {
         return Ok(Start::Now);
@@ -120,14 +128,14 @@ pub(crate) fn start(value: &Bound<'_, PyAny>) -> PyResult<Start> {
     }
     let name: String = value
         .extract()
-        .map_err(|_| wrong("start", "a SeqId from 0 on, the name of a cursor, or None", value))?;
+        .map_err(|_| unexpected_value("start", "a non-negative SeqId, a cursor name or None", value))?;
     Ok(Start::cursor(name))
 }
 
-/// Of a subscription.
-pub(crate) fn of_subscription(given: &Bound<'_, PyDict>) -> PyResult<SubscribeOptions> {
+/// Parses the options of a subscription.
+pub(crate) fn for_subscription(kwargs: &Bound<'_, PyDict>) -> PyResult<SubscribeOptions> {
     let mut options = SubscribeOptions::new();
-    for (key, value) in given {
+    for (key, value) in kwargs {
         let name: String = key.extract()?;
         options = match name.as_str() {
             "start" => options.start(start(&value)?),
@@ -145,9 +153,9 @@ pub(crate) fn of_subscription(given: &Bound<'_, PyDict>) -> PyResult<SubscribeOp
             "max_backoff" => options.max_backoff(duration("max_backoff", value.extract()?)?),
             "advance_cursor" => options.advance_cursor(value.extract()?),
             _ => {
-                let expected = "start, end, id, inline, max_batch_records, max_batch_bytes, max_attempts, initial_backoff, \
-                    max_backoff or advance_cursor";
-                return Err(wrong("option", expected, name));
+                let expected = "start, end, id, inline, max_batch_records, max_batch_bytes, max_attempts, \
+                    initial_backoff, max_backoff or advance_cursor";
+                return Err(unexpected_value("option", expected, name));
             }
         };
     }

@@ -1,4 +1,4 @@
-//! What is on its way, awaited in Python's event loop.
+//! Lets an asyncio event loop poll Rust futures.
 
 use std::io;
 use std::pin::Pin;
@@ -9,76 +9,75 @@ use std::thread;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 
-use crate::consume;
-use crate::process::Here;
+use crate::callback;
+use crate::process::ProcessLocal;
 
-/// The outcome as an object for Python, made when it is there.
-type Outcome = PyResult<Py<PyAny>>;
-type Job = Pin<Box<dyn Future<Output = Outcome> + Send>>;
+type BoxFuture = Pin<Box<dyn Future<Output = PyResult<Py<PyAny>>> + Send>>;
 
-/// Something that comes: `poll` it from an event loop.
+/// A Rust future that resolves to a Python object.
 #[pyclass(frozen, module = "stratalog._native")]
-pub(crate) struct Pending(Here<Mutex<Option<Job>>>);
+pub(crate) struct Pending(ProcessLocal<Mutex<Option<BoxFuture>>>);
 
 impl Pending {
-    pub(crate) fn new(job: impl Future<Output = Outcome> + Send + 'static) -> Self {
-        Pending(Here::new(Mutex::new(Some(Box::pin(job)))))
+    pub(crate) fn new(future: impl Future<Output = PyResult<Py<PyAny>>> + Send + 'static) -> Self {
+        Pending(ProcessLocal::new(Mutex::new(Some(Box::pin(future)))))
     }
 }
 
 #[pymethods]
 impl Pending {
-    /// What has come; or `None`, and `wake` is called from another thread once it is worth another poll.
+    /// Returns the result if it is ready. Otherwise returns `None`, and another thread later calls `wake`.
     fn poll(&self, py: Python<'_>, wake: Py<PyAny>) -> PyResult<Option<Py<PyAny>>> {
-        let job = self.0.get()?;
-        let waker = Waker::from(Arc::new(CallPython(Mutex::new(Some((wake, caller(py)?))))));
-        let polled = consume::detached(py, || {
-            let mut job = job.lock().unwrap_or_else(PoisonError::into_inner);
-            let polled = job.as_mut().map(|job| job.as_mut().poll(&mut Context::from_waker(&waker)));
-            if let Some(Poll::Ready(_)) = &polled {
-                *job = None;
+        let future = self.0.get()?;
+        let waker = Waker::from(Arc::new(PythonWaker(Mutex::new(Some((wake, wake_sender(py)?))))));
+        let poll = callback::detach_interruptible(py, || {
+            let mut future = future.lock().unwrap_or_else(PoisonError::into_inner);
+            let poll = future.as_mut().map(|future| future.as_mut().poll(&mut Context::from_waker(&waker)));
+            if let Some(Poll::Ready(_)) = &poll {
+                *future = None;
             }
-            polled
+            poll
         })?;
-        match polled {
-            Some(Poll::Ready(outcome)) => outcome.map(Some),
+        match poll {
+            Some(Poll::Ready(result)) => result.map(Some),
             Some(Poll::Pending) => Ok(None),
-            None => Err(PyRuntimeError::new_err("expected something that was not taken yet, found it taken")),
+            None => Err(PyRuntimeError::new_err("future polled after completion")),
         }
     }
 }
 
-type Caller = mpsc::Sender<Py<PyAny>>;
+type WakeSender = mpsc::Sender<Py<PyAny>>;
 
-/// Calls a Python function once.
-struct CallPython(Mutex<Option<(Py<PyAny>, Caller)>>);
+/// A waker that calls a Python function at most once.
+struct PythonWaker(Mutex<Option<(Py<PyAny>, WakeSender)>>);
 
-impl Wake for CallPython {
-    /// From a thread that commits: it must not wait for the interpreter, so that another thread calls.
+impl Wake for PythonWaker {
     fn wake(self: Arc<Self>) {
-        if let Some((function, caller)) = self.0.lock().unwrap_or_else(PoisonError::into_inner).take() {
-            let _ = caller.send(function);
+        // The committing thread must not wait for the GIL, so the wake thread makes the call.
+        if let Some((function, tx)) = self.0.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            let _ = tx.send(function);
         }
     }
 }
 
-/// The thread that calls Python functions for those that must not wait. A forked child needs one of its own.
+/// Returns the channel to the wake thread, spawning the thread on first use in each process.
 ///
-/// Locked only by those that hold the interpreter. A fork holds it too, so that no child finds this locked.
-fn caller(_: Python<'_>) -> io::Result<Caller> {
-    static CALLER: Mutex<Option<Here<Caller>>> = Mutex::new(None);
-    let mut known = CALLER.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(caller) = known.as_ref().and_then(Here::if_here) {
-        return Ok(caller.clone());
+/// The mutex is locked only while the GIL is held. `os.fork` also holds the GIL, so a child never inherits
+/// the mutex in a locked state.
+fn wake_sender(_: Python<'_>) -> io::Result<WakeSender> {
+    static SENDER: Mutex<Option<ProcessLocal<WakeSender>>> = Mutex::new(None);
+    let mut cached = SENDER.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(tx) = cached.as_ref().and_then(ProcessLocal::try_get) {
+        return Ok(tx.clone());
     }
-    let (caller, functions) = mpsc::channel::<Py<PyAny>>();
-    let call_all = move || {
-        for function in functions {
-            // An event loop that was closed meanwhile needs no call.
+    let (tx, rx) = mpsc::channel::<Py<PyAny>>();
+    let run = move || {
+        for function in rx {
+            // Errors are ignored because the event loop may have been closed.
             Python::try_attach(|py| function.call0(py).map(drop));
         }
     };
-    thread::Builder::new().name("stratalog-wake".to_owned()).spawn(call_all)?;
-    *known = Some(Here::new(caller.clone()));
-    Ok(caller)
+    thread::Builder::new().name("stratalog-wake".to_owned()).spawn(run)?;
+    *cached = Some(ProcessLocal::new(tx.clone()));
+    Ok(tx)
 }

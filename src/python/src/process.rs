@@ -1,4 +1,4 @@
-//! A forked child has no threads of its parent's, and may find their locks held for ever.
+//! Fork safety. A forked child inherits none of its parent's threads, so their locks may never be released.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -7,47 +7,47 @@ use stratalog::Error;
 
 use crate::errors::exception;
 
-/// The process id, but for a forked child, which has this of its parent until `forked` is called in it.
-static PROCESS: AtomicU32 = AtomicU32::new(0);
+/// The cached process ID, or 0 before first use.
+static CURRENT_PID: AtomicU32 = AtomicU32::new(0);
 
-/// Called in a forked child before anything else.
+/// Updates the cached process ID. A forked child must call this before any other function.
 #[pyfunction]
-pub(crate) fn forked() {
-    PROCESS.store(std::process::id(), Ordering::Relaxed);
+pub(crate) fn refresh_pid() {
+    CURRENT_PID.store(std::process::id(), Ordering::Relaxed);
 }
 
-/// Something of this process. A forked child gets an error instead, and never drops it.
-pub(crate) struct Here<T: Send> {
+/// A value that only the process that created it can access. A forked child leaks it instead of dropping it.
+pub(crate) struct ProcessLocal<T: Send> {
     value: Option<T>,
-    process: u32,
+    pid: u32,
 }
 
-impl<T: Send> Here<T> {
+impl<T: Send> ProcessLocal<T> {
     pub(crate) fn new(value: T) -> Self {
-        if PROCESS.load(Ordering::Relaxed) == 0 {
-            forked();
+        if CURRENT_PID.load(Ordering::Relaxed) == 0 {
+            refresh_pid();
         }
-        Here { value: Some(value), process: PROCESS.load(Ordering::Relaxed) }
+        ProcessLocal { value: Some(value), pid: CURRENT_PID.load(Ordering::Relaxed) }
     }
 
     pub(crate) fn get(&self) -> PyResult<&T> {
-        self.if_here().ok_or_else(|| exception(Error::Forked { opened_by: self.process }))
+        self.try_get().ok_or_else(|| exception(Error::Forked { opened_by: self.pid }))
     }
 
-    pub(crate) fn if_here(&self) -> Option<&T> {
-        self.value.as_ref().filter(|_| self.is_here())
+    pub(crate) fn try_get(&self) -> Option<&T> {
+        self.value.as_ref().filter(|_| self.is_owner())
     }
 
-    fn is_here(&self) -> bool {
-        self.process == PROCESS.load(Ordering::Relaxed)
+    fn is_owner(&self) -> bool {
+        self.pid == CURRENT_PID.load(Ordering::Relaxed)
     }
 }
 
-impl<T: Send> Drop for Here<T> {
-    /// The last handle of a log closes it, and waits for callbacks: these need the interpreter.
+impl<T: Send> Drop for ProcessLocal<T> {
     fn drop(&mut self) {
         let value = self.value.take();
-        if self.is_here() {
+        if self.is_owner() {
+            // Dropping the last handle closes the log and waits for callbacks, which need the GIL.
             Python::try_attach(|py| py.detach(|| drop(value)));
         } else {
             std::mem::forget(value);

@@ -1,4 +1,4 @@
-//! Reading a collection at the caller's pace.
+//! Pull-based reading of a collection.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -8,43 +8,43 @@ use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use stratalog::{Record, ingest};
 
-use crate::errors::{exception, undecodable};
+use crate::errors::{decode_error, exception};
 use crate::pending::Pending;
-use crate::process::Here;
+use crate::process::ProcessLocal;
 use crate::records::Records;
 
-/// The records of a collection, batch by batch: what is there, then what comes.
+/// Reads a collection in batches, first existing records and then new ones.
 #[pyclass(frozen, module = "stratalog._native")]
-pub(crate) struct Pull(Here<Home>);
+pub(crate) struct Pull(ProcessLocal<Slot>);
 
-/// Where the reader lies while nobody waits for it.
-type Home = Arc<Mutex<Option<Source>>>;
+/// Holds the reader between calls. It is empty while a call is in progress.
+type Slot = Arc<Mutex<Option<ReaderState>>>;
 
-struct Source {
+struct ReaderState {
     pull: stratalog::Pull,
-    /// What was read and not returned yet: it stands after a record that can't be decoded.
-    rest: vec::IntoIter<Record>,
-    /// Of that record: the last call returned those before it.
-    failed: Option<PyErr>,
+    /// Records that have been read but not returned, because an earlier record failed to decode.
+    buffer: vec::IntoIter<Record>,
+    /// A decode error, deferred so that the preceding records could be returned first.
+    deferred_error: Option<PyErr>,
 }
 
-impl Source {
-    fn has_rest(&self) -> bool {
-        self.failed.is_some() || self.rest.len() > 0
+impl ReaderState {
+    fn has_buffered(&self) -> bool {
+        self.deferred_error.is_some() || self.buffer.len() > 0
     }
 
     fn decode(&mut self) -> PyResult<Records> {
-        if let Some(error) = self.failed.take() {
+        if let Some(error) = self.deferred_error.take() {
             return Err(error);
         }
-        let mut records = Vec::with_capacity(self.rest.len());
-        for record in self.rest.by_ref() {
+        let mut records = Vec::with_capacity(self.buffer.len());
+        for record in self.buffer.by_ref() {
             let seq_id = record.seq_id;
-            match ingest::LogRecord::decode(record).map_err(|error| undecodable(seq_id, &error)) {
+            match ingest::LogRecord::decode(record).map_err(|error| decode_error(seq_id, &error)) {
                 Ok(record) => records.push(record),
                 Err(error) if records.is_empty() => return Err(error),
                 Err(error) => {
-                    self.failed = Some(error);
+                    self.deferred_error = Some(error);
                     break;
                 }
             }
@@ -55,63 +55,62 @@ impl Source {
 
 impl Pull {
     pub(crate) fn new(pull: stratalog::Pull) -> Self {
-        let source = Source { pull, rest: Vec::new().into_iter(), failed: None };
-        Pull(Here::new(Arc::new(Mutex::new(Some(source)))))
+        let state = ReaderState { pull, buffer: Vec::new().into_iter(), deferred_error: None };
+        Pull(ProcessLocal::new(Arc::new(Mutex::new(Some(state)))))
     }
 }
 
 #[pymethods]
 impl Pull {
-    /// What there is now; empty at the end of the range, and while nothing new is there.
-    fn ready(&self, py: Python<'_>) -> PyResult<Records> {
-        let home = self.0.get()?;
+    /// Returns the next batch without waiting. It is empty if no records are available.
+    fn try_next(&self, py: Python<'_>) -> PyResult<Records> {
+        let slot = self.0.get()?;
         py.detach(|| {
-            let mut taken = Taken::from(home);
-            let source = taken.source()?;
-            if !source.has_rest() {
-                source.rest = source.pull.next_batch(Some(Duration::ZERO)).map_err(exception)?.into_iter();
+            let mut guard = SlotGuard::new(slot);
+            let state = guard.state()?;
+            if !state.has_buffered() {
+                state.buffer = state.pull.next_batch(Some(Duration::ZERO)).map_err(exception)?.into_iter();
             }
-            source.decode()
+            state.decode()
         })
     }
 
-    /// The next records once there are any; empty at the end of the range.
+    /// Waits for the next batch. It is empty at the end of the range.
     fn next(&self) -> PyResult<Pending> {
-        let home = Arc::clone(self.0.get()?);
+        let slot = Arc::clone(self.0.get()?);
         Ok(Pending::new(async move {
-            // Taken while it waits, and back also if the wait is given up.
-            let mut taken = Taken::from(&home);
-            let source = taken.source()?;
-            if !source.has_rest() {
-                source.rest = source.pull.next_batch_async().await.map_err(exception)?.into_iter();
+            let mut guard = SlotGuard::new(&slot);
+            let state = guard.state()?;
+            if !state.has_buffered() {
+                state.buffer = state.pull.next_batch_async().await.map_err(exception)?.into_iter();
             }
-            let records = source.decode()?;
+            let records = state.decode()?;
             Python::attach(|py| Ok(Py::new(py, records)?.into_any()))
         }))
     }
 }
 
-struct Taken<'a> {
-    source: Option<Source>,
-    home: &'a Home,
+/// Takes the reader out of its slot and puts it back on drop, so that cancelling a wait does not lose it.
+struct SlotGuard<'a> {
+    state: Option<ReaderState>,
+    slot: &'a Slot,
 }
 
-impl<'a> Taken<'a> {
-    fn from(home: &'a Home) -> Self {
-        Taken { source: home.lock().unwrap_or_else(PoisonError::into_inner).take(), home }
+impl<'a> SlotGuard<'a> {
+    fn new(slot: &'a Slot) -> Self {
+        SlotGuard { state: slot.lock().unwrap_or_else(PoisonError::into_inner).take(), slot }
     }
 
-    fn source(&mut self) -> PyResult<&mut Source> {
-        let busy =
-            || PyRuntimeError::new_err("expected one call at a time, found another that waits for records");
-        self.source.as_mut().ok_or_else(busy)
+    fn state(&mut self) -> PyResult<&mut ReaderState> {
+        let busy = || PyRuntimeError::new_err("the reader is in use by another call");
+        self.state.as_mut().ok_or_else(busy)
     }
 }
 
-impl Drop for Taken<'_> {
+impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
-        if let Some(source) = self.source.take() {
-            *self.home.lock().unwrap_or_else(PoisonError::into_inner) = Some(source);
+        if let Some(state) = self.state.take() {
+            *self.slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(state);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reading a log of bytes, record by record.
+//! Reads raw records from a local log.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -8,24 +8,24 @@ use pyo3::types::PyList;
 use stratalog::{SeqId, StreamId};
 
 use crate::errors::exception;
-use crate::process::Here;
+use crate::process::ProcessLocal;
 use crate::record::Record;
 
-/// How long a wait keeps Ctrl-C waiting.
-const SLICE: Duration = Duration::from_millis(50);
+/// The longest time that a blocked read delays handling Ctrl-C.
+const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Reads what is committed, in order.
+/// Reads committed records in order.
 #[pyclass(frozen, module = "stratalog._native")]
-pub(crate) struct Reader(Here<Mutex<Source>>);
+pub(crate) struct Reader(ProcessLocal<Mutex<ReaderState>>);
 
-struct Source {
+struct ReaderState {
     reader: stratalog::WithForks,
-    /// What ended the last call: that one returned the records before it.
-    failed: Option<stratalog::Error>,
+    /// A read error, deferred so that the preceding records could be returned first.
+    deferred_error: Option<stratalog::Error>,
 }
 
 impl Reader {
-    /// What comes after `start` and up to `end`, of a stream or of all.
+    /// Opens a reader for the SeqIds in `(start, end]` of one stream, or of all streams.
     pub(crate) fn open(
         log: &stratalog::Log,
         stream: Option<StreamId>,
@@ -37,19 +37,26 @@ impl Reader {
             Some(stream) => log.stream_reader_by_seq_id(stream, range)?,
             None => log.reader(range)?,
         };
-        Ok(Reader(Here::new(Mutex::new(Source { reader: reader.with_forks(), failed: None }))))
+        Ok(Reader(ProcessLocal::new(Mutex::new(ReaderState {
+            reader: reader.with_forks(),
+            deferred_error: None,
+        }))))
     }
 }
 
-impl Source {
-    fn take(&mut self, most: usize, wait: Duration) -> stratalog::Result<Vec<stratalog::Record>> {
-        if let Some(error) = self.failed.take() {
+impl ReaderState {
+    fn read_batch(
+        &mut self,
+        max_records: usize,
+        timeout: Duration,
+    ) -> stratalog::Result<Vec<stratalog::Record>> {
+        if let Some(error) = self.deferred_error.take() {
             return Err(error);
         }
         let mut records = Vec::new();
-        while records.len() < most {
-            let next = match records.is_empty() && !wait.is_zero() {
-                true => self.reader.wait_record(Some(wait)),
+        while records.len() < max_records {
+            let next = match records.is_empty() && !timeout.is_zero() {
+                true => self.reader.wait_record(Some(timeout)),
                 false => self.reader.next_record(),
             };
             match next {
@@ -57,7 +64,7 @@ impl Source {
                 Ok(None) => break,
                 Err(error) if records.is_empty() => return Err(error),
                 Err(error) => {
-                    self.failed = Some(error);
+                    self.deferred_error = Some(error);
                     break;
                 }
             }
@@ -68,21 +75,28 @@ impl Source {
 
 #[pymethods]
 impl Reader {
-    /// Up to `most` records. At the tail it waits for the first of them: for ever, or for so many seconds. An empty
-    /// list: the time is over, or the end of the range is reached.
-    fn next<'py>(&self, py: Python<'py>, most: usize, seconds: Option<f64>) -> PyResult<Bound<'py, PyList>> {
-        let wait =
+    /// Returns up to `max_records` records, waiting up to `seconds` (`None` means no limit).
+    ///
+    /// The list is empty after a timeout and at the end of the range.
+    fn next<'py>(
+        &self,
+        py: Python<'py>,
+        max_records: usize,
+        seconds: Option<f64>,
+    ) -> PyResult<Bound<'py, PyList>> {
+        let timeout =
             seconds.map(|seconds| Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX));
-        let (source, begin) = (self.0.get()?, Instant::now());
+        let (state, start) = (self.0.get()?, Instant::now());
         loop {
-            let left = wait.map(|wait| wait.saturating_sub(begin.elapsed()));
-            let slice = left.map_or(SLICE, |left| left.min(SLICE));
-            let take = || {
-                let mut source = source.lock().unwrap_or_else(PoisonError::into_inner);
-                source.take(most, slice).map(|records| (records, source.reader.is_finished()))
+            let remaining = timeout.map(|timeout| timeout.saturating_sub(start.elapsed()));
+            let interval =
+                remaining.map_or(SIGNAL_CHECK_INTERVAL, |remaining| remaining.min(SIGNAL_CHECK_INTERVAL));
+            let read = || {
+                let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
+                state.read_batch(max_records, interval).map(|records| (records, state.reader.is_finished()))
             };
-            let (records, finished) = py.detach(take).map_err(exception)?;
-            if !records.is_empty() || finished || left == Some(Duration::ZERO) {
+            let (records, finished) = py.detach(read).map_err(exception)?;
+            if !records.is_empty() || finished || remaining == Some(Duration::ZERO) {
                 return PyList::new(py, records.into_iter().map(Record));
             }
             py.check_signals()?;

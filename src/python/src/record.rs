@@ -1,4 +1,4 @@
-//! One record, on its way in and on its way out.
+//! Converts individual records to and from Python objects.
 
 use bytes::Bytes;
 use pyo3::buffer::PyBuffer;
@@ -6,47 +6,47 @@ use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyDict, PyList, PyString};
 use stratalog::ingest::{self, Embedding, Encoding, Operation, OperationRecord};
 
-use crate::errors::wrong;
+use crate::errors::{invalid_argument, unexpected_value};
 use crate::memory::Memory;
 use crate::metadata;
 
-/// A record of a log: bytes, and where they stand.
+/// A raw payload and its position in the log.
 #[pyclass(frozen, module = "stratalog")]
 pub(crate) struct Record(pub(crate) stratalog::Record);
 
 #[pymethods]
 impl Record {
-    /// Its place in the whole log.
+    /// The record's position in the whole log.
     #[getter]
     fn seq_id(&self) -> u64 {
         self.0.seq_id.0
     }
 
-    /// Its place in its stream.
+    /// The record's position in its stream.
     #[getter]
     fn log_offset(&self) -> u64 {
         self.0.log_offset.0
     }
 
-    /// The id of its stream, a UUID as text.
+    /// The stream ID, as a UUID string.
     #[getter]
     fn stream(&self) -> String {
         self.0.stream.to_string()
     }
 
-    /// When it was appended, in microseconds since 1970.
+    /// The append time, in microseconds since the Unix epoch.
     #[getter]
     fn unix_micros(&self) -> i64 {
         self.0.unix_micros
     }
 
-    /// Its bytes, copied.
+    /// A copy of the payload.
     #[getter]
     fn payload(&self) -> &[u8] {
         &self.0.payload
     }
 
-    /// Its bytes in place, for `memoryview` and `numpy.frombuffer`.
+    /// A zero-copy view of the payload, for `memoryview` and `numpy.frombuffer`.
     #[getter]
     fn memory(&self) -> Memory {
         Memory(self.0.payload.clone())
@@ -64,49 +64,49 @@ impl Record {
     }
 }
 
-/// A record of a collection: what was submitted, with its numbers. Its parts are decoded as they are asked for.
+/// A committed operation and its position in the log. Fields are decoded on access.
 #[pyclass(frozen, module = "stratalog")]
 pub(crate) struct LogRecord(pub(crate) ingest::LogRecord);
 
 #[pymethods]
 impl LogRecord {
-    /// Its place in the whole log.
+    /// The record's position in the whole log.
     #[getter]
     fn seq_id(&self) -> u64 {
         self.0.seq_id.0
     }
 
-    /// Its place in its collection.
+    /// The record's position in its collection.
     #[getter]
     fn log_offset(&self) -> u64 {
         self.0.log_offset.0
     }
 
-    /// When it was submitted, in microseconds since 1970.
+    /// The submit time, in microseconds since the Unix epoch.
     #[getter]
     fn unix_micros(&self) -> i64 {
         self.0.unix_micros
     }
 
-    /// The record's name in its collection.
+    /// The user-assigned ID.
     #[getter]
     fn id(&self) -> &str {
         self.0.record.id()
     }
 
-    /// "add", "update", "upsert" or "delete".
+    /// The operation: "add", "update", "upsert" or "delete".
     #[getter]
     fn operation(&self) -> String {
         self.0.record.operation().name().to_lowercase()
     }
 
-    /// "float32" or "int32"; it may be named without an embedding.
+    /// The element type, "float32" or "int32". It can be set even if there is no embedding.
     #[getter]
     fn encoding(&self) -> Option<String> {
         self.0.record.encoding().map(|encoding| encoding.name().to_lowercase())
     }
 
-    /// The vector as a read-only numpy array, in place.
+    /// The embedding, as a read-only NumPy array that shares the log's memory.
     #[getter]
     fn embedding<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyAny>>> {
         let Some(view) = self.0.record.embedding() else { return Ok(None) };
@@ -123,13 +123,13 @@ impl LogRecord {
         self.0.record.document()
     }
 
-    /// Where the embedded thing is to be found.
+    /// The URI of the embedded resource.
     #[getter]
     fn uri(&self) -> Option<&str> {
         self.0.record.uri()
     }
 
-    /// Keys and values.
+    /// The metadata, as a new dict.
     #[getter]
     fn metadata<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
         self.0.record.metadata().map(|entries| metadata::to_dict(py, &entries, None)).transpose()
@@ -139,78 +139,78 @@ impl LogRecord {
         let LogRecord(ingest::LogRecord { seq_id, record, .. }) = self;
         let dimensions = record.embedding().map_or(0, |view| view.dimensions());
         format!(
-            "LogRecord(seq_id={seq_id}, operation='{}', id={:?}, embedding=<{dimensions} numbers>)",
+            "LogRecord(seq_id={seq_id}, operation='{}', id={:?}, embedding=<{dimensions} dimensions>)",
             record.operation().name().to_lowercase(),
             record.id()
         )
     }
 }
 
-/// `numpy.frombuffer` over bytes of the log: no copy.
+/// Wraps `bytes` in a NumPy array without copying.
 pub(crate) fn numpy<'py>(py: Python<'py>, bytes: Bytes, dtype: &str) -> PyResult<Bound<'py, PyAny>> {
     let numpy = py.import("numpy")?;
     if bytes.is_empty() {
-        return numpy.call_method1("empty", (0, dtype)); // `frombuffer` refuses an empty buffer
+        return numpy.call_method1("empty", (0, dtype)); // `frombuffer` rejects an empty buffer.
     }
     numpy.call_method1("frombuffer", (Memory(bytes), dtype))
 }
 
-/// A record from a dict. Enums stand for their values, as in Chroma's records.
+/// Parses an `OperationRecord` dict. The operation and encoding may be strings or Chroma's enums.
 pub(crate) fn from_dict(item: &Bound<'_, PyAny>) -> PyResult<OperationRecord> {
     let Ok(dict) = item.cast::<PyDict>() else {
-        return Err(wrong("record", "a dict", item.get_type()));
+        return Err(unexpected_value("record", "a dict", item.get_type()));
     };
     let mut record = OperationRecord::upsert(String::new());
     let (mut id, mut embedding) = (None, None);
     for (key, value) in dict {
-        let Ok(key) = key.cast::<PyString>() else { return Err(wrong("record", "str as keys", key)) };
+        let Ok(key) = key.cast::<PyString>() else { return Err(unexpected_value("record", "str keys", key)) };
         match key.to_str()? {
-            "id" => id = Some(text("id", &value)?),
+            "id" => id = Some(string("id", &value)?),
             "operation" => record.operation = operation(&value)?,
             "encoding" => record.encoding = encoding(&value)?,
             "embedding" => embedding = Some(value).filter(|value| !value.is_none()),
-            "document" => record.document = optional_text("document", &value)?,
-            "uri" => record.uri = optional_text("uri", &value)?,
+            "document" => record.document = optional_string("document", &value)?,
+            "uri" => record.uri = optional_string("uri", &value)?,
             "metadata" => record.metadata = metadata::from_dict(&value)?,
             other => {
-                let expected = "id, operation, embedding, encoding, document, uri and metadata as keys";
-                return Err(wrong("record", expected, format!("{other:?}")));
+                let expected = "the keys id, operation, embedding, encoding, document, uri or metadata";
+                return Err(unexpected_value("record", expected, format!("{other:?}")));
             }
         }
     }
-    record.id = id.ok_or_else(|| wrong("record", "an id", "none"))?;
+    record.id = id.ok_or_else(|| invalid_argument("missing required key \"id\""))?;
     if let Some(value) = embedding {
-        let vector = vector(&value, record.encoding)?;
+        let vector = parse_embedding(&value, record.encoding)?;
         record.encoding = Some(vector.encoding());
         record.embedding = Some(vector);
     }
     Ok(record)
 }
 
-pub(crate) fn optional_text(what: &str, value: &Bound<'_, PyAny>) -> PyResult<Option<String>> {
-    if value.is_none() { Ok(None) } else { text(what, value).map(Some) }
+fn optional_string(field: &str, value: &Bound<'_, PyAny>) -> PyResult<Option<String>> {
+    if value.is_none() { Ok(None) } else { string(field, value).map(Some) }
 }
 
-fn text(what: &str, value: &Bound<'_, PyAny>) -> PyResult<String> {
-    value.extract().map_err(|_| wrong(what, "str", value.get_type()))
+fn string(field: &str, value: &Bound<'_, PyAny>) -> PyResult<String> {
+    value.extract().map_err(|_| unexpected_value(field, "str", value.get_type()))
 }
 
-/// The name of an operation, in any case, or an enum with such a value.
+/// Parses a case-insensitive operation name, or an enum member with such a value.
 pub(crate) fn operation(value: &Bound<'_, PyAny>) -> PyResult<Operation> {
     let expected = "\"add\", \"update\", \"upsert\" or \"delete\"";
-    let name = name_of(value).map_err(|_| wrong("operation", expected, value))?;
-    Operation::from_name(&name).ok_or_else(|| wrong("operation", expected, value))
+    let name = variant_name(value).map_err(|_| unexpected_value("operation", expected, value))?;
+    Operation::from_name(&name).ok_or_else(|| unexpected_value("operation", expected, value))
 }
 
 fn encoding(value: &Bound<'_, PyAny>) -> PyResult<Option<Encoding>> {
     if value.is_none() {
         return Ok(None);
     }
-    let found = || wrong("encoding", "\"float32\", \"int32\" or None", value);
-    Encoding::from_name(&name_of(value).map_err(|_| found())?).ok_or_else(found).map(Some)
+    let error = || unexpected_value("encoding", "\"float32\", \"int32\" or None", value);
+    Encoding::from_name(&variant_name(value).map_err(|_| error())?).ok_or_else(error).map(Some)
 }
 
-fn name_of(value: &Bound<'_, PyAny>) -> PyResult<String> {
+fn variant_name(value: &Bound<'_, PyAny>) -> PyResult<String> {
     let name: String = match value.cast::<PyString>() {
         Ok(name) => name.to_str()?.to_owned(),
         Err(_) => value.getattr("value")?.extract()?,
@@ -218,55 +218,62 @@ fn name_of(value: &Bound<'_, PyAny>) -> PyResult<String> {
     Ok(name.to_uppercase())
 }
 
-/// Numbers from an array or a sequence: those of INT32 if they are asked for or stored as such, else floats.
-fn vector(value: &Bound<'_, PyAny>, encoding: Option<Encoding>) -> PyResult<Embedding> {
+/// Parses an array or sequence. Without an `encoding`, int32 arrays stay int32 and the rest become float32.
+fn parse_embedding(value: &Bound<'_, PyAny>, encoding: Option<Encoding>) -> PyResult<Embedding> {
     let py = value.py();
     if value.is_instance_of::<PyBytes>() || value.is_instance_of::<PyByteArray>() {
-        return Err(wrong("embedding", "numbers", value.get_type()));
+        return Err(unexpected_value("embedding", "numbers", value.get_type()));
     }
     let is_array = !value.is_instance_of::<PyList>();
     if is_array && encoding != Some(Encoding::Int32) {
         if let Ok(floats) = PyBuffer::<f32>::get(value) {
-            return Ok(Embedding::F32(flat(&floats)?.to_vec(py)?));
+            return Ok(Embedding::F32(require_1d(&floats)?.to_vec(py)?));
         }
         if let Ok(floats) = PyBuffer::<f64>::get(value) {
-            return narrowed(flat(&floats)?.to_vec(py)?);
+            return to_float32(require_1d(&floats)?.to_vec(py)?);
         }
     }
     if is_array
         && encoding != Some(Encoding::Float32)
         && let Ok(ints) = PyBuffer::<i32>::get(value)
     {
-        return Ok(Embedding::I32(flat(&ints)?.to_vec(py)?));
+        return Ok(Embedding::I32(require_1d(&ints)?.to_vec(py)?));
     }
     if is_array
         && let Ok(dtype) = value.getattr("dtype")
         && dtype.getattr("kind").and_then(|kind| kind.extract()).is_ok_and(|kind: char| !"fiu".contains(kind))
     {
-        // numpy would make floats of truths, and of the half of complex numbers.
-        return Err(wrong("embedding", "an array of numbers", format!("one of {dtype}")));
+        // NumPy would silently convert booleans and discard the imaginary part of complex numbers.
+        return Err(unexpected_value("embedding", "a real numeric dtype", dtype));
     }
     if encoding == Some(Encoding::Int32) {
-        let ints = value.extract().map_err(|_| wrong("embedding", "ints of 32 bits", value.get_type()))?;
+        let ints =
+            value.extract().map_err(|_| unexpected_value("embedding", "32-bit ints", value.get_type()))?;
         return Ok(Embedding::I32(ints));
     }
-    narrowed(value.extract().map_err(|_| wrong("embedding", "a sequence of numbers", value.get_type()))?)
+    to_float32(
+        value
+            .extract()
+            .map_err(|_| unexpected_value("embedding", "a sequence of numbers", value.get_type()))?,
+    )
 }
 
-fn narrowed(floats: Vec<f64>) -> PyResult<Embedding> {
-    let narrow: Vec<f32> = floats.iter().map(|float| *float as f32).collect();
-    let infinite = narrow.iter().filter(|float| float.is_infinite()).count();
-    if infinite > 0
-        && let Some(found) = floats.iter().find(|float| float.is_finite() && (**float as f32).is_infinite())
+/// Converts to float32, rejecting finite values that would overflow.
+fn to_float32(floats: Vec<f64>) -> PyResult<Embedding> {
+    let values: Vec<f32> = floats.iter().map(|float| *float as f32).collect();
+    let infinities = values.iter().filter(|float| float.is_infinite()).count();
+    if infinities > 0
+        && let Some(overflow) =
+            floats.iter().find(|float| float.is_finite() && (**float as f32).is_infinite())
     {
-        return Err(wrong("embedding", "numbers that float32 can hold", format!("{found:?}")));
+        return Err(unexpected_value("embedding", "values in the float32 range", format!("{overflow:?}")));
     }
-    Ok(Embedding::F32(narrow))
+    Ok(Embedding::F32(values))
 }
 
-fn flat<T: pyo3::buffer::Element>(numbers: &PyBuffer<T>) -> PyResult<&PyBuffer<T>> {
-    match numbers.dimensions() {
-        1 => Ok(numbers),
-        other => Err(wrong("embedding", "an array of one dimension", other)),
+fn require_1d<T: pyo3::buffer::Element>(buffer: &PyBuffer<T>) -> PyResult<&PyBuffer<T>> {
+    match buffer.dimensions() {
+        1 => Ok(buffer),
+        other => Err(unexpected_value("embedding", "1 dimension", other)),
     }
 }

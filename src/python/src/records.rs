@@ -1,4 +1,4 @@
-//! Records on their way out: one after the other, or as columns.
+//! A batch of decoded records, with row and column access.
 
 use bytes::Bytes;
 use pyo3::exceptions::PyIndexError;
@@ -6,11 +6,11 @@ use pyo3::prelude::*;
 use pyo3::types::{PyList, PySlice, PyString};
 use stratalog::ingest::{self, Encoding};
 
-use crate::errors::wrong;
+use crate::errors::invalid_argument;
 use crate::metadata;
 use crate::record::{LogRecord, numpy};
 
-/// Records of a collection, in order: a sequence of `LogRecord`, whose columns are attributes.
+/// A sequence of `LogRecord`s that also exposes each field as a column.
 #[pyclass(frozen, sequence, module = "stratalog")]
 pub(crate) struct Records(pub(crate) Vec<ingest::LogRecord>);
 
@@ -23,75 +23,77 @@ impl Records {
     fn __getitem__<'py>(&self, py: Python<'py>, index: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
         if let Ok(slice) = index.cast::<PySlice>() {
             let range = slice.indices(self.0.len() as isize)?;
-            let at = (0..range.slicelength as isize).map(|k| (range.start + k * range.step) as usize);
-            let some = at.filter_map(|at| self.0.get(at).cloned()).collect();
-            return Ok(Bound::new(py, Records(some))?.into_any());
+            let indices = (0..range.slicelength as isize).map(|i| (range.start + i * range.step) as usize);
+            let records = indices.filter_map(|index| self.0.get(index).cloned()).collect();
+            return Ok(Bound::new(py, Records(records))?.into_any());
         }
         let index: isize = index.extract()?;
-        let at = if index < 0 { index.checked_add_unsigned(self.0.len()) } else { Some(index) };
-        let record = at.and_then(|at| self.0.get(usize::try_from(at).ok()?));
-        let record = record.ok_or_else(|| PyIndexError::new_err("index beyond the records"))?;
+        let position = if index < 0 { index.checked_add_unsigned(self.0.len()) } else { Some(index) };
+        let record = position.and_then(|position| self.0.get(usize::try_from(position).ok()?));
+        let record = record.ok_or_else(|| PyIndexError::new_err("record index out of range"))?;
         Ok(Bound::new(py, LogRecord(record.clone()))?.into_any())
     }
 
-    /// Their SeqIds, as int64.
+    /// The SeqIds, as an int64 array.
     #[getter]
     fn seq_ids<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        self.numbers(py, |record| record.seq_id.0 as i64)
+        self.int_column(py, |record| record.seq_id.0 as i64)
     }
 
-    /// Their log_offsets, as int64.
+    /// The log offsets, as an int64 array.
     #[getter]
     fn log_offsets<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        self.numbers(py, |record| record.log_offset.0 as i64)
+        self.int_column(py, |record| record.log_offset.0 as i64)
     }
 
-    /// When each was submitted, in microseconds since 1970, as int64.
+    /// The submit times in microseconds since the Unix epoch, as an int64 array.
     #[getter]
     fn unix_micros<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        self.numbers(py, |record| record.unix_micros)
+        self.int_column(py, |record| record.unix_micros)
     }
 
-    /// Their ids.
+    /// The user-assigned IDs.
     #[getter]
     fn ids<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
-        PyList::new(py, self.0.iter().map(|one| one.record.id()))
+        PyList::new(py, self.0.iter().map(|entry| entry.record.id()))
     }
 
-    /// Their operations: "add", "update", "upsert" or "delete".
+    /// The operations: "add", "update", "upsert" or "delete".
     #[getter]
     fn operations<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         let name =
-            |one: &ingest::LogRecord| PyString::intern(py, &one.record.operation().name().to_lowercase());
+            |entry: &ingest::LogRecord| PyString::intern(py, &entry.record.operation().name().to_lowercase());
         PyList::new(py, self.0.iter().map(name))
     }
 
-    /// Their vectors: an array of float32 with one row for each record, NaN where a record has none.
+    /// The embeddings, as a float32 array of shape `(records, dimensions)`. Missing rows are filled with NaN.
+    ///
+    /// Raises `InvalidArgumentError` if the dimensions differ or an embedding is int32.
     #[getter]
     pub(crate) fn embeddings<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         let (bytes, width) = py.detach(|| self.matrix())?;
         numpy(py, bytes, "<f4")?.call_method1("reshape", (self.0.len(), width))
     }
 
-    /// Their documents, `None` where a record has none.
+    /// The documents, with `None` for missing values.
     #[getter]
     fn documents<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
-        PyList::new(py, self.0.iter().map(|one| one.record.document()))
+        PyList::new(py, self.0.iter().map(|entry| entry.record.document()))
     }
 
-    /// Their uris, `None` where a record has none.
+    /// The URIs, with `None` for missing values.
     #[getter]
     fn uris<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
-        PyList::new(py, self.0.iter().map(|one| one.record.uri()))
+        PyList::new(py, self.0.iter().map(|entry| entry.record.uri()))
     }
 
-    /// Their metadata as dicts, `None` where a record has none.
+    /// The metadata dicts, with `None` for missing values.
     #[getter]
     fn metadatas<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         let list = PyList::empty(py);
-        for one in &self.0 {
+        for entry in &self.0 {
             list.append(
-                one.record.metadata().map(|entries| metadata::to_dict(py, &entries, None)).transpose()?,
+                entry.record.metadata().map(|entries| metadata::to_dict(py, &entries, None)).transpose()?,
             )?;
         }
         Ok(list)
@@ -108,29 +110,30 @@ impl Records {
 }
 
 impl Records {
-    fn numbers<'py>(
+    fn int_column<'py>(
         &self,
         py: Python<'py>,
-        of: impl Fn(&ingest::LogRecord) -> i64,
+        field: impl Fn(&ingest::LogRecord) -> i64,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let bytes: Vec<u8> = self.0.iter().flat_map(|record| of(record).to_le_bytes()).collect();
+        let bytes: Vec<u8> = self.0.iter().flat_map(|record| field(record).to_le_bytes()).collect();
         numpy(py, bytes.into(), "<i8")
     }
 
-    /// All vectors, row by row, and how many numbers each has.
+    /// Returns the embeddings in row-major order, and their dimension.
     fn matrix(&self) -> PyResult<(Bytes, usize)> {
-        let embeddings = || self.0.iter().filter_map(|one| one.record.embedding());
+        let embeddings = || self.0.iter().filter_map(|entry| entry.record.embedding());
         let width = embeddings().next().map_or(0, |view| view.dimensions());
         if embeddings().any(|view| view.encoding() != Encoding::Float32) {
-            return Err(wrong("embeddings", "vectors of float32", "one of int32; read them one by one"));
+            return Err(invalid_argument("cannot stack int32 embeddings; read each record's embedding"));
         }
-        if let Some(other) = embeddings().map(|view| view.dimensions()).find(|found| *found != width) {
-            let expected = format!("as many numbers in each, {width}");
-            return Err(wrong("embeddings", &expected, format!("{other}; read them one by one")));
+        if let Some(other) = embeddings().map(|view| view.dimensions()).find(|len| *len != width) {
+            return Err(invalid_argument(format!(
+                "cannot stack embeddings with {width} and {other} dimensions; read each record's embedding"
+            )));
         }
         let mut bytes = Vec::with_capacity(self.0.len() * width * 4);
-        for one in &self.0 {
-            match one.record.embedding() {
+        for entry in &self.0 {
+            match entry.record.embedding() {
                 Some(view) => bytes.extend_from_slice(view.as_bytes()),
                 None => (0..width).for_each(|_| bytes.extend_from_slice(&f32::NAN.to_le_bytes())),
             }

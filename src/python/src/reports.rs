@@ -1,4 +1,4 @@
-//! What an operator does, and what is said of it: dicts with the fields of the reports of the library.
+//! Administrative operations, which return their reports as dicts.
 
 use std::path::PathBuf;
 
@@ -12,32 +12,37 @@ use stratalog::{CompactOptions, Error as LogError, Log, check};
 use crate::errors::exception;
 use crate::store::Store;
 
+/// Copies the listed fields of a struct into a new dict.
 macro_rules! dict {
-    ($py:ident, $of:ident: $($field:ident),+) => {{
+    ($py:ident, $source:ident: $($field:ident),+) => {{
         let dict = PyDict::new($py);
-        $(dict.set_item(stringify!($field), $of.$field)?;)+
+        $(dict.set_item(stringify!($field), $source.$field)?;)+
         dict
     }};
 }
 
-/// Rewrites segments without their dead records.
+/// Rewrites segments to reclaim the space of purged records.
 #[pyfunction]
-pub(crate) fn compact<'py>(py: Python<'py>, store: &Store, dead_share: f64) -> PyResult<Bound<'py, PyDict>> {
-    let options = CompactOptions::new().min_garbage_ratio(dead_share);
+pub(crate) fn compact<'py>(
+    py: Python<'py>,
+    store: &Store,
+    min_garbage_ratio: f64,
+) -> PyResult<Bound<'py, PyDict>> {
+    let options = CompactOptions::new().min_garbage_ratio(min_garbage_ratio);
     let log = store.log()?;
     let report = py.detach(|| log.compact(&options)).map_err(exception)?;
     Ok(dict!(py, report: bytes_before, bytes_after, rewritten, merged, freed, corrupt_segments, quarantined))
 }
 
-/// Copies the log as it is at one moment.
+/// Writes a point-in-time copy of the log to `target`.
 #[pyfunction]
 pub(crate) fn snapshot<'py>(py: Python<'py>, store: &Store, target: PathBuf) -> PyResult<Bound<'py, PyDict>> {
     let ingest = store.get()?;
     let report = py.detach(|| ingest.snapshot(&target)).map_err(exception)?;
-    copied(py, &report)
+    snapshot_dict(py, &report)
 }
 
-/// Figures of the log, all from memory.
+/// Returns the log's statistics without performing I/O.
 #[pyfunction]
 pub(crate) fn stat<'py>(py: Python<'py>, store: &Store) -> PyResult<Bound<'py, PyDict>> {
     let stats = store.log()?.stats();
@@ -51,7 +56,7 @@ pub(crate) fn stat<'py>(py: Python<'py>, store: &Store) -> PyResult<Bound<'py, P
     Ok(dict)
 }
 
-/// A subscription's state; `None` if there is none of that id.
+/// Returns the status of a subscription, or `None` if the ID is unknown or the log is closed.
 #[pyfunction]
 pub(crate) fn subscription<'py>(
     py: Python<'py>,
@@ -70,20 +75,20 @@ pub(crate) fn subscription<'py>(
     Ok(Some(dict))
 }
 
-fn copied<'py>(py: Python<'py>, report: &SnapshotReport) -> PyResult<Bound<'py, PyDict>> {
+fn snapshot_dict<'py>(py: Python<'py>, report: &SnapshotReport) -> PyResult<Bound<'py, PyDict>> {
     let dict = dict!(py, report: segments, bytes, written_bytes);
     dict.set_item("seq_id", report.seq_id.0)?;
     Ok(dict)
 }
 
-/// Makes a log in `directory` from a snapshot.
+/// Creates a log in `directory` from a snapshot, leaving the snapshot unchanged.
 #[pyfunction]
 pub(crate) fn restore(py: Python<'_>, snapshot: PathBuf, directory: PathBuf) -> PyResult<Bound<'_, PyDict>> {
     let report = py.detach(|| Log::restore(snapshot, directory)).map_err(exception)?;
-    copied(py, &report)
+    snapshot_dict(py, &report)
 }
 
-/// Reads every byte of a log, and lists what is wrong.
+/// Checks every byte of a log. In the result, `clean` is the verdict and `findings` lists any problems.
 #[pyfunction]
 pub(crate) fn verify(py: Python<'_>, directory: PathBuf) -> PyResult<Bound<'_, PyDict>> {
     let verify = || check::verify(&DiskStorage::existing(&directory)?, &mut |_| {});

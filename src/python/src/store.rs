@@ -1,59 +1,62 @@
-//! An open log, with its subscriptions.
+//! The native handle to an open log.
+
+use std::path::PathBuf;
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use stratalog::ingest::{Consumer as _, Error, Ingest, Producer as _};
+use stratalog::storage::DiskStorage;
 use stratalog::{
     Appended, Error as LogError, Log, LogOffset, PullOptions, SeqId, Start, StreamId, SubscriptionId,
 };
 
 use crate::batch::Batch;
-use crate::errors::{exception, wrong};
+use crate::errors::{exception, invalid_argument, unexpected_value};
 use crate::pending::Pending;
-use crate::process::Here;
+use crate::process::ProcessLocal;
 use crate::pull::Pull;
 use crate::read::Reader;
-use crate::{consume, options};
+use crate::{callback, options};
 
-/// A log with its subscriptions: what `stratalog.Log` and `stratalog.Ingest` are made of.
+/// An open log and its subscriptions. `stratalog.Log` and `stratalog.Ingest` both wrap this class.
 #[pyclass(frozen, module = "stratalog._native")]
-pub(crate) struct Store(Here<Ingest>);
+pub(crate) struct Store(ProcessLocal<Ingest>);
 
-/// A cursor: its name, SeqId and log_offset.
+/// A cursor's name, SeqId and log offset.
 type CursorTuple = (String, u64, u64);
 
 #[pymethods]
 impl Store {
-    /// Opens what is in `directory`, or something in memory.
+    /// Opens the log in `directory`, or an in-memory log if it is `None`.
     #[staticmethod]
     fn open(
         py: Python<'_>,
-        directory: Option<std::path::PathBuf>,
+        directory: Option<PathBuf>,
         read_only: bool,
-        given: &Bound<'_, PyDict>,
+        kwargs: &Bound<'_, PyDict>,
     ) -> PyResult<Store> {
-        let options = options::of_ingest(given)?;
+        let options = options::for_local(kwargs)?;
         let open = || match (directory, read_only) {
             (Some(directory), false) => options.open(directory),
             (Some(directory), true) => options.wrap(stratalog::Log::open_read_only(directory)?),
             (None, _) => options.ephemeral(),
         };
-        let opened = py.detach(open).map_err(exception)?;
-        Ok(Store(Here::new(opened)))
+        let ingest = py.detach(open).map_err(exception)?;
+        Ok(Store(ProcessLocal::new(ingest)))
     }
 
     /// Connects to a log service, or to a log in PostgreSQL.
     #[staticmethod]
-    fn connect(py: Python<'_>, address: &str, given: &Bound<'_, PyDict>) -> PyResult<Store> {
+    fn connect(py: Python<'_>, address: &str, kwargs: &Bound<'_, PyDict>) -> PyResult<Store> {
         #[cfg(feature = "postgres")]
         if stratalog_postgres::is_address(address) {
-            let options = options::of_database(given)?;
-            let connected = py.detach(|| options.connect(address)).map_err(exception)?;
-            return Ok(Store(Here::new(connected)));
+            let options = options::for_postgres(kwargs)?;
+            let ingest = py.detach(|| options.connect(address)).map_err(exception)?;
+            return Ok(Store(ProcessLocal::new(ingest)));
         }
-        let options = options::of_client(given)?;
-        let connected = py.detach(|| options.connect(address)).map_err(exception)?;
-        Ok(Store(Here::new(connected)))
+        let options = options::for_service(kwargs)?;
+        let ingest = py.detach(|| options.connect(address)).map_err(exception)?;
+        Ok(Store(ProcessLocal::new(ingest)))
     }
 
     /// Returns the address of a log in PostgreSQL without credentials, or `None` for any other log.
@@ -62,7 +65,7 @@ impl Store {
         Ok(address.contains("postgres://").then(|| address.to_owned()))
     }
 
-    /// Appends a batch, and returns the first SeqId, the first log_offset and the count.
+    /// Appends a batch and returns its first SeqId, first log offset and record count.
     #[pyo3(signature = (stream, batch, producer=None, next_offset=None))]
     fn append(
         &self,
@@ -73,13 +76,13 @@ impl Store {
         next_offset: Option<u64>,
     ) -> PyResult<(u64, u64, u64)> {
         let ingest = self.get()?;
-        let options = options::of_submit(producer, next_offset);
-        let (stream, batch) = (self.named(stream)?, &batch.get().0);
+        let options = options::for_submit(producer, next_offset);
+        let (stream, batch) = (self.register_stream(stream)?, &batch.get().0);
         let submit = || ingest.submit_batch(stream, batch, &options);
-        Ok(numbers(&consume::detached(py, submit)?.map_err(exception)?))
+        Ok(appended_tuple(&callback::detach_interruptible(py, submit)?.map_err(exception)?))
     }
 
-    /// As `append`, without the wait. Fails if the queue is full.
+    /// Starts an append without waiting for it to commit. Fails if the write queue is full.
     #[pyo3(signature = (stream, batch, producer=None, next_offset=None))]
     fn submit(
         &self,
@@ -90,17 +93,17 @@ impl Store {
         next_offset: Option<u64>,
     ) -> PyResult<Pending> {
         let ingest = self.get()?;
-        let options = options::of_submit(producer, next_offset).fail_if_full();
-        let (stream, batch) = (self.named(stream)?, &batch.get().0);
+        let options = options::for_submit(producer, next_offset).fail_if_full();
+        let (stream, batch) = (self.register_stream(stream)?, &batch.get().0);
         let submit = || ingest.submit_batch_async(stream, batch, &options);
         let pending = py.detach(submit).map_err(exception)?;
         Ok(Pending::new(async move {
-            let numbers = numbers(&pending.await.map_err(exception)?);
-            Python::attach(|py| Ok(numbers.into_pyobject(py)?.into_any().unbind()))
+            let appended = appended_tuple(&pending.await.map_err(exception)?);
+            Python::attach(|py| Ok(appended.into_pyobject(py)?.into_any().unbind()))
         }))
     }
 
-    /// Reads records as bytes: of a stream, or of all.
+    /// Opens a reader for the raw records of one stream, or of all streams.
     fn read(
         &self,
         py: Python<'_>,
@@ -113,49 +116,49 @@ impl Store {
         py.detach(|| Reader::open(log, stream, start, end)).map_err(exception)
     }
 
-    /// Reads the records of a collection, batch by batch.
+    /// Opens a reader for the decoded records of a collection.
     fn pull(
         &self,
         py: Python<'_>,
         stream: &Bound<'_, PyAny>,
         start: &Bound<'_, PyAny>,
         end: Option<u64>,
-        most: usize,
+        max_records: usize,
     ) -> PyResult<Pull> {
         let ingest = self.get()?;
         let (stream, mut start) = (stream_id(stream)?, options::start(start)?);
         let pull = || {
             if start == Start::After(SeqId(0)) {
-                // A reader from the beginning on gets what is left.
+                // Reading from the beginning skips purged records instead of failing.
                 let purged = ingest.collection(stream)?.purged;
                 start = Start::After(purged.map_or(SeqId(0), |point| point.seq_id));
             }
-            let options = PullOptions::new().start(start).end(end.map(SeqId)).max_batch_records(most);
+            let options = PullOptions::new().start(start).end(end.map(SeqId)).max_batch_records(max_records);
             ingest.pull(stream, options)
         };
         py.detach(pull).map(Pull::new).map_err(exception)
     }
 
-    /// Calls `function` with the records of a collection. Returns the subscription's id.
+    /// Subscribes `function` to a collection and returns the subscription ID.
     fn subscribe(
         &self,
         py: Python<'_>,
         stream: &Bound<'_, PyAny>,
         function: Py<PyAny>,
-        given: &Bound<'_, PyDict>,
+        kwargs: &Bound<'_, PyDict>,
     ) -> PyResult<String> {
         let ingest = self.get()?;
-        let (stream, options) = (stream_id(stream)?, options::of_subscription(given)?);
-        let consume = consume::calling(function);
-        let id = consume::detached(py, || ingest.subscribe(stream, options, consume))?.map_err(exception)?;
+        let (stream, options) = (stream_id(stream)?, options::for_subscription(kwargs)?);
+        let consume = callback::wrap(function);
+        let id = callback::detach_interruptible(py, || ingest.subscribe(stream, options, consume))?
+            .map_err(exception)?;
         Ok(id.to_string())
     }
 
-    /// Returns once the inline subscriptions of a stream were called with all that is committed.
+    /// Blocks until the stream's inline subscriptions have been called with every committed record.
     fn deliver(&self, py: Python<'_>, stream: &Bound<'_, PyAny>) -> PyResult<()> {
-        let ingest = self.get()?;
-        let stream = stream_id(stream)?;
-        consume::detached(py, || ingest.deliver(stream))?.map_err(exception)
+        let (ingest, stream) = (self.get()?, stream_id(stream)?);
+        callback::detach_interruptible(py, || ingest.deliver(stream))?.map_err(exception)
     }
 
     fn unsubscribe(&self, py: Python<'_>, id: &str) -> PyResult<()> {
@@ -164,91 +167,64 @@ impl Store {
     }
 
     fn committed(&self, py: Python<'_>) -> PyResult<u64> {
-        match self.get()?.log() {
+        let ingest = self.get()?;
+        match ingest.log() {
             Some(log) => Ok(log.committed().0),
-            _ => {
-                let ingest = self.get()?;
-                Ok(py.detach(|| ingest.status()).map_err(exception)?.newest_seq_id.0)
-            }
+            None => Ok(py.detach(|| ingest.status()).map_err(exception)?.newest_seq_id.0),
         }
     }
 
-    /// The id of the log; the one that it is a copy of, and the last SeqId that both have.
+    /// Returns the log's ID and, for a restored snapshot, the source log's ID and their last common SeqId.
     fn identity(&self, py: Python<'_>) -> PyResult<(String, Option<String>, u64)> {
         let ingest = self.get()?;
         let status = py.detach(|| ingest.status()).map_err(exception)?;
-        let (copy_of, upto) = status.copy_of.unzip();
-        Ok((status.log_id, copy_of, upto.map_or(0, |upto| upto.0)))
+        let (source_id, last_common) = status.copy_of.unzip();
+        Ok((status.log_id, source_id, last_common.map_or(0, |seq_id| seq_id.0)))
     }
 
-    fn advance_cursor(
-        &self,
-        py: Python<'_>,
-        stream: &Bound<'_, PyAny>,
-        name: &str,
-        seq_id: u64,
-    ) -> PyResult<CursorTuple> {
-        let ingest = self.get()?;
+    fn advance_cursor(&self, stream: &Bound<'_, PyAny>, name: &str, seq_id: u64) -> PyResult<CursorTuple> {
+        self.with_stream(stream, |ingest, id| ingest.advance_cursor(id, name, SeqId(seq_id)))
+            .map(cursor_tuple)
+    }
+
+    fn rollback_cursor(&self, stream: &Bound<'_, PyAny>, name: &str, seq_id: u64) -> PyResult<CursorTuple> {
+        self.with_stream(stream, |ingest, id| ingest.rollback_cursor(id, name, SeqId(seq_id)))
+            .map(cursor_tuple)
+    }
+
+    fn drop_cursor(&self, stream: &Bound<'_, PyAny>, name: &str) -> PyResult<bool> {
+        self.with_stream(stream, |ingest, id| ingest.drop_cursor(id, name))
+    }
+
+    /// Returns the named cursor, or raises `CursorNotFoundError`.
+    fn cursor(&self, stream: &Bound<'_, PyAny>, name: &str) -> PyResult<CursorTuple> {
+        let cursor = self.cursors(stream)?.into_iter().find(|cursor| cursor.0 == name);
         let stream = stream_id(stream)?;
-        py.detach(|| ingest.advance_cursor(stream, name, SeqId(seq_id))).map(cursor).map_err(exception)
+        cursor.ok_or_else(|| exception(LogError::CursorNotFound { stream, name: name.to_owned() }))
     }
 
-    fn rollback_cursor(
-        &self,
-        py: Python<'_>,
-        stream: &Bound<'_, PyAny>,
-        name: &str,
-        seq_id: u64,
-    ) -> PyResult<CursorTuple> {
-        let ingest = self.get()?;
-        let stream = stream_id(stream)?;
-        py.detach(|| ingest.rollback_cursor(stream, name, SeqId(seq_id))).map(cursor).map_err(exception)
+    fn cursors(&self, stream: &Bound<'_, PyAny>) -> PyResult<Vec<CursorTuple>> {
+        Ok(self.with_stream(stream, Ingest::cursors)?.into_iter().map(cursor_tuple).collect())
     }
 
-    fn drop_cursor(&self, py: Python<'_>, stream: &Bound<'_, PyAny>, name: &str) -> PyResult<bool> {
-        let ingest = self.get()?;
-        let stream = stream_id(stream)?;
-        py.detach(|| ingest.drop_cursor(stream, name)).map_err(exception)
+    fn backlog(&self, stream: &Bound<'_, PyAny>, name: &str) -> PyResult<u64> {
+        self.with_stream(stream, |ingest, id| ingest.backlog(id, name))
     }
 
-    /// A cursor; an error if there is none of that name.
-    fn cursor(&self, py: Python<'_>, stream: &Bound<'_, PyAny>, name: &str) -> PyResult<CursorTuple> {
-        let found = self.cursors(py, stream)?.into_iter().find(|cursor| cursor.0 == name);
-        let stream = stream_id(stream)?;
-        found.ok_or_else(|| exception(LogError::CursorNotFound { stream, name: name.to_owned() }))
+    /// Purges through `upto`, or through the slowest cursor, and returns the SeqId of the purge point.
+    fn purge(&self, stream: &Bound<'_, PyAny>, upto: Option<u64>) -> PyResult<Option<u64>> {
+        let point = self.with_stream(stream, |ingest, id| match upto {
+            Some(upto) => ingest.purge_upto(id, SeqId(upto)).map(Some),
+            None => ingest.purge_log(id),
+        })?;
+        Ok(point.map(|point| point.seq_id.0))
     }
 
-    fn cursors(&self, py: Python<'_>, stream: &Bound<'_, PyAny>) -> PyResult<Vec<CursorTuple>> {
-        let ingest = self.get()?;
-        let stream = stream_id(stream)?;
-        let cursors = py.detach(|| ingest.cursors(stream)).map_err(exception)?;
-        Ok(cursors.into_iter().map(cursor).collect())
+    fn delete(&self, stream: &Bound<'_, PyAny>) -> PyResult<()> {
+        self.with_stream(stream, Ingest::delete_log)
     }
 
-    fn backlog(&self, py: Python<'_>, stream: &Bound<'_, PyAny>, name: &str) -> PyResult<u64> {
-        let ingest = self.get()?;
-        let stream = stream_id(stream)?;
-        py.detach(|| ingest.backlog(stream, name)).map_err(exception)
-    }
-
-    /// Purges up to a SeqId, or what every cursor has passed. Returns up to where the stream is purged now.
-    fn purge(&self, py: Python<'_>, stream: &Bound<'_, PyAny>, upto: Option<u64>) -> PyResult<Option<u64>> {
-        let ingest = self.get()?;
-        let stream = stream_id(stream)?;
-        let purged = py.detach(|| match upto {
-            Some(upto) => ingest.purge_upto(stream, SeqId(upto)).map(Some),
-            None => ingest.purge_log(stream),
-        });
-        Ok(purged.map_err(exception)?.map(|point| point.seq_id.0))
-    }
-
-    fn delete(&self, py: Python<'_>, stream: &Bound<'_, PyAny>) -> PyResult<()> {
-        let ingest = self.get()?;
-        let stream = stream_id(stream)?;
-        py.detach(|| ingest.delete_log(stream)).map_err(exception)
-    }
-
-    /// Each stream by its id, and how many records it has.
+    /// Returns the ID and record count of each stream.
     fn streams(&self, py: Python<'_>) -> PyResult<Vec<(String, u64)>> {
         let log = self.log()?;
         let streams = py.detach(|| log.streams()).map_err(exception)?;
@@ -256,25 +232,25 @@ impl Store {
             let purged = log.purge_point(stream.stream).map_or(LogOffset(0), |point| point.log_offset);
             stream.last_log_offset.0.saturating_sub(purged.0)
         };
-        Ok(streams.iter().map(|one| (one.stream.to_string(), count(one))).collect())
+        Ok(streams.iter().map(|stats| (stats.stream.to_string(), count(stats))).collect())
     }
 
-    /// The names that streams were given, by their ids.
+    /// Returns the ID and name of each named stream.
     fn stream_names(&self) -> PyResult<Vec<(String, String)>> {
         let names = self.log()?.stream_names();
         Ok(names.into_iter().map(|(stream, name)| (stream.to_string(), name)).collect())
     }
 
-    /// Lets SeqIds go on at `next`.
+    /// Skips ahead so that the next record is assigned SeqId `next`.
     fn continue_at(&self, py: Python<'_>, next: u64) -> PyResult<()> {
         let log = self.log()?;
         py.detach(|| log.continue_at(SeqId(next))).map_err(exception)
     }
 
-    /// Begins `target` with the records of `source`, without a copy.
+    /// Creates `target` with the records of `source`, without copying them.
     fn fork(&self, py: Python<'_>, source: &Bound<'_, PyAny>, target: &Bound<'_, PyAny>) -> PyResult<()> {
         let ingest = self.get()?;
-        let (source, target) = (stream_id(source)?, self.named(target)?);
+        let (source, target) = (stream_id(source)?, self.register_stream(target)?);
         py.detach(|| ingest.fork_log(source, target, LogOffset(1))).map(drop).map_err(exception)
     }
 
@@ -303,16 +279,23 @@ impl Store {
         self.0.get()
     }
 
-    /// The log of this process.
+    /// Returns the underlying log, or an error if the backend is remote.
     pub(crate) fn log(&self) -> PyResult<&Log> {
-        match self.get()?.log() {
-            Some(log) => Ok(log),
-            _ => Err(wrong("log", "one of this process for this call", "one elsewhere: ask on its machine")),
-        }
+        self.get()?.log().ok_or_else(|| invalid_argument("this operation is available only on a local log"))
     }
 
-    /// The stream to write to. A name that is no UUID is stored, so that it can be listed.
-    fn named(&self, stream: &Bound<'_, PyAny>) -> PyResult<StreamId> {
+    /// Resolves `stream` and runs `operation` on it with the GIL released.
+    fn with_stream<T: Send>(
+        &self,
+        stream: &Bound<'_, PyAny>,
+        operation: impl FnOnce(&Ingest, StreamId) -> Result<T, Error> + Send,
+    ) -> PyResult<T> {
+        let (ingest, id) = (self.get()?, stream_id(stream)?);
+        stream.py().detach(|| operation(ingest, id)).map_err(exception)
+    }
+
+    /// Resolves the target of a write. A local log also stores the stream's name so that it can be listed.
+    fn register_stream(&self, stream: &Bound<'_, PyAny>) -> PyResult<StreamId> {
         match (self.get()?.log(), stream.extract::<&str>()) {
             (Some(log), Ok(name)) => log.name_stream(name).map_err(exception),
             _ => stream_id(stream),
@@ -320,19 +303,29 @@ impl Store {
     }
 }
 
-/// A name, a UUID as text, or a `uuid.UUID`.
+/// Raises `InvalidArgumentError` if `path` is a URL or connection string. Creates nothing.
+#[pyfunction]
+pub(crate) fn check_path(py: Python<'_>, path: PathBuf) -> PyResult<()> {
+    match py.detach(|| DiskStorage::existing(&path)) {
+        Err(error @ LogError::Invalid(_)) => Err(exception(error)),
+        // The directory need not exist yet, and opening the log reports any other failure.
+        _ => Ok(()),
+    }
+}
+
+/// Converts a name, a UUID string or a `uuid.UUID` into a stream ID.
 fn stream_id(stream: &Bound<'_, PyAny>) -> PyResult<StreamId> {
     if let Ok(name) = stream.extract::<&str>() {
         return Ok(StreamId::named(name));
     }
     let number = stream.getattr("int").and_then(|number| number.extract());
-    number.map(StreamId::from_u128).map_err(|_| wrong("stream", "a name or a UUID", stream))
+    number.map(StreamId::from_u128).map_err(|_| unexpected_value("stream", "a name or a UUID", stream))
 }
 
-fn numbers(appended: &Appended) -> (u64, u64, u64) {
+fn appended_tuple(appended: &Appended) -> (u64, u64, u64) {
     (appended.first_seq_id.0, appended.first_log_offset.0, appended.count.into())
 }
 
-fn cursor(cursor: stratalog::Cursor) -> CursorTuple {
+fn cursor_tuple(cursor: stratalog::Cursor) -> CursorTuple {
     (cursor.name, cursor.seq_id.0, cursor.log_offset.0)
 }

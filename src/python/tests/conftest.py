@@ -1,3 +1,5 @@
+"""Fixtures that provide each backend."""
+
 import os
 import subprocess
 from collections.abc import Iterator
@@ -11,9 +13,9 @@ import stratalog
 
 @contextmanager
 def service(directory: Path, listen: str = "127.0.0.1:0") -> Iterator[str]:
-    """The address of a log service, which ends with the block."""
+    """Run ``stratalogd`` for the duration of the block and yield its URL."""
     if "STRATALOGD" not in os.environ:
-        pytest.skip("expected the path of stratalogd in STRATALOGD, found none")
+        pytest.skip("set STRATALOGD to the path of the stratalogd binary")
     command = [os.environ["STRATALOGD"], "--listen", listen, "--dir", str(directory)]
     options = {"STRATALOG_ALLOW_RESET": "true", "STRATALOG_DRAIN_MS": "0"}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | options) as server:
@@ -26,21 +28,18 @@ def service(directory: Path, listen: str = "127.0.0.1:0") -> Iterator[str]:
             assert server.wait(20) == 0
 
 
-@pytest.fixture(params=["in memory", "in a directory", "of a service", "in PostgreSQL"])
+@pytest.fixture(params=["memory", "disk", "service", "postgres"])
 def ingest(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[stratalog.Ingest]:
-    """All forms keep the same promises."""
-    if request.param == "of a service":
-        with service(tmp_path / "log") as address, stratalog.connect(address) as connected:
-            yield connected
-        return
-    if request.param == "in PostgreSQL":
+    """Yield an empty log on each backend."""
+    if request.param == "service":
+        with service(tmp_path / "log") as address, stratalog.connect(address) as ingest:
+            yield ingest
+    elif request.param == "postgres":
         if "TEST_POSTGRES" not in os.environ:
-            pytest.skip("expected a server's address in TEST_POSTGRES, found none; src/postgres/cluster gives it")
-        schema = f"test_{uuid4().hex}"
-        address = os.environ["TEST_POSTGRES"]
-        with stratalog.connect(address, schema=schema, connections=4, allow_single_node=True) as connected:
-            yield connected
-        return
-    in_memory = request.param == "in memory"
-    with stratalog.Ingest.ephemeral() if in_memory else stratalog.Ingest.open(tmp_path / "log") as opened:
-        yield opened
+            pytest.skip("TEST_POSTGRES is not set; run the tests under src/postgres/cluster")
+        address, schema = os.environ["TEST_POSTGRES"], f"test_{uuid4().hex}"
+        with stratalog.connect(address, schema=schema, connections=4, allow_single_node=True) as ingest:
+            yield ingest
+    else:
+        with stratalog.Ingest(tmp_path / "log" if request.param == "disk" else None) as ingest:
+            yield ingest

@@ -34,8 +34,15 @@ class CustomAwaitable:
         yield
 
 
-DECLARED = [coroutine, generator, async_generator, partial(coroutine), AsyncCallable(), partial(AsyncCallable())]
-RETURNED = [
+ASYNC_CALLBACKS = [
+    coroutine,
+    generator,
+    async_generator,
+    partial(coroutine),
+    AsyncCallable(),
+    partial(AsyncCallable()),
+]
+DEFERRING_CALLBACKS = [
     lambda records: coroutine(records),
     lambda records: generator(records),
     lambda records: async_generator(records),
@@ -47,15 +54,15 @@ RETURNED = [
 
 
 def test_asynchronous_callbacks_are_rejected(ingest: Ingest) -> None:
-    for callback in DECLARED:
+    for callback in ASYNC_CALLBACKS:
         with pytest.raises(InvalidArgumentError, match="before it returns"):
             ingest.subscribe("notes", callback, "index", advance_cursor=True)
     assert ingest.cursors("notes") == []
 
 
 @pytest.mark.parametrize("inline", [False, True])
-def test_a_deferred_result_stops_the_subscription_and_keeps_the_cursor(ingest: Ingest, inline: bool) -> None:
-    for count, callback in enumerate(RETURNED, 1):
+def test_deferred_result_stops_subscription_without_advancing_cursor(ingest: Ingest, inline: bool) -> None:
+    for count, callback in enumerate(DEFERRING_CALLBACKS, 1):
         with ingest.subscribe("notes", callback, "index", advance_cursor=True, inline=inline) as subscription:
             ingest.submit("notes", [{"id": "a"}])
             deadline = time.monotonic() + 60
@@ -66,7 +73,7 @@ def test_a_deferred_result_stops_the_subscription_and_keeps_the_cursor(ingest: I
         assert ingest.backlog("notes", "index") == count
 
 
-def test_other_results_are_ignored(ingest: Ingest) -> None:
+def test_other_return_values_are_ignored(ingest: Ingest) -> None:
     with ingest.subscribe("notes", lambda records: records.ids, inline=True) as subscription:
         ingest.submit("notes", [{"id": "a"}])
         assert subscription.status["delivered"] == 1

@@ -1,4 +1,4 @@
-"""A log of bytes, its directory, and what an operator does with it."""
+"""Tests for ``Log``: durability, locking, maintenance and errors."""
 
 import os
 import pickle
@@ -14,11 +14,11 @@ import stratalog
 from stratalog import Log, errors
 
 
-def payloads(log: Log, *where: object, **options: object) -> list[bytes]:
-    return [record.payload for record in log.read(*where, **options)]  # type: ignore[arg-type]
+def payloads(log: Log, *args: object, **options: object) -> list[bytes]:
+    return [record.payload for record in log.read(*args, **options)]  # type: ignore[arg-type]
 
 
-def test_what_was_appended_is_there_after_a_restart(tmp_path: Path) -> None:
+def test_records_survive_reopen(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
         assert log.append("events", [b"a", b"b"]) == range(1, 3)
         assert log.append("others", b"c") == range(3, 4)
@@ -29,7 +29,7 @@ def test_what_was_appended_is_there_after_a_restart(tmp_path: Path) -> None:
         assert payloads(log, None, 0, 2) == [b"a", b"b"]
 
 
-def test_a_log_says_what_is_in_it_and_syncs_when_asked(tmp_path: Path) -> None:
+def test_sync_stat_and_stream_names(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log", durability="buffered") as log:
         log.append("events", [b"a", b"b"])
         log.sync()
@@ -38,7 +38,7 @@ def test_a_log_says_what_is_in_it_and_syncs_when_asked(tmp_path: Path) -> None:
         assert stat["durable"] == stat["committed"] == 2
 
 
-def test_what_was_acknowledged_survives_a_kill(tmp_path: Path) -> None:
+def test_acknowledged_records_survive_sigkill(tmp_path: Path) -> None:
     program = """if True:
         import os, signal, sys, stratalog
         log = stratalog.Log.open(sys.argv[1])
@@ -46,13 +46,13 @@ def test_what_was_acknowledged_survives_a_kill(tmp_path: Path) -> None:
             log.append("events", str(k).encode())
         os.kill(os.getpid(), signal.SIGKILL)
     """
-    killed = subprocess.run([sys.executable, "-c", program, str(tmp_path / "log")])
-    assert killed.returncode == -signal.SIGKILL
+    result = subprocess.run([sys.executable, "-c", program, str(tmp_path / "log")])
+    assert result.returncode == -signal.SIGKILL
     with Log.open(tmp_path / "log") as log:
         assert payloads(log) == [str(k).encode() for k in range(50)]
 
 
-def test_a_log_that_nobody_closes_is_closed_at_the_end_of_the_process(tmp_path: Path) -> None:
+def test_log_is_closed_at_exit(tmp_path: Path) -> None:
     program = """if True:
         import sys, stratalog
         ingest = stratalog.Ingest.open(sys.argv[1], durability="buffered")
@@ -64,44 +64,44 @@ def test_a_log_that_nobody_closes_is_closed_at_the_end_of_the_process(tmp_path: 
         assert [record.id for record in ingest.read("notes")] == ["a"]
 
 
-def test_a_log_that_nobody_closes_is_closed_with_its_last_reference() -> None:
+def test_dropping_log_during_callback_does_not_deadlock() -> None:
     program = """if True:
         import sys, threading, stratalog
-        called, go_on = threading.Event(), threading.Event()
+        called, resume = threading.Event(), threading.Event()
         ingest = stratalog.Ingest.ephemeral()
-        ingest.subscribe("notes", lambda records: (called.set(), go_on.wait()))
+        ingest.subscribe("notes", lambda records: (called.set(), resume.wait()))
         ingest.submit("notes", [{"id": "a"}])
         called.wait()
-        sys.setswitchinterval(1000)  # so that the callback waits for the interpreter
-        go_on.set()
+        sys.setswitchinterval(1000)  # Keeps the callback waiting for the GIL.
+        resume.set()
         del ingest
     """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
-def test_a_log_that_fails_to_close_keeps_no_other_from_it() -> None:
-    class Failing:
+def test_close_stores_continues_after_failure() -> None:
+    class FailingStore:
         def close(self) -> None:
             raise OSError
 
     with Log.ephemeral() as log:
-        stratalog.opened.close_each([Failing(), log._store])  # type: ignore[list-item]
+        stratalog.base.close_stores([FailingStore(), log._store])  # type: ignore[list-item]
         assert log._store.is_closed()
 
 
-def test_one_process_writes_and_others_read(tmp_path: Path) -> None:
+def test_writer_lock_allows_only_readers(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
         log.append("events", b"a")
-        with pytest.raises(errors.LockedError) as locked:
+        with pytest.raises(errors.LockedError) as excinfo:
             Log.open(tmp_path / "log")
-        assert locked.value.pid == os.getpid()
+        assert excinfo.value.pid == os.getpid()
         with Log.open(tmp_path / "log", read_only=True) as reader:
-            assert next(reader.read(wait=30)).payload == b"a"  # a moment after the append
+            assert next(reader.read(wait=30)).payload == b"a"  # Visibility lags the append.
             with pytest.raises(errors.ReadOnlyError):
                 reader.append("events", b"b")
 
 
-def test_a_forked_child_is_told_to_open_its_own(tmp_path: Path) -> None:
+def test_append_in_forked_child_fails(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
         child = os.fork()
         if child == 0:
@@ -115,21 +115,21 @@ def test_a_forked_child_is_told_to_open_its_own(tmp_path: Path) -> None:
         log.append("events", b"b")
 
 
-def test_a_wait_at_the_tail_ends_with_its_time_or_with_ctrl_c(tmp_path: Path) -> None:
+def test_blocking_read_ends_on_timeout_or_sigint(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
         log.append("events", b"a")
         assert payloads(log, wait=0.01) == [b"a"]
-        # Python takes no Ctrl-C where its parent ignores it, as a shell's background jobs do.
-        before = signal.signal(signal.SIGINT, signal.default_int_handler)
+        # Python installs no SIGINT handler if its parent ignores the signal, as in a background job.
+        previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
         try:
             threading.Timer(0.05, signal.raise_signal, [signal.SIGINT]).start()
             with pytest.raises(KeyboardInterrupt):
                 payloads(log, wait=True)
         finally:
-            signal.signal(signal.SIGINT, before)
+            signal.signal(signal.SIGINT, previous_handler)
 
 
-def test_a_record_is_read_in_place() -> None:
+def test_memory_is_read_only_buffer() -> None:
     with Log.ephemeral() as log:
         log.append("numbers", np.arange(4, dtype=np.int32).tobytes())
         (record,) = log.read("numbers")
@@ -152,22 +152,22 @@ def test_snapshot_restore_compact_and_verify(tmp_path: Path) -> None:
     assert stratalog.verify(tmp_path / "restored")["clean"]
 
 
-def test_damage_is_found_and_named(tmp_path: Path) -> None:
+def test_corruption_report_names_file(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
         log.append("events", b"a" * 1000)
     (segment,) = (tmp_path / "log").glob("*.segment")
-    damaged = bytearray(segment.read_bytes())
-    damaged[damaged.index(b"a" * 1000) + 500] ^= 1
-    segment.write_bytes(damaged)
+    data = bytearray(segment.read_bytes())
+    data[data.index(b"a" * 1000) + 500] ^= 1
+    segment.write_bytes(data)
     report = stratalog.verify(tmp_path / "log")
     assert not report["clean"]
     assert any(segment.name in finding for finding in report["findings"])
-    with Log.open(tmp_path / "log", read_only=True) as log, pytest.raises(errors.CorruptError) as corrupt:
+    with Log.open(tmp_path / "log", read_only=True) as log, pytest.raises(errors.CorruptError) as excinfo:
         payloads(log)
-    assert segment.name in corrupt.value.file
+    assert segment.name in excinfo.value.file
 
 
-def test_what_stands_before_damage_is_read(tmp_path: Path) -> None:
+def test_records_before_corruption_are_readable(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
         for payload in (b"a" * 1000, b"b" * 1000):
             log.append("events", payload)
@@ -180,20 +180,23 @@ def test_what_stands_before_damage_is_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "options", [{"durability": "often"}, {"durability": -1.0}, {"segment_bytes": 1}, {"segment_size": 1 << 20}]
+    "options",
+    [{"durability": "often"}, {"durability": -1.0}, {"segment_bytes": 1}, {"segment_size": 1 << 20}],
 )
-def test_an_option_that_is_none_is_refused(options: dict[str, object]) -> None:
+def test_invalid_option_is_rejected(options: dict[str, object]) -> None:
     with pytest.raises(errors.InvalidArgumentError, match="expected"):
         Log.ephemeral(**options)  # type: ignore[arg-type]
 
 
-def test_every_error_says_what_to_do() -> None:
+def test_every_error_has_exactly_one_category() -> None:
     kinds = {"InvalidArgument", "Conflict", "Retry", "Reopen", "Repair", "Skip"}
     kinds = {getattr(errors, f"{kind}Error") for kind in kinds}
-    classes = [one for one in vars(errors).values() if isinstance(one, type) and issubclass(one, errors.Error)]
+    classes = [
+        cls for cls in vars(errors).values() if isinstance(cls, type) and issubclass(cls, errors.Error)
+    ]
     assert len(classes) > 35
-    for one in classes:
-        assert one is errors.Error or one in kinds or len(kinds & set(one.__mro__)) == 1
-        assert one.__doc__
+    for cls in classes:
+        assert cls is errors.Error or cls in kinds or len(kinds & set(cls.__mro__)) == 1
+        assert cls.__doc__
     error = errors.BlockedByCursorError("text", {"cursor": "slow"})
     assert pickle.loads(pickle.dumps(error)).cursor == "slow"

@@ -11,25 +11,29 @@ from stratalog.errors import InvalidArgumentError
 
 
 @pytest.mark.parametrize("options", [{"root_certificate": b"a"}, {"certificate": b"a", "key": b"b"}])
-def test_tls_options_are_refused_on_a_plaintext_address(options: dict[str, Any]) -> None:
+def test_tls_options_are_rejected_for_plaintext_address(options: dict[str, Any]) -> None:
     with pytest.raises(InvalidArgumentError, match="use https://"):
         stratalog.connect("http://127.0.0.1:1", deadline=0, **options)
 
 
 @pytest.mark.parametrize(
-    "address", ["host=db password=hunter2", "http://log:hunter2@127.0.0.1:1", "postgres://log:x@hunter2@db/log"]
+    "address",
+    ["host=db password=hunter2", "http://log:hunter2@127.0.0.1:1", "postgres://log:x@hunter2@db/log"],
 )
-def test_exceptions_hide_the_password(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exceptions_hide_password(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    for call in (lambda: stratalog.connect(address, deadline=0), lambda: stratalog.Ingest.open(Path(address))):
-        with pytest.raises(InvalidArgumentError) as raised:
+    for call in (
+        lambda: stratalog.connect(address, deadline=0),
+        lambda: stratalog.Ingest.open(Path(address)),
+    ):
+        with pytest.raises(InvalidArgumentError) as excinfo:
             call()
-        assert "hunter2" not in f"{raised.value} {raised.value!r} {vars(raised.value)}"
+        assert "hunter2" not in f"{excinfo.value} {excinfo.value!r} {vars(excinfo.value)}"
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize("address", ["host=db password=hunter2", "postgres://log:hunter2@db/log"])
-def test_chroma_creates_no_directory_from_a_connection_string(
+def test_chroma_rejects_connection_string_as_path(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chroma = pytest.importorskip("stratalog.chroma")
@@ -40,7 +44,7 @@ def test_chroma_creates_no_directory_from_a_connection_string(
 
 
 @pytest.mark.skipif("TEST_POSTGRES" not in os.environ, reason="needs a server from src/postgres/cluster")
-def test_repr_hides_the_password() -> None:
+def test_repr_hides_password() -> None:
     server, schema = os.environ["TEST_POSTGRES"], f"test_{uuid4().hex}"
     for address in (f"{server}?password=hunter2", server.replace("@", ":x/hunter2@")):
         with stratalog.connect(address, schema=schema, allow_single_node=True) as ingest:

@@ -1,8 +1,9 @@
-"""Chroma's own Python client of the log service, unmodified, against `stratalogd`.
+"""Tests ``stratalogd`` with Chroma's unmodified Python ``LogService`` client.
 
     STRATALOGD=target/debug/stratalogd pytest src/service/tests/chroma_python.py
 
-needs `chromadb` and `grpcio-tools`. The wheel of chromadb lacks the modules of its interface; they are made from ours.
+Requires ``chromadb`` and ``grpcio-tools``. Chroma's wheel omits its gRPC stubs, so they are generated from
+our .proto files.
 """
 
 import os
@@ -13,6 +14,7 @@ import threading
 import types
 import uuid
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import chromadb
@@ -21,31 +23,33 @@ import pytest
 from chromadb.config import Settings
 from grpc_tools import protoc
 
-PROTO = Path(__file__).parents[2] / "client" / "proto"
+PROTO = Path(__file__).parents[2] / "proto" / "proto"
 DATA, HEADERS = 0, 1
 
 
 @pytest.fixture(scope="session")
-def interface(tmp_path_factory: pytest.TempPathFactory) -> None:
-    out = tmp_path_factory.mktemp("interface")
+def grpc_stubs(tmp_path_factory: pytest.TempPathFactory) -> None:
+    out = tmp_path_factory.mktemp("stubs")
     files = [f"chromadb/proto/{name}.proto" for name in ("chroma", "logservice")]
-    assert protoc.main(["protoc", f"-I{PROTO}", f"--python_out={out}", f"--grpc_python_out={out}", *files]) == 0
+    assert (
+        protoc.main(["protoc", f"-I{PROTO}", f"--python_out={out}", f"--grpc_python_out={out}", *files]) == 0
+    )
     chromadb.proto.__path__.append(str(out / "chromadb/proto"))
-    # Chroma's conversions name messages of its other services in annotations.
-    anything = lambda name: type(name, (), {})  # noqa: E731
-    other = types.ModuleType("chromadb.proto.query_executor_pb2")
-    other.__getattr__ = anything  # type: ignore[method-assign]
-    sys.modules[other.__name__] = other
+    # Chroma's type annotations refer to messages of its other services, so those need placeholders.
+    placeholder = lambda name: type(name, (), {})  # noqa: E731
+    module = types.ModuleType("chromadb.proto.query_executor_pb2")
+    module.__getattr__ = placeholder  # type: ignore[method-assign]
+    sys.modules[module.__name__] = module
     import chromadb.proto.chroma_pb2 as messages
 
-    messages.__getattr__ = anything
+    messages.__getattr__ = placeholder
 
 
 class Proxy:
-    """Stands between client and server, and may lose an answer with its connection."""
+    """A TCP proxy that can drop a response by closing the connection."""
 
     def __init__(self, port: int) -> None:
-        self.target, self.lose_next_answer, self.lost = port, False, 0
+        self.target, self.drop_next_response, self.dropped = port, False, 0
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.port = self.listener.getsockname()[1]
         threading.Thread(target=self._accept, daemon=True).start()
@@ -57,26 +61,22 @@ class Proxy:
             threading.Thread(target=self._forward, args=(client, server, False), daemon=True).start()
             threading.Thread(target=self._forward, args=(server, client, True), daemon=True).start()
 
-    def _forward(self, source: socket.socket, target: socket.socket, answers: bool) -> None:
-        try:
+    def _forward(self, source: socket.socket, target: socket.socket, from_server: bool) -> None:
+        with suppress(OSError):
             while data := source.recv(1 << 16):
-                # The type of an HTTP/2 frame; the others are no part of an answer.
-                if answers and self.lose_next_answer and data[3] in (DATA, HEADERS):
-                    self.lose_next_answer = False
-                    self.lost += 1
+                # Byte 3 is the HTTP/2 frame type. Other types are not part of a response.
+                if from_server and self.drop_next_response and data[3] in (DATA, HEADERS):
+                    self.drop_next_response = False
+                    self.dropped += 1
                     break
                 target.sendall(data)
-        except OSError:
-            pass
-        for one in (source, target):
-            try:
-                one.shutdown(socket.SHUT_RDWR)
-            except OSError:
-                pass
+        for connection in (source, target):
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
 
 
 @pytest.fixture
-def proxy(interface: None, tmp_path: Path) -> Iterator[Proxy]:
+def proxy(grpc_stubs: None, tmp_path: Path) -> Iterator[Proxy]:
     command = [os.environ["STRATALOGD"], "--listen", "127.0.0.1:0", "--dir", str(tmp_path / "log")]
     server = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     assert server.stdout is not None
@@ -100,14 +100,16 @@ def client(port: int) -> "chromadb.api.ClientAPI":
     )
 
 
-def test_what_a_chroma_client_does_arrives_as_records_and_once(proxy: Proxy) -> None:
+def test_writes_are_stored_exactly_once(proxy: Proxy) -> None:
     chroma = client(proxy.port)
     collection = chroma.create_collection(f"c-{uuid.uuid4()}", embedding_function=None)
     log = chroma._server._producer  # type: ignore[attr-defined]
-    collection.add(ids=["a", "b"], embeddings=[[1, 2], [3, 4]], metadatas=[{"n": 1}, {"n": 2}], documents=["x", "y"])
+    collection.add(
+        ids=["a", "b"], embeddings=[[1, 2], [3, 4]], metadatas=[{"n": 1}, {"n": 2}], documents=["x", "y"]
+    )
     collection.upsert(ids=["c"], embeddings=[[5, 6]])
     records = log.pull_logs(collection.id, 1, 100)
-    assert [(one.log_offset, one.record.id, one.record.operation) for one in records] == [
+    assert [(entry.log_offset, entry.record.id, entry.record.operation) for entry in records] == [
         (1, "a", 0),
         (2, "b", 0),
         (3, "c", 2),
@@ -118,8 +120,12 @@ def test_what_a_chroma_client_does_arrives_as_records_and_once(proxy: Proxy) -> 
     from chromadb.types import Operation, OperationRecord
 
     for n, operation in enumerate([Operation.UPDATE, Operation.DELETE, Operation.UPSERT]):
-        record = OperationRecord(id=f"r{n}", embedding=None, encoding=None, metadata={"n": n}, operation=operation)
-        proxy.lose_next_answer = True
+        record = OperationRecord(
+            id=f"r{n}", embedding=None, encoding=None, metadata={"n": n}, operation=operation
+        )
+        proxy.drop_next_response = True
         assert log.push_logs(collection.id, [to_proto_submit(record)]) == 1
-        assert proxy.lost == n + 1
-        assert [one.record.id for one in log.pull_logs(collection.id, 4, 100)] == [f"r{k}" for k in range(n + 1)]
+        assert proxy.dropped == n + 1
+        assert [entry.record.id for entry in log.pull_logs(collection.id, 4, 100)] == [
+            f"r{k}" for k in range(n + 1)
+        ]

@@ -1,8 +1,8 @@
-"""Our interface is that of the crate `chroma-types`, by which Chroma's own services speak to their log.
+"""Compares our ``LogService`` definition with the one in Chroma's ``chroma-types`` crate.
 
     pytest src/service/tests/chroma_types.py
 
-needs `grpcio-tools`, and reads the crate from crates.io. What ours has beyond it is newer, and optional.
+Requires ``grpcio-tools`` and downloads the crate from crates.io.
 """
 
 import io
@@ -17,64 +17,76 @@ from google.protobuf.descriptor_pb2 import EnumDescriptorProto, FileDescriptorSe
 from grpc_tools import protoc
 
 CRATE = "chroma-types-0.15.0"
-OURS = Path(__file__).parents[2] / "client" / "proto"
-NEWER = {"condition", "first_inserted_record_offset"}
+PROTO = Path(__file__).parents[2] / "proto" / "proto"
+# Optional fields that are newer than this release of the crate.
+NEWER_FIELDS = {"condition", "first_inserted_record_offset"}
 
 
 @pytest.fixture
-def theirs(tmp_path: Path) -> Path:
+def upstream(tmp_path: Path) -> Path:
     url = f"https://static.crates.io/crates/chroma-types/{CRATE}.crate"
     try:
-        with urllib.request.urlopen(url, timeout=60) as answer:
-            crate = io.BytesIO(answer.read())
+        with urllib.request.urlopen(url, timeout=60) as response:
+            crate = io.BytesIO(response.read())
     except OSError as error:
-        pytest.skip(f"expected {CRATE} at {url}, found {error}")
+        pytest.skip(f"failed to download {url}: {error}")
     with tarfile.open(fileobj=crate) as files:
         files.extractall(tmp_path, filter="data")
     return tmp_path / CRATE / "idl"
 
 
-def interface(root: Path, out: Path) -> tuple[Any, dict[str, Any]]:
-    """The calls of the log service, and every type that they use."""
-    own = Path(grpc_tools.__file__).parent / "_proto"
+def describe_service(root: Path, out: Path) -> tuple[Any, dict[str, Any]]:
+    """Return the methods of ``LogService`` and all types that they reference."""
+    builtin_protos = Path(grpc_tools.__file__).parent / "_proto"
     names = [f"chromadb/proto/{name}.proto" for name in ("chroma", "logservice")]
-    arguments = [f"-I{root}", f"-I{own}", f"--descriptor_set_out={out}", "--include_imports", *names]
+    arguments = [
+        f"-I{root}",
+        f"-I{builtin_protos}",
+        f"--descriptor_set_out={out}",
+        "--include_imports",
+        *names,
+    ]
     assert protoc.main(["protoc", *arguments]) == 0
     files = FileDescriptorSet.FromString(out.read_bytes()).file
-    known: dict[str, Any] = {}
+    descriptors: dict[str, Any] = {}
 
-    def know(prefix: str, one: Any) -> None:
-        known[prefix + one.name] = one
-        if not isinstance(one, EnumDescriptorProto):
-            for nested in [*one.nested_type, *one.enum_type]:
-                know(f"{prefix}{one.name}.", nested)
+    def register(prefix: str, descriptor: Any) -> None:
+        descriptors[prefix + descriptor.name] = descriptor
+        if not isinstance(descriptor, EnumDescriptorProto):
+            for nested in [*descriptor.nested_type, *descriptor.enum_type]:
+                register(f"{prefix}{descriptor.name}.", nested)
 
     for file in files:
-        for one in [*file.message_type, *file.enum_type]:
-            know(f".{file.package}.", one)
-    (service,) = [one for file in files for one in file.service if one.name == "LogService"]
-    used: dict[str, Any] = {}
+        for descriptor in [*file.message_type, *file.enum_type]:
+            register(f".{file.package}.", descriptor)
+    (service,) = [service for file in files for service in file.service if service.name == "LogService"]
+    types: dict[str, Any] = {}
 
-    def use(name: str) -> None:
-        if name in used:
+    def visit(name: str) -> None:
+        if name in types:
             return
-        one = known[name]
-        if isinstance(one, EnumDescriptorProto):
-            used[name] = {value.name: value.number for value in one.value}
+        descriptor = descriptors[name]
+        if isinstance(descriptor, EnumDescriptorProto):
+            types[name] = {value.name: value.number for value in descriptor.value}
             return
-        fields = [field for field in one.field if field.name not in NEWER]
-        used[name] = {field.name: (field.number, field.type, field.label, field.type_name) for field in fields}
+        fields = [field for field in descriptor.field if field.name not in NEWER_FIELDS]
+        types[name] = {
+            field.name: (field.number, field.type, field.label, field.type_name) for field in fields
+        }
         for field in fields:
             if field.type_name:
-                use(field.type_name)
+                visit(field.type_name)
 
     for method in service.method:
-        use(method.input_type)
-        use(method.output_type)
-    return {one.name: (one.input_type, one.output_type) for one in service.method}, used
+        visit(method.input_type)
+        visit(method.output_type)
+    return {method.name: (method.input_type, method.output_type) for method in service.method}, types
 
 
-def test_calls_and_messages_are_the_same(theirs: Path, tmp_path: Path) -> None:
-    expected, found = interface(theirs, tmp_path / "theirs"), interface(OURS, tmp_path / "ours")
+def test_service_definition_matches_upstream(upstream: Path, tmp_path: Path) -> None:
+    expected, actual = (
+        describe_service(upstream, tmp_path / "theirs"),
+        describe_service(PROTO, tmp_path / "ours"),
+    )
     assert len(expected[0]) == 16
-    assert found == expected
+    assert actual == expected

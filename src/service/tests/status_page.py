@@ -1,8 +1,8 @@
-"""The status page in a browser, on a large screen and on a phone.
+"""Tests the status page in a browser, at desktop and phone widths.
 
     STRATALOGD=target/debug/stratalogd CHROMIUM=chromium pytest src/service/tests/status_page.py
 
-needs `websocket-client`, which `chromadb` brings, and the package `stratalog`.
+Requires ``stratalog`` and ``websocket-client``, which is a dependency of ``chromadb``.
 """
 
 import json
@@ -18,56 +18,62 @@ import pytest
 import stratalog
 import websocket
 
-COUNT = 1234
+RECORDS = 1234
 
 
-def wait_for(what: Callable[[], Any]) -> Any:
-    """The first answer that is one."""
+def wait_for(probe: Callable[[], Any]) -> Any:
+    """Poll until ``probe`` returns a truthy value, and return that value."""
     deadline = time.monotonic() + 60
     while True:
         try:
-            if answer := what():
-                return answer
+            if value := probe():
+                return value
         except OSError:
             pass
-        assert time.monotonic() < deadline, "expected an answer within 60 s"
+        assert time.monotonic() < deadline, "timed out after 60 s"
         time.sleep(0.05)
 
 
 class Page:
-    """A page of a browser, by its debugger."""
+    """A browser tab, controlled through the Chrome DevTools Protocol."""
 
     def __init__(self, address: str) -> None:
         self.connection = websocket.create_connection(address, timeout=60, suppress_origin=True)
-        self.last = 0
+        self.request_id = 0
 
     def call(self, method: str, **parameters: Any) -> Any:
-        self.last += 1
-        self.connection.send(json.dumps({"id": self.last, "method": method, "params": parameters}))
-        while (answer := json.loads(self.connection.recv())).get("id") != self.last:
+        self.request_id += 1
+        self.connection.send(json.dumps({"id": self.request_id, "method": method, "params": parameters}))
+        while (response := json.loads(self.connection.recv())).get("id") != self.request_id:
             pass
-        return answer["result"]
+        return response["result"]
 
-    def value(self, expression: str) -> Any:
+    def evaluate(self, expression: str) -> Any:
         return self.call("Runtime.evaluate", expression=expression)["result"].get("value")
 
 
 @pytest.fixture
 def page(tmp_path: Path) -> Iterator[Page]:
-    flags = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--remote-debugging-port=0"]
+    flags = [
+        "--headless",
+        "--no-sandbox",
+        "--disable-gpu",
+        "--disable-dev-shm-usage",
+        "--remote-debugging-port=0",
+    ]
     command = [os.environ["CHROMIUM"], *flags, f"--user-data-dir={tmp_path}", "about:blank"]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as browser:
-        said = tmp_path / "DevToolsActivePort"
-        port = wait_for(lambda: said.exists() and said.read_text().split("\n")[0])
-        pages = lambda: json.load(urllib.request.urlopen(f"http://127.0.0.1:{port}/json/list"))  # noqa: E731
-        found = wait_for(lambda: [one for one in pages() if one["type"] == "page"])
-        yield Page(found[0]["webSocketDebuggerUrl"])
+        port_file = tmp_path / "DevToolsActivePort"
+        port = wait_for(lambda: port_file.exists() and port_file.read_text().split("\n")[0])
+        list_targets = lambda: json.load(urllib.request.urlopen(f"http://127.0.0.1:{port}/json/list"))  # noqa: E731
+        tabs = wait_for(lambda: [target for target in list_targets() if target["type"] == "page"])
+        yield Page(tabs[0]["webSocketDebuggerUrl"])
         browser.terminate()
 
 
 @pytest.fixture
-def status(tmp_path: Path) -> Iterator[str]:
-    """The address of the status page of a service with a few records."""
+def status_url(tmp_path: Path) -> Iterator[str]:
+    """Start a service with sample records and yield the URL of its status page."""
     command = [os.environ["STRATALOGD"], "--listen", "127.0.0.1:0", "--dir", str(tmp_path / "log")]
     command += ["--status-listen", "127.0.0.1:0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
@@ -75,7 +81,7 @@ def status(tmp_path: Path) -> Iterator[str]:
         port = server.stdout.readline().split("127.0.0.1:")[1].split(",")[0]
         address = server.stdout.readline().split("status page: ")[1].strip()
         with stratalog.connect(f"http://127.0.0.1:{port}") as ingest:
-            ingest.submit("notes", [{"id": str(k)} for k in range(COUNT)])
+            ingest.submit("notes", [{"id": str(k)} for k in range(RECORDS)])
             ingest.advance_cursor("notes", "<b>indexer</b>", 234)
             yield address
         server.terminate()
@@ -83,15 +89,17 @@ def status(tmp_path: Path) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("width", [1280, 390])
-def test_the_page_shows_what_the_service_does(page: Page, status: str, width: int) -> None:
-    page.call("Emulation.setDeviceMetricsOverride", width=width, height=900, deviceScaleFactor=1, mobile=width < 500)
-    page.call("Page.navigate", url=status)
-    text = wait_for(lambda: "As of" in (said := page.value("document.body.innerText") or "") and said)
+def test_status_page_shows_live_stats(page: Page, status_url: str, width: int) -> None:
+    page.call(
+        "Emulation.setDeviceMetricsOverride", width=width, height=900, deviceScaleFactor=1, mobile=width < 500
+    )
+    page.call("Page.navigate", url=status_url)
+    text = wait_for(lambda: "As of" in (body := page.evaluate("document.body.innerText") or "") and body)
     assert "newest SeqId\n1,235" in text
     assert "records to compact\n1,234" in text
-    # A name is text, whatever it holds, and has a lag.
+    # The cursor's name is escaped, and its lag is shown.
     assert "<b>indexer</b>" in text and "1,000" in text
-    assert page.value("document.documentElement.scrollWidth <= window.innerWidth"), "it is wider than the screen"
-    # It goes on by itself.
-    before = page.value("document.getElementById('banner').textContent")
-    wait_for(lambda: page.value("document.getElementById('banner').textContent") != before)
+    assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth"), "horizontal overflow"
+    # The page refreshes automatically.
+    before = page.evaluate("document.getElementById('banner').textContent")
+    wait_for(lambda: page.evaluate("document.getElementById('banner').textContent") != before)

@@ -1,6 +1,6 @@
-"""A write-ahead log, and with it the ingest layer of a vector database.
+"""A write-ahead log and ingest layer for vector databases.
 
-``Ingest`` stores records of collections and hands them to consumers. ``Log`` stores plain bytes.
+``Ingest`` stores operations on collections and delivers them to consumers. ``Log`` stores raw bytes.
 
 >>> import stratalog
 >>> with stratalog.Ingest.ephemeral() as ingest:
@@ -11,10 +11,10 @@
 
 from ._native import VERSION as __version__
 from ._native import LogRecord, Record, Records, restore, verify
+from .base import Cursor
 from .errors import Error, PermanentError
 from .ingest import Ingest, Subscription
 from .log import Log
-from .opened import Cursor
 from .records import Metadata, MetadataValue, Operation, OperationRecord, SparseVector
 
 connect = Ingest.connect
@@ -22,7 +22,6 @@ connect = Ingest.connect
 __all__ = [
     "Cursor",
     "Error",
-    "PermanentError",
     "Ingest",
     "Log",
     "LogRecord",
@@ -30,6 +29,7 @@ __all__ = [
     "MetadataValue",
     "Operation",
     "OperationRecord",
+    "PermanentError",
     "Record",
     "Records",
     "SparseVector",

@@ -8,7 +8,7 @@ from functools import partial
 from inspect import isasyncgenfunction, isawaitable, iscoroutinefunction, isgeneratorfunction
 from typing import TypeVar
 
-from .errors import PermanentError, InvalidArgumentError
+from .errors import InvalidArgumentError, PermanentError
 
 T = TypeVar("T")
 
@@ -16,7 +16,7 @@ _ADVICE = "a callback must handle its records before it returns; use Ingest.foll
 
 
 def synchronous(callback: Callable[[T], object]) -> Callable[[T], None]:
-    """Wraps ``callback`` so that deferring its work stops the subscription instead of acknowledging the records.
+    """Wrap ``callback`` so that deferred work stops the subscription instead of acknowledging records.
 
     Raises ``InvalidArgumentError`` if the callback's definition already shows that it defers its work.
     """
@@ -29,9 +29,9 @@ def synchronous(callback: Callable[[T], object]) -> Callable[[T], None]:
         if iscoroutinefunction(function) or isgeneratorfunction(function) or isasyncgenfunction(function):
             raise InvalidArgumentError(f"{callback!r} is a coroutine or generator function: {_ADVICE}")
 
-    def checked(records: T) -> None:
+    def wrapper(records: T) -> None:
         result = callback(records)
         if isawaitable(result) or isinstance(result, (Generator, AsyncGenerator, Future, map, filter)):
             raise PermanentError(f"the callback returned {result!r}: {_ADVICE}")
 
-    return checked
+    return wrapper

@@ -1,11 +1,9 @@
-"""The records of collections."""
+"""The API for submitting and consuming operations on collections."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
-from types import TracebackType
 from typing import Any, TypedDict
 
 import numpy as np
@@ -13,44 +11,36 @@ import numpy.typing as npt
 from typing_extensions import Self, Unpack
 
 from . import _native
-from ._awaited import outcome
+from ._asyncio import resolve
 from ._callbacks import synchronous
+from .base import _SUBSCRIPTIONS, BaseLog, Producer, StreamName, forget_subscriptions
 from .errors import ClosedError, InvalidArgumentError
-from .opened import (
-    _SUBSCRIBED,
-    Opened,
-    Producer,
-    StreamName,
-    forget_subscriptions,
-    producer_numbers,
-    without_blocking,
-)
 from .records import Metadata, Operation, OperationRecord
 
 
 class ClientOptions(TypedDict, total=False):
-    """How a log elsewhere is reached."""
+    """Options for connecting to a log service or PostgreSQL."""
 
     deadline: float
-    """Seconds that a call may take, with all its tries: 30 by default."""
+    """The time limit for a call in seconds, including retries. Defaults to 30."""
     token: str
-    """What the service asks for."""
+    """The service's bearer token."""
     root_certificate: bytes
-    """In PEM form, for an address with ``https``: the certificate that signed the service's."""
+    """The PEM certificate of the CA that signed the service's certificate. Required for ``https``."""
     certificate: bytes
-    """In PEM form: the client's own, if the service asks for one."""
+    """The PEM client certificate, for mutual TLS."""
     key: bytes
-    """In PEM form: of ``certificate``."""
+    """The PEM private key for ``certificate``."""
     connections: int
-    """Of a log in PostgreSQL: connections to each database, at most. 32 by default."""
+    """The maximum number of connections to each PostgreSQL database. Defaults to 32."""
     schema: str
-    """Of a log in PostgreSQL: where its tables are. ``"stratalog"`` by default."""
+    """The PostgreSQL schema that contains the log's tables. Defaults to ``"stratalog"``."""
     allow_single_node: bool
-    """Of a log in PostgreSQL: accepts a server without standbys. What was acknowledged is lost with it."""
+    """Whether to accept a PostgreSQL server without standbys. Losing it loses acknowledged records."""
 
 
 class Subscription:
-    """A consumer that is called with the records of a collection, until it is ended."""
+    """A handle returned by ``Ingest.subscribe``. As a context manager, it unsubscribes on exit."""
 
     def __init__(self, store: _native.Store, id: str) -> None:
         self._store = store
@@ -58,29 +48,27 @@ class Subscription:
 
     @property
     def status(self) -> dict[str, Any]:
-        """``state``, ``seq_id``, ``lag_records``, ``delivered``, ``failures`` and ``last_error``."""
+        """A dict of ``state``, ``seq_id``, ``lag_records``, ``delivered``, ``failures``, ``last_error``."""
         return _native.subscription(self._store, self.id) or {"state": "unsubscribed"}
 
     def unsubscribe(self) -> None:
-        """When this returns, the callback is not running and will not run again."""
-        with suppress(ClosedError):  # which ended it
+        """End the subscription and wait for a running callback to return."""
+        with suppress(ClosedError):  # Closing the log has already ended the subscription.
             self._store.unsubscribe(self.id)
-        _SUBSCRIBED.discard((self._store, self.id))
+        _SUBSCRIPTIONS.discard((self._store, self.id))
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.unsubscribe()
 
     def __repr__(self) -> str:
         return f"<Subscription {self.id}, {self.status['state']}>"
 
 
-class Ingest(Opened):
-    """Stores the records of collections, and hands them to consumers: first what is there, then what comes.
+class Ingest(BaseLog):
+    """A durable queue of operations on collections, which consumers receive in order.
 
     >>> with Ingest.ephemeral() as ingest:
     ...     ingest.submit_columns("notes", ["a", "b"], embeddings=[[0.5, 1.0], [1.0, 0.5]])
@@ -91,16 +79,18 @@ class Ingest(Opened):
 
     @classmethod
     def connect(cls, address: str, **options: Unpack[ClientOptions]) -> Self:
-        """Connects to a log service: ``stratalog.connect("http://127.0.0.1:50051")``, or to a log in PostgreSQL:
-        ``stratalog.connect("postgres://log@north,south,west/log")``.
+        """Connect to a log service (``http://host:port``) or PostgreSQL (``postgres://user@hosts/db``).
 
-        It keeps the same promises. ``sync``, ``compact`` and ``stat`` are for the machine of the service, which keeps no
-        names of collections.
+        The guarantees are the same as for a local log, but ``sync``, ``compact``, ``stat`` and
+        ``stream_names`` are unavailable.
+
+        Raises:
+            UnreachableError: The server could not be reached before the deadline.
         """
         ingest = cls.__new__(cls)
         store = _native.Store.connect(address, dict(options))
         # A service address is safe to show because the client accepts only a scheme, host and port.
-        ingest._begin(store, store.database_address() or address)
+        ingest._attach(store, store.database_address() or address)
         return ingest
 
     def submit(
@@ -111,13 +101,24 @@ class Ingest(Opened):
         producer: Producer | None = None,
         next_offset: int | None = None,
     ) -> range:
-        """Submits records as one batch: after any crash all of them are there, or none. Returns their SeqIds.
+        """Submit records as one atomic batch and return their SeqIds.
 
-        When it returns they are durable, and the inline subscriptions of the collection were called with them.
-        With ``producer``, trying again after an unclear outcome writes nothing twice. With ``next_offset`` they are
-        written only if the first one gets that log_offset.
+        When this returns, the records are on disk (with the default durability) and the collection's inline
+        subscriptions have been called.
+
+        Args:
+            collection: The collection's name or UUID.
+            records: The operations to store.
+            producer: A producer ID and sequence number, which make it safe to retry the call.
+            next_offset: If set, the batch is written only if its first record gets this log offset.
+
+        Raises:
+            RecordError: A record is invalid. Nothing was written.
+            OffsetConflictError: ``next_offset`` did not match. Nothing was written.
+            OutcomeUnknownError: A remote log did not respond. Retry with the same ``producer``.
         """
-        return self._append(collection, _native.Batch.of_dicts(records), producer, next_offset)
+        batch = _native.Batch.from_dicts(records)
+        return self._append(collection, batch, producer, next_offset) if batch else range(0)
 
     def submit_columns(
         self,
@@ -132,13 +133,14 @@ class Ingest(Opened):
         producer: Producer | None = None,
         next_offset: int | None = None,
     ) -> range:
-        """As ``submit``, for records in columns: one array of ``len(ids)`` rows, one list for each of the rest.
+        """Submit a batch given as columns, with the same guarantees as ``submit``.
 
-        A C-contiguous array of float32 is read where it lies. Don't write to it meanwhile. Other numbers become
-        float32.
+        ``embeddings`` has shape ``(len(ids), dimensions)``, and the other columns have one item per ID. A
+        C-contiguous float32 array is read without copying, so it must not be modified during the call.
+        Other numeric arrays are converted to float32.
         """
-        batch = _columns(operation, ids, embeddings, documents, uris, metadatas)
-        return self._append(collection, batch, producer, next_offset)
+        batch = _column_batch(operation, ids, embeddings, documents, uris, metadatas)
+        return self._append(collection, batch, producer, next_offset) if batch else range(0)
 
     async def submit_async(
         self,
@@ -148,8 +150,9 @@ class Ingest(Opened):
         producer: Producer | None = None,
         next_offset: int | None = None,
     ) -> range:
-        """As ``submit``, without blocking the event loop. Submits that wait at the same time share one sync."""
-        return await self._append_async(collection, _native.Batch.of_dicts(records), producer, next_offset)
+        """Submit records without blocking the event loop. Concurrent calls share a sync."""
+        batch = _native.Batch.from_dicts(records)
+        return await self._append_async(collection, batch, producer, next_offset) if batch else range(0)
 
     async def submit_columns_async(
         self,
@@ -164,25 +167,30 @@ class Ingest(Opened):
         producer: Producer | None = None,
         next_offset: int | None = None,
     ) -> range:
-        """As ``submit_columns``, without blocking the event loop."""
-        batch = _columns(operation, ids, embeddings, documents, uris, metadatas)
-        return await self._append_async(collection, batch, producer, next_offset)
+        """Submit columns without blocking the event loop. See ``submit_columns``."""
+        batch = _column_batch(operation, ids, embeddings, documents, uris, metadatas)
+        return await self._append_async(collection, batch, producer, next_offset) if batch else range(0)
 
     def read(
         self, collection: StreamName, start: int | str = 0, end: int | None = None
     ) -> Iterator[_native.LogRecord]:
-        """The records that are there: after a SeqId or the cursor of a name, up to ``end``."""
+        """Yield existing records after ``start`` (a SeqId or cursor name), up to and including ``end``."""
         for batch in self.read_batches(collection, start, end):
             yield from batch
 
     def read_batches(
-        self, collection: StreamName, start: int | str = 0, end: int | None = None, *, max_batch_records: int = 1024
+        self,
+        collection: StreamName,
+        start: int | str = 0,
+        end: int | None = None,
+        *,
+        max_batch_records: int = 1024,
     ) -> Iterator[_native.Records]:
-        """As ``read``, in batches, which have their columns as arrays and lists."""
+        """Yield the same records as ``read``, in batches that provide column access."""
         if isinstance(start, str):
-            self._store.cursor(collection, start)  # or an error: only a consumer makes one
+            self._store.cursor(collection, start)  # Raises if it is missing, whereas pull would create it.
         pull = self._store.pull(collection, start, end, max_batch_records)
-        while batch := pull.ready():
+        while batch := pull.try_next():
             yield batch
 
     async def follow(
@@ -193,9 +201,9 @@ class Ingest(Opened):
         *,
         max_batch_records: int = 1024,
     ) -> AsyncIterator[_native.Records]:
-        """What is there, then what comes, in batches: ``async for records in ingest.follow("notes"): ...``."""
+        """Yield batches of existing records, then wait for new ones. See ``subscribe`` for ``start``."""
         pull = self._store.pull(collection, start, end, max_batch_records)
-        while batch := await outcome(pull.next()):
+        while batch := await resolve(pull.next()):
             yield batch
 
     def subscribe(
@@ -206,47 +214,39 @@ class Ingest(Opened):
         end: int | None = None,
         **options: Any,
     ) -> Subscription:
-        """Calls ``consume`` with the collection's records: in order, in batches, each at least once.
+        """Deliver the collection's records to ``consume`` in order, at least once.
 
-        ``start`` is a SeqId, the name of a cursor, or ``None``: only what commits after the call. Where records after
-        ``start`` were purged, that is an error. What ``consume``
-        raises is logged, and the same records are offered again after a pause; ``PermanentError`` ends it.
+        If ``consume`` raises, the exception is logged and the batch is retried with backoff.
+        ``PermanentError`` stops the subscription instead. So does returning an awaitable, future or
+        generator: the cursor does not advance, and ``status["last_error"]`` gives the reason.
 
-        ``consume`` must handle the records before it returns. A coroutine or generator function raises
-        ``InvalidArgumentError``. If a call returns an awaitable, a future or a generator, the subscription stops without
-        moving its cursor, and ``status["last_error"]`` gives the reason.
+        Args:
+            collection: The collection's name or UUID.
+            consume: A synchronous function that handles one batch.
+            start: An exclusive SeqId, a cursor name, or ``None`` for new records only.
+            end: The last SeqId to deliver.
+            **options: ``inline=True`` runs the callback before ``submit`` returns. ``advance_cursor=True``
+                advances the ``start`` cursor after each successful call. The others are ``id``,
+                ``max_batch_records``, ``max_batch_bytes``, ``max_attempts``, and ``initial_backoff`` and
+                ``max_backoff`` in seconds.
 
-        Options: ``id``; ``inline=True`` (``submit`` calls, and returns after that); ``max_batch_records``,
-        ``max_batch_bytes``; ``max_attempts``, ``initial_backoff``, ``max_backoff`` (seconds); ``advance_cursor=True``
-        (moves the cursor ``start`` after each call that succeeds).
+        Raises:
+            InvalidArgumentError: ``consume`` is a coroutine or generator function.
+            PurgedError: Records after ``start`` have been purged.
         """
-        subscription = self._store.subscribe(collection, synchronous(consume), {"start": start, "end": end} | options)
-        _SUBSCRIBED.add((self._store, subscription))
+        subscription = self._store.subscribe(
+            collection, synchronous(consume), {"start": start, "end": end} | options
+        )
+        _SUBSCRIPTIONS.add((self._store, subscription))
         return Subscription(self._store, subscription)
 
     def reset(self) -> None:
-        """Drops every collection, every cursor and every subscription. Numbers continue."""
+        """Remove all collections, cursors and subscriptions. SeqIds are not reused."""
         self._store.reset()
         forget_subscriptions(self._store)
 
-    def _append(
-        self, collection: StreamName, batch: _native.Batch, producer: Producer | None, next_offset: int | None
-    ) -> range:
-        if len(batch) == 0:
-            return range(0)
-        first, _, count = self._store.append(collection, batch, producer_numbers(producer), next_offset)
-        return range(first, first + count)
 
-    async def _append_async(
-        self, collection: StreamName, batch: _native.Batch, producer: Producer | None, next_offset: int | None
-    ) -> range:
-        if len(batch) == 0:
-            return range(0)
-        arguments = (collection, batch, producer_numbers(producer), next_offset)
-        return await without_blocking(partial(self._store.submit, *arguments), partial(self._store.append, *arguments))
-
-
-def _columns(
+def _column_batch(
     operation: Operation,
     ids: Sequence[str],
     embeddings: npt.ArrayLike | None,
@@ -258,11 +258,13 @@ def _columns(
         raise InvalidArgumentError(f"ids: expected a sequence of str, found {ids!r}")
     array = None
     if embeddings is not None:
-        given = np.atleast_1d(np.asarray(embeddings))
-        if given.dtype.kind not in "fiu":
-            raise InvalidArgumentError(f"embeddings: expected an array of numbers, found one of {given.dtype}")
+        source = np.atleast_1d(np.asarray(embeddings))
+        if source.dtype.kind not in "fiu":
+            raise InvalidArgumentError(f"embeddings: expected a real numeric dtype, found {source.dtype}")
         with np.errstate(over="ignore"):
-            array = np.ascontiguousarray(given, dtype=np.float32)
-        if array.dtype != given.dtype and (too_large := np.isinf(array) & np.isfinite(given)).any():
-            raise InvalidArgumentError(f"embeddings: expected numbers that float32 can hold, found {given[too_large][0]}")
-    return _native.Batch.of_columns(operation, ids, array, documents, uris, metadatas)
+            array = np.ascontiguousarray(source, dtype=np.float32)
+        if array.dtype != source.dtype and (overflow := np.isinf(array) & np.isfinite(source)).any():
+            raise InvalidArgumentError(
+                f"embeddings: expected values in the float32 range, found {source[overflow][0]}"
+            )
+    return _native.Batch.from_columns(operation, ids, array, documents, uris, metadatas)

@@ -1,18 +1,17 @@
-"""A log of bytes."""
+"""The API for raw byte records."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from functools import partial
 
 from . import _native
-from .opened import Opened, Producer, StreamName, producer_numbers, without_blocking
+from .base import BaseLog, Producer, StreamName
 
-_AT_ONCE = 1024
+_READ_BATCH_RECORDS = 1024
 
 
-class Log(Opened):
-    """A log of bytes, in streams.
+class Log(BaseLog):
+    """A log of byte records, grouped into streams.
 
     >>> with Log.ephemeral() as log:
     ...     log.append("events", [b"first", b"second"])
@@ -29,14 +28,12 @@ class Log(Opened):
         producer: Producer | None = None,
         next_offset: int | None = None,
     ) -> range:
-        """Appends records: after any crash all of them are there, or none. Returns their SeqIds.
+        """Append one or more records atomically and return their SeqIds.
 
-        When it returns they are durable. With ``producer``, trying again after an unclear outcome writes nothing
-        twice. With ``next_offset`` they are written only if the first one gets that log_offset.
+        With the default durability, the records are on disk when this returns. ``producer`` and
+        ``next_offset`` work as in ``Ingest.submit``.
         """
-        numbers = producer_numbers(producer)
-        first, _, count = self._store.append(stream, _batch(payloads), numbers, next_offset)
-        return range(first, first + count)
+        return self._append(stream, _batch(payloads), producer, next_offset)
 
     async def append_async(
         self,
@@ -46,9 +43,8 @@ class Log(Opened):
         producer: Producer | None = None,
         next_offset: int | None = None,
     ) -> range:
-        """As ``append``, without blocking the event loop. Appends that wait at the same time share one sync."""
-        arguments = (stream, _batch(payloads), producer_numbers(producer), next_offset)
-        return await without_blocking(partial(self._store.submit, *arguments), partial(self._store.append, *arguments))
+        """Append records without blocking the event loop. Concurrent calls share a sync."""
+        return await self._append_async(stream, _batch(payloads), producer, next_offset)
 
     def read(
         self,
@@ -58,19 +54,19 @@ class Log(Opened):
         *,
         wait: bool | float = False,
     ) -> Iterator[_native.Record]:
-        """What is committed after the SeqId ``start``, up to ``end``: of one stream, or of all.
+        """Yield the committed records with SeqIds in ``(start, end]``.
 
-        Without ``stream``, a record shared by forks is returned once for each stream that contains it.
-
-        With ``wait`` it goes on at the tail: for ever, or until nothing came for so many seconds.
+        If ``stream`` is ``None``, all streams are read, and a record shared by forks is yielded once for
+        each stream that contains it. With ``wait=True``, the iterator blocks for new records indefinitely.
+        A number sets an idle timeout in seconds.
         """
         reader = self._store.read(stream, start, end)
-        seconds = None if wait is True else float(wait)
-        while records := reader.next(_AT_ONCE, seconds):
+        timeout = None if wait is True else float(wait)
+        while records := reader.next(_READ_BATCH_RECORDS, timeout):
             yield from records
 
 
 def _batch(payloads: bytes | Iterable[bytes]) -> _native.Batch:
     if isinstance(payloads, (bytes, bytearray, memoryview)):
         payloads = [bytes(payloads)]
-    return _native.Batch.of_bytes(list(payloads))
+    return _native.Batch.from_bytes(list(payloads))

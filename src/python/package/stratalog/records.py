@@ -1,18 +1,18 @@
-"""Values that records carry."""
+"""The types of records and their fields."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal, TypedDict, Union
+from typing import Literal, TypedDict
 
 import numpy as np
 import numpy.typing as npt
-from collections.abc import Mapping, Sequence
 
 
 @dataclass(frozen=True)
 class SparseVector:
-    """A vector of which only the numbers that are not zero are kept. Indices ascend."""
+    """A vector that stores only its non-zero values. ``indices`` must be strictly increasing."""
 
     indices: Sequence[int]
     values: Sequence[float]
@@ -21,16 +21,18 @@ class SparseVector:
 
 Operation = Literal["add", "update", "upsert", "delete"]
 
-MetadataValue = Union[str, int, float, bool, None, list[str], list[int], list[float], list[bool], SparseVector]
-"""A value of metadata. On an update, ``None`` removes the key."""
+MetadataValue = (
+    str | int | float | bool | None | list[str] | list[int] | list[float] | list[bool] | SparseVector
+)
+"""A metadata value. In an update, ``None`` removes the key."""
 
 Metadata = Mapping[str, MetadataValue]
 
-Vector = Union[npt.NDArray[np.float32], npt.NDArray[np.float64], npt.NDArray[np.int32], Sequence[float]]
+Vector = npt.NDArray[np.float32] | npt.NDArray[np.float64] | npt.NDArray[np.int32] | Sequence[float]
 
 
 class OperationRecord(TypedDict, total=False):
-    """One change to one record of a collection. Only ``id`` is needed; ``operation`` is ``"upsert"`` by default."""
+    """An operation on one record. Only ``id`` is required, and ``operation`` defaults to ``"upsert"``."""
 
     id: str
     operation: Operation

@@ -1,4 +1,4 @@
-"""Each input gives the same result as Chroma's default client, or is rejected before anything is written."""
+"""Tests that each input behaves as with Chroma's default client, or is rejected before any write."""
 
 import random
 import time
@@ -17,11 +17,11 @@ from chromadb import Documents, EmbeddingFunction, Schema, VectorIndexConfig
 from chromadb.base_types import SparseVector
 from chromadb.errors import ChromaError, NotFoundError
 
-from .conftest import by_settings, by_system, close_all
-from .test_directory import Stock
+from .conftest import open_with_settings, open_with_system, close_all
+from .test_directory import ClientFactory
 
-EVERYTHING = ["embeddings", "uris", "metadatas", "documents"]
-ENTRY_POINTS = [stratalog.chroma.client, by_settings, by_system]
+ALL_FIELDS = ["embeddings", "uris", "metadatas", "documents"]
+ENTRY_POINTS = [stratalog.chroma.client, open_with_settings, open_with_system]
 
 
 class CosineFunction(EmbeddingFunction[Documents]):
@@ -45,22 +45,22 @@ class CosineFunction(EmbeddingFunction[Documents]):
         return "cosine"
 
 
-def in_memory(_: Path) -> chromadb.ClientAPI:
+def open_in_memory(_: Path) -> chromadb.ClientAPI:
     client = stratalog.chroma.client(allow_reset=True)
     client.reset()  # In-memory databases are shared within a process.
     return client
 
 
-def comparable(value: Any) -> Any:
+def normalize(value: Any) -> Any:
     if isinstance(value, dict):
         # The default client reports absent metadata as {} if the record has a URI, and otherwise as None.
-        return {key: comparable(item) for key, item in value.items()} or None
+        return {key: normalize(item) for key, item in value.items()} or None
     if isinstance(value, (list, np.ndarray)):
-        return [comparable(item) for item in value]
+        return [normalize(item) for item in value]
     return round(float(value), 3) if isinstance(value, (float, np.floating)) else value
 
 
-def filled(client: Any, name: str = "notes", **options: Any) -> Any:
+def sample_collection(client: Any, name: str = "notes", **options: Any) -> Any:
     collection = client.get_or_create_collection(name, **deepcopy(options))
     collection.add(
         ids=list("abcde"),
@@ -72,10 +72,13 @@ def filled(client: Any, name: str = "notes", **options: Any) -> Any:
     return collection
 
 
-CREATE = [
+CREATE_OPTIONS = [
     {},
     {"configuration": {"hnsw": {"space": "cosine"}}},
-    {"configuration": {"hnsw": {"space": "ip", "ef_search": 50, "max_neighbors": 8}}, "embedding_function": None},
+    {
+        "configuration": {"hnsw": {"space": "ip", "ef_search": 50, "max_neighbors": 8}},
+        "embedding_function": None,
+    },
     {"configuration": {"hnsw": {"ef_construction": 40, "sync_threshold": 2, "resize_factor": 2}}},
     {"configuration": {"embedding_function": CosineFunction()}},
     {"embedding_function": CosineFunction(), "metadata": {"owner": "me"}},
@@ -85,19 +88,21 @@ CREATE = [
 ]
 
 
-@pytest.mark.parametrize("open_client", [*ENTRY_POINTS, in_memory])
+@pytest.mark.parametrize("open_client", [*ENTRY_POINTS, open_in_memory])
 def test_index_settings_are_honoured(tmp_path: Path, open_client: Any) -> None:
     def observe(collection: Any) -> Any:
-        return comparable([collection.query([[1, 0]]), collection.metadata, collection.configuration["hnsw"]])
+        return normalize([collection.query([[1, 0]]), collection.metadata, collection.configuration["hnsw"]])
 
     ours, theirs = open_client(tmp_path / "ours"), chromadb.PersistentClient(tmp_path / "theirs")
-    expected = [observe(filled(theirs, f"notes{k}", **options)) for k, options in enumerate(CREATE)]
+    expected = [
+        observe(sample_collection(theirs, f"notes{k}", **options)) for k, options in enumerate(CREATE_OPTIONS)
+    ]
     assert expected[1][0]["ids"] == [list("bcaed")]
-    for k, options in enumerate(CREATE):
-        collection = filled(ours, f"notes{k}", **options)
+    for k, options in enumerate(CREATE_OPTIONS):
+        collection = sample_collection(ours, f"notes{k}", **options)
         assert observe(collection) == expected[k], options
         collection.modify(name=f"renamed{k}", metadata={"new": k})
-    if open_client is not in_memory:
+    if open_client is not open_in_memory:
         close_all()
         ours = open_client(tmp_path / "ours")
     for k, (result, _, hnsw) in enumerate(expected):
@@ -122,39 +127,45 @@ CALLS: list[tuple[str, dict[str, Any]]] = [
     *(("get", options) for options in FILTERS),
     *(("query", {"query_embeddings": [[1, 0], [0, 9]], **options}) for options in [*FILTERS, {"ids": []}]),
     *(("get", {"limit": limit, "offset": offset}) for limit in (None, 0, 2) for offset in (None, 1, 9)),
-    *(("query", {"query_embeddings": [1, 0], "n_results": 2, "include": include}) for include in ([], EVERYTHING)),
+    *(
+        ("query", {"query_embeddings": [1, 0], "n_results": 2, "include": include})
+        for include in ([], ALL_FIELDS)
+    ),
     ("peek", {"limit": 2}),
     ("peek", {"limit": 0}),
     ("update", {"ids": ["a"], "embeddings": [[1, 1]], "documents": [None]}),
     ("upsert", {"ids": ["b"], "embeddings": [[1, 2]], "documents": [None], "metadatas": [{"s": None}]}),
     ("update", {"ids": ["c", "missing"], "metadatas": [{"k": None}, {"k": 1}]}),
     ("add", {"ids": ["d", "f"], "embeddings": [[8, 8], [9, 9]]}),
-    ("get", {"include": EVERYTHING}),
+    ("get", {"include": ALL_FIELDS}),
     ("delete", {"where_document": {"$contains": "%"}}),
     ("delete", {"where": {"k": {"$ne": 7}}, "limit": 0}),
     ("delete", {"where": {"k": {"$ne": 7}}, "limit": 1}),
     ("delete", {"ids": ["c", "missing"]}),
-    ("get", {"include": EVERYTHING}),
+    ("get", {"include": ALL_FIELDS}),
     ("count", {}),
 ]
 
 
-@pytest.mark.parametrize("open_client", [by_settings, in_memory])
-def test_calls_give_the_same_results(tmp_path: Path, open_client: Any) -> None:
-    both = filled(open_client(tmp_path / "ours")), filled(chromadb.PersistentClient(tmp_path / "theirs"))
+@pytest.mark.parametrize("open_client", [open_with_settings, open_in_memory])
+def test_results_match_default_client(tmp_path: Path, open_client: Any) -> None:
+    collections = (
+        sample_collection(open_client(tmp_path / "ours")),
+        sample_collection(chromadb.PersistentClient(tmp_path / "theirs")),
+    )
     for method, options in CALLS:
-        ours, theirs = (comparable(getattr(collection, method)(**options)) for collection in both)
+        ours, theirs = (normalize(getattr(collection, method)(**options)) for collection in collections)
         assert ours == theirs, (method, options)
 
 
-def test_unsupported_input_is_rejected_before_anything_is_written(tmp_path: Path) -> None:
-    client: Any = by_settings(tmp_path)
-    notes, empty = filled(client), client.create_collection("empty")
+def test_unsupported_input_is_rejected_before_writing(tmp_path: Path) -> None:
+    client: Any = open_with_settings(tmp_path)
+    notes, empty = sample_collection(client), client.create_collection("empty")
 
     def state() -> object:
         return hash((tmp_path / "chroma.sqlite3").read_bytes()), client._server._producer.counts()
 
-    def rejects(method: Callable[..., object], *arguments: Any, **options: Any) -> None:
+    def assert_rejected(method: Callable[..., object], *arguments: Any, **options: Any) -> None:
         before = state()
         with pytest.raises((ValueError, OverflowError, NotImplementedError, ChromaError)):
             method(*arguments, **options)
@@ -162,43 +173,51 @@ def test_unsupported_input_is_rejected_before_anything_is_written(tmp_path: Path
 
     values = [["x", "y"], SparseVector([1], [0.5]), nan, inf, 2**70, "\ud800"]
     for create in (client.create_collection, client.get_or_create_collection):
-        rejects(create, "new", schema=Schema().create_index(VectorIndexConfig(space="cosine")))
-        rejects(create, "new", configuration={"spann": {"space": "cosine"}})
-        rejects(create, "new", configuration={"hnsw": {"space": "cosine"}}, metadata={"hnsw:space": "ip"})
+        assert_rejected(create, "new", schema=Schema().create_index(VectorIndexConfig(space="cosine")))
+        assert_rejected(create, "new", configuration={"spann": {"space": "cosine"}})
+        assert_rejected(
+            create, "new", configuration={"hnsw": {"space": "cosine"}}, metadata={"hnsw:space": "ip"}
+        )
         for hnsw in ({"space": "taxicab"}, {"typo": 1}, {"max_neighbors": 0}, {"resize_factor": 0.5}):
-            rejects(create, "new", configuration={"hnsw": hnsw})
+            assert_rejected(create, "new", configuration={"hnsw": hnsw})
     for metadata in [{"hnsw:typo": 1}, {"hnsw:M": "x"}, *({"v": value} for value in [*values, None])]:
-        rejects(client.create_collection, "new", metadata=metadata)
-        rejects(notes.modify, name="renamed", metadata=metadata)
-    rejects(notes.modify, name="")
-    rejects(notes.modify, metadata={"hnsw:search_ef": 7})
-    rejects(notes.modify, name="renamed", configuration={"hnsw": {"ef_search": 7}})
+        assert_rejected(client.create_collection, "new", metadata=metadata)
+        assert_rejected(notes.modify, name="renamed", metadata=metadata)
+    assert_rejected(notes.modify, name="")
+    assert_rejected(notes.modify, metadata={"hnsw:search_ef": 7})
+    assert_rejected(notes.modify, name="renamed", configuration={"hnsw": {"ef_search": 7}})
     for write in (empty.add, notes.add, notes.update, notes.upsert):
         for metadata in [{"chroma:x": 1}, {"#x": 1}, {"$x": 1}, *({"v": value} for value in values)]:
-            rejects(write, ["a", "z"], [[1, 1], [2, 2]], [{"k": 9}, metadata])
-        rejects(write, ["a", "z"], [[1, 1], [nan, 2]])
-        rejects(write, ["a", "z"], [[1, 1], [1, 2, 3]])
-        rejects(write, ["a"], np.array([[1e300, 1]]))
-        rejects(write, [""], [[1, 1]])
-    rejects(notes.add, "z", [1, 1], {"k": None})
+            assert_rejected(write, ["a", "z"], [[1, 1], [2, 2]], [{"k": 9}, metadata])
+        assert_rejected(write, ["a", "z"], [[1, 1], [nan, 2]])
+        assert_rejected(write, ["a", "z"], [[1, 1], [1, 2, 3]])
+        assert_rejected(write, ["a"], np.array([[1e300, 1]]))
+        assert_rejected(write, [""], [[1, 1]])
+    assert_rejected(notes.add, "z", [1, 1], {"k": None})
     for read in (notes.get, notes.delete, lambda **options: notes.query([[1, 0]], **options)):
-        for condition in ({"$contains": 1}, {"$not_contains": 1}, {"$gt": False}, {"$eq": [1]}, {"$in": [1, True]}):
-            rejects(read, where={"$or": [{"k": 1}, {"k": condition}]})
-        rejects(read, where={"#document": {"$contains": "abc"}})
-        rejects(read, where_document={"$regex": "a.c"})
-        rejects(read, where_document={"$and": [{"$contains": "a"}, {"$not_regex": "b"}]})
+        for condition in (
+            {"$contains": 1},
+            {"$not_contains": 1},
+            {"$gt": False},
+            {"$eq": [1]},
+            {"$in": [1, True]},
+        ):
+            assert_rejected(read, where={"$or": [{"k": 1}, {"k": condition}]})
+        assert_rejected(read, where={"#document": {"$contains": "abc"}})
+        assert_rejected(read, where_document={"$regex": "a.c"})
+        assert_rejected(read, where_document={"$and": [{"$contains": "a"}, {"$not_regex": "b"}]})
     for page in (notes.get, client.list_collections):
-        rejects(page, limit=-1)
-        rejects(page, offset=-1)
-    rejects(notes.query, [[nan, 0]])
-    rejects(notes.fork, "copy")
-    rejects(notes.search, chromadb.Search())
-    rejects(client.get_collection, "")
-    rejects(client.delete_collection, "")
+        assert_rejected(page, limit=-1)
+        assert_rejected(page, offset=-1)
+    assert_rejected(notes.query, [[nan, 0]])
+    assert_rejected(notes.fork, "copy")
+    assert_rejected(notes.search, chromadb.Search())
+    assert_rejected(client.get_collection, "")
+    assert_rejected(client.delete_collection, "")
 
 
-def test_a_collection_of_another_database_is_not_found(tmp_path: Path) -> None:
-    for client in (chromadb.PersistentClient(tmp_path / "theirs"), by_settings(tmp_path / "ours")):
+def test_collection_in_other_database_is_not_found(tmp_path: Path) -> None:
+    for client in (chromadb.PersistentClient(tmp_path / "theirs"), open_with_settings(tmp_path / "ours")):
         id = client.create_collection("notes").id
         assert client.get_collection_by_id(id).name == "notes"
         chromadb.AdminClient(client.get_settings()).create_database("other")
@@ -207,22 +226,27 @@ def test_a_collection_of_another_database_is_not_found(tmp_path: Path) -> None:
             client.get_collection_by_id(id)
 
 
-def test_concurrent_get_or_create_returns_one_collection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_get_or_create_returns_one_collection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client: Any = stratalog.chroma.client(tmp_path)
     lookup = client._server._sysdb.get_collections
 
     def slow_lookup(**options: Any) -> Any:
-        found = lookup(**options)
+        result = lookup(**options)
         time.sleep(0.05)  # Widens the window between the lookup and the insert.
-        return found
+        return result
 
     monkeypatch.setattr(client._server._sysdb, "get_collections", slow_lookup)
     with ThreadPoolExecutor(3) as pool:
-        assert len({collection.id for collection in pool.map(client.get_or_create_collection, ["notes"] * 3)}) == 1
+        assert (
+            len({collection.id for collection in pool.map(client.get_or_create_collection, ["notes"] * 3)})
+            == 1
+        )
 
 
-def test_an_index_built_with_the_wrong_distance_function_is_not_queried(tmp_path: Path, stock: Stock) -> None:
-    filled(stock(tmp_path), configuration={"hnsw": {"space": "cosine"}})
+def test_query_rejects_index_with_wrong_distance_function(tmp_path: Path, open_stock: ClientFactory) -> None:
+    sample_collection(open_stock(tmp_path), configuration={"hnsw": {"space": "cosine"}})
     close_all()
     collection = stratalog.chroma.client(tmp_path).get_collection("notes")
     with pytest.raises(ValueError, match="configured for cosine distance but its index was built for l2"):
@@ -236,8 +260,8 @@ def test_duplicate_vectors_are_all_found(tmp_path: Path) -> None:
     assert collection.query([[0, 0]], n_results=200)["distances"] == [[0] * 100 + [1] * 100]
 
 
-def test_a_small_collection_is_searched_exactly_after_many_deletes(tmp_path: Path) -> None:
-    collection = in_memory(tmp_path).create_collection("notes", metadata={"hnsw:M": 2})
+def test_small_collection_search_is_exact_after_deletes(tmp_path: Path) -> None:
+    collection = open_in_memory(tmp_path).create_collection("notes", metadata={"hnsw:M": 2})
     rng = random.Random(7)
     live: dict[str, Any] = {}
     for id in map(str, range(100)):
@@ -249,18 +273,20 @@ def test_a_small_collection_is_searched_exactly_after_many_deletes(tmp_path: Pat
             del live[deleted]
 
 
-def test_random_writes_give_the_same_results_across_restarts(tmp_path: Path) -> None:
+def test_random_writes_match_default_client_across_restarts(tmp_path: Path) -> None:
     rng = random.Random(7)
     options = {"hnsw:batch_size": 10, "hnsw:sync_threshold": 30}
     for _ in range(4):
-        clients = by_settings(tmp_path / "ours"), chromadb.PersistentClient(tmp_path / "theirs")
-        both: Any = [client.get_or_create_collection("notes", metadata=options) for client in clients]
+        clients = open_with_settings(tmp_path / "ours"), chromadb.PersistentClient(tmp_path / "theirs")
+        collections: Any = [client.get_or_create_collection("notes", metadata=options) for client in clients]
         for _ in range(25):
             method, ids = rng.choice(["add", "update", "upsert", "delete"]), rng.sample("abcde", 2)
             # The second coordinate keeps the distances distinct.
             vectors = [[rng.randrange(50), "abcde".index(id) / 8] for id in ids]
-            for collection in both:
+            for collection in collections:
                 getattr(collection, method)(ids, *([] if method == "delete" else [vectors]))
-            ours, theirs = (comparable(collection.query([[0, 0]], include=["embeddings"])) for collection in both)
+            ours, theirs = (
+                normalize(collection.query([[0, 0]], include=["embeddings"])) for collection in collections
+            )
             assert ours == theirs
         close_all()

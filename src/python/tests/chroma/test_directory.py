@@ -1,4 +1,4 @@
-"""A directory moves from SQLite's queue to the log and back, and neither loses a record."""
+"""Tests that no records are lost in crashes or in migrations between SQLite's queue and the log."""
 
 import os
 import shutil
@@ -19,79 +19,84 @@ from chromadb.base_types import SparseVector
 
 from .conftest import close_all
 
-Stock = Callable[[Path], chromadb.ClientAPI]
+ClientFactory = Callable[[Path], chromadb.ClientAPI]
 VECTORS = np.random.default_rng(7).random((3000, 8), dtype=np.float32)
 
 
-def add(collection: Collection, numbers: range) -> None:
-    for start in range(numbers.start, numbers.stop, 100):
-        some = range(start, min(start + 100, numbers.stop))
+def add(collection: Collection, indices: range) -> None:
+    for start in range(indices.start, indices.stop, 100):
+        chunk = range(start, min(start + 100, indices.stop))
         collection.add(
-            ids=[str(k) for k in some],
-            embeddings=VECTORS[some.start : some.stop],
-            metadatas=[{"k": k} for k in some],
-            documents=[f"document {k}" for k in some],
+            ids=[str(k) for k in chunk],
+            embeddings=VECTORS[chunk.start : chunk.stop],
+            metadatas=[{"k": k} for k in chunk],
+            documents=[f"document {k}" for k in chunk],
         )
 
 
-def has_all(client: chromadb.ClientAPI, name: str, numbers: range) -> None:
+def assert_records(client: chromadb.ClientAPI, name: str, indices: range) -> None:
     collection = client.get_collection(name, embedding_function=None)
-    assert collection.count() == len(numbers)
-    looked_at = [numbers[0], numbers[len(numbers) // 2], numbers[-1]]
-    found = collection.query(query_embeddings=VECTORS[looked_at], n_results=1)
-    assert found["ids"] == [[str(k)] for k in looked_at]
-    assert found["documents"] == [[f"document {k}"] for k in looked_at]
+    assert collection.count() == len(indices)
+    samples = [indices[0], indices[len(indices) // 2], indices[-1]]
+    result = collection.query(query_embeddings=VECTORS[samples], n_results=1)
+    assert result["ids"] == [[str(k)] for k in samples]
+    assert result["documents"] == [[f"document {k}"] for k in samples]
 
 
-def make_stock(path: Path, stock: Stock) -> None:
-    """Three collections, with records that the vector index has not stored yet, and one that was deleted."""
-    client = stock(path)
-    for name, numbers in {"small": range(10), "large": range(2500), "gone": range(50), "late": range(100)}.items():
-        add(client.create_collection(name, embedding_function=None), numbers)
-    client.delete_collection("gone")
+def populate_sqlite_queue(path: Path, open_stock: ClientFactory) -> None:
+    """Create three collections with unpersisted vectors, and a fourth that is then deleted."""
+    client = open_stock(path)
+    for name, indices in {
+        "small": range(10),
+        "large": range(2500),
+        "deleted": range(50),
+        "late": range(100),
+    }.items():
+        add(client.create_collection(name, embedding_function=None), indices)
+    client.delete_collection("deleted")
     close_all()
 
 
-def test_a_stock_directory_is_taken_over_and_given_back(tmp_path: Path, stock: Stock) -> None:
-    make_stock(tmp_path, stock)
+def test_migration_round_trip(tmp_path: Path, open_stock: ClientFactory) -> None:
+    populate_sqlite_queue(tmp_path, open_stock)
     client = stratalog.chroma.client(tmp_path)
-    for name, numbers in {"small": range(10), "large": range(2500), "late": range(100)}.items():
-        has_all(client, name, numbers)
+    for name, indices in {"small": range(10), "large": range(2500), "late": range(100)}.items():
+        assert_records(client, name, indices)
     add(client.get_collection("large", embedding_function=None), range(2500, 2600))
     add(client.get_collection("small", embedding_function=None), range(10, 20))
     close_all()
     assert stratalog.chroma.leave(tmp_path) > 0
     assert not (tmp_path / "stratalog").exists()
-    client = stock(tmp_path)
-    has_all(client, "small", range(20))
-    has_all(client, "large", range(2600))
+    client = open_stock(tmp_path)
+    assert_records(client, "small", range(20))
+    assert_records(client, "large", range(2600))
     add(client.get_collection("late", embedding_function=None), range(100, 200))
     close_all()
     client = stratalog.chroma.client(tmp_path)
-    has_all(client, "late", range(200))
-    has_all(client, "large", range(2600))
+    assert_records(client, "late", range(200))
+    assert_records(client, "large", range(2600))
 
 
-def test_a_directory_of_chroma_0_5_is_taken_over(tmp_path: Path, stock: Stock) -> None:
-    """Made by Chroma 0.5.23: SeqIds as bytes, records that the vector index had not stored, a deleted collection."""
+def test_chroma_0_5_directory_is_migrated(tmp_path: Path, open_stock: ClientFactory) -> None:
+    # The fixture has SeqIds stored as bytes, unpersisted vectors and a deleted collection.
     shutil.unpack_archive(Path(__file__).parent / "data" / "chroma-0.5.23.tar.xz", tmp_path)
     path = tmp_path / "d05"
     client = stratalog.chroma.client(path)
     assert {collection.name for collection in client.list_collections()} == {"small", "stored"}
-    has_all(client, "small", range(10))
-    has_all(client, "stored", range(95))
+    assert_records(client, "small", range(10))
+    assert_records(client, "stored", range(95))
     add(client.get_collection("stored", embedding_function=None), range(95, 200))
     close_all()
-    has_all(stratalog.chroma.client(path), "stored", range(200))
+    assert_records(stratalog.chroma.client(path), "stored", range(200))
     close_all()
     stratalog.chroma.leave(path)
-    client = stock(path)
-    has_all(client, "small", range(10))
-    has_all(client, "stored", range(200))
+    client = open_stock(path)
+    assert_records(client, "small", range(10))
+    assert_records(client, "stored", range(200))
 
 
-def test_new_records_come_after_every_number_that_a_segment_has(tmp_path: Path, stock: Stock) -> None:
-    make_stock(tmp_path, stock)
+def test_new_seq_ids_exceed_segment_positions(tmp_path: Path, open_stock: ClientFactory) -> None:
+    populate_sqlite_queue(tmp_path, open_stock)
     with sqlite3.connect(tmp_path / "chroma.sqlite3") as db:
         db.execute("DELETE FROM embeddings_queue")
         db.execute("UPDATE max_seq_id SET seq_id = 5000000")
@@ -101,61 +106,61 @@ def test_new_records_come_after_every_number_that_a_segment_has(tmp_path: Path, 
     assert "new" in collection.get()["ids"]
 
 
-def test_a_take_over_that_is_killed_can_be_run_again(tmp_path: Path, stock: Stock) -> None:
-    make_stock(tmp_path / "made", stock)
+def test_interrupted_migration_is_retried(tmp_path: Path, open_stock: ClientFactory) -> None:
+    populate_sqlite_queue(tmp_path / "template", open_stock)
     program = "import sys, stratalog.chroma; stratalog.chroma.client(sys.argv[1]); print('done', flush=True)"
     for k in range(int(os.environ.get("KILLS", "4"))):
         path = tmp_path / str(k)
-        shutil.copytree(tmp_path / "made", path)
+        shutil.copytree(tmp_path / "template", path)
         child = subprocess.Popen([sys.executable, "-c", program, str(path)], stderr=subprocess.DEVNULL)
-        appeared = path / ("stratalog.unfinished" if k % 2 else "stratalog")
-        while child.poll() is None and not appeared.exists():
+        marker = path / ("stratalog.unfinished" if k % 2 else "stratalog")
+        while child.poll() is None and not marker.exists():
             pass
         child.send_signal(signal.SIGKILL)
         child.wait()
         client = stratalog.chroma.client(path)
-        has_all(client, "large", range(2500))
-        has_all(client, "small", range(10))
+        assert_records(client, "large", range(2500))
+        assert_records(client, "small", range(10))
         close_all()
 
 
-def test_a_directory_that_is_not_given_back_is_as_it_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_leave_keeps_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     client = stratalog.chroma.client(tmp_path)
     add(client.create_collection("notes", embedding_function=None), range(10))
     with pytest.raises(stratalog.errors.LockedError, match="client.close"):
         stratalog.chroma.leave(tmp_path)
     close_all()
-    with monkeypatch.context() as failing, pytest.raises(ZeroDivisionError):
-        failing.setattr(stratalog.chroma.directory, "_row", lambda *_: 1 // 0)
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+        patch.setattr(stratalog.chroma.directory, "_to_row", lambda *_: 1 // 0)
         stratalog.chroma.leave(tmp_path)
-    has_all(stratalog.chroma.client(tmp_path), "notes", range(10))
+    assert_records(stratalog.chroma.client(tmp_path), "notes", range(10))
 
 
-def test_a_log_that_is_not_in_use_takes_nothing_from_the_queue(tmp_path: Path, stock: Stock) -> None:
+def test_leave_rejects_inactive_log(tmp_path: Path, open_stock: ClientFactory) -> None:
     add(stratalog.chroma.client(tmp_path).create_collection("notes", embedding_function=None), range(10))
     close_all()
     shutil.copytree(tmp_path / "stratalog", tmp_path / "copy")
     stratalog.chroma.leave(tmp_path)
-    os.rename(tmp_path / "copy", tmp_path / "stratalog")  # as if the way back had been killed before its end
-    add(stock(tmp_path).get_collection("notes", embedding_function=None), range(10, 20))
+    os.rename(tmp_path / "copy", tmp_path / "stratalog")  # Simulates a crash before leave() removes the log.
+    add(open_stock(tmp_path).get_collection("notes", embedding_function=None), range(10, 20))
     close_all()
-    with pytest.raises(RuntimeError, match="found Chroma's own queue"):
+    with pytest.raises(RuntimeError, match="uses its SQLite queue"):
         stratalog.chroma.leave(tmp_path)
-    has_all(stock(tmp_path), "notes", range(20))
+    assert_records(open_stock(tmp_path), "notes", range(20))
 
 
-def test_a_client_that_is_refused_leaves_the_one_before_alone(tmp_path: Path) -> None:
+def test_rejected_client_does_not_affect_existing_client(tmp_path: Path) -> None:
     collection = stratalog.chroma.client(tmp_path).create_collection("notes", embedding_function=None)
     with pytest.raises(ValueError, match="different settings"):
         stratalog.chroma.client(tmp_path, allow_reset=True)
     add(collection, range(10))
-    has_all(stratalog.chroma.client(tmp_path), "notes", range(10))
+    assert_records(stratalog.chroma.client(tmp_path), "notes", range(10))
 
 
-def test_a_queue_of_large_vectors_is_taken_over(tmp_path: Path, stock: Stock) -> None:
-    add(stock(tmp_path).create_collection("notes", embedding_function=None), range(1))
+def test_queue_of_large_vectors_is_migrated(tmp_path: Path, open_stock: ClientFactory) -> None:
+    add(open_stock(tmp_path).create_collection("notes", embedding_function=None), range(1))
     close_all()
-    with sqlite3.connect(tmp_path / "chroma.sqlite3") as db:  # 1,000 of them are more than a log takes at once
+    with sqlite3.connect(tmp_path / "chroma.sqlite3") as db:  # Together, these rows exceed the batch limit.
         for k in range(1000):
             db.execute(
                 "INSERT INTO embeddings_queue (operation, topic, id, vector, encoding) "
@@ -166,7 +171,7 @@ def test_a_queue_of_large_vectors_is_taken_over(tmp_path: Path, stock: Stock) ->
     assert list(log.counts().values()) == [1001]
 
 
-def test_a_sparse_vector_is_refused_as_by_chromas_own_queue(tmp_path: Path) -> None:
+def test_sparse_vector_is_rejected(tmp_path: Path) -> None:
     collection = stratalog.chroma.client(tmp_path).create_collection("notes", embedding_function=None)
     sparse: Any = {"s": SparseVector(indices=[1], values=[0.5])}
     with pytest.raises(stratalog.errors.RecordError, match="a sparse vector"):
@@ -174,17 +179,17 @@ def test_a_sparse_vector_is_refused_as_by_chromas_own_queue(tmp_path: Path) -> N
     assert collection.count() == 0
 
 
-def test_chroma_on_its_own_queue_is_refused_while_the_log_is_in_use(tmp_path: Path, stock: Stock) -> None:
+def test_guard_trigger_blocks_sqlite_queue(tmp_path: Path, open_stock: ClientFactory) -> None:
     collection = stratalog.chroma.client(tmp_path).create_collection("notes", embedding_function=None)
     add(collection, range(10))
     close_all()
     with pytest.raises(sqlite3.IntegrityError, match="kept by stratalog"):
-        add(stock(tmp_path).get_collection("notes", embedding_function=None), range(10, 20))
+        add(open_stock(tmp_path).get_collection("notes", embedding_function=None), range(10, 20))
     close_all()
-    has_all(stratalog.chroma.client(tmp_path), "notes", range(10))
+    assert_records(stratalog.chroma.client(tmp_path), "notes", range(10))
 
 
-def test_a_log_that_is_older_than_the_segments_is_refused(tmp_path: Path) -> None:
+def test_log_behind_segments_is_rejected(tmp_path: Path) -> None:
     data = tmp_path / "data"
     add(stratalog.chroma.client(data).create_collection("notes"), range(10))
     close_all()
@@ -201,20 +206,20 @@ def test_a_log_that_is_older_than_the_segments_is_refused(tmp_path: Path) -> Non
     collection = stratalog.chroma.client(data).get_collection("notes")
     collection.upsert([str(k) for k in range(10, 20)], VECTORS[10:20])
     add(collection, range(20, 30))
-    has_all(stratalog.chroma.client(data), "notes", range(30))
+    assert_records(stratalog.chroma.client(data), "notes", range(30))
 
 
-def test_a_log_that_is_missing_is_an_error(tmp_path: Path) -> None:
+def test_missing_log_is_reported(tmp_path: Path) -> None:
     add(stratalog.chroma.client(tmp_path).create_collection("notes", embedding_function=None), range(10))
     close_all()
     os.rename(tmp_path / "stratalog", tmp_path / "elsewhere")
-    with pytest.raises(RuntimeError, match="found none: restore it"):
+    with pytest.raises(RuntimeError, match="is missing; restore it"):
         stratalog.chroma.client(tmp_path)
     os.rename(tmp_path / "elsewhere", tmp_path / "stratalog")
-    has_all(stratalog.chroma.client(tmp_path), "notes", range(10))
+    assert_records(stratalog.chroma.client(tmp_path), "notes", range(10))
 
 
-def test_the_log_of_a_deleted_collection_is_collected_at_the_next_start(tmp_path: Path) -> None:
+def test_orphaned_stream_is_deleted_at_startup(tmp_path: Path) -> None:
     client = stratalog.chroma.client(tmp_path)
     add(client.create_collection("notes", embedding_function=None), range(10))
     add(client.create_collection("orphan", embedding_function=None), range(10))
@@ -225,29 +230,69 @@ def test_the_log_of_a_deleted_collection_is_collected_at_the_next_start(tmp_path
     assert len(log.counts()) == 1
 
 
-def test_a_reset_empties_the_log_and_it_goes_on(tmp_path: Path) -> None:
+def test_log_is_usable_after_reset(tmp_path: Path) -> None:
     client = stratalog.chroma.client(tmp_path, allow_reset=True)
     add(client.create_collection("notes", embedding_function=None), range(10))
     client.reset()
     add(client.create_collection("notes", embedding_function=None), range(20))
     close_all()
-    has_all(stratalog.chroma.client(tmp_path), "notes", range(20))
+    assert_records(stratalog.chroma.client(tmp_path), "notes", range(20))
 
 
-def test_a_directory_that_was_reset_is_given_back(tmp_path: Path, stock: Stock) -> None:
+def test_leave_after_reset(tmp_path: Path, open_stock: ClientFactory) -> None:
     client = stratalog.chroma.client(tmp_path, allow_reset=True)
     add(client.create_collection("notes", embedding_function=None), range(10))
     client.reset()
     close_all()
     assert stratalog.chroma.leave(tmp_path) == 0
-    client = stock(tmp_path)
+    client = open_stock(tmp_path)
     add(client.create_collection("notes", embedding_function=None), range(20))
-    has_all(client, "notes", range(20))
+    assert_records(client, "notes", range(20))
 
 
-def test_what_every_segment_has_stored_is_purged(tmp_path: Path) -> None:
+def test_persisted_records_are_purged(tmp_path: Path) -> None:
     client = stratalog.chroma.client(tmp_path)
     add(client.create_collection("notes", embedding_function=None), range(2500))
     log: Any = client._server._producer  # type: ignore[attr-defined]
     (count,) = log.counts().values()
     assert 500 <= count <= 1100
+
+
+WRITER_SCRIPT = """if True:
+    import sys
+    import numpy as np
+    import stratalog.chroma
+    collection = stratalog.chroma.client(sys.argv[1]).get_or_create_collection(
+        "notes", embedding_function=None
+    )
+    first = int(sys.argv[2])
+    for k in range(first, first + 100_000, 7):
+        ids = [str(n) for n in range(k, k + 7)]
+        collection.add(ids=ids, embeddings=[[float(n), 1.0] for n in range(k, k + 7)])
+        print(k + 7, flush=True)
+"""
+
+
+def test_acknowledged_records_survive_sigkill(tmp_path: Path) -> None:
+    rng = np.random.default_rng(7)
+    count = 0
+    for _ in range(int(os.environ.get("KILLS", "4"))):
+        child = subprocess.Popen(
+            [sys.executable, "-c", WRITER_SCRIPT, str(tmp_path), str(count)],
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        assert child.stdout is not None
+        for _ in range(int(rng.integers(1, 60))):
+            count = int(child.stdout.readline())
+        child.send_signal(signal.SIGKILL)
+        count = max([count, *map(int, child.stdout.read().split())])
+        child.wait()
+        collection = stratalog.chroma.client(tmp_path).get_collection("notes", embedding_function=None)
+        # The batch that was in flight must be atomic.
+        assert collection.count() in (count, count + 7)
+        count = collection.count()
+        for index in (0, count // 2, count - 1):
+            result = collection.query(query_embeddings=[[float(index), 1.0]], n_results=1)
+            assert result["ids"] == [[str(index)]]
+        close_all()

@@ -16,7 +16,7 @@ from stratalog.errors import RetryError
 
 from ..conftest import service
 from .conftest import close_all
-from .test_directory import VECTORS, add, has_all
+from .test_directory import VECTORS, add, assert_records
 
 
 @pytest.fixture(params=["local", "service"])
@@ -34,8 +34,8 @@ def reopen(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
 
 
 @contextmanager
-def failing(path: Path, step: str) -> Iterator[None]:
-    """Fails the renaming of the index's id map, or the update of the METADATA or VECTOR segment's position."""
+def inject_failure(path: Path, step: str) -> Iterator[None]:
+    """Fail the rename of the index's ID map, or the position update of the METADATA or VECTOR segment."""
     if step == "rename":
 
         def replace(*_: object) -> None:
@@ -64,23 +64,27 @@ def assert_unreadable(collection: Any) -> None:
 
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("step", ["METADATA", "VECTOR", "rename"])
-def test_reads_raise_until_the_segment_recovers(tmp_path: Path, reopen: Any, step: str, restart: bool) -> None:
+def test_reads_raise_until_the_segment_recovers(
+    tmp_path: Path, reopen: Any, step: str, restart: bool
+) -> None:
     client = reopen()
     add(client.create_collection("other"), range(5))
-    collection = client.create_collection("notes", metadata={"hnsw:batch_size": 10, "hnsw:sync_threshold": 10})
+    collection = client.create_collection(
+        "notes", metadata={"hnsw:batch_size": 10, "hnsw:sync_threshold": 10}
+    )
     add(collection, range(15))
     collection.update("15", VECTORS[99])  # This has no effect, and must have none when it is replayed.
     add(collection, range(15, 16))
-    with failing(tmp_path, step):
+    with inject_failure(tmp_path, step):
         collection.delete([str(k) for k in range(5)])
         assert_unreadable(collection)
         add(collection, range(16, 40))
         if restart:
             client = reopen()
         assert_unreadable(client.get_collection("notes"))
-        has_all(client, "other", range(5))
+        assert_records(client, "other", range(5))
     for _ in range(2):
-        has_all(client, "notes", range(5, 40))
+        assert_records(client, "notes", range(5, 40))
         collection = client.get_collection("notes")
         assert sorted(map(int, collection.query(VECTORS[:1], n_results=99)["ids"][0])) == list(range(5, 40))
         np.testing.assert_array_equal(collection.get(include=["embeddings"])["embeddings"], VECTORS[5:40])
@@ -93,7 +97,9 @@ def test_no_vectors_are_lost_when_the_index_files_cannot_grow(tmp_path: Path) ->
     with service(tmp_path / "log") as url:  # The limit does not apply to the service's process.
         address = url.removeprefix("http://")
         client = stratalog.chroma.client(tmp_path, service=address)
-        collection = client.create_collection("notes", metadata={"hnsw:batch_size": 20, "hnsw:sync_threshold": 20})
+        collection = client.create_collection(
+            "notes", metadata={"hnsw:batch_size": 20, "hnsw:sync_threshold": 20}
+        )
         resource.setrlimit(resource.RLIMIT_FSIZE, (2 << 20, limits[1]))
         try:
             collection.add([str(k) for k in range(20)], vectors)
@@ -112,7 +118,7 @@ def test_reads_of_current_segments_do_not_need_the_service(tmp_path: Path) -> No
     with service(tmp_path / "log") as url:
         client = stratalog.chroma.client(tmp_path, service=url.removeprefix("http://"))
         add(client.create_collection("notes"), range(5))
-    has_all(client, "notes", range(5))
+    assert_records(client, "notes", range(5))
 
 
 def test_concurrent_writes_do_not_fail_reads(reopen: Any) -> None:

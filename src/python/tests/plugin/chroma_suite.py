@@ -1,49 +1,44 @@
-"""A plug-in for pytest: Chroma's own tests, unmodified, on this log.
-
-    src/python/tests/chroma_suite VENV db/test_log_purge.py
-
-With ``LOG=stock`` they run on Chroma's own queue.
-"""
+"""A pytest plug-in that runs Chroma's unmodified tests on stratalog. See ``../chroma_suite`` for usage."""
 
 import os
 
-# Chroma's fixtures for `SegmentAPI` are broken in its wheel; those for its Rust API work, and only need other settings.
+# The SegmentAPI fixtures in Chroma's wheel are broken, so reuse the Rust API fixtures with other settings.
 os.environ.setdefault("CHROMA_RUST_BINDINGS_TEST_ONLY", "1")
 
 import chromadb.config
 import pytest
 
-RUST = "chromadb.api.rust.RustBindingsAPI"
-SEGMENT = "chromadb.api.segment.SegmentAPI"
-LOG = None if os.environ.get("LOG") == "stock" else "stratalog.chroma.StrataLog"
+RUST_API = "chromadb.api.rust.RustBindingsAPI"
+SEGMENT_API = "chromadb.api.segment.SegmentAPI"
+LOG_IMPL = None if os.environ.get("LOG_IMPL") == "stock" else "stratalog.chroma.StrataLog"
 
-_settings = chromadb.config.Settings.__init__
-
-
-def _with_the_log(self: chromadb.config.Settings, *arguments: object, **options: object) -> None:
-    if options.get("chroma_api_impl", RUST) == RUST:
-        options["chroma_api_impl"] = SEGMENT
-    if LOG is not None:
-        options |= {"chroma_producer_impl": LOG, "chroma_consumer_impl": LOG}
-    _settings(self, *arguments, **options)
+_original_init = chromadb.config.Settings.__init__
 
 
-chromadb.config.Settings.__init__ = _with_the_log  # type: ignore[method-assign]
+def _patched_init(self: chromadb.config.Settings, *args: object, **kwargs: object) -> None:
+    if kwargs.get("chroma_api_impl", RUST_API) == RUST_API:
+        kwargs["chroma_api_impl"] = SEGMENT_API
+    if LOG_IMPL is not None:
+        kwargs |= {"chroma_producer_impl": LOG_IMPL, "chroma_consumer_impl": LOG_IMPL}
+    _original_init(self, *args, **kwargs)
+
+
+chromadb.config.Settings.__init__ = _patched_init  # type: ignore[method-assign]
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Two helpers of Chroma's tests count the rows of its queue: they ask the log instead."""
-    if LOG is None:
+    """Make Chroma's helpers count records in the log instead of rows in SQLite's queue."""
+    if LOG_IMPL is None:
         return
     from chromadb.ingest import Producer
     from chromadb.test.property import invariants
 
-    def of_database(database: object) -> int:
+    def total_size(database: object) -> int:
         return sum(database._system.instance(Producer).counts().values())  # type: ignore[attr-defined]
 
-    def of_collections(system: chromadb.config.System, collections: list[object]) -> dict[object, int]:
+    def collection_sizes(system: chromadb.config.System, collections: list[object]) -> dict[object, int]:
         counts = system.instance(Producer).counts()  # type: ignore[attr-defined]
-        return {one.id: counts[one.id] for one in collections if one.id in counts}  # type: ignore[attr-defined]
+        return {c.id: counts[c.id] for c in collections if c.id in counts}  # type: ignore[attr-defined]
 
-    invariants._total_embedding_queue_log_size = of_database
-    invariants._total_embedding_queue_log_size_per_collection = of_collections
+    invariants._total_embedding_queue_log_size = total_size
+    invariants._total_embedding_queue_log_size_per_collection = collection_sizes

@@ -1,6 +1,6 @@
 """Makes ``SegmentAPI`` honour or reject the inputs that it would silently ignore.
 
-``SegmentAPI`` is the only local Chroma API with a replaceable log, but it predates many arguments of Chroma's client.
+``SegmentAPI`` is the only local Chroma API with a replaceable log, but it predates many client arguments.
 The reference for correct behaviour is the default ``PersistentClient`` of chromadb 1.5.9.
 """
 
@@ -39,8 +39,9 @@ from overrides import override
 
 from ..errors import InvalidArgumentError, RetryError
 from . import validation
+from .directory import CODEC
 from .segments import SegmentManager
-from .strata_log import _CHROMA, StrataLog
+from .strata_log import StrataLog
 
 _MAX_GET_ATTEMPTS = 10
 _CATALOG_LOCK = RLock()
@@ -48,7 +49,7 @@ _CATALOG_LOCK = RLock()
 
 
 class CheckedAPI(SegmentAPI):
-    """A ``SegmentAPI`` that rejects unsupported input before it writes, and never reads from a stale segment."""
+    """A ``SegmentAPI`` that rejects unsupported input before writing and never reads a stale segment."""
 
     _manager: SegmentManager
     _producer: StrataLog
@@ -69,7 +70,9 @@ class CheckedAPI(SegmentAPI):
         validation.check_collection_metadata(metadata)
         configuration = validation.resolve_configuration(configuration or {}, metadata or {})
         with _CATALOG_LOCK:
-            return super().create_collection(name, None, configuration, metadata, get_or_create, tenant, database)
+            return super().create_collection(
+                name, None, configuration, metadata, get_or_create, tenant, database
+            )
 
     @override
     def get_collection(
@@ -100,7 +103,9 @@ class CheckedAPI(SegmentAPI):
         return super().list_collections(limit, offset, tenant, database)
 
     @override
-    def delete_collection(self, name: str, tenant: str = DEFAULT_TENANT, database: str = DEFAULT_DATABASE) -> None:
+    def delete_collection(
+        self, name: str, tenant: str = DEFAULT_TENANT, database: str = DEFAULT_DATABASE
+    ) -> None:
         with _CATALOG_LOCK:
             super().delete_collection(self.get_collection(name, tenant, database).name, tenant, database)
 
@@ -119,11 +124,13 @@ class CheckedAPI(SegmentAPI):
         validation.check_collection_metadata(new_metadata)
         current = validation.hnsw_from_metadata(super()._scan(id).knn["metadata"] or {})
         if new_configuration or current | validation.hnsw_from_metadata(new_metadata or {}) != current:
-            raise validation.unsupported("changing a collection's configuration", "set it in create_collection")
+            raise validation.unsupported(
+                "changing a collection's configuration", "set it in create_collection"
+            )
         super()._modify(id, new_name, new_metadata, None, tenant, database)
 
     @override
-    def _get(  # type: ignore[override, unused-ignore]  # The base method has the type of its retry decorator.
+    def _get(  # type: ignore[override, unused-ignore]  # The retry decorator changes the base method's type.
         self,
         collection_id: UUID,
         ids: IDs | None = None,
@@ -149,10 +156,12 @@ class CheckedAPI(SegmentAPI):
                     continue  # A record was deleted between the two reads.
             result["included"] = list(include)
             return result
-        raise RetryError(f"the vector index of collection {collection_id} lacks some of the requested records")
+        raise RetryError(
+            f"the vector index of collection {collection_id} lacks some of the requested records"
+        )
 
     def _embeddings(self, collection_id: UUID, ids: IDs) -> Embeddings | None:
-        """Returns one vector per id, or ``None``. ``SegmentAPI`` skips missing vectors, which misaligns the rest."""
+        """Return one vector per ID, or ``None``. ``SegmentAPI`` misaligns the results if one is missing."""
         segment = self._manager.get_segment(collection_id, VectorReader)  # type: ignore[type-abstract]
         version = RequestVersionContext(collection_version=0, log_position=0)  # Local segments ignore this.
         vectors = segment.get_vectors(version, ids)
@@ -211,7 +220,7 @@ class CheckedAPI(SegmentAPI):
 
     @override
     def _scan(self, collection_id: UUID) -> Scan:
-        """Starts a read. Raises ``RetryError`` unless both segments have applied every acknowledged record."""
+        """Start a read, or raise ``RetryError`` if a segment cannot apply all acknowledged records."""
         scan = super()._scan(collection_id)
         for kind in (MetadataReader, VectorReader):
             segment: Any = self._manager.get_segment(collection_id, kind)
@@ -223,16 +232,18 @@ class CheckedAPI(SegmentAPI):
         for index, record in enumerate(records):
             validation.prepare_record(index, record)
         if collection.dimension is None:
-            # The base class stores the first record's dimension, so anything that can reject the batch comes first.
-            _CHROMA.batch(records)
+            # The base class stores the first record's dimension, so all other checks must come first.
+            CODEC.batch(records)
             dimensions = {len(record["embedding"]) for record in records if record["embedding"] is not None}
             if len(dimensions) > 1:
-                raise InvalidDimensionException(f"the embeddings have different dimensions: {sorted(dimensions)}")
+                raise InvalidDimensionException(
+                    f"the embeddings have different dimensions: {sorted(dimensions)}"
+                )
         super()._validate_embedding_record_set(collection, records)
 
 
 class _Components(dict[type[Component], Component]):
-    """A component registry that converts stock components to our subclasses, which have no state of their own."""
+    """A registry that converts Chroma's components to our subclasses, which add no state."""
 
     def __setitem__(self, kind: type[Component], component: Component) -> None:
         if kind is SegmentAPI:
@@ -243,10 +254,10 @@ class _Components(dict[type[Component], Component]):
 
 
 def install(system: System) -> None:
-    """Makes ``system`` use ``CheckedAPI`` and our segments. Other systems in the process are not affected.
+    """Make ``system`` use ``CheckedAPI`` and our segments. Other systems in the process are not affected.
 
-    No setting can do this: Chroma's client accepts only its own class names in ``chroma_api_impl``. The registry is
-    replaced because the log is usually created by the API's constructor, before the API has been registered.
+    No setting can do this, because ``chroma_api_impl`` accepts only Chroma's own classes. The registry is
+    replaced because the API's constructor usually creates the log before the API itself is registered.
     """
     components = _Components()
     for kind, component in system._instances.items():

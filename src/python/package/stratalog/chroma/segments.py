@@ -1,4 +1,4 @@
-"""Chroma's Python segments, corrected where they return wrong results or cannot recover from a failed write."""
+"""Chroma's Python segments, with fixes for incorrect results and for recovery from failed writes."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ from pypika import Criterion, Table
 from pypika.queries import QueryBuilder
 from pypika.terms import Function
 
-from .directory import _sync
+from .directory import sync_directory
 from .validation import HNSW_METADATA_KEYS, check_condition, unsupported
 
 _MAX_EXACT_SEARCH = 100
-"""Up to this many records, an index with deletions is scanned, because deletions can disconnect a small HNSW graph."""
+"""The largest index that is scanned after deletions, which can disconnect a small HNSW graph."""
 
 
 class SegmentManager(LocalSegmentManager):
@@ -46,8 +46,10 @@ class SegmentManager(LocalSegmentManager):
 
     @override
     def prepare_segments_for_new_collection(self, collection: Collection) -> Sequence[Segment]:
-        hnsw = collection.configuration_json["hnsw"]  # This already includes the parameters given as metadata.
-        segments = super().prepare_segments_for_new_collection(collection.model_copy(update={"metadata": None}))
+        hnsw = collection.configuration_json["hnsw"]  # This includes parameters given as metadata.
+        segments = super().prepare_segments_for_new_collection(
+            collection.model_copy(update={"metadata": None})
+        )
         for segment in segments:
             if segment["scope"] == SegmentScope.VECTOR:
                 segment["metadata"] = {HNSW_METADATA_KEYS[name]: value for name, value in hnsw.items()}
@@ -67,7 +69,9 @@ class MetadataSegment(SqliteMetadataSegment):
     """Matches ``$contains`` literally and rejects the filters that the base class misinterprets."""
 
     @override
-    def _where_map_criterion(self, q: QueryBuilder, where: Any, metadata_t: Table, embeddings_t: Table) -> Criterion:
+    def _where_map_criterion(
+        self, q: QueryBuilder, where: Any, metadata_t: Table, embeddings_t: Table
+    ) -> Criterion:
         for key, condition in where.items():
             check_condition(key, condition)
         return super()._where_map_criterion(q, where, metadata_t, embeddings_t)
@@ -84,8 +88,8 @@ class MetadataSegment(SqliteMetadataSegment):
         document: Any = fulltext_t.string_value
         matches = self._db.querybuilder().from_(fulltext_t).select(fulltext_t.rowid)
         matches = matches.where(Function("instr", document, ParameterValue(text)) > 0)
-        # LIKE uses the trigram index, but it can only narrow the search because % and _ are wildcards. Older
-        # versions of SQLite find nothing for a run of one or two multi-byte characters.
+        # LIKE uses the trigram index, but can only narrow the search because % and _ are wildcards.
+        # Older versions of SQLite find nothing for a run of one or two multi-byte characters.
         if text.isascii() or (len(text) >= 3 and "%" not in text and "_" not in text):
             matches = matches.where(document.like(ParameterValue(f"%{text}%")))
         criterion: Criterion = embeddings_t.id.isin(matches)
@@ -93,9 +97,10 @@ class MetadataSegment(SqliteMetadataSegment):
 
 
 class VectorSegment(LocalHnswSegment):
-    """Applies records directly to the HNSW index. Applying them again after a failure has no further effect.
+    """Applies records directly and idempotently to the HNSW index.
 
-    This bypasses Chroma's write buffer, which revives a deleted record that is updated, or added and deleted again.
+    This bypasses Chroma's write buffer, which revives a deleted record if it is updated, or added and
+    deleted again.
     """
 
     _index: Any
@@ -114,7 +119,7 @@ class VectorSegment(LocalHnswSegment):
             self._max_seq_id = records[-1]["log_offset"]
 
     def _net_changes(self, records: Sequence[LogRecord]) -> dict[str, LogRecord | None]:
-        """Maps each changed id to the record with its final vector, or to ``None`` if it ends up deleted."""
+        """Map each changed ID to the record with its final vector, or to ``None`` if it is deleted."""
         changes: dict[str, LogRecord | None] = {}
         for record in records:
             id, operation = record["record"]["id"], record["record"]["operation"]
@@ -141,7 +146,7 @@ class VectorSegment(LocalHnswSegment):
         self._id_to_seq_id.update((id, record["log_offset"]) for id, record in writes.items())
 
     def _delete_label(self, label: int) -> None:
-        with suppress(RuntimeError):  # After an interrupted save, the index files may already have the deletion.
+        with suppress(RuntimeError):  # An interrupted save may already have stored the deletion.
             self._index.mark_deleted(label)
 
     @override
@@ -165,7 +170,9 @@ class VectorSegment(LocalHnswSegment):
         distance = getattr(distance_functions, self._params.space)
         ids = self._id_to_label if query["allowed_ids"] is None else query["allowed_ids"]
         results = (
-            VectorQueryResult(id=id, distance=distance(stored["embedding"], vector), embedding=stored["embedding"])
+            VectorQueryResult(
+                id=id, distance=distance(stored["embedding"], vector), embedding=stored["embedding"]
+            )
             for id in ids
             for stored in self.get_vectors(query["request_version_context"], [id])
         )
@@ -173,7 +180,7 @@ class VectorSegment(LocalHnswSegment):
 
 
 class PersistentVectorSegment(VectorSegment, PersistentLocalHnswSegment):
-    """Saves the index in Chroma's format every ``sync_threshold`` records. A full disk leaves the last save intact."""
+    """Saves the index every ``sync_threshold`` records. A full disk leaves the previous save intact."""
 
     @override
     def _init_index(self, dimensionality: int) -> None:
@@ -200,12 +207,16 @@ class PersistentVectorSegment(VectorSegment, PersistentLocalHnswSegment):
 
     @override
     def _persist(self) -> None:
-        """Saves and syncs the index, then stores its position, up to which the log is purged."""
+        """Save and sync the index, then store its position, which allows the log to be purged."""
         folder, ids_path = self._get_storage_folder(), self._get_metadata_file()
         ids = PersistentData(
-            self._dimensionality, self._total_elements_added, self._id_to_label, self._label_to_id, self._id_to_seq_id
+            self._dimensionality,
+            self._total_elements_added,
+            self._id_to_label,
+            self._label_to_id,
+            self._id_to_seq_id,
         )
-        ids.max_seq_id = self._max_seq_id  # Chroma reads this if the database has no position for the segment.
+        ids.max_seq_id = self._max_seq_id  # Chroma falls back to this if the database has no position.
         with open(f"{ids_path}.tmp", "wb") as file:
             pickle.dump(ids, file, pickle.HIGHEST_PROTOCOL)
             file.flush()
@@ -213,16 +224,16 @@ class PersistentVectorSegment(VectorSegment, PersistentLocalHnswSegment):
         with ExitStack() as files:
             # hnswlib ignores write errors, so the space has to be allocated before it writes.
             for name, size in self._file_sizes().items():
-                handle = os.open(os.path.join(folder, name), os.O_RDWR | os.O_CREAT, 0o666)
-                files.callback(os.close, handle)
-                os.posix_fallocate(handle, 0, size)
-                files.callback(os.fsync, handle)
+                fd = os.open(os.path.join(folder, name), os.O_RDWR | os.O_CREAT, 0o666)
+                files.callback(os.close, fd)
+                os.posix_fallocate(fd, 0, size)
+                files.callback(os.fsync, fd)
             self.close_persistent_index()  # Reopening clears the error state of hnswlib's streams.
             self.open_persistent_index()
             self._index.persist_dirty()
         os.replace(f"{ids_path}.tmp", ids_path)
-        _sync(folder)
-        _sync(self._persist_directory)
+        sync_directory(folder)
+        sync_directory(self._persist_directory)
         with self._db.tx() as cursor:
             cursor.execute(
                 "INSERT OR REPLACE INTO max_seq_id (segment_id, seq_id) VALUES (?, ?)",
@@ -230,9 +241,9 @@ class PersistentVectorSegment(VectorSegment, PersistentLocalHnswSegment):
             )
 
     def _file_sizes(self) -> dict[str, int]:
-        """Returns the bytes that each index file needs. The layout is from ``hnswalg.h`` of chroma-hnswlib 0.7.6."""
+        """Return the size of each index file, following ``hnswalg.h`` in chroma-hnswlib 0.7.6."""
         count, neighbors = self._index.element_count, self._index.M
-        # Levels are random, with a mean of 1 / (M - 1) upper levels per element. Readers ignore the excess space.
+        # Each element has 1 / (M - 1) upper levels on average. Readers ignore the excess space.
         upper_levels = 2 * count // max(neighbors - 1, 1) + 100
         return {
             "header.bin": 100,

@@ -1,4 +1,4 @@
-"""Chroma's ``Producer`` and ``Consumer`` over a log service."""
+"""Implements Chroma's ``Producer`` and ``Consumer`` on a log service."""
 
 from __future__ import annotations
 
@@ -20,16 +20,15 @@ from .directory import connect_store
 from .shared import SharedLog
 from .strata_log import StrataLog
 
-_SEGMENTS = "segments"
-"""The cursor of a database's segments. While it is there, nobody purges what they have not stored."""
+_SEGMENTS_CURSOR = "segments"
+"""The cursor that prevents purging records that the database's segments have not persisted."""
 
 
 class ServiceLog(StrataLog):
-    """The log of a Chroma database, kept by the service at ``chroma_logservice_host`` and ``chroma_logservice_port``.
+    """A ``StrataLog`` stored by the service at ``chroma_logservice_host`` and ``chroma_logservice_port``.
 
-    It does what ``StrataLog`` does. Other programs can read the records there, under the ids of the collections. The
-    variable ``STRATALOGD_TOKEN`` has the token, if the service asks for one. ``STRATALOGD_ROOT_CERTIFICATE`` names the file
-    with the certificate that signed the service's, if the connection is to be encrypted.
+    Other clients of the service can read the records by collection ID. Set the environment variable
+    ``STRATALOGD_TOKEN`` to authenticate, and ``STRATALOGD_ROOT_CERTIFICATE`` to a CA file to use TLS.
     """
 
     _uses_service = True
@@ -42,11 +41,15 @@ class ServiceLog(StrataLog):
         if root := os.environ.get("STRATALOGD_ROOT_CERTIFICATE"):
             self._options["root_certificate"] = Path(root).read_bytes()
         scheme = "https" if root else "http"
-        self._address = f"{scheme}://{self._settings.chroma_logservice_host}:{self._settings.chroma_logservice_port}"
+        self._address = (
+            f"{scheme}://{self._settings.chroma_logservice_host}:{self._settings.chroma_logservice_port}"
+        )
         self._collections: set[UUID] = set()
 
     @override
-    def submit_embeddings(self, collection_id: UUID, embeddings: Sequence[OperationRecord]) -> Sequence[SeqId]:
+    def submit_embeddings(
+        self, collection_id: UUID, embeddings: Sequence[OperationRecord]
+    ) -> Sequence[SeqId]:
         self._register(collection_id)
         return super().submit_embeddings(collection_id, embeddings)
 
@@ -64,12 +67,12 @@ class ServiceLog(StrataLog):
 
     @override
     def purge_log(self, collection_id: UUID) -> None:
-        """Drops what every segment has stored durably and what others have read. What fails now is done later."""
+        """Purge records that all segments and cursors have consumed. A later purge makes up for a failure."""
         store = self._store()
-        upto = self._watermarks.passed(collection_id)
+        upto = self._watermarks.poll(collection_id)
         if upto is not None:
             with suppress(ConflictError, InvalidArgumentError, RetryError):
-                store.advance_cursor(collection_id, _SEGMENTS, upto - 1)
+                store.advance_cursor(collection_id, _SEGMENTS_CURSOR, upto - 1)
                 store.purge(collection_id, None)
 
     @override
@@ -82,11 +85,11 @@ class ServiceLog(StrataLog):
         def connect() -> _native.Store:
             return connect_store(self._settings, db, self._address, self._options)
 
-        return SharedLog.of(self._settings, self._address, connect)
+        return SharedLog.acquire(self._settings, self._address, connect)
 
     @override
-    def _empty(self, store: _native.Store) -> None:
-        """The log has collections of others, too."""
+    def _clear(self, store: _native.Store) -> None:
+        """Delete only this database's collections, because the service may be shared."""
         with self.require(SqliteDB).tx() as cursor:
             if cursor.execute("SELECT 1 FROM sqlite_master WHERE name = 'collections'").fetchone():
                 rows = cursor.execute("SELECT id FROM collections").fetchall()
@@ -96,12 +99,13 @@ class ServiceLog(StrataLog):
         self._collections.clear()
 
     def _register(self, collection: UUID) -> None:
+        """Create the segments' cursor when a collection is first used."""
         if collection in self._collections:
             return
         store = self._store()
-        if all(name != _SEGMENTS for name, _, _ in store.cursors(collection)):
+        if all(name != _SEGMENTS_CURSOR for name, _, _ in store.cursors(collection)):
             try:
-                store.advance_cursor(collection, _SEGMENTS, 0)
-            except PurgedError as purged:
-                store.advance_cursor(collection, _SEGMENTS, purged.seq_id)
+                store.advance_cursor(collection, _SEGMENTS_CURSOR, 0)
+            except PurgedError as error:
+                store.advance_cursor(collection, _SEGMENTS_CURSOR, error.seq_id)
         self._collections.add(collection)

@@ -1,6 +1,6 @@
-"""One log for all Chroma systems of this process that work on the same directory.
+"""Shares one log between all Chroma systems in this process that use the same database.
 
-Chroma lets several do so, and all in memory are on the same database.
+Chroma allows several systems per directory, and all in-memory systems share a single database.
 """
 
 from __future__ import annotations
@@ -9,64 +9,65 @@ import atexit
 import os
 from collections.abc import Callable
 from threading import RLock
-from typing import Union
 
 from chromadb.config import Settings
 from chromadb.db.impl.sqlite import SqliteDB
 
 from .. import _native
-from ..opened import close_each
-from .directory import guard
+from ..base import close_stores
+from .directory import restore_guard
 
 _LOCK = RLock()
 
-Key = tuple[Union[str, None], Union[str, None]]
-"""The directory, if there is one, and the address of the service, if one keeps the log."""
+Key = tuple[str | None, str | None]
+"""The directory (``None`` if in memory) and the service address (``None`` if local)."""
 
-_OPEN: dict[Key, SharedLog] = {}
+_OPEN_LOGS: dict[Key, SharedLog] = {}
 
 
 @atexit.register
 def _close_all() -> None:
-    """Few close a Chroma client. Once the interpreter ends, no other thread can call a segment."""
-    close_each([shared.store for shared in _OPEN.values()])
+    """Close the logs of unclosed clients while their threads can still call into the interpreter."""
+    close_stores([shared.store for shared in _OPEN_LOGS.values()])
 
 
-os.register_at_fork(after_in_child=_OPEN.clear)
+os.register_at_fork(after_in_child=_OPEN_LOGS.clear)
 
 
 class SharedLog:
-    """An open log and how many use it."""
+    """A reference-counted open log."""
 
     def __init__(self, key: Key, store: _native.Store) -> None:
         self.store = store
         self.guarded = True
         self._key = key
-        self._users = 0
+        self._ref_count = 0
 
     @staticmethod
-    def of(settings: Settings, service: str | None, open_store: Callable[[], _native.Store]) -> SharedLog:
-        """The log of a database that was started, opened if nobody has it open."""
+    def acquire(
+        settings: Settings, service: str | None, open_store: Callable[[], _native.Store]
+    ) -> SharedLog:
+        """Return a new reference to the database's log, opening it if necessary."""
         key = (os.path.realpath(settings.persist_directory) if settings.is_persistent else None, service)
         with _LOCK:
-            shared = _OPEN.get(key)
+            shared = _OPEN_LOGS.get(key)
             if shared is None:
                 shared = SharedLog(key, open_store())
-                _OPEN[key] = shared
-            shared._users += 1
+                _OPEN_LOGS[key] = shared
+            shared._ref_count += 1
             return shared
 
-    def guard(self, db: SqliteDB) -> None:
-        """Before it is written to: a reset has dropped what says that this log is in use."""
+    def ensure_guard(self, db: SqliteDB) -> None:
+        """Restore the guard trigger if a reset has dropped it. Call this before writing."""
         directory, service = self._key
         if not self.guarded and directory is not None:
-            guard(db, service, self.store)
+            restore_guard(db, service, self.store)
         self.guarded = True
 
     def release(self) -> None:
-        """The last one closes it."""
+        """Release a reference, closing the log if it was the last one."""
         with _LOCK:
-            self._users -= 1
-            if self._users == 0:
-                del _OPEN[self._key]
+            self._ref_count -= 1
+            if self._ref_count == 0:
+                del _OPEN_LOGS[self._key]
                 self.store.close()

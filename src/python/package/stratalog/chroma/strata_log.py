@@ -1,4 +1,4 @@
-"""Chroma's ``Producer`` and ``Consumer`` over a log."""
+"""Implements Chroma's ``Producer`` and ``Consumer`` on a local log."""
 
 from __future__ import annotations
 
@@ -7,22 +7,20 @@ import sqlite3
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from threading import RLock
-from typing import Union
 from uuid import UUID, uuid4
 
 from chromadb.api.shared_system_client import SharedSystemClient
-from chromadb.base_types import SparseVector
 from chromadb.config import System, get_class
 from chromadb.db.impl.sqlite import SqliteDB
 from chromadb.errors import BatchSizeExceededError
 from chromadb.ingest import Consumer, ConsumerCallbackFn, Producer
-from chromadb.types import Operation, OperationRecord, ScalarEncoding, SeqId
+from chromadb.types import OperationRecord, SeqId
 from overrides import override
 
 from .. import _native
 from .._callbacks import synchronous
 from ..errors import BatchSizeError, Error, InvalidArgumentError, RetryError
-from .directory import check_directory, has_queue, open_store
+from .directory import CODEC, check_directory, has_queue, open_store
 from .shared import SharedLog
 from .validation import list_metadata_error
 from .watermarks import Watermarks
@@ -30,8 +28,6 @@ from .watermarks import Watermarks
 logger = logging.getLogger("stratalog")
 
 MAX_BATCH_RECORDS = 100_000
-
-_CHROMA = _native.ChromaForm(Operation, ScalarEncoding, SparseVector)
 
 
 @dataclass
@@ -59,7 +55,7 @@ class _Subscription:
 
     def catch_up(self, acknowledged: SeqId) -> None:
         with self.lock:
-            # Delivery is in order, so handling a record that this process wrote implies a complete backfill.
+            # Delivery is ordered, so handling a record from this process implies a complete backfill.
             if not self.failed and (self.backfilled or acknowledged) and (self.position or 0) >= acknowledged:
                 return
             if self._failure(acknowledged):
@@ -70,13 +66,13 @@ class _Subscription:
                     self.cancel()
                 if failure := self._failure(acknowledged):
                     raise RetryError(
-                        f"collection {self.collection} cannot be read because a segment has not applied all "
-                        f"acknowledged records: {failure}. Fix the cause and try again"
+                        f"collection {self.collection} cannot be read because a segment has not applied "
+                        f"all acknowledged records: {failure}. Fix the cause and try again"
                     )
             self.backfilled, self.failed = True, False
 
     def _failure(self, acknowledged: SeqId) -> str | None:
-        """Delivers the records committed so far, and returns the reason if some of them remain unhandled."""
+        """Deliver all committed records, and return the reason if any remain unhandled."""
         self.store.deliver(self.collection)
         status = _native.subscription(self.store, self.id)
         if status is None:
@@ -89,9 +85,9 @@ class _Subscription:
         if self.cancelled:
             return
         try:
-            converted = _CHROMA.log_records(records)
-            last = converted[-1]["log_offset"]
-            self.consume(converted)
+            log_records = CODEC.log_records(records)
+            last = log_records[-1]["log_offset"]
+            self.consume(log_records)
             self.position = last
         except BaseException:
             self.failed = True
@@ -99,16 +95,16 @@ class _Subscription:
 
 
 class StrataLog(Producer, Consumer):
-    """The log of a Chroma database in this process.
+    """An embedded write-ahead log for a Chroma database.
 
-    Consumers are called with what is durable, before ``submit_embeddings`` returns: a query right after an ``add``
-    sees its records. What the segments have stored durably is purged.
+    Consumers receive records after they are durable and before ``submit_embeddings`` returns, so a query
+    sees every preceding write. Records are purged once all segments have persisted them.
     """
 
     _uses_service = False
 
     def __init__(self, system: System) -> None:
-        from .api import install  # That module imports this one.
+        from .api import install  # Avoids a circular import.
 
         super().__init__(system)
         self._settings = system.settings
@@ -121,12 +117,12 @@ class StrataLog(Producer, Consumer):
         self._acknowledged: dict[UUID, SeqId] = {}
         self._acknowledged_lock = RLock()
         if not system._running:
-            self.require(SqliteDB)  # which then starts first
+            self.require(SqliteDB)  # Makes the system start the database first.
 
     @override
     def start(self) -> None:
         super().start()
-        # The database may be on its way to start, and have this started. Then the first use opens the log.
+        # The database can start this component before creating its tables. The log then opens on first use.
         if has_queue(self.require(SqliteDB)):
             self._store()
 
@@ -143,38 +139,42 @@ class StrataLog(Producer, Consumer):
 
     @override
     def reset_state(self) -> None:
-        """Empties the log. It runs after that, also if it did not before: so does Chroma's own database."""
+        """Clear the log and leave it running, as Chroma's database does even if it was stopped."""
         super().reset_state()
         self.start()
-        self._empty(self._store())
+        self._clear(self._store())
         self._acknowledged.clear()
         self._watermarks.close()
         if self._log is not None:
-            self._log.guarded = False  # the database drops its tables
+            self._log.guarded = False  # The database drops the guard trigger along with its tables.
 
     @override
     def submit_embedding(self, collection_id: UUID, embedding: OperationRecord) -> SeqId:
         return self.submit_embeddings(collection_id, [embedding])[0]
 
     @override
-    def submit_embeddings(self, collection_id: UUID, embeddings: Sequence[OperationRecord]) -> Sequence[SeqId]:
+    def submit_embeddings(
+        self, collection_id: UUID, embeddings: Sequence[OperationRecord]
+    ) -> Sequence[SeqId]:
         store = self._store()
         if len(embeddings) == 0:
             return []
         try:
-            batch = _CHROMA.batch(embeddings)
-            # Chroma's metadata segment drops lists. A stream without segments may carry them to other consumers.
-            if (refusal := list_metadata_error(embeddings)) and self._has_segments(collection_id):
-                raise refusal
+            batch = CODEC.batch(embeddings)
+            # Chroma's metadata segment drops lists, but other consumers can handle them.
+            if (metadata_error := list_metadata_error(embeddings)) and self._has_segments(collection_id):
+                raise metadata_error
             first, _, count = store.append(collection_id, batch)
         except BatchSizeError as error:
             raise BatchSizeExceededError(str(error)) from error
         with self._acknowledged_lock:
-            self._acknowledged[collection_id] = max(self._acknowledged.get(collection_id, 0), first + count - 1)
+            self._acknowledged[collection_id] = max(
+                self._acknowledged.get(collection_id, 0), first + count - 1
+            )
         try:
             self.purge_log(collection_id)
-        except (sqlite3.Error, Error) as error:  # the records are durable all the same
-            logger.warning("the log of collection %s is purged later: %s", collection_id, error)
+        except (sqlite3.Error, Error) as error:  # The records are durable, so the write has succeeded.
+            logger.warning("failed to purge collection %s, will retry later: %s", collection_id, error)
         return range(first, first + count)
 
     @property
@@ -184,14 +184,14 @@ class StrataLog(Producer, Consumer):
 
     @override
     def purge_log(self, collection_id: UUID) -> None:
-        """Drops what every segment of the collection has stored durably, but for the newest such record."""
+        """Purge the records that every segment has persisted, except for the newest one."""
         store = self._store()
-        upto = self._watermarks.passed(collection_id)
+        upto = self._watermarks.poll(collection_id)
         if upto is not None:
             store.purge(collection_id, upto - 1)
 
     @override
-    def delete_log(self, collection_id: Union[UUID, str]) -> None:  # Chroma's own database calls it with a text
+    def delete_log(self, collection_id: UUID | str) -> None:  # Chroma's database passes a string.
         self._store().delete(collection_id)
         self._acknowledged.pop(UUID(str(collection_id)), None)
 
@@ -210,7 +210,7 @@ class StrataLog(Producer, Consumer):
         subscription = _Subscription(store, str(id), collection_id, synchronous(consume_fn), position, end)
         subscription.start()
         self._subscriptions[id] = subscription
-        store.deliver(collection_id)  # what is there already: the segment is queried next
+        store.deliver(collection_id)  # Backfill now, because Chroma queries the segment next.
         return id
 
     @override
@@ -219,13 +219,13 @@ class StrataLog(Producer, Consumer):
             subscription.cancel()
 
     def catch_up(self, subscription_id: UUID) -> None:
-        """Returns once a segment's subscription has handled every acknowledged record, or raises ``RetryError``."""
+        """Wait until a subscription has handled every acknowledged record, or raise ``RetryError``."""
         self._store()  # A stopped log has no subscriptions, and must raise.
         if subscription := self._subscriptions.get(subscription_id):
             subscription.catch_up(self._acknowledged.get(subscription.collection, 0))
 
     def deliver(self, collection_id: UUID) -> None:
-        """Returns once the collection's subscribers have been called with every committed record."""
+        """Wait until the collection's subscribers have been called with every committed record."""
         self._store().deliver(collection_id)
 
     @override
@@ -237,18 +237,20 @@ class StrataLog(Producer, Consumer):
         return 2**63 - 1
 
     def counts(self) -> dict[UUID, int]:
-        """How many records each collection has in the log."""
+        """Return the number of unpurged records in each non-empty collection."""
         return {UUID(stream): count for stream, count in self._store().streams() if count > 0}
 
     def _has_segments(self, collection_id: UUID) -> bool:
         return bool(self.require(SqliteDB).get_segments(collection=collection_id))
 
     def _check_system(self) -> None:
-        """Refuses unusable settings and directories before Chroma's migrations can write anything."""
+        """Reject unusable settings and directories before Chroma's migrations can write anything."""
         try:
             names = (self._settings.chroma_producer_impl, self._settings.chroma_consumer_impl)
             if len({get_class(name, StrataLog) for name in names}) != 1:
-                raise InvalidArgumentError(f"chroma_producer_impl and chroma_consumer_impl must be the same, not {names}")
+                raise InvalidArgumentError(
+                    f"chroma_producer_impl and chroma_consumer_impl must be the same, not {names}"
+                )
             if self._settings.is_persistent:
                 check_directory(self._settings.persist_directory, self._uses_service)
         except BaseException:
@@ -260,9 +262,11 @@ class StrataLog(Producer, Consumer):
             raise
 
     def _open(self, db: SqliteDB) -> SharedLog:
-        return SharedLog.of(self._settings, None, lambda: open_store(self._settings, db, MAX_BATCH_RECORDS))
+        return SharedLog.acquire(
+            self._settings, None, lambda: open_store(self._settings, db, MAX_BATCH_RECORDS)
+        )
 
-    def _empty(self, store: _native.Store) -> None:
+    def _clear(self, store: _native.Store) -> None:
         store.reset()
 
     def _store(self) -> _native.Store:
@@ -273,5 +277,5 @@ class StrataLog(Producer, Consumer):
                 db = self.require(SqliteDB)
                 if self._log is None:
                     self._log = self._open(db)
-                self._log.guard(db)
+                self._log.ensure_guard(db)
         return self._log.store

@@ -8,7 +8,10 @@ from functools import partial
 from typing import Any, cast
 
 import numpy as np
-from chromadb.api.collection_configuration import CreateCollectionConfiguration, create_collection_configuration_to_json
+from chromadb.api.collection_configuration import (
+    CreateCollectionConfiguration,
+    create_collection_configuration_to_json,
+)
 from chromadb.api.types import validate_metadata
 from chromadb.types import Collection, Operation, OperationRecord, Segment
 
@@ -48,12 +51,12 @@ _TEXT_KEYS = ("chroma:document", "chroma:uri")
 
 
 def unsupported(feature: str, advice: str) -> InvalidArgumentError:
-    """Returns the error for a feature that needs Chroma's default client."""
+    """Return the error for a feature that needs Chroma's default client."""
     return InvalidArgumentError(f"stratalog.chroma does not support {feature}; {advice}")
 
 
 def hnsw_from_metadata(metadata: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the ``hnsw:*`` entries of ``metadata`` under their configuration names."""
+    """Return the ``hnsw:*`` entries of ``metadata`` under their configuration names."""
     names = {key: name for name, key in HNSW_METADATA_KEYS.items()}
     return {names.get(key, key): value for key, value in metadata.items() if key.startswith("hnsw:")}
 
@@ -61,14 +64,18 @@ def hnsw_from_metadata(metadata: Mapping[str, Any]) -> dict[str, Any]:
 def resolve_configuration(
     configuration: CreateCollectionConfiguration, metadata: Mapping[str, Any]
 ) -> CreateCollectionConfiguration:
-    """Merges the index parameters of ``configuration``, ``metadata``, the embedding function and the defaults."""
+    """Merge index parameters from the configuration, metadata, embedding function and defaults."""
     for name, setting in configuration.items():
         if name not in ("hnsw", "embedding_function") and setting is not None:
-            raise unsupported(f"configuration[{name!r}]", "set index parameters with configuration={'hnsw': ...}")
+            raise unsupported(
+                f"configuration[{name!r}]", "set index parameters with configuration={'hnsw': ...}"
+            )
     hnsw = hnsw_from_metadata(metadata)
     for name, value in (configuration.get("hnsw") or {}).items():
         if value is not None and hnsw.setdefault(name, value) != value:
-            raise InvalidArgumentError(f"HNSW {name} is {value!r} in configuration but {hnsw[name]!r} in metadata")
+            raise InvalidArgumentError(
+                f"HNSW {name} is {value!r} in configuration but {hnsw[name]!r} in metadata"
+            )
     resolved: Any = {**configuration, "hnsw": hnsw}
     # Serialising fills in the embedding function's default space.
     resolved["hnsw"] = _HNSW_DEFAULTS | create_collection_configuration_to_json(resolved)["hnsw"]
@@ -91,20 +98,20 @@ def _check_hnsw_parameter(name: str, value: Any) -> None:
 
 
 def check_index_space(collection: Collection, segment: Segment) -> None:
-    """Rejects a collection whose index the stock ``SegmentAPI`` built without the configured distance function."""
+    """Reject an index that Chroma's ``SegmentAPI`` built without the configured distance function."""
     configuration = collection.configuration_json
     configured = (configuration.get("hnsw") or configuration.get("spann") or {}).get("space")
-    built = (segment["metadata"] or {}).get("hnsw:space", "l2")
+    actual = (segment["metadata"] or {}).get("hnsw:space", "l2")
     # Chroma also stores "l2" when the configuration named no space, so that value proves no mismatch.
-    if configured not in (None, "l2", built):
+    if configured not in (None, "l2", actual):
         raise InvalidArgumentError(
-            f"collection {collection.name!r} is configured for {configured} distance but its index was built for "
-            f"{built}; copy its records to a new collection with get() and add()"
+            f"collection {collection.name!r} is configured for {configured} distance but its index was "
+            f"built for {actual}; copy its records to a new collection with get() and add()"
         )
 
 
 def check_collection_metadata(metadata: Mapping[str, Any] | None) -> None:
-    """Rejects collection metadata that would not be stored."""
+    """Reject collection metadata that would not be stored."""
     if metadata is not None:
         for key, value in validate_metadata(metadata).items():
             if problem := _metadata_problem(key, value, allow_none=False):
@@ -112,14 +119,14 @@ def check_collection_metadata(metadata: Mapping[str, Any] | None) -> None:
 
 
 def prepare_record(index: int, record: OperationRecord) -> None:
-    """Raises ``RecordError`` if the segments cannot store ``record``, and removes a document or URI of ``None``."""
+    """Remove a ``None`` document or URI, and raise ``RecordError`` if the record cannot be stored."""
     error = partial(_record_error, index, record)
     if not record["id"] and record["operation"] != Operation.DELETE:
         raise error("the id must not be empty")
     if record["embedding"] is not None and not np.isfinite(record["embedding"]).all():
         raise error("the embedding must not contain NaN or infinity")
     if record["metadata"]:
-        # None means "unchanged" for a document or URI, but the metadata segment would delete the stored value.
+        # None means "unchanged" for a document or URI, but the metadata segment would delete the value.
         metadata = {k: v for k, v in record["metadata"].items() if v is not None or k not in _TEXT_KEYS}
         for key, value in metadata.items():
             if key.startswith(("#", "$", "chroma:")) and key not in _TEXT_KEYS:
@@ -130,7 +137,7 @@ def prepare_record(index: int, record: OperationRecord) -> None:
 
 
 def list_metadata_error(records: Sequence[OperationRecord]) -> RecordError | None:
-    """Returns the error for the first record with a list in its metadata, if there is one."""
+    """Return the error for the first record with a list in its metadata, if there is one."""
     for index, record in enumerate(records):
         for key, value in (record.get("metadata") or {}).items():
             if isinstance(value, list) and (problem := _metadata_problem(key, value, allow_none=True)):
@@ -154,7 +161,7 @@ def _metadata_problem(key: str, value: object, *, allow_none: bool) -> str | Non
 
 
 def check_condition(key: str, condition: object) -> None:
-    """Rejects an entry of a ``where`` filter that the metadata segment would misinterpret."""
+    """Reject an entry of a ``where`` filter that the metadata segment would misinterpret."""
     if key == "#document":
         raise unsupported("'#document' in where", "use where_document")
     if key.startswith("$") and key not in ("$and", "$or"):
@@ -175,7 +182,7 @@ def check_condition(key: str, condition: object) -> None:
 
 
 def check_page(limit: object, offset: object) -> None:
-    """Rejects a limit or offset that is not a non-negative integer."""
+    """Reject a limit or offset that is not a non-negative integer."""
     for name, value in (("limit", limit), ("offset", offset)):
         if value is not None and not (isinstance(value, (int, np.integer)) and value >= 0):
             raise InvalidArgumentError(f"{name} must be a non-negative integer, not {value!r}")

@@ -1,4 +1,4 @@
-"""How far Chroma's segments have stored what they took from the log."""
+"""Tracks the SeqIds that Chroma's segments have persisted."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from uuid import UUID
 
 from chromadb.config import Settings
 
-# A segment without a row has stored nothing yet, and holds everything.
-_PASSED = """
+# A segment without a row has persisted nothing, so it blocks all purging.
+_WATERMARK_QUERY = """
     SELECT min(COALESCE(max_seq_id.seq_id, 0))
     FROM segments LEFT JOIN max_seq_id ON segments.id = max_seq_id.segment_id
     WHERE segments.collection = ?
@@ -18,9 +18,9 @@ _PASSED = """
 
 
 class Watermarks:
-    """Reads them through a connection of its own, which sees only what is committed.
+    """Reads segment positions through a separate connection, which sees only committed transactions.
 
-    A database in memory has none that last: its vector segment stores nothing, so its log is never purged.
+    An in-memory vector segment persists nothing, so the log of an in-memory database is never purged.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -28,24 +28,25 @@ class Watermarks:
         self._file = None if directory is None else os.path.join(directory, "chroma.sqlite3")
         self._connection: sqlite3.Connection | None = None
         self._lock = Lock()
-        self._told: dict[UUID, int] = {}
+        self._last_reported: dict[UUID, int] = {}
 
-    def passed(self, collection: UUID) -> int | None:
-        """The newest SeqId that all segments of the collection have stored, if it has moved since the last call."""
+    def poll(self, collection: UUID) -> int | None:
+        """Return the highest SeqId that all segments have persisted, or ``None`` if it has not advanced."""
         if self._file is None:
             return None
         with self._lock:
             if self._connection is None:
                 self._connection = sqlite3.connect(self._file, check_same_thread=False, isolation_level=None)
-            (upto,) = self._connection.execute(_PASSED, (str(collection),)).fetchone()
-            if not upto or upto <= self._told.get(collection, 1):
+            (watermark,) = self._connection.execute(_WATERMARK_QUERY, (str(collection),)).fetchone()
+            if not watermark or watermark <= self._last_reported.get(collection, 1):
                 return None
-            self._told[collection] = upto
-            return int(upto)
+            self._last_reported[collection] = watermark
+            return int(watermark)
 
     def close(self) -> None:
+        """Close the connection and clear the cached watermarks. The next poll reconnects."""
         with self._lock:
-            self._told.clear()
+            self._last_reported.clear()
             if self._connection is not None:
                 self._connection.close()
                 self._connection = None

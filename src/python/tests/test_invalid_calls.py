@@ -1,4 +1,4 @@
-"""A wrong call is refused, and says what was expected and what was found. It never stores something else."""
+"""Tests that invalid calls fail with a useful message and write nothing, and other edge cases."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -9,118 +9,113 @@ import pytest
 import stratalog
 from stratalog import Ingest, errors
 
+from .test_callbacks import coroutine, generator
+
 
 @pytest.fixture
 def ingest() -> Any:
-    with Ingest.ephemeral() as opened:
-        opened.submit("notes", [{"id": str(k)} for k in range(4)])
-        yield opened
+    with Ingest.ephemeral() as ingest:
+        ingest.submit("notes", [{"id": str(k)} for k in range(4)])
+        yield ingest
 
 
-async def coroutine(_: object) -> None: ...
-
-
-def generator(_: object) -> Any:
-    yield
-
-
-WRONG: dict[str, tuple[str, Callable[[Any], object]]] = {
+INVALID_CALLS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "bytes as an embedding": (
         "embedding: expected numbers",
         lambda ingest: ingest.submit("a", [{"id": "b", "embedding": b"12"}]),
     ),
-    "truths as an embedding": (
-        "embedding: expected an array of numbers, found one of bool",
+    "booleans as an embedding": (
+        "embedding: expected a real numeric dtype, found bool",
         lambda ingest: ingest.submit("a", [{"id": "b", "embedding": np.array([True])}]),
     ),
     "complex numbers as an embedding": (
-        "embedding: expected an array of numbers, found one of complex",
+        "embedding: expected a real numeric dtype, found complex",
         lambda ingest: ingest.submit("a", [{"id": "b", "embedding": np.array([1 + 2j])}]),
     ),
-    "a number beyond float32": (
-        r"expected numbers that float32 can hold, found 1e\+?300",
+    "float32 overflow": (
+        r"expected values in the float32 range, found 1e\+?300",
         lambda ingest: ingest.submit("a", [{"id": "b", "embedding": [0.5, 1e300]}]),
     ),
-    "a number beyond float32 in an array": (
-        "expected numbers that float32 can hold",
+    "float32 overflow in an array": (
+        "expected values in the float32 range",
         lambda ingest: ingest.submit("a", [{"id": "b", "embedding": np.array([1e300])}]),
     ),
-    "a number beyond float32 in a column": (
-        r"expected numbers that float32 can hold, found 1e\+300",
+    "float32 overflow in a column": (
+        r"expected values in the float32 range, found 1e\+300",
         lambda ingest: ingest.submit_columns("a", ["b"], embeddings=[[0.5, 1e300]]),
     ),
-    "one number for a column": (
-        "embeddings: expected numbers that float32 can hold",
+    "a scalar as a column": (
+        "embeddings: expected values in the float32 range",
         lambda ingest: ingest.submit_columns("a", ["b"], embeddings=1e300),
     ),
     "an array as a value": (
         'record 1: metadata "x"',
         lambda ingest: ingest.submit("a", [{"id": "b"}, {"id": "c", "metadata": {"x": np.ones(1)}}]),
     ),
-    "one of many without an id": (
-        "record 2: .*expected an id",
+    "a missing ID": (
+        "record 2: missing required key .id.",
         lambda ingest: ingest.submit("a", [{"id": "b"}, {"id": "c"}, {}]),
     ),
-    "texts as numbers": (
-        "an array of numbers",
+    "strings as numbers": (
+        "a real numeric dtype",
         lambda ingest: ingest.submit_columns("a", ["b"], embeddings=[["0.5"]]),
     ),
-    "a text as ids": ("a sequence of str", lambda ingest: ingest.submit_columns("a", "bc")),
+    "a string as IDs": ("a sequence of str", lambda ingest: ingest.submit_columns("a", "bc")),
     "a coroutine as a callback": ("use Ingest.follow", lambda ingest: ingest.subscribe("notes", coroutine)),
     "a generator as a callback": ("before it returns", lambda ingest: ingest.subscribe("notes", generator)),
     "a number as a callback": ("5 is not callable", lambda ingest: ingest.subscribe("notes", 5)),
-    "a cursor that is not there": ("indxer", lambda ingest: list(ingest.read("notes", "indxer"))),
-    "a truth as durability": ("seconds between two syncs", lambda _: Ingest.ephemeral(durability=True)),
+    "an unknown cursor": ("indxer", lambda ingest: list(ingest.read("notes", "indxer"))),
+    "a boolean as durability": ("sync interval in seconds", lambda _: Ingest.ephemeral(durability=True)),
 }
 
 
-@pytest.mark.parametrize("what", WRONG)
-def test_a_wrong_call_is_refused(ingest: Ingest, what: str) -> None:
-    expected, call = WRONG[what]
+@pytest.mark.parametrize("case", INVALID_CALLS)
+def test_invalid_call_is_rejected(ingest: Ingest, case: str) -> None:
+    expected, call = INVALID_CALLS[case]
     with pytest.raises(errors.InvalidArgumentError, match=expected):
         call(ingest)
     assert (ingest.newest_seq_id, ingest.cursors("notes")) == (4, [])
 
 
-def test_a_directory_that_is_none_is_not_a_log_in_memory() -> None:
+def test_open_rejects_none() -> None:
     with pytest.raises(TypeError):
         Ingest.open(None)  # type: ignore[arg-type]
 
 
-def test_what_a_purge_says_is_where_a_subscription_can_begin(ingest: Ingest) -> None:
+def test_purged_error_gives_resume_position(ingest: Ingest) -> None:
     ingest.purge("notes", 2)
-    with pytest.raises(errors.PurgedError) as purged:
+    with pytest.raises(errors.PurgedError) as excinfo:
         ingest.subscribe("notes", lambda _: None)
     seen: list[str] = []
-    ingest.subscribe("notes", lambda records: seen.extend(records.ids), purged.value.seq_id, inline=True)
+    ingest.subscribe("notes", lambda records: seen.extend(records.ids), excinfo.value.seq_id, inline=True)
     ingest.submit("notes", [{"id": "new"}])
     assert seen == ["2", "3", "new"]
 
 
-def test_an_interrupt_in_a_callback_ends_the_call_that_waits_for_it(ingest: Ingest) -> None:
-    def interrupted(_: object) -> None:
+def test_keyboard_interrupt_propagates_from_inline_callback(ingest: Ingest) -> None:
+    def interrupt(_: object) -> None:
         raise KeyboardInterrupt
 
-    def fails(_: object) -> None:
+    def fail(_: object) -> None:
         raise ValueError
 
-    for consume in (interrupted, fails):
+    for consume in (interrupt, fail):
         ingest.subscribe("other", consume, inline=True)
     with pytest.raises(KeyboardInterrupt):
         ingest.submit("other", [{"id": "a"}])
     assert ingest.newest_seq_id == 5
     with pytest.raises(KeyboardInterrupt):
-        ingest.subscribe("notes", interrupted, inline=True)
+        ingest.subscribe("notes", interrupt, inline=True)
     ingest.submit("third", [{"id": "a"}])
 
 
-def test_a_subscription_may_outlive_its_log(tmp_path: Path) -> None:
+def test_unsubscribe_after_close_succeeds(tmp_path: Path) -> None:
     log = Ingest.open(tmp_path)
     with log.subscribe("notes", print):
         log.close()
 
 
-def test_records_can_be_cut(ingest: Ingest) -> None:
+def test_records_support_slicing(ingest: Ingest) -> None:
     (records,) = ingest.read_batches("notes")
     assert isinstance(records[1:3], stratalog.Records)
     assert (records[1:3].ids, records[::-2].ids, records[-1].id) == (["1", "2"], ["3", "1"], "3")
