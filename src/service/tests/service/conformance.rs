@@ -1,9 +1,10 @@
 //! Runs the conformance suite through the client and the service, on a reliable and on a flaky network.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use stratalog::ingest::{ConsumerOptions, Ingest, Result};
+use stratalog::ingest::{ConsumerOptions, Ingest, IngestOptions, Result};
+use stratalog::storage::MemoryStorage;
 use stratalog_client::ClientOptions;
 use testkit::TIMEOUT;
 use testkit::conformance::Backend;
@@ -24,13 +25,21 @@ struct Remote {
     client: Ingest,
     service: Option<TestServer>,
     log: TestLog,
+    /// Replaces the log directory, whose syncs would dominate the run time.
+    storage: MemoryStorage,
     network: Network,
 }
 
 impl Remote {
-    fn start(log: TestLog, network: Network) -> Self {
+    fn new(network: Network) -> Self {
+        Remote::start(TestLog::new(), MemoryStorage::with_system_clock(), network)
+    }
+
+    fn start(log: TestLog, storage: MemoryStorage, network: Network) -> Self {
         // With small segments, purges also reclaim files.
-        let ingest = log.open_with(testkit::small_options());
+        let options = IngestOptions::new().log(testkit::small_options().max_batch_records(MAX_BATCH_RECORDS));
+        let ingest =
+            if is_postgres() { log.open() } else { options.open_storage(Arc::new(storage.clone())).unwrap() };
         let service = RUNTIME.block_on(TestServer::with_ingest(ingest, |config| {
             log.configure(config);
             config.allow_reset = true;
@@ -39,7 +48,7 @@ impl Remote {
             Network::Reliable => service.address,
             Network::Flaky => RUNTIME.block_on(proxy::flaky(service.address, fastrand::u64(..))),
         };
-        Remote { client: connect(address), service: Some(service), log, network }
+        Remote { client: connect(address), service: Some(service), log, storage, network }
     }
 
     fn shutdown(&mut self) {
@@ -65,7 +74,7 @@ impl Backend for Remote {
 
     fn restart(&mut self) -> Result<Option<Ingest>> {
         self.shutdown();
-        *self = Remote::start(self.log.clone(), self.network);
+        *self = Remote::start(self.log.clone(), self.storage.clone(), self.network);
         Ok(Some(self.ingest()))
     }
 }
@@ -78,17 +87,17 @@ impl Drop for Remote {
 
 mod reliable_network {
     use super::*;
-    testkit::conformance_tests!(Remote::start(TestLog::new(), Network::Reliable));
+    testkit::conformance_tests!(Remote::new(Network::Reliable));
 }
 
 mod flaky_network {
     use super::*;
-    testkit::conformance_tests!(Remote::start(TestLog::new(), Network::Flaky));
+    testkit::conformance_tests!(Remote::new(Network::Flaky));
 }
 
 #[test]
 fn purge_on_advance() {
-    let mut remote = Remote::start(TestLog::new(), Network::Reliable);
+    let mut remote = Remote::new(Network::Reliable);
     let options = ClientOptions::new().consumers(ConsumerOptions::new().purge_on_advance(true));
     remote.client = options.connect(remote.client.address()).unwrap();
     testkit::conformance::check_purge_on_advance(&remote).unwrap();

@@ -204,3 +204,17 @@ async fn snapshot_interrupted_by_shutdown_fails() {
     assert_eq!(result.unwrap_err().code(), Code::Unavailable);
     shutdown.await.unwrap();
 }
+
+/// Tokio's channels stay pending once a task has performed 128 operations without yielding.
+#[tokio::test(flavor = "multi_thread")]
+async fn blocking_wait_ignores_cooperative_budget() {
+    let service = TestServer::start().await;
+    let (client, id) = (connect(service.address), StreamId::from_u128(1));
+    let submit = |_| client.submit_async(id, &[OperationRecord::delete("a")], &Default::default()).unwrap();
+    let pending: Vec<_> = (0..200).map(submit).collect();
+    let runtime = tokio::runtime::Handle::current();
+    let wait_all = async { pending.into_iter().try_for_each(|submit| submit.wait().map(drop)) };
+    testkit::with_timeout(move || runtime.block_on(wait_all)).unwrap();
+    drop(client);
+    service.shutdown().await;
+}

@@ -136,7 +136,9 @@ async fn pull_can_start_and_end_inside_a_batch() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pull_can_span_over_a_thousand_batches() {
-    let (mut service, id) = (TestServer::start().await, new_id());
+    let (log, id) = (TestLog::new(), new_id());
+    let ingest = log.open_with(testkit::buffered_options());
+    let mut service = TestServer::with_ingest(ingest, |config| log.configure(config)).await;
     for _ in 0..1_100 {
         service.push(&id, 1).await.unwrap();
     }

@@ -1,7 +1,7 @@
 //! End-to-end tests of the service and its client.
 //!
 //! The tests use a log directory, or PostgreSQL if `TEST_BACKEND=postgres`. That setting does not affect
-//! [`unprivileged`] or tests that call `TestLog::directory_only` or `TestServer::with_ingest`.
+//! [`unprivileged`] or tests that call `TestLog::directory_only` or supply their own storage.
 #![allow(clippy::unwrap_used)]
 
 mod advance;

@@ -125,7 +125,7 @@ fn imported_positions_survive_shutdown() {
 #[tokio::test]
 async fn log_failure_exits_with_code_1() {
     let log = TestLog::directory_only();
-    let (mut daemon, address) = Daemon::spawn(&mut Daemon::command(&log));
+    let (mut daemon, address) = Daemon::spawn(Daemon::command(&log).stderr(Stdio::null()));
     let mut client = LogServiceClient::new(channel(address));
     let request = || PushLogsRequest { records: vec![record(1)], ..push_request(&new_id()) };
     client.push_logs(request()).await.unwrap();

@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 /// The lowest batch limit that the conformance suite allows.
-const MAX_BATCH_RECORDS: u64 = 100_000;
+pub(crate) const MAX_BATCH_RECORDS: u64 = 100_000;
 
 pub(crate) fn is_postgres() -> bool {
     match std::env::var("TEST_BACKEND").as_deref() {
@@ -61,7 +61,7 @@ impl TestLog {
     }
 
     pub(crate) fn open(&self) -> Ingest {
-        self.open_with(Options::new())
+        self.open_with(Options::new().segment_bytes(1 << 20))
     }
 
     /// Opens the log. `options` apply only to a directory.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
@@ -29,11 +29,16 @@ impl PendingSubmit {
     ///
     /// # Errors
     /// Returns the error that prevented the commit.
-    pub fn wait(mut self) -> Result<Appended> {
+    pub fn wait(self) -> Result<Appended> {
+        let future = self.future;
+        // The caller may be a tokio task, whose cooperative budget is not refilled while it blocks.
+        #[cfg(feature = "tokio")]
+        let future = tokio::task::unconstrained(future);
+        let mut future = pin!(future);
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         let mut context = Context::from_waker(&waker);
         loop {
-            match self.future.as_mut().poll(&mut context) {
+            match future.as_mut().poll(&mut context) {
                 Poll::Ready(result) => return result,
                 Poll::Pending => thread::park(),
             }
