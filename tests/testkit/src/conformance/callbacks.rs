@@ -23,7 +23,15 @@ pub(super) fn unsubscribe_ignores_unknown_id(ingest: &Client) -> TestResult {
 }
 
 pub(super) fn unsubscribe_stops_delivery(ingest: &Client) -> TestResult {
-    for round in 0..20 {
+    check_unsubscribe_under_load(ingest, 4)
+}
+
+pub(super) fn unsubscribe_stops_delivery_exhaustive(ingest: &Client) -> TestResult {
+    check_unsubscribe_under_load(ingest, 20)
+}
+
+fn check_unsubscribe_under_load(ingest: &Client, rounds: u64) -> TestResult {
+    for round in 0..rounds {
         let mut subscriber = ingest.subscriber(1, SubscribeOptions::new())?;
         let producer = ingest.spawn_threads(1, |ingest, _| {
             (0..20).try_for_each(|n| ingest.submit_embedding(collection(1), &record(n)).map(drop))

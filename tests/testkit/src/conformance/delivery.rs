@@ -29,9 +29,16 @@ pub(super) fn submits_during_backfill_are_delivered_once(ingest: &Client) -> Tes
 }
 
 pub(super) fn subscribing_during_commits_misses_nothing(ingest: &Client) -> TestResult {
-    const BATCHES: u64 = 150;
-    let producers = ingest.spawn_threads(3, |ingest, _| {
-        (0..BATCHES).try_for_each(|n| {
+    check_subscribe_under_load(ingest, 30)
+}
+
+pub(super) fn subscribing_during_commits_misses_nothing_exhaustive(ingest: &Client) -> TestResult {
+    check_subscribe_under_load(ingest, 150)
+}
+
+fn check_subscribe_under_load(ingest: &Client, batches: u64) -> TestResult {
+    let producers = ingest.spawn_threads(3, move |ingest, _| {
+        (0..batches).try_for_each(|n| {
             ingest.submit(1, n..n + 2)?;
             ingest.submit_embedding(collection(2), &record(n)).map(drop)
         })
@@ -45,7 +52,7 @@ pub(super) fn subscribing_during_commits_misses_nothing(ingest: &Client) -> Test
     }
     producers.join()?.into_iter().collect::<Result<()>>()?;
     let stored = seq_ids(&ingest.read(1)?);
-    assert_eq!(stored.len(), 3 * 2 * BATCHES as usize);
+    assert_eq!(stored.len(), 3 * 2 * batches as usize);
     for (start, mut subscriber) in subscribers {
         let expected: Vec<_> = stored.iter().copied().filter(|seq_id| *seq_id > start).collect();
         assert_eq!(seq_ids(&subscriber.take(expected.len())?), expected);

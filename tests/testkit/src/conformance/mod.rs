@@ -232,6 +232,8 @@ cases! { $
     delivery {
         submits_during_backfill_are_delivered_once
         subscribing_during_commits_misses_nothing
+        #[ignore = "slow; run by .ci/run extended"]
+        subscribing_during_commits_misses_nothing_exhaustive
         callback_never_runs_concurrently
         slow_callback_does_not_block_others
         pull_returns_stored_then_live_records
@@ -249,6 +251,8 @@ cases! { $
     callbacks {
         unsubscribe_ignores_unknown_id
         unsubscribe_stops_delivery
+        #[ignore = "slow; run by .ci/run extended"]
+        unsubscribe_stops_delivery_exhaustive
         unsubscribe_waits_for_running_callback
         callback_can_unsubscribe_itself
         callback_can_submit
