@@ -118,12 +118,12 @@ fn backfill(params: &Params<'_>) -> Result<Outcome> {
     let hub = populated_hub(params)?;
     let delivered = DeliveryCounter::default();
     let newest = hub.log().committed().0;
-    let from_start = || {
+    let options = || {
         let start = SeqId(newest - params.iterations);
         SubscribeOptions::new().start(Start::After(start)).delivery(Delivery::Inline)
     };
-    delivered.subscribe(&hub, from_start())?;
-    let stats = measure(|| delivered.subscribe(&hub, from_start()))?;
+    delivered.subscribe(&hub, options())?;
+    let stats = measure(|| delivered.subscribe(&hub, options()))?;
     delivered.verify(2 * params.iterations)?;
     Ok(stats.into())
 }

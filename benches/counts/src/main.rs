@@ -3,6 +3,8 @@
 //!
 //! Exits with an error if a count exceeds `recorded.csv` by more than 10%, if one of the fixed [`rules`]
 //! is violated, or if valgrind or strace is unavailable.
+//!
+//! The recorded values apply only to a build with `--profile dist`.
 
 mod append;
 mod deliver;
@@ -63,15 +65,8 @@ enum InternalCommand {
     },
 }
 
-fn main() -> ExitCode {
-    match run(Args::parse()) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("{error:#}");
-            ExitCode::FAILURE
-        }
-    }
+fn main() -> Result<ExitCode> {
+    Ok(if run(Args::parse())? { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Returns whether all checks passed.
@@ -83,7 +78,7 @@ fn run(args: Args) -> Result<bool> {
             iterations: workload.iterations,
             records: workload.records,
         })?;
-        outcome.totals.iter().for_each(|(count, total)| println!("{count}\t{total}"));
+        outcome.totals.iter().for_each(|(metric, total)| println!("{metric}\t{total}"));
         return Ok(true);
     }
     let is_selected =
@@ -109,12 +104,8 @@ fn profile(workload: &Workload, root: &Path) -> Result<bool> {
     let output_dir = tempfile::tempdir_in(root)?;
     let profile = output_dir.path().join("callgrind");
     let total = run::callgrind(workload, root, &profile)?;
-    println!(
-        "{}: {} instructions for {} records",
-        workload.name,
-        total,
-        workload.iterations * workload.records
-    );
+    let records = workload.iterations * workload.records;
+    println!("{}: {total} instructions for {records} records", workload.name);
     let status = Command::new("callgrind_annotate").arg("--threshold=98").arg(&profile).status()?;
     Ok(status.success())
 }

@@ -1,13 +1,14 @@
 //! The recorded counts in `recorded.csv`, and the tolerance for comparing with them.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::workload::Metric;
+
+pub(crate) const RECORD_COMMAND: &str = "cargo run --profile dist -p stratalog-counts -- --record";
 
 const RELATIVE_TOLERANCE: f64 = 0.10;
 /// Allows for an occasional page fault or system call where the recorded count is zero.
@@ -73,38 +74,34 @@ const MACHINE_PREFIX: &str = "# machine: ";
 
 impl Recorded {
     pub(crate) fn read(file: &Path) -> Result<Recorded> {
-        let text = std::fs::read_to_string(file).with_context(|| file.display().to_string())?;
-        let mut machine = None;
+        let text = std::fs::read_to_string(file)?;
+        let header = text.lines().find_map(|line| line.strip_prefix(MACHINE_PREFIX)).unwrap_or_default();
+        let fields: Vec<_> = header.split(", ").map(str::to_owned).collect();
+        let Ok([architecture, file_system, kernel]) = <[_; 3]>::try_from(fields) else {
+            bail!("the {MACHINE_PREFIX:?} line is missing or malformed");
+        };
         let mut values = BTreeMap::new();
-        for (n, line) in text.lines().enumerate() {
-            let malformed = || format!("{}:{}: malformed line {line:?}", file.display(), n + 1);
-            if let Some(header) = line.strip_prefix(MACHINE_PREFIX) {
-                let fields: Vec<&str> = header.split(", ").collect();
-                let [architecture, file_system, kernel] = fields[..] else { bail!(malformed()) };
-                let [architecture, file_system, kernel] =
-                    [architecture, file_system, kernel].map(str::to_owned);
-                machine = Some(Machine { architecture, file_system, kernel });
-            } else if !line.starts_with('#') && !line.starts_with("workload,") {
-                let fields: Vec<&str> = line.split(',').collect();
-                let [workload, metric, unit, value] = fields[..] else { bail!(malformed()) };
-                let metric = Metric::from_name(metric).with_context(malformed)?;
-                values.insert((workload.into(), metric, unit.into()), value.parse().with_context(malformed)?);
-            }
+        for row in csv::ReaderBuilder::new().comment(Some(b'#')).from_reader(text.as_bytes()).deserialize() {
+            let (workload, metric, unit, value): (String, String, String, f64) = row?;
+            let metric = Metric::from_name(&metric).with_context(|| format!("unknown metric {metric:?}"))?;
+            values.insert((workload, metric, unit), value);
         }
-        let machine = machine.with_context(|| format!("{} does not name its machine", file.display()))?;
-        Ok(Recorded { machine, values })
+        Ok(Recorded { machine: Machine { architecture, file_system, kernel }, values })
     }
 
     /// Writes `rows` in the given order.
     pub(crate) fn write(file: &Path, machine: &Machine, rows: &[(Key, f64)]) -> Result<()> {
         let Machine { architecture, file_system, kernel } = machine;
-        let mut text = String::from("# Written by `cargo run --release -p stratalog-counts -- --record`.\n");
-        writeln!(text, "{MACHINE_PREFIX}{architecture}, {file_system}, {kernel}")?;
-        text.push_str("workload,metric,per,value\n");
+        let comments = format!(
+            "# Written by `{RECORD_COMMAND}`.\n{MACHINE_PREFIX}{architecture}, {file_system}, {kernel}\n"
+        );
+        let mut writer = csv::Writer::from_writer(comments.into_bytes());
+        writer.write_record(["workload", "metric", "per", "value"])?;
         for ((workload, metric, unit), value) in rows {
-            writeln!(text, "{workload},{metric},{unit},{}", format_count(*value))?;
+            writer.write_record([workload, metric.name(), unit, &format_count(*value)])?;
         }
-        std::fs::write(file, text).with_context(|| file.display().to_string())
+        std::fs::write(file, writer.into_inner()?)
+            .with_context(|| format!("failed to write {}", file.display()))
     }
 }
 

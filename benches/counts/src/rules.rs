@@ -126,7 +126,7 @@ mod tests {
                     let counted = workload.metrics.iter().any(|(metric, ..)| *metric == rule.metric);
                     assert!(
                         counted,
-                        "{}: {} isn't counted for {}",
+                        "{}: {} is not counted for {}",
                         rule.description, rule.metric, workload.name
                     );
                 }

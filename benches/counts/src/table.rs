@@ -3,14 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 
-use crate::recorded::{Key, Machine, Recorded, format_count, is_improvement, is_regression};
+use crate::recorded::{Key, Machine, RECORD_COMMAND, Recorded, format_count, is_improvement, is_regression};
 use crate::rules::RULES;
 use crate::run::{self, Tools, Totals};
 use crate::workload::{Check, Metric, Workload};
-
-const RECORD_COMMAND: &str = "cargo run --release -p stratalog-counts -- --record";
 
 /// Returns whether all checks passed. With `record`, rewrites `file` instead of comparing with it.
 pub(crate) fn run(
@@ -27,9 +25,10 @@ pub(crate) fn run(
     if record && !tool_errors.is_empty() {
         bail!("recording requires valgrind and strace: {}", tool_errors.join("; "));
     }
+    let recorded = (!record).then(|| Recorded::read(file)).transpose();
     let mut table = Table {
         machine,
-        recorded: if record { None } else { Some(Recorded::read(file)?) },
+        recorded: recorded.with_context(|| format!("failed to read {}", file.display()))?,
         rows: Vec::new(),
         regressions: Vec::new(),
         violations: Vec::new(),

@@ -59,7 +59,7 @@ fn with_purge(params: &Params<'_>) -> Result<Outcome> {
     count_writes(params, true)
 }
 
-/// With `purge`, only the most recent few segments are retained.
+/// Counts the writes and syncs of durable appends. With `purge`, only the last few segments are retained.
 fn count_writes(params: &Params<'_>, purge: bool) -> Result<Outcome> {
     let counters = Arc::new(Counters::default());
     let storage =
@@ -104,8 +104,7 @@ fn count_writes(params: &Params<'_>, purge: bool) -> Result<Outcome> {
 /// Returns the bytes written since boot to the directory's block device, if it has exactly one.
 fn device_bytes_written(directory: &Path) -> Option<u64> {
     let device = std::fs::metadata(directory).ok()?.dev();
-    let major = (device >> 8) & 0xfff | (device >> 32) & !0xfff;
-    let minor = device & 0xff | (device >> 12) & !0xff;
+    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     let stat = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
     let sectors: u64 = stat.split_whitespace().nth(6)?.parse().ok()?;
     Some(sectors * 512)

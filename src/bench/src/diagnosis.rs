@@ -11,7 +11,7 @@ use crate::{Machine, Metric, baseline, log};
 const LOG_BOUND_RATIO: f64 = 0.75;
 /// Above this fraction of all cores, the CPU is the bottleneck.
 const CPU_BOUND_FRACTION: f64 = 0.85;
-/// A faster sync was probably acknowledged by a cache.
+/// A sync that is faster than this was probably acknowledged by a write cache.
 const MIN_UNCACHED_SYNC_MICROS: f64 = 100.0;
 /// The widest range of baseline rates, relative to their median, expected on an idle machine.
 const MAX_IDLE_VARIATION: f64 = 0.4;
@@ -52,7 +52,7 @@ pub(crate) fn diagnose(workload: &WorkloadStats) -> Option<Diagnosis> {
     let cpu = workload.engine(log::STRATALOG.name)?.median(Metric::CpuFraction)?;
     let rate = baseline.median(Metric::Rate)?;
     let Summary { min, median, max } = baseline.ratio?;
-    let spends =
+    let time_spent =
         |fraction, activity| format!("the baseline spends {} of its time {activity}", percent(fraction));
 
     let (bottleneck, evidence) = if min < LOG_BOUND_RATIO && max >= LOG_BOUND_RATIO && max > 2.0 * min {
@@ -65,16 +65,16 @@ pub(crate) fn diagnose(workload: &WorkloadStats) -> Option<Diagnosis> {
         if cpu > CPU_BOUND_FRACTION {
             (Bottleneck::Cpu, format!("stratalog uses {} of all cores", percent(cpu)))
         } else if sync >= write.max(other) {
-            (Bottleneck::DiskSync, spends(sync, "in fdatasync"))
+            (Bottleneck::DiskSync, time_spent(sync, "in fdatasync"))
         } else if write >= other {
-            (Bottleneck::WritePath, spends(write, "in pwrite"))
+            (Bottleneck::WritePath, time_spent(write, "in pwrite"))
         } else {
-            (Bottleneck::Cpu, spends(other, "outside pwrite and fdatasync"))
+            (Bottleneck::Cpu, time_spent(other, "outside pwrite and fdatasync"))
         }
     } else if let Some(memory) = workload.engine(baseline::MEMORY.name) {
         let kernel = (1.0 - rate / memory.median(Metric::Rate)?).max(0.0);
         let bottleneck = if kernel >= 0.5 { Bottleneck::WritePath } else { Bottleneck::Cpu };
-        (bottleneck, spends(kernel, "in the kernel"))
+        (bottleneck, time_spent(kernel, "in the kernel"))
     } else {
         let mib = rate * workload.record_bytes as f64 / f64::from(1 << 20);
         (Bottleneck::Cpu, format!("checksumming alone runs at {mib:.0} MiB/s"))

@@ -150,12 +150,6 @@ fn format_number(value: f64) -> String {
     match value {
         ..10.0 => format!("{value:.2}"),
         10.0..100.0 => format!("{value:.1}"),
-        _ => {
-            let mut digits = format!("{value:.0}");
-            for index in (1..digits.len().saturating_sub(2)).rev().step_by(3) {
-                digits.insert(index, ',');
-            }
-            digits
-        }
+        _ => indicatif::HumanCount(value.round() as u64).to_string(),
     }
 }

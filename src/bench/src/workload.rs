@@ -40,7 +40,8 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// Returns all workloads except recovery, with durable appends by one and by each of `producers`.
+    /// Returns all workloads except recovery. Durable appends run with one producer and with each count in
+    /// `producers`.
     pub fn standard(producers: &[usize]) -> Vec<Self> {
         let counts: std::collections::BTreeSet<_> = producers.iter().copied().chain([1]).collect();
         let mut workloads: Vec<_> = counts.into_iter().map(|producers| Self::Durable { producers }).collect();

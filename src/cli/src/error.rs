@@ -89,7 +89,7 @@ impl CliError {
             if std::mem::take(&mut failure.needs_directory) {
                 failure.message = format!("{} (in {})", failure.message, dir.display());
             }
-            // Commands are useless on a missing directory, and its name may contain a database password.
+            // Omit suggested commands for a missing directory, whose name may contain a database password.
             failure.help.retain(|help| matches!(help, Help::Text(_)) || dir.exists());
             for help in &mut failure.help {
                 if let Help::Run(command, description) = help {

@@ -55,7 +55,7 @@ pub(crate) struct LogArgs {
 /// Checks that `dir` exists and is not empty, so that a mistyped path does not create a new log.
 pub(crate) fn check_exists(dir: &Path) -> Result<(), CliError> {
     match fs::read_dir(dir) {
-        // A freshly formatted volume contains only `lost+current`.
+        // A freshly formatted volume contains only `lost+found`.
         Ok(entries) => match entries.flatten().find(|entry| entry.file_name() != "lost+found") {
             Some(_) => Ok(()),
             None => Err(no_log(format!("no log found: {} is empty", dir.display()))),
@@ -264,6 +264,7 @@ impl FreedSpace {
         };
         Ok((result, freed))
     }
+
     /// Describes the change in disk usage.
     pub(crate) fn usage_change(&self) -> String {
         format!("disk usage went from {} to {}", bytes(self.bytes_before), bytes(self.bytes_after))

@@ -120,7 +120,7 @@ pub(crate) struct ReadArgs {
     #[arg(long)]
     pub(crate) raw: bool,
     /// Print only these fields, in this order
-    #[arg(long, value_name = "NAME,…", value_delimiter = ',', conflicts_with = "raw",
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "raw",
         value_parser = clap::builder::PossibleValuesParser::new(FIELDS))]
     fields: Vec<String>,
     /// Omit embeddings and print human-readable timestamps

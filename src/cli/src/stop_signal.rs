@@ -2,11 +2,15 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
 use signal_hook::flag;
 
 use crate::error::CliError;
+
+/// The interval at which a command that is waiting for records checks for a stop signal.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Makes writes beyond the file size limit (`ulimit -f`) return an error instead of killing the process.
 pub(crate) fn ignore_sigxfsz() {

@@ -37,7 +37,7 @@ pub fn from_wire(record: chroma::OperationRecord) -> Result<OperationRecord, Str
             None => {}
         }
     }
-    stored.metadata = Some(metadata(entries)?);
+    stored.metadata = Some(metadata_from_wire(entries)?);
     Ok(stored)
 }
 
@@ -45,7 +45,7 @@ pub fn from_wire(record: chroma::OperationRecord) -> Result<OperationRecord, Str
 ///
 /// # Errors
 /// Returns a message for the client if a value is invalid.
-pub fn metadata(entries: HashMap<String, UpdateMetadataValue>) -> Result<Metadata, String> {
+pub fn metadata_from_wire(entries: HashMap<String, UpdateMetadataValue>) -> Result<Metadata, String> {
     let entries = entries.into_iter().map(|(key, entry)| Ok((key, value_from_wire(entry.value)?)));
     let mut entries = entries.collect::<Result<Vec<_>, String>>()?;
     entries.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
@@ -58,14 +58,14 @@ fn embedding_from_wire(vector: &Vector) -> Result<Embedding, String> {
         let (dimension, len) = (vector.dimension, vector.vector.len());
         return Err(format!("vector: expected {dimension} numbers of 4 bytes, found {len} bytes"));
     }
-    match vector.encoding() {
-        ScalarEncoding::Float32 if vector.encoding == 0 => {
-            Ok(Embedding::F32(numbers.iter().map(|number| f32::from_le_bytes(*number)).collect()))
+    match ScalarEncoding::try_from(vector.encoding) {
+        Ok(ScalarEncoding::Float32) => {
+            Ok(Embedding::F32(numbers.iter().copied().map(f32::from_le_bytes).collect()))
         }
-        ScalarEncoding::Int32 => {
-            Ok(Embedding::I32(numbers.iter().map(|number| i32::from_le_bytes(*number)).collect()))
+        Ok(ScalarEncoding::Int32) => {
+            Ok(Embedding::I32(numbers.iter().copied().map(i32::from_le_bytes).collect()))
         }
-        ScalarEncoding::Float32 => {
+        Err(_) => {
             Err(format!("vector: expected encoding 0 (FLOAT32) or 1 (INT32), found {}", vector.encoding))
         }
     }

@@ -155,9 +155,8 @@ macro_rules! text_fields {
     )*};
 }
 
-text_fields!(bool, u64, String, StreamId, SeqId => SeqId, LogOffset => LogOffset);
+text_fields!(bool, u64, String, StreamId, ProducerId, SeqId => SeqId, LogOffset => LogOffset);
 text_fields!(Box<str> => String::into_boxed_str);
-text_fields!(ProducerId => |id: uuid::Uuid| ProducerId::from_bytes(id.into_bytes()));
 
 /// Implements [`Field`] for an enum, using a fixed code for each variant.
 macro_rules! enum_field {

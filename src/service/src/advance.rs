@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use stratalog::ingest::{Error, Ingest, Result, SubmitOptions};
-use stratalog::{Batch, Error as LogError, LogOffset, StreamId};
+use stratalog::{Batch, Cursor, Error as LogError, LogOffset, StreamId};
 
 use crate::markers::{self, MAX_POSITION, Markers};
 
@@ -130,18 +130,11 @@ fn replay_range(id: StreamId, unread: &Range<LogOffset>, replay: Option<Replay>)
 
 fn check_consumers(ingest: &Ingest, id: StreamId, last: LogOffset) -> Result<()> {
     let mut cursors = ingest.cursors(id)?.into_iter();
-    match cursors.find(|cursor| cursor.log_offset < last && !markers::is_chroma_cursor(&cursor.name)) {
-        Some(cursor) => {
-            let name = cursor.name;
-            Err(invalid(
-                id,
-                &format!(
-                    "cursor {name:?} has not reached offset {last}; let its consumer catch up, or drop it"
-                ),
-            ))
-        }
-        None => Ok(()),
-    }
+    let blocker = cursors.find(|cursor| cursor.log_offset < last && !markers::is_chroma_cursor(&cursor.name));
+    let Some(Cursor { name, .. }) = blocker else { return Ok(()) };
+    let reason =
+        format!("cursor {name:?} has not reached offset {last}; let its consumer catch up, or drop it");
+    Err(invalid(id, &reason))
 }
 
 /// Returns the first offset in `range` that an interrupted run has not yet copied to `target`.

@@ -24,7 +24,7 @@ struct Inbox {
 impl CommitNotifier {
     pub(crate) fn register(ingest: &Ingest) -> ingest::Result<Arc<Self>> {
         let notifier = Arc::new(CommitNotifier::default());
-        let observer: Arc<dyn CommitObserver> = Arc::clone(&notifier) as Arc<dyn CommitObserver>;
+        let observer: Arc<dyn CommitObserver> = notifier.clone();
         ingest.observe(Arc::downgrade(&observer))?;
         Ok(notifier)
     }

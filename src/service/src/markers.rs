@@ -37,7 +37,7 @@ impl Marker {
         }
     }
 
-    pub(crate) fn name(self) -> String {
+    fn name(self) -> String {
         match self {
             Marker::Owner(id) => format!("{OWNER}:{id}"),
             Marker::Fence(id, position) => format!("{FENCE}:{id}:{position}"),
@@ -122,7 +122,7 @@ impl Markers {
         self.remove(ingest, |marker| marker.collection() != self.id)
     }
 
-    /// Fences the collection. Returns false if it already has a fence at or after `position`.
+    /// Fences the collection. Returns `false` if it already has a fence at or after `position`.
     pub(crate) fn set_fence(&self, ingest: &Ingest, position: LogOffset) -> Result<bool> {
         if self.fence() >= Some(position) {
             return Ok(false);

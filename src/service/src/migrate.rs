@@ -5,6 +5,10 @@
 
 use stratalog::ingest::{Condition, Error, Ingest, LogRecord, Producer as _, Result, SubmitOptions};
 use stratalog::{Batch, Error as LogError, Log, LogOffset, StreamId};
+#[cfg(feature = "postgres")]
+use stratalog_postgres::is_address;
+
+use crate::markers;
 
 /// Limits on each batch of copied records.
 const BATCH_RECORDS: usize = 10_000;
@@ -55,11 +59,6 @@ fn collections(ingest: &Ingest) -> Result<Vec<StreamId>> {
     ids.sort_unstable();
     ids.dedup();
     Ok(ids)
-}
-
-#[cfg(feature = "postgres")]
-fn is_address(location: &str) -> bool {
-    stratalog_postgres::is_address(location)
 }
 
 #[cfg(not(feature = "postgres"))]
@@ -145,11 +144,8 @@ fn migrate_collection(from: &Ingest, to: &Ingest, id: StreamId, keep_source: boo
         // A cursor cannot be placed before the target's purge point.
         let start = to.log_offsets(id)?.start.previous();
         let seq_id = to.seq_id_at(id, cursor.log_offset.max(start))?.unwrap_or_default();
-        match to.advance_cursor(id, &cursor.name, seq_id) {
-            // An earlier run may have copied the cursor, and its consumer may have advanced it since.
-            Ok(_) | Err(Error::Log(LogError::CursorDirection { .. })) => {}
-            Err(error) => return Err(error),
-        }
+        // An earlier run may have copied the cursor, and its consumer may have advanced it since.
+        markers::advance_cursor(to, id, &cursor.name, seq_id)?;
     }
     let records = compare(from, to, id, source.start, source.end)?;
     if !keep_source {
@@ -193,7 +189,7 @@ fn copy(from: &Ingest, to: &Ingest, id: StreamId, end: LogOffset) -> Result<()> 
 
 /// Compares the source and target byte for byte, and returns the number of records.
 fn compare(from: &Ingest, to: &Ingest, id: StreamId, start: LogOffset, end: LogOffset) -> Result<u64> {
-    let (mut next, mut count) = (start, 0);
+    let mut next = start;
     while next < end {
         let expected = from.read_log(id, next, BATCH_RECORDS, BATCH_BYTES)?;
         let actual = to.read_log(id, next, expected.len(), u64::MAX)?;
@@ -208,10 +204,9 @@ fn compare(from: &Ingest, to: &Ingest, id: StreamId, start: LogOffset, end: LogO
                 format!("the record at offset {offset} is missing or different in the target"),
             ));
         }
-        count += matching as u64;
         next = LogOffset(next.0 + matching as u64);
     }
-    Ok(count)
+    Ok(next.0 - start.0)
 }
 
 fn migration_error(id: StreamId, reason: String) -> Error {

@@ -29,7 +29,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME", group = "move", value_parser = parse::name)]
     #[arg(requires_all = ["to", "collection"])]
     advance: Option<String>,
-    /// Move a cursor back
+    /// Move a cursor backward
     #[arg(long, value_name = "NAME", group = "move", value_parser = parse::name)]
     #[arg(requires_all = ["to", "collection"])]
     rollback: Option<String>,
@@ -144,7 +144,7 @@ impl fmt::Display for CursorInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [seq_id, log_offset] = [self.seq_id, self.log_offset].map(count);
         let (name, lag) = (escape_control(&self.cursor), quantity(self.lag_records, "record"));
-        writeln!(f, "cursor {name} is at SeqId {seq_id} (log_offset {log_offset}), {lag} behind")
+        writeln!(f, "cursor {name} is at SeqId {seq_id} (log offset {log_offset}), {lag} behind")
     }
 }
 
@@ -153,7 +153,7 @@ impl fmt::Display for CursorList {
         if self.cursors.is_empty() {
             return writeln!(f, "no cursors");
         }
-        let header = ["collection", "cursor", "SeqId", "log_offset", "lag in records"];
+        let header = ["collection", "cursor", "SeqId", "log offset", "lag in records"];
         let rows = self.cursors.iter().map(|cursor| {
             let numbers = [cursor.seq_id, cursor.log_offset, cursor.lag_records].map(count);
             [cursor.collection.clone(), cursor.cursor.clone()].into_iter().chain(numbers).collect()

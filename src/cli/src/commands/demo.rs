@@ -9,6 +9,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use signal_hook::consts::SIGKILL;
 use stratalog::storage::DiskStorage;
 use stratalog::{Log, SeqId, StreamId, check};
 
@@ -28,7 +29,7 @@ const SAMPLE: &[u8] = include_bytes!(concat!(
 ));
 const COLLECTION: &str = "demo";
 const CURSOR: &str = "demo-consumer";
-/// On a busy machine, the consumer may finish before it can be killed and has to be rerun.
+/// Limits the reruns of a consumer that finishes before it can be killed, as it may on a busy machine.
 const MAX_ATTEMPTS: u32 = 10;
 const BATCH: u64 = 10;
 const MIN_RECORDS: usize = 100;
@@ -57,7 +58,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let [log, acks, output_file, sample] =
         ["log", "acks", "consumed", "sample.jsonl.gz"].map(|name| dir.join(name));
     let result = (|| {
-        let (records, input) = match (&args.records, custom_input) {
+        let (input_path, input) = match (&args.records, custom_input) {
             (Some(records), Some(input)) => (records.clone(), input),
             _ => {
                 fs::write(&sample, SAMPLE).map_err(CliError::io("write", &sample))?;
@@ -65,7 +66,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
                 (sample, input)
             }
         };
-        let demo = Demo { log: log.clone(), acks, output_file, records, input, stop: stop.clone() };
+        let demo = Demo { log: log.clone(), acks, output_file, input_path, input, stop: stop.clone() };
         demo.run(out).map_err(|error| error.in_directory(&demo.log))
     })();
     let stopped = stop.received();
@@ -81,8 +82,7 @@ struct Demo {
     log: PathBuf,
     acks: PathBuf,
     output_file: PathBuf,
-    /// The input file.
-    records: PathBuf,
+    input_path: PathBuf,
     /// The lines of the input file.
     input: Vec<Vec<u8>>,
     stop: StopSignal,
@@ -185,7 +185,10 @@ impl Demo {
             drop(tx);
             status
         })?;
-        ensure(status.signal() == Some(9), format!("the writer exited before it was killed ({status})"))?;
+        ensure(
+            status.signal() == Some(SIGKILL),
+            format!("the writer exited before it was killed ({status})"),
+        )?;
         self.acknowledged()
     }
 
@@ -251,7 +254,7 @@ impl Demo {
                 check_stop(&self.stop)?;
                 Ok(written() >= target)
             })?;
-            if status.signal() == Some(9) {
+            if status.signal() == Some(SIGKILL) {
                 return Ok(());
             }
             ensure(status.success(), format!("the consumer failed ({status})"))?;
@@ -303,7 +306,7 @@ impl Demo {
 
     /// Checks that the log is a prefix of the input, and returns its number of records.
     fn compare(&self, log: &Log) -> Result<u64, CliError> {
-        let mut lines = Lines::new(&[self.records.clone().into()], Default::default());
+        let mut lines = Lines::new(&[self.input_path.clone().into()], Default::default());
         let mut encoder = Encoder::new(Some(COLLECTION));
         let mut records = 0;
         for record in log.reader(..)? {

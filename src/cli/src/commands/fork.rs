@@ -70,6 +70,6 @@ impl fmt::Display for Summary<'_> {
         let cursors = list(&self.cursors);
         let (records, last) = (quantity(self.records, "record"), count(self.last_log_offset));
         let (name, to) = (escape_control(self.collection), escape_control(self.to));
-        writeln!(f, "forked {name} into {to}: {records}, up to log_offset {last} (cursors: {cursors})")
+        writeln!(f, "forked {name} into {to}: {records}, up to log offset {last} (cursors: {cursors})")
     }
 }

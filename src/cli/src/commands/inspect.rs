@@ -103,7 +103,7 @@ fn print_item(item: &InspectItem, records: bool, out: &mut Output) -> Result<(),
         ),
         InspectItem::IndexStream { stream, first_log_offset, frames } => {
             let positions = frames.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
-            writeln!(out, "stream {stream} from log_offset {first_log_offset}, frames at {positions}")
+            writeln!(out, "stream {stream} from log offset {first_log_offset}, frames at {positions}")
         }
         InspectItem::Checkpoint(info) => writeln!(
             out,
@@ -114,7 +114,7 @@ fn print_item(item: &InspectItem, records: bool, out: &mut Output) -> Result<(),
             info.next_seq_id,
             info.scan_segment,
             info.scan_position,
-            if info.clean { "closed" } else { "not closed" },
+            if info.clean { "clean shutdown" } else { "taken while open" },
             utc(info.unix_micros),
             count(info.streams),
             count(info.controls)
@@ -123,7 +123,7 @@ fn print_item(item: &InspectItem, records: bool, out: &mut Output) -> Result<(),
         InspectItem::CheckpointSegment(base) => writeln!(out, "segment from SeqId {base}"),
         InspectItem::CheckpointStream(stream) => writeln!(
             out,
-            "stream {} with next log_offset {}, SeqIds {} to {}",
+            "stream {} with next log offset {}, SeqIds {} to {}",
             stream.stream,
             stream.last_log_offset.next(),
             stream.first_seq_id,
@@ -158,7 +158,7 @@ fn print_frame(info: &FrameInfo, records: bool, out: &mut Output) -> Result<(), 
         }
         _ => writeln!(
             out,
-            "{position:>12}  batch: SeqIds {seq} to {last}, stream {} log_offsets {offset} to \
+            "{position:>12}  batch: SeqIds {seq} to {last}, stream {} log offsets {offset} to \
              {last_offset}, {state}",
             info.stream
         )?,
@@ -304,14 +304,8 @@ fn control_to_json(control: &ControlInfo) -> Value {
         ControlInfo::Freed(freed) => {
             json!({ "action": "freed", "first_seq_id": freed.start().0, "last_seq_id": freed.end().0 })
         }
-        ControlInfo::Produced {
-            producer: producer_info,
-            stream,
-            first_seq_id,
-            first_log_offset,
-            records,
-        } => json!({
-            "action": "produced", "producer": producer_info.producer.to_string(), "sequence": producer_info.sequence,
+        ControlInfo::Produced { producer: info, stream, first_seq_id, first_log_offset, records } => json!({
+            "action": "produced", "producer": info.producer.to_string(), "sequence": info.sequence,
             "stream": stream.to_string(), "first_seq_id": first_seq_id.0,
             "first_log_offset": first_log_offset.0, "records": records,
         }),

@@ -15,7 +15,7 @@ use crate::formatting::{bytes, count, escape_control, list, quantity, table, utc
 use crate::log_directory::{self, LogArgs};
 use crate::output::Output;
 
-/// A concurrent purge may remove a file while stats are collected, in which case the read is retried.
+/// Limits the retries when a concurrent purge removes a file while stats are being collected.
 const MAX_ATTEMPTS: u32 = 5;
 
 /// Show a log's streams, segments, disk usage and checkpoint.
@@ -121,9 +121,8 @@ impl Report<'_> {
 
     /// Returns how far the newest timestamp is ahead of the system clock. Timestamps never decrease.
     fn ahead_seconds(&self) -> u64 {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let newest = self.log.stats().newest_unix_micros / 1_000_000;
-        u64::try_from(newest).unwrap_or_default().saturating_sub(now)
+        u64::try_from(newest - jiff::Timestamp::now().as_second()).unwrap_or(0)
     }
 
     /// Returns the time since the checkpoint file was modified.
@@ -240,8 +239,7 @@ impl fmt::Display for Report<'_> {
                 ),
             )?;
         }
-        let sums = self.segment_bytes();
-        let [files, live, dead] = sums.map(bytes);
+        let [files, live, dead] = self.segment_bytes().map(bytes);
         let compacted = match self.segments.iter().filter(|segment| segment.stats.compacted).count() {
             0 => String::new(),
             compacted => format!(", {compacted} of them compacted"),
@@ -311,8 +309,8 @@ struct Segment<'a> {
 fn list_segments<'a>(log: &Log, log_stats: &'a Stats) -> Vec<Segment<'a>> {
     let segment = |stats: &'a SegmentStats| {
         let index = stats.name.strip_suffix(".segment").map(|base| format!("{base}.index"));
-        let holder = stats.pinned_by.as_ref();
-        let cursor = holder.and_then(|holder| log.cursor(holder.stream, holder.cursor.as_ref()?));
+        let pin = stats.pinned_by.as_ref();
+        let cursor = pin.and_then(|pin| log.cursor(pin.stream, pin.cursor.as_ref()?));
         Segment {
             stats,
             names: &log_stats.names,
@@ -331,28 +329,28 @@ impl Segment<'_> {
 
     /// Describes the collection and cursor that retain the segment.
     fn pinned_by(&self) -> String {
-        let Some(holder) = &self.stats.pinned_by else {
+        let Some(pin) = &self.stats.pinned_by else {
             return "nothing".to_owned();
         };
         let others = match self.stats.live_streams.saturating_sub(1) {
             0 => String::new(),
             others => format!(" and {}", quantity(others, "other")),
         };
-        let cursor = match (&holder.cursor, self.cursor_seq_id) {
+        let cursor = match (&pin.cursor, self.cursor_seq_id) {
             (Some(cursor), Some(seq_id)) => format!("cursor {cursor} at SeqId {}", count(seq_id)),
             _ => "without a cursor".to_owned(),
         };
-        format!("collection {} ({cursor}){others}", self.names.get(holder.stream))
+        format!("collection {} ({cursor}){others}", self.names.get(pin.stream))
     }
 }
 
 impl Serialize for Segment<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let stats = self.stats;
-        let holder = stats.pinned_by.as_ref().map(|holder| {
+        let pin = stats.pinned_by.as_ref().map(|pin| {
             json!({
-                "collection": self.names.get(holder.stream), "stream": holder.stream.to_string(),
-                "cursor": holder.cursor,
+                "collection": self.names.get(pin.stream), "stream": pin.stream.to_string(),
+                "cursor": pin.cursor,
                 "cursor_seq_id": self.cursor_seq_id,
             })
         });
@@ -360,7 +358,7 @@ impl Serialize for Segment<'_> {
             "file": stats.name, "first_seq_id": stats.first_seq_id.0, "end_seq_id": stats.end_seq_id.0,
             "file_bytes": stats.file_bytes, "used_bytes": stats.used_bytes, "live_bytes": stats.live_bytes,
             "dead_bytes": stats.dead_bytes, "compacted": stats.compacted, "live_streams": stats.live_streams,
-            "pinned_by": holder, "index": self.index,
+            "pinned_by": pin, "index": self.index,
         });
         object.serialize(serializer)
     }

@@ -1,18 +1,13 @@
 //! The `tail` command.
 
-use std::time::Duration;
-
 use stratalog::{Error, Log, LogOffset, SeqId};
 
 use crate::error::{CliError, Exit};
 use crate::log_directory::ReplacementCheck;
 use crate::output::{self, Output};
 use crate::records::{ReadArgs, RecordPrinter};
-use crate::stop_signal::StopSignal;
+use crate::stop_signal::{POLL_INTERVAL, StopSignal};
 use crate::{collection, log_directory, parse};
-
-/// Interval between checks for a stop signal.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Print the last records as JSON Lines, and optionally follow new ones.
 ///

@@ -59,8 +59,12 @@ fn corruption_is_located_and_repaired_only_with_yes() {
     let output = run(&format!("verify --dir {dir} --json"));
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert!(output.failure(4).contains("repair"));
-    let finding =
-        report["findings"].as_array().unwrap().iter().find(|f| f["severity"] == "corruption").unwrap();
+    let finding = report["findings"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|finding| finding["severity"] == "corruption")
+        .unwrap();
     assert_eq!((&finding["file"], &finding["position"]), (&name.as_str().into(), &position.into()));
     assert_eq!((&finding["first_seq_id"], &finding["last_seq_id"]), (&seq_id.into(), &seq_id.into()));
     let text = run(&format!("inspect {}", segment.display())).text();
@@ -75,11 +79,11 @@ fn corruption_is_located_and_repaired_only_with_yes() {
     let summary = run(&format!("repair --dir {dir} --yes --json")).json();
     assert_eq!((&plan["actions"], &plan["lost"]), (&summary["actions"], &summary["lost"]));
     assert_eq!((&summary["lost_records"], &summary["done"]), (&1.into(), &true.into()));
-    let aside = summary["quarantined"][0].as_str().unwrap();
+    let quarantined = summary["quarantined"][0].as_str().unwrap();
     let original = &before[&name];
-    assert_eq!(fs::read(tmp.path("log").join(aside)).unwrap(), *original);
+    assert_eq!(fs::read(tmp.path("log").join(quarantined)).unwrap(), *original);
     // The saved copy can be inspected too.
-    assert!(run(&format!("inspect {dir}/{aside}")).text().contains("CORRUPT record"));
+    assert!(run(&format!("inspect {dir}/{quarantined}")).text().contains("CORRUPT record"));
 
     assert_eq!(run(&format!("verify --dir {dir} --json")).json()["records"], 59);
     let mut remaining = numbered_ids(0..60);

@@ -133,7 +133,7 @@ fn killed_compaction_loses_no_records() {
 fn killed_background_compaction_loses_no_records() {
     let rounds = env_or("ROUNDS", 2);
     let tmp = TestDir::new();
-    let (template, dir) = (tmp.arg("whole"), tmp.arg("log"));
+    let (template, dir) = (tmp.arg("template"), tmp.arg("log"));
     run_with(
         &format!("ingest --dir {template} --batch 500 --durability buffered"),
         &documents(0..2, 7_000, 0),

@@ -16,7 +16,7 @@ fn acknowledged(tmp: &TestDir) -> u64 {
 fn killed_ingest_keeps_acked_records_and_resumes_without_duplicates() {
     let tmp = TestDir::new();
     let input = tmp.file("input", &sample());
-    let reference = tmp.arg("whole");
+    let reference = tmp.arg("reference");
     run(&format!("ingest {input} --dir {reference}")).success();
     let reference = strip_timestamps(&run(&format!("cat --dir {reference}")).success());
     for round in 0..2 {

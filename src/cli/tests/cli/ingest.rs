@@ -20,7 +20,7 @@ fn cat_output_round_trips() {
     assert_eq!((&summary["records"], &summary["batches"]), (&1000.into(), &10.into()));
     assert!(summary["syncs"].as_u64().unwrap() > 0 && summary["ack_p50_micros"].as_f64().unwrap() > 0.0);
     let first = run(&format!("cat --dir {a}")).success();
-    let dump = tmp.file("printed.jsonl", &first);
+    let dump = tmp.file("dump.jsonl", &first);
     let output = run(&format!("ingest {dump} --dir {b} --batch 7"));
     assert!(output.stderr.contains("in the input were ignored"), "{}", output.stderr);
     output.success();
@@ -37,14 +37,14 @@ fn all_input_formats_produce_same_log() {
     let tmp = TestDir::new();
     let text = numbered(0..300);
     let (head, tail) = (&numbered(0..150), &numbered(150..300));
-    let empty_skippable = b"\x5a\x2a\x4d\x18\x03\0\0\0abc";
+    let skippable = b"\x5a\x2a\x4d\x18\x03\0\0\0abc";
     let formats: [(&str, Vec<u8>); 6] = [
         ("plain", text.clone()),
         ("named.txt.gz", text.clone()),
         ("gzip", gzip(&text)),
         ("gzip.members", [gzip(head), gzip(tail)].concat()),
         ("zstd", zstd(&text)),
-        ("zstd.frames", [empty_skippable.as_slice(), &zstd(head), empty_skippable, &zstd(tail)].concat()),
+        ("zstd.frames", [skippable.as_slice(), &zstd(head), skippable, &zstd(tail)].concat()),
     ];
     let mut logs = Vec::new();
     for (name, content) in &formats {
@@ -96,7 +96,7 @@ fn collections_may_alternate_from_line_to_line() {
         let records = run(&format!("cat --dir {dir} --collection {name}")).success();
         assert_eq!(ids(&records).len(), expected, "{name}");
     }
-    let copy = tmp.arg("again");
+    let copy = tmp.arg("copy");
     run_with(&format!("ingest --dir {copy}"), &all).success();
     assert!(strip_timestamps(&run(&format!("cat --dir {copy}")).success()) == strip_timestamps(&all));
 }

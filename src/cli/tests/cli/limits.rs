@@ -33,7 +33,7 @@ fn run_limited(line: &str) -> CliOutput {
 }
 
 #[test]
-fn every_command_reads_a_log_of_2000_segments_with_64_descriptors() {
+fn commands_handle_2000_segments_with_64_descriptors() {
     let tmp = many_segments::directory();
     let dir = tmp.path().display();
     many_segments::fill(tmp.path(), SEGMENTS, |n| (if n % 20 == 0 { SPARSE } else { DENSE }, record(n)));
@@ -61,7 +61,7 @@ fn every_command_reads_a_log_of_2000_segments_with_64_descriptors() {
 }
 
 #[test]
-fn tail_follows_a_writer_through_any_number_of_segments() {
+fn tail_does_not_leak_descriptors() {
     let tmp = many_segments::directory();
     let dir = tmp.path().display();
     let log =
@@ -97,7 +97,7 @@ fn file_size_limit_causes_error_instead_of_signal() {
     output.success();
     let output: CliOutput = limited("ulimit -f 8", &format!("{line}2")).output().unwrap().into();
     assert!(output.failure(1).contains("File too large"));
-    let dump = tmp.arg("printed");
+    let dump = tmp.arg("dump");
     let output: CliOutput =
         limited("ulimit -f 8", &format!("cat --dir {dir} > {dump}")).output().unwrap().into();
     assert!(output.code == Some(1) && output.stderr.contains("File too large"), "{output:?}");

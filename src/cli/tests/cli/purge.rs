@@ -32,7 +32,7 @@ fn cursor_lifecycle() {
     let text = cursors("").text();
     assert_eq!(text.lines().count(), 3, "{text}");
     let text = cursors("--rollback indexer --to 2").text();
-    assert_eq!(text, "cursor indexer is at SeqId 2 (log_offset 0), 30 records behind\n");
+    assert_eq!(text, "cursor indexer is at SeqId 2 (log offset 0), 30 records behind\n");
     assert_eq!(cursors("--drop mirror --json").json()["cursor"], "mirror");
     assert_eq!(cursor_or_none(&dir, "mirror"), None);
     assert_eq!(cursors("").text().lines().count(), 2);

@@ -16,12 +16,10 @@ use stratalog::{Batch, Durability, Log, LogOffset, Options, SeqId, StreamId};
 use crate::support::*;
 
 /// The environment variable that passes the log directory to the workload process.
-const WORKLOAD_DIR: &str = "STRATALOG_TEST_LOAD";
+const WORKLOAD_DIR: &str = "STRATALOG_TEST_WORKLOAD_DIR";
 const PURGED: [u128; 2] = [1, 2];
 const DELETED: u128 = 3;
 const QUIET: u128 = 4;
-/// The stream of collection "b".
-const STREAM_B: &str = "e31d6b9f-cc48-5c72-a6ed-8ff5007371fd";
 const CURSOR: &str = "consumer";
 
 fn rounds() -> u64 {
@@ -59,7 +57,7 @@ impl Journal {
 #[test]
 #[ignore = "run as a child process by the other tests"]
 fn workload() {
-    let dir = PathBuf::from(std::env::var_os(WORKLOAD_DIR).expect("started by the other tests of this file"));
+    let dir = PathBuf::from(std::env::var_os(WORKLOAD_DIR).expect("the parent test sets the directory"));
     let log = open(&dir).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| append_forever(&log, &dir));
@@ -283,7 +281,7 @@ fn killed_commands_are_atomic() {
         let remaining = run(&format!("cat --dir {dir} --collection b")).success();
         let stat = run(&format!("stat --dir {dir} --streams --json")).json();
         let streams = stat["stream_list"].as_array().unwrap();
-        let b = streams.iter().find(|stream| stream["stream"] == STREAM_B).unwrap();
+        let b = streams.iter().find(|stream| stream["collection"] == "b").unwrap();
         assert_eq!(b["records"], 10 + 20 * (round + 1), "{command}");
         assert_eq!(b["live_records"], seq_ids(&remaining).len(), "{command}");
         assert_intact(&dir);
@@ -306,7 +304,7 @@ fn cursor_blocks_purge_after_crash() {
     log.append(id, &Batch::one(b"after the cursor")).unwrap();
     let result = log.purge(id, log.committed());
     assert!(
-        matches!(result, Err(stratalog::Error::BlockedByCursor { current: at, .. }) if at == cursor.seq_id),
+        matches!(result, Err(stratalog::Error::BlockedByCursor { current, .. }) if current == cursor.seq_id),
         "{result:?}"
     );
     assert!(matches!(log.purge(id, SeqId(1)), Ok(point) if point.seq_id <= cursor.seq_id));

@@ -171,7 +171,7 @@ fn stdout_is_ordered_and_at_least_once_across_kills() {
     run_with(&format!("ingest --dir {dir} --collection demo"), &bulk_records(400)).success();
     let mut next = 1;
     for round in 0.. {
-        let out = tmp.path(&format!("printed{round}"));
+        let out = tmp.path(&format!("stdout{round}"));
         let mut command = stratalog();
         command.args(["subscribe", "--collection", "demo", "--cursor", "c", "--batch", "8", "--dir", &dir]);
         let mut child = command.stdout(std::fs::File::create(&out).unwrap()).spawn().unwrap();
@@ -191,7 +191,7 @@ fn stdout_is_ordered_and_at_least_once_across_kills() {
         }
         run(&format!("recover --dir {dir}")).success();
         let (position, ..) = cursor_or_none(&dir, "c").unwrap_or_default();
-        assert!(position < next, "round {round}: the cursor at {position}, printed up to {}", next - 1);
+        assert!(position < next, "round {round}: cursor at {position}, but output ends at {}", next - 1);
     }
     assert_eq!(next, 401);
 }
@@ -227,8 +227,9 @@ fn output_larger_than_scan_window_is_resumed() {
     let file = tmp.arg("out");
     let all = run(&format!("cat --dir {dir}")).success();
     assert!(all.len() > 4 << 20);
-    for (cursor, to) in [("--cursor far", 400), ("--cursor far", 990), ("--cursor far", 1000)] {
-        run(&format!("subscribe --dir {dir} --collection demo --output {file} {cursor} --to {to}")).success();
+    for to in [400, 990, 1000] {
+        run(&format!("subscribe --dir {dir} --collection demo --output {file} --cursor far --to {to}"))
+            .success();
         assert_eq!(seq_ids(&std::fs::read(&file).unwrap()).len(), to);
     }
     // Simulate a power loss that left the cursor far behind the file.
@@ -245,9 +246,8 @@ fn unrelated_output_file_is_not_modified() {
     run(&format!("subscribe --dir {dir} --collection a --output {} --to 10", tmp.arg("a"))).success();
     tmp.file("notes", b"buy milk\n");
     tmp.file("word", b"milk");
-    let other = run_with(&format!("ingest --dir {}", tmp.arg("other")), &numbered(0..500));
-    other.success();
     let other_dir = tmp.arg("other");
+    run_with(&format!("ingest --dir {other_dir}"), &numbered(0..500)).success();
     run(&format!("subscribe --dir {other_dir} --collection default --output {} --to 400", tmp.arg("longer")))
         .success();
     for (file, collection, message) in [

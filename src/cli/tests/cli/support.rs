@@ -147,10 +147,8 @@ pub(crate) fn numbered(range: std::ops::Range<u32>) -> Vec<u8> {
 /// Returns the JSON line for a small record with ID `r{n}`.
 pub(crate) fn line(n: u32, collection: Option<&str>) -> String {
     let collection = collection.map(|name| format!("\"collection\":\"{name}\",")).unwrap_or_default();
-    format!(
-        "{{{collection}\"id\":\"r{n}\",\"operation\":\"ADD\",\"embedding\":[{n}.5,-1],\"metadata\":{{\"n\" \
-         :{n}}}}}\n"
-    )
+    format!(r#"{{{collection}"id":"r{n}","operation":"ADD","embedding":[{n}.5,-1],"metadata":{{"n":{n}}}}}"#)
+        + "\n"
 }
 
 /// Removes timestamps from `cat` output so that different logs can be compared.

@@ -11,7 +11,7 @@ use testkit::wrapped::{Hooks, WrappedStorage};
 
 use crate::support::*;
 
-/// 2026-11-30T12:00:00Z, in microseconds since 1970.
+/// 2026-11-30T12:00:00Z, in microseconds since the Unix epoch.
 const NOON: i64 = 1_796_040_000_000_000;
 const MINUTE: i64 = 60_000_000;
 
@@ -72,8 +72,7 @@ fn tail_exits_at_until_time() {
     run_with(&format!("ingest --dir {dir}"), &numbered(0..3)).success();
     let until = jiff::Timestamp::now() + Duration::from_millis(300);
     let mut tail = start(&format!("tail --dir {dir} -f --since 1h --until {until}"));
-    let stdout = BufReader::new(tail.stdout.take().unwrap()).lines().count();
-    assert_eq!(stdout, 3);
+    assert_eq!(BufReader::new(tail.stdout.take().unwrap()).lines().count(), 3);
     assert!(tail.wait().unwrap().success());
 }
 
@@ -150,20 +149,20 @@ fn future_timestamps_are_reported_and_can_be_reset() {
     let log = Options::new().open_storage(Arc::new(WrappedStorage::new(disk, FutureClock))).unwrap();
     log.append(StreamId::from_u128(1), &Batch::one(b"x")).unwrap();
     log.close().unwrap();
-    let time_of = |n: usize| {
+    let timestamp = |n: usize| {
         let lines = run(&format!("cat {dir} --raw")).text();
         let line: serde_json::Value = serde_json::from_str(lines.lines().nth(n).unwrap()).unwrap();
         line["unix_micros"].as_i64().unwrap()
     };
     run_with(&format!("ingest --dir {dir}"), &numbered(0..1)).success();
-    assert_eq!(time_of(0), time_of(1));
+    assert_eq!(timestamp(0), timestamp(1));
     let text = run(&format!("stat {dir}")).text();
     assert!(text.contains("2118-12-09") && text.contains("recover --reset-time"), "{text}");
     assert!(run(&format!("stat {dir} --json")).json()["clock_ahead_seconds"].as_u64().unwrap() > 1 << 30);
 
     run(&format!("recover {dir} --reset-time")).success();
     run_with(&format!("ingest --dir {dir}"), &numbered(1..2)).success();
-    assert!(time_of(2) < time_of(1));
+    assert!(timestamp(2) < timestamp(1));
     assert!(!run(&format!("stat {dir}")).text().contains("clock"));
     assert_intact(&dir);
 }

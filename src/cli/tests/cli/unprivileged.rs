@@ -55,7 +55,7 @@ fn verify_reports_an_unreadable_segment_as_a_permission_error() {
 }
 
 #[test]
-fn a_snapshot_that_cannot_be_replaced_atomically_is_kept() {
+fn snapshot_is_kept_if_atomic_replace_is_impossible() {
     let sandbox = sandbox(0o555);
     run_in(&sandbox, "ingest work/input --dir work/log").success();
     run_in(&sandbox, "snapshot --dir work/log backup").success();
@@ -66,7 +66,7 @@ fn a_snapshot_that_cannot_be_replaced_atomically_is_kept() {
 }
 
 #[test]
-fn a_write_protected_snapshot_stays_protected_and_restores_to_a_writable_log() {
+fn read_only_snapshot_keeps_mode_and_restores_as_writable() {
     let sandbox = sandbox(0o555);
     let backup = sandbox.path("work/nightly");
     run_in(&sandbox, "ingest work/input --dir log").success();
@@ -80,7 +80,7 @@ fn a_write_protected_snapshot_stays_protected_and_restores_to_a_writable_log() {
 }
 
 #[test]
-fn the_demo_runs_in_the_root_of_an_empty_volume() {
+fn demo_runs_in_root_of_empty_volume() {
     let sandbox = sandbox(0o111);
     fs::create_dir(sandbox.path("log/lost+found")).unwrap();
     run_in(&sandbox, "demo --dir log --records work/input").success();
@@ -119,7 +119,7 @@ fn maintenance_by_an_administrator_does_not_lock_out_the_service_user() {
     run_in(&sandbox, "ingest work/input --dir log").success();
     run_in(&sandbox, "restore log --dir restored").success();
     let owner = |name: &str| sandbox.path(name).metadata().map(|file| (file.uid(), file.gid())).unwrap();
-    // A log in use, one that was never opened for writing, and an empty directory.
+    // Covers a log that has been written to, one that has not, and an empty directory.
     for directory in ["log", "restored", "backup"] {
         for arguments in
             ["ingest work/input", "purge --collection default --to 10", "compact", "repair --yes"]
@@ -141,7 +141,7 @@ fn maintenance_by_an_administrator_does_not_lock_out_the_service_user() {
 
 /// systemd's `ProtectSystem=strict` with `StateDirectory=` makes a writable bind mount in a read-only tree.
 #[test]
-fn a_log_can_be_a_mount_point_under_a_read_only_parent() {
+fn log_can_be_mount_point_under_read_only_parent() {
     let tmp = TestDir::new();
     tmp.file("input", &numbered(0..20));
     let with_mounts = |script: &str| {

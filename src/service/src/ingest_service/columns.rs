@@ -1,20 +1,19 @@
 //! Decodes batches that are submitted in columnar form.
 
 use stratalog::Batch;
-use stratalog::ingest::{EmbeddingRef, Metadata, Operation, OperationRef};
-use stratalog_proto::record;
-use tonic::Status;
+use stratalog::ingest::{EmbeddingRef, Operation, OperationRef};
+use stratalog_proto::record::metadata_from_wire;
 
-use crate::chroma::UpdateMetadata;
+use crate::error::{RpcError, RpcResult, invalid_argument, invalid_record};
 use crate::v1::{Columns, Text};
 
 /// Validates the columns and encodes one record per row.
-pub(super) fn to_batch(columns: &Columns) -> Result<Batch, Status> {
+pub(super) fn to_batch(columns: &Columns) -> RpcResult<Batch> {
     let operation = u8::try_from(columns.operation).ok().and_then(Operation::from_code);
     let operation = operation.ok_or_else(|| invalid_column("operation", "0 to 4", columns.operation))?;
     let count = columns.ids.len();
-    let (numbers, rest) = columns.embeddings.as_chunks::<4>();
-    if !rest.is_empty() || numbers.len().checked_rem(count).unwrap_or(numbers.len()) != 0 {
+    let (values, rest) = columns.embeddings.as_chunks::<4>();
+    if !rest.is_empty() || values.len().checked_rem(count).unwrap_or(values.len()) != 0 {
         let expected = format!("{count} rows of float32 with equal lengths");
         return Err(invalid_column(
             "embeddings",
@@ -22,8 +21,8 @@ pub(super) fn to_batch(columns: &Columns) -> Result<Batch, Status> {
             format_args!("{} bytes", columns.embeddings.len()),
         ));
     }
-    let numbers: Vec<f32> = numbers.iter().map(|number| f32::from_le_bytes(*number)).collect();
-    let dimensions = numbers.len().checked_div(count).unwrap_or(0);
+    let values: Vec<f32> = values.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect();
+    let dimensions = values.len().checked_div(count).unwrap_or(0);
     for (name, actual) in [
         ("documents", columns.documents.len()),
         ("uris", columns.uris.len()),
@@ -38,22 +37,16 @@ pub(super) fn to_batch(columns: &Columns) -> Result<Batch, Status> {
         let mut record = OperationRef::new(operation, id);
         if dimensions > 0 {
             record = record.embedding(EmbeddingRef::F32(
-                numbers.get(row * dimensions..(row + 1) * dimensions).unwrap_or_default(),
+                values.get(row * dimensions..(row + 1) * dimensions).unwrap_or_default(),
             ));
         }
-        let invalid_row = |column: &'static str, reason: String| {
-            Status::invalid_argument(format!("record {row}: {column}: {reason}"))
-        };
         let metadata = columns.metadatas.get(row).filter(|metadata| !metadata.metadata.is_empty());
-        let metadata =
-            metadata.map(|UpdateMetadata { metadata }| record::metadata(metadata.clone())).transpose();
-        let metadata: Option<Metadata> = metadata.map_err(|reason| invalid_row("metadata", reason))?;
+        let metadata = metadata.map(|entries| metadata_from_wire(entries.metadata.clone())).transpose();
+        let metadata = metadata.map_err(|reason| invalid_record(row, format_args!("metadata: {reason}")))?;
         record.metadata = metadata.as_ref();
         record.document = text(&columns.documents, row);
         record.uri = text(&columns.uris, row);
-        batch
-            .try_push_with(|bytes| record.encode_into(bytes))
-            .map_err(|reason| invalid_row("record", reason.to_string()))?;
+        batch.try_push_with(|bytes| record.encode_into(bytes)).map_err(|error| invalid_record(row, error))?;
     }
     Ok(batch)
 }
@@ -62,6 +55,6 @@ fn text(column: &[Text], row: usize) -> Option<&str> {
     column.get(row)?.text.as_deref()
 }
 
-fn invalid_column(column: &str, expected: &str, actual: impl std::fmt::Display) -> Status {
-    Status::invalid_argument(format!("{column}: expected {expected}, found {actual}; nothing was written"))
+fn invalid_column(column: &str, expected: &str, actual: impl std::fmt::Display) -> RpcError {
+    invalid_argument(format!("{column}: expected {expected}, found {actual}; nothing was written"))
 }

@@ -103,7 +103,7 @@ fn find_difference(ingest: &Ingest, id: StreamId, observed: &Observation) -> Res
     let newest = ingest.log_offsets(id)?.end.previous();
     if newest.0 < observed.log_offset {
         return Ok(Some(format!(
-            "the client has seen log_offset {}, but the newest is {newest}",
+            "the client has seen log offset {}, but the newest is {newest}",
             observed.log_offset
         )));
     }
@@ -122,5 +122,5 @@ fn find_difference(ingest: &Ingest, id: StreamId, observed: &Observation) -> Res
     }
     let records = ingest.read_log(id, LogOffset(observed.read_log_offset), 1, 0)?;
     let is_rewritten = records.iter().any(|record| record.unix_micros != observed.read_unix_micros);
-    Ok(is_rewritten.then(|| format!("the record at log_offset {} has changed", observed.read_log_offset)))
+    Ok(is_rewritten.then(|| format!("the record at log offset {} has changed", observed.read_log_offset)))
 }

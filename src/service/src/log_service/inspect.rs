@@ -73,7 +73,7 @@ pub(super) fn scrub(state: &State, request: &ScrubLogRequest) -> RpcResult<Scrub
                 response.bytes_read +=
                     page.iter().map(|entry| entry.record.payload().len() as u64).sum::<u64>();
             }
-            Err(error) => response.errors.push(format!("log_offset {}: {error}", remaining.start)),
+            Err(error) => response.errors.push(format!("log offset {}: {error}", remaining.start)),
         }
     }
     response.short_read = !remaining.is_empty();

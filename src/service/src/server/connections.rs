@@ -74,16 +74,16 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        if buf.filled().len() > before {
+        let initial_len = buf.filled().len();
+        let poll = Pin::new(&mut self.stream).poll_read(cx, buf);
+        if buf.filled().len() > initial_len {
             self.handshake_timer = None;
         }
         match &mut self.handshake_timer {
-            Some(timer) if read.is_pending() => {
+            Some(timer) if poll.is_pending() => {
                 timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
             }
-            _ => read,
+            _ => poll,
         }
     }
 }

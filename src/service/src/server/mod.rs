@@ -255,12 +255,13 @@ async fn purge_periodically(state: Arc<State>) {
 #[cfg(feature = "tls")]
 fn with_tls(builder: transport::Server, files: &Tls) -> Result<transport::Server, ConfigError> {
     use tonic::transport::{Certificate, Identity, ServerTlsConfig};
+    const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
     // The error omits the path because it may be the private key itself, given by mistake.
     let read = |key, path| {
         std::fs::read(path).map_err(|error| ConfigError(format!("failed to read tls.{key}: {error}")))
     };
     let identity = Identity::from_pem(read("certificate", &files.certificate)?, read("key", &files.key)?);
-    let mut tls = ServerTlsConfig::new().identity(identity).timeout(KEEPALIVE_TIMEOUT);
+    let mut tls = ServerTlsConfig::new().identity(identity).timeout(TLS_HANDSHAKE_TIMEOUT);
     if let Some(path) = &files.client_ca {
         tls = tls.client_ca_root(Certificate::from_pem(read("client_ca", path)?));
     }

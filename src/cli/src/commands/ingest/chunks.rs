@@ -11,8 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::input::ReadControl;
-use super::input::{Lines, Location};
+use super::input::{Lines, Location, ReadControl};
 use crate::error::CliError;
 
 /// The maximum size of a chunk, unless it consists of a single line.
@@ -51,11 +50,11 @@ impl Chunk {
     }
 
     /// Returns whether the line fits in this chunk and comes from the same input.
-    fn accepts(&self, line: &[u8], location: &Location, batch: usize) -> bool {
+    fn accepts(&self, line: &[u8], location: &Location, max_lines: usize) -> bool {
         match self.ends.last() {
             None => true,
             Some((_, last)) => {
-                self.ends.len() < batch
+                self.ends.len() < max_lines
                     && self.text.len() + line.len() <= MAX_CHUNK_BYTES
                     && Arc::ptr_eq(&last.file, &location.file)
             }
@@ -75,7 +74,7 @@ pub(super) struct Chunks {
 
 struct Shared {
     control: Arc<ReadControl>,
-    batch: usize,
+    max_lines: usize,
     pending: Mutex<PendingChunk>,
     changed: Condvar,
 }
@@ -95,15 +94,16 @@ struct PendingChunk {
 }
 
 impl Chunks {
-    /// Starts the reader thread. Chunks hold up to `batch` lines and wait up to `linger` to fill.
+    /// Starts the reader thread. Chunks hold up to `max_lines` lines and wait up to `linger` to fill.
     pub(super) fn start(
         names: &[OsString],
         control: Arc<ReadControl>,
-        batch: usize,
+        max_lines: usize,
         linger: Option<Duration>,
     ) -> Result<Chunks, CliError> {
         let lines = Lines::new(names, Arc::clone(&control));
-        let shared = Arc::new(Shared { control, batch, pending: Mutex::default(), changed: Condvar::new() });
+        let shared =
+            Arc::new(Shared { control, max_lines, pending: Mutex::default(), changed: Condvar::new() });
         let reader = Arc::clone(&shared);
         // The thread is detached because it may block on a pipe indefinitely.
         let handle = thread::Builder::new().name("read".to_owned()).spawn(move || reader.read(lines));
@@ -181,7 +181,7 @@ impl Shared {
                     return;
                 }
             };
-            while !pending.closed && !pending.chunk.accepts(&line, &location, self.batch) {
+            while !pending.closed && !pending.chunk.accepts(&line, &location, self.max_lines) {
                 pending.full = true;
                 self.changed.notify_all();
                 self.changed.wait(&mut pending);
@@ -191,7 +191,7 @@ impl Shared {
             }
             pending.chunk.push(&line, location);
             pending.started.get_or_insert_with(Instant::now);
-            if pending.chunk.ends.len() == self.batch {
+            if pending.chunk.ends.len() == self.max_lines {
                 pending.full = true;
                 self.changed.notify_all();
             }

@@ -14,7 +14,7 @@ const MAX_RECORDS: u64 = (1 << (64 - CHECKSUM_BITS)) - 1;
 
 /// A running checksum of records and their streams.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RecordsChecksum(Hasher);
+pub(super) struct RecordsChecksum(Hasher);
 
 impl RecordsChecksum {
     pub(super) fn add(&mut self, stream: StreamId, payload: &[u8]) {
@@ -33,7 +33,7 @@ impl RecordsChecksum {
 
 /// A position in the input, identified by the count and checksum of the records before it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct InputPosition {
+pub(super) struct InputPosition {
     records: u64,
     checksum: RecordsChecksum,
 }

@@ -186,9 +186,7 @@ impl IngestState {
 
     /// Removes every stored run that is a prefix of `run`.
     pub(super) fn forget(&mut self, run: &Run) {
-        while let Some(producer) = self.find(run).map(|stored| stored.producer.clone()) {
-            self.content.runs.retain(|stored| stored.producer != producer);
-        }
+        self.content.runs.retain(|stored| !stored.is_prefix_of(run));
     }
 
     /// Durably stores `run`, replacing any earlier entry for the same inputs.
@@ -318,7 +316,7 @@ impl Recorder {
         self.state.write(&self.run)
     }
 
-    /// Records the outcome after this session has had `records` acknowledged.
+    /// Records the outcome of this session, in which `records` records were acknowledged.
     pub(super) fn end(&mut self, records: u64, complete: bool) -> Result<(), CliError> {
         let unchanged = !self.started && (self.skipped == 0 || self.run.complete || !complete);
         if unchanged {

@@ -15,12 +15,9 @@ use crate::error::{CliError, Exit};
 use crate::log_directory::{DirectoryArg, ReplacementCheck};
 use crate::output::{self, Output};
 use crate::records::RecordFormatter;
-use crate::stop_signal::StopSignal;
+use crate::stop_signal::{POLL_INTERVAL, StopSignal};
 use crate::{collection, log_directory, parse};
 use consumer_file::ConsumerFile;
-
-/// Interval between checks for a stop signal.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Stream a collection's existing and new records as JSON Lines.
 ///

@@ -57,8 +57,7 @@ pub(super) fn write(log: &Log, stream: StreamId, output: &Path) -> Result<(), Cl
 /// Checks that an output file ending with `last` is consistent with this log.
 pub(super) fn check(log: &Log, stream: StreamId, output: &Path, last: &LastRecord) -> Result<(), CliError> {
     let source_id = read_source_id(output)?;
-    let is_same_log = |source_id: &str| source_id == id(log) || shares_history(log, source_id, last.seq_id);
-    if let Some(source_id) = source_id.as_ref().filter(|source_id| !is_same_log(source_id)) {
+    if let Some(source_id) = source_id.as_ref().filter(|id| !shares_history(log, id, last.seq_id)) {
         let relation = match log.origin().filter(|origin| origin.log_id.to_string() == **source_id) {
             Some(origin) => format!("a copy that diverged after SeqId {}", origin.seq_id),
             None => "an unrelated or recreated log".to_owned(),
@@ -138,7 +137,7 @@ fn matches_record(line: &[u8], record: &Record) -> bool {
 fn mismatch_error(output: &Path, last: &LastRecord) -> CliError {
     let (file, seq_id, log_offset) = (output.display(), last.seq_id, last.log_offset);
     let message = format!(
-        "the last record in {file} differs from the log at SeqId {seq_id} (log_offset {log_offset}); the \
+        "the last record in {file} differs from the log at SeqId {seq_id} (log offset {log_offset}); the \
          log was replaced or restored from an older copy"
     );
     CliError::failed(message).help(NEW_FILE_HINT)

@@ -12,13 +12,14 @@ use crate::{log_directory, output};
 
 /// Returns the named cursor, or an unsaved one at the purge point if it does not exist.
 pub(super) fn load_cursor(log: &Log, stream: StreamId, name: &str) -> Cursor {
-    let new = || {
-        let (seq_id, log_offset) = log
-            .purge_point(stream)
-            .map_or((SeqId(0), LogOffset(0)), |point| (point.seq_id, point.log_offset));
+    log.cursor(stream, name).unwrap_or_else(|| {
+        let (seq_id, log_offset) = purge_point(log, stream);
         Cursor::new(stream, name, seq_id, log_offset)
-    };
-    log.cursor(stream, name).unwrap_or_else(new)
+    })
+}
+
+fn purge_point(log: &Log, stream: StreamId) -> (SeqId, LogOffset) {
+    log.purge_point(stream).map_or((SeqId(0), LogOffset(0)), |point| (point.seq_id, point.log_offset))
 }
 
 /// Creates the cursor if necessary, so that purges cannot pass the consumer. Also advances it to `last`,
@@ -77,9 +78,7 @@ fn check_gap(
     last: &LastRecord,
     path: &Path,
 ) -> Result<(), CliError> {
-    let (purged_seq_id, purged_offset) = log
-        .purge_point(cursor.stream)
-        .map_or((SeqId(0), LogOffset(0)), |point| (point.seq_id, point.log_offset));
+    let (purged_seq_id, purged_offset) = purge_point(log, cursor.stream);
     if args.skip_purged && purged_offset >= cursor.log_offset {
         output::note(format_args!(
             "records after SeqId {} were purged before they were delivered",
@@ -99,7 +98,7 @@ fn check_gap(
     }
     if purged_offset > last.log_offset {
         error =
-            error.help(format!("records up to SeqId {} are purged; --skip-purged skips them", purged_seq_id));
+            error.help(format!("records up to SeqId {purged_seq_id} are purged; --skip-purged skips them"));
     }
     Err(error.help("or use a new --output file"))
 }
