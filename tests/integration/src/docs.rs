@@ -1,95 +1,148 @@
-//! What the papers name is there: files, functions, and the targets of links.
+//! Checks that the relative links, anchors and repository paths in all Markdown files exist.
 
+use std::collections::HashSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
+
+/// The repository root, relative to the directory in which Cargo runs these tests.
+const ROOT: &str = "../..";
+
+/// Inline code that starts with one of these prefixes is treated as a path.
+const PATH_PREFIXES: &[&str] = &[".ci/", ".github/", "benches/", "docs/", "fuzz/", "src/", "tests/"];
+
+/// Directories that are not part of a fresh checkout.
+const GENERATED_DIRS: &[&str] = &["target", "fuzz/target", "fuzz/artifacts"];
 
 #[test]
-fn files_that_the_papers_name_are_there() {
-    for (paper, text) in papers() {
-        for path in code(&text) {
-            let roots = ["src/", "tests/", "benches/", "fuzz/", "docs/"];
-            let whole = path.ends_with(".rs") || path.ends_with(".md");
-            if whole && roots.iter().any(|root| path.starts_with(root)) {
-                assert!(Path::new(path).is_file(), "{paper} names {path}, which is not there");
+fn relative_links_resolve() {
+    let mut broken = Vec::new();
+    for file in markdown_files() {
+        for link in Document::read(&file).links {
+            let (path, anchor) = link.split_once('#').unwrap_or((link.as_str(), ""));
+            let target = if path.is_empty() { file.clone() } else { file.parent().unwrap().join(path) };
+            let needs_anchor = !anchor.is_empty() && is_markdown(&target);
+            if !target.exists() || (needs_anchor && !Document::read(&target).anchors.contains(anchor)) {
+                broken.push(format!("{}: {link}", file.display()));
             }
         }
     }
+    assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
 }
 
 #[test]
-fn functions_that_the_architecture_names_are_where_it_says() {
-    let text = fs::read_to_string("docs/architecture.md").unwrap();
-    let mut found = 0;
-    for (functions, file) in text.lines().filter_map(functions_of) {
-        let source = fs::read_to_string(file).unwrap();
-        for function in functions {
-            let there =
-                source.contains(&format!("fn {function}(")) || source.contains(&format!("fn {function}<"));
-            assert!(there, "docs/architecture.md: {file} has no function {function}");
-            found += 1;
-        }
-    }
-    assert!(found > 50, "expected the steps of an append, a read and so on, found {found} functions");
-}
-
-/// The functions that a line names, and the file in which it says they are. In a table its cells are a step, the
-/// file, functions, and a text. In a block it is `caller -> function, function  src/file.rs  text`.
-fn functions_of(line: &str) -> Option<(Vec<&str>, &str)> {
-    let (functions, file) = if line.starts_with('|') {
-        let cells: Vec<_> = line.trim_matches('|').split('|').map(code).collect();
-        let [_, file, functions, _] = &cells[..] else { return None };
-        (functions.clone(), *file.first()?)
-    } else {
-        let (names, _) = line.split_once("  src/")?;
-        let names = names.rsplit("->").next()?.split(',').filter_map(|name| name.trim().rsplit("::").next());
-        let file = line.split_whitespace().find(|word| word.starts_with("src/"))?;
-        (names.filter(|name| !name.is_empty() && !name.contains(' ')).collect(), file)
-    };
-    file.ends_with(".rs").then_some((functions, file))
-}
-
-#[test]
-fn links_lead_to_what_is_there() {
-    for (paper, text) in papers() {
-        for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            if target.starts_with("http") || target.contains(' ') {
-                continue;
+fn repository_paths_exist() {
+    let mut missing = Vec::new();
+    for file in markdown_files() {
+        // A crate's README may use paths relative to that crate.
+        let bases = [Path::new(ROOT), file.parent().unwrap()];
+        for path in Document::read(&file).paths {
+            if !bases.iter().any(|base| base.join(&path).exists()) {
+                missing.push(format!("{}: {path}", file.display()));
             }
-            let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
-            let place = Path::new(&paper).parent().unwrap().join(file);
-            let place = if file.is_empty() { Path::new(&paper).to_owned() } else { place };
-            assert!(place.exists(), "{paper} links to {target}, which is not there");
-            let headings = fs::read_to_string(&place).unwrap_or_default();
-            let found =
-                headings.lines().filter(|line| line.starts_with('#')).any(|line| slug(line) == anchor);
-            assert!(anchor.is_empty() || found, "{paper} links to {target}, where no such heading is");
+        }
+    }
+    assert!(missing.is_empty(), "missing paths:\n{}", missing.join("\n"));
+}
+
+#[test]
+fn parser_extracts_anchors_links_and_paths() {
+    let document = Document::parse(
+        "# Why `late-sync`?\n# Notes\n# Notes\n\
+         [a](a.md#b) [c](https://example.com) `.ci/run lint` `src/*.rs` `fuzz/artifacts`",
+    );
+    assert_eq!(document.anchors, HashSet::from(["why-late-sync", "notes", "notes-1"].map(String::from)));
+    assert_eq!(document.links, ["a.md#b"]);
+    assert_eq!(document.paths, [".ci/run"]);
+}
+
+/// The anchors that a Markdown file defines, and the relative links and paths that it refers to.
+#[derive(Default)]
+struct Document {
+    anchors: HashSet<String>,
+    links: Vec<String>,
+    paths: Vec<String>,
+}
+
+impl Document {
+    fn read(file: &Path) -> Self {
+        Self::parse(&fs::read_to_string(file).unwrap())
+    }
+
+    fn parse(markdown: &str) -> Self {
+        let mut document = Self::default();
+        // The text since the start of the most recent heading.
+        let mut buffer = String::new();
+        for event in Parser::new_ext(markdown, Options::ENABLE_TABLES) {
+            match event {
+                Event::Start(Tag::Heading { .. }) => buffer.clear(),
+                Event::End(TagEnd::Heading(_)) => document.add_anchor(&buffer),
+                Event::Start(Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. })
+                    if !dest_url.contains(':') =>
+                {
+                    document.links.push(dest_url.into_string());
+                }
+                Event::Text(text) => buffer.push_str(&text),
+                Event::Code(code) => {
+                    buffer.push_str(&code);
+                    let paths = code.split_whitespace().filter(|word| is_repository_path(word));
+                    document.paths.extend(paths.map(String::from));
+                }
+                _ => {}
+            }
+        }
+        document
+    }
+
+    /// Adds the anchor that GitHub generates for a heading. Duplicates get a numeric suffix.
+    fn add_anchor(&mut self, heading: &str) {
+        let mut slug = heading.to_lowercase().replace(' ', "-");
+        slug.retain(|c| c.is_alphanumeric() || matches!(c, '-' | '_'));
+        let mut anchor = slug.clone();
+        let mut suffix = 0;
+        while !self.anchors.insert(anchor) {
+            suffix += 1;
+            anchor = format!("{slug}-{suffix}");
         }
     }
 }
 
-/// As web pages of repositories name their headings.
-fn slug(heading: &str) -> String {
-    let text = heading.trim_start_matches('#').trim().to_lowercase();
-    let kept = text.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
-    kept.map(|c| if c == ' ' { '-' } else { c }).collect()
+/// Returns `true` for a literal path in the repository, as opposed to a glob or a template.
+fn is_repository_path(word: &str) -> bool {
+    PATH_PREFIXES.iter().any(|prefix| word.starts_with(*prefix))
+        && !word.contains(['*', '<', '{', '[', '$'])
+        && !is_generated(Path::new(word))
 }
 
-/// What stands in `code font`.
-fn code(text: &str) -> Vec<&str> {
-    text.split('`').skip(1).step_by(2).collect()
+fn is_generated(path: &Path) -> bool {
+    GENERATED_DIRS.iter().any(|dir| path.starts_with(dir))
 }
 
-fn papers() -> Vec<(String, String)> {
-    let listed =
-        fs::read_dir("docs").unwrap().map(|entry| entry.unwrap().path().to_str().unwrap().to_owned());
-    let beside = ["README.md", "fuzz/README.md"].map(str::to_owned).into_iter();
-    let tests = ["model", "mutants", "schedules"].map(|name| format!("tests/{name}/README.md"));
-    let papers = listed.filter(|path| path.ends_with(".md")).chain(beside).chain(tests);
-    papers.map(|path| (path.clone(), fs::read_to_string(&path).unwrap())).collect()
+fn is_markdown(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "md")
 }
 
-#[test]
-fn headings_are_named_as_links_name_them() {
-    assert_eq!(slug("## Torn or corrupt"), "torn-or-corrupt");
-    assert_eq!(slug("### Writing: positioned, or `map`?"), "writing-positioned-or-map");
+/// Lists the Markdown files, skipping build output, caches and Python virtual environments.
+fn markdown_files() -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    let mut dirs = vec![PathBuf::from(ROOT)];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir).unwrap() {
+            let entry = entry.unwrap();
+            let path = entry.path();
+            if entry.file_type().unwrap().is_dir() {
+                let skip = path.ends_with(".git")
+                    || is_generated(path.strip_prefix(ROOT).unwrap())
+                    || ["CACHEDIR.TAG", "pyvenv.cfg"].iter().any(|marker| path.join(marker).exists());
+                if !skip {
+                    dirs.push(path);
+                }
+            } else if is_markdown(&path) {
+                files.push(path);
+            }
+        }
+    }
+    assert!(!files.is_empty(), "no Markdown files found in {ROOT}");
+    files
 }

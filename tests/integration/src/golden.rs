@@ -179,7 +179,7 @@ fn written_bytes_match_golden_files() {
 /// The hex dump in the format documentation must cover every nonzero byte of the golden segment.
 #[test]
 fn documented_segment_matches_golden_file() {
-    let text = fs::read_to_string("../../docs/format.md").unwrap();
+    let text = fs::read_to_string("../../docs/internals/format.md").unwrap();
     let (_, example) = text.split_once("## Worked example").unwrap();
     let name = example.split('`').find(|word| word.ends_with(".segment")).unwrap();
     let bytes = &golden("closed")[name];
@@ -199,7 +199,7 @@ fn documented_segment_matches_golden_file() {
 
 #[test]
 fn documented_operation_record_matches_encoding() {
-    let text = fs::read_to_string("../../docs/format.md").unwrap();
+    let text = fs::read_to_string("../../docs/internals/format.md").unwrap();
     let (_, example) = text.split_once("The payload of SeqId 3").unwrap();
     let dump = example.split("```").nth(1).unwrap().trim_start_matches("text");
     let documented: String = dump.split_whitespace().collect();

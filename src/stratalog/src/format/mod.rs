@@ -1,6 +1,6 @@
 //! Encoding and decoding of the on-disk format. This module performs no I/O.
 //!
-//! The layout is specified in `docs/format.md`.
+//! The layout is specified in `docs/internals/format.md`.
 
 pub(crate) mod checkpoint;
 pub(crate) mod control;
@@ -238,7 +238,7 @@ mod tests {
 
     /// Returns the value of a constant as listed in the format specification.
     fn documented(name: &str) -> &'static str {
-        let text = include_str!("../../../../docs/format.md");
+        let text = include_str!("../../../../docs/internals/format.md");
         let row = text.lines().find_map(|line| line.strip_prefix(&format!("| `{name}` | ")));
         row.and_then(|rest| rest.split(" |").next()).unwrap_or_default()
     }
