@@ -37,3 +37,7 @@ pub use config::Config;
 pub use markers::COMPACTION_CURSOR;
 pub use server::Server;
 pub use stratalog_proto::{chroma, v1};
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/service.md")]
+mod guide {}

@@ -5,6 +5,8 @@
 mod guides {
     #[doc = include_str!("../../../README.md")]
     mod readme {}
-    #[doc = include_str!("../../../docs/ingest.md")]
+    #[doc = include_str!("../../../docs/guide/rust.md")]
+    mod rust {}
+    #[doc = include_str!("../../../docs/guide/ingest.md")]
     mod ingest {}
 }

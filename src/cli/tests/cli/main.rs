@@ -8,6 +8,7 @@ mod crash;
 mod demo;
 mod errors;
 mod fork;
+mod guides;
 mod ingest;
 #[cfg(target_os = "linux")]
 mod limits;

@@ -83,7 +83,7 @@ fn positions_file_is_validated_before_listening() {
 #[test]
 fn defaults_match_documentation() {
     let defaults: toml::Table = toml::from_str(&Config::default().to_toml()).unwrap();
-    let guide = include_str!("../../../../docs/service.md");
+    let guide = include_str!("../../../../docs/guide/service.md");
     let mut count = 0;
     for row in guide.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<_> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
