@@ -107,7 +107,7 @@ impl Backend for LocalBackend {
     }
 
     fn seq_id_at(&self, id: StreamId, offset: LogOffset) -> Result<Option<SeqId>> {
-        Ok(self.log.seq_id_at(id, offset))
+        Ok(self.log.seq_id_at(id, offset)?)
     }
 
     fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {

@@ -288,6 +288,8 @@ impl Ingest {
     }
 
     /// Returns the SeqId at `log_offset`, the purge point if it was purged, or `None` if it is not committed.
+    ///
+    /// A record that was lost to corruption maps to the last readable record before it.
     pub fn seq_id_at(&self, collection: StreamId, log_offset: LogOffset) -> Result<Option<SeqId>> {
         self.backend()?.seq_id_at(collection, log_offset)
     }

@@ -879,7 +879,8 @@ impl Log {
     }
 
     /// Returns the SeqId of a committed record, or the SeqId of the purge point if the record was purged.
-    pub(crate) fn seq_id_at(&self, stream: StreamId, log_offset: LogOffset) -> Option<SeqId> {
+    /// A record that was lost to corruption maps to the last readable record before it.
+    pub(crate) fn seq_id_at(&self, stream: StreamId, log_offset: LogOffset) -> Result<Option<SeqId>> {
         read::seq_id_at(self, stream, log_offset)
     }
 

@@ -2,9 +2,10 @@
 //! and must never advance a cursor or purge point.
 
 use std::ops::Range;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
 use stratalog::check::{self, FrameInfo, FrameKind, InspectItem, Severity};
+use stratalog::ingest::IngestOptions;
 use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{
     AppendOptions, Batch, Cursor, Log, LogOffset, ProducerId, PurgePoint, Record, SeqId, StreamId,
@@ -485,6 +486,20 @@ fn cursor_and_purge_stop_before_lost_record() {
         let log = open(&storage).unwrap();
         let purge_point = with_timeout(move || log.purge(stream(1), SeqId(2))).unwrap();
         assert_eq!(purge_point.log_offset, LogOffset(2));
+    }
+}
+
+/// The service purges up to this SeqId when Chroma reports an offset as compacted.
+#[test]
+fn offset_of_lost_record_never_maps_to_later_record() {
+    for run_repair in [false, true] {
+        let storage = log_with_corrupt_record(false);
+        if run_repair {
+            repair(&storage).unwrap();
+        }
+        let ingest = IngestOptions::new().open_storage(Arc::new(storage)).unwrap();
+        let seq_id = ingest.seq_id_at(stream(1), LogOffset(3)).unwrap();
+        assert_eq!(seq_id, Some(SeqId(2)), "run_repair: {run_repair}");
     }
 }
 

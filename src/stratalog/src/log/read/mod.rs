@@ -183,15 +183,17 @@ pub(crate) fn log_offset_at(log: &Log, stream: StreamId, seq_id: SeqId) -> Resul
 }
 
 /// Implements [`Log::seq_id_at`].
-pub(crate) fn seq_id_at(log: &Log, stream: StreamId, log_offset: LogOffset) -> Option<SeqId> {
-    let purge_point = log.inner().metadata.purge_point(stream);
-    if log_offset.0 <= purge_point.log_offset {
-        return Some(SeqId(purge_point.seq));
-    }
-    match log.stream_reader(stream, log_offset..=log_offset).and_then(|mut reader| reader.peek_position()) {
-        Ok(position) => position.map(|(seq, _)| SeqId(seq)),
-        // A corrupt or removed record was committed too, so the watermark is an upper bound for its SeqId.
-        Err(_) => Some(log.committed()),
+pub(crate) fn seq_id_at(log: &Log, stream: StreamId, mut offset: LogOffset) -> Result<Option<SeqId>> {
+    loop {
+        let purge_point = log.inner().metadata.purge_point(stream);
+        if offset.0 <= purge_point.log_offset {
+            return Ok(Some(SeqId(purge_point.seq)));
+        }
+        match log.stream_reader(stream, offset..=offset).and_then(|mut reader| reader.peek_position()) {
+            // Callers advance cursors and purge up to the result, so it must never be too high.
+            Err(Error::Corrupt(_) | Error::Gone { .. } | Error::Purged { .. }) => offset = offset.previous(),
+            position => return Ok(position?.map(|(seq, _)| SeqId(seq))),
+        }
     }
 }
 
