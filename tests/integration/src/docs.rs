@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 /// The repository root, relative to the directory in which Cargo runs these tests.
-const ROOT: &str = "../..";
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// Inline code that starts with one of these prefixes is treated as a path.
 const PATH_PREFIXES: &[&str] = &[".ci/", ".github/", "benches/", "docs/", "fuzz/", "src/", "tests/"];

@@ -68,7 +68,9 @@ fn v1_log_is_readable() {
 #[test]
 fn v1_log_without_control_records_is_readable() {
     for (name, records) in [("closed", 8), ("crashed", 6)] {
-        let storage = in_memory(&read(&PathBuf::from("../data/golden/v1-first").join(name)));
+        let storage = in_memory(&read(
+            &PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../data/golden/v1-first")).join(name),
+        ));
         assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean());
         let log = open(&storage);
         assert_eq!(read_all(&log), expected_records()[..records], "{name}");
@@ -100,7 +102,7 @@ fn compacted_log_matches_golden_files() {
     }
 }
 
-const COMPACTED: &str = "../data/golden/v2/compacted";
+const COMPACTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/golden/v2/compacted");
 
 /// Returns the records of the compacted log: the first eight golden records, without stream B.
 fn compacted_records() -> Vec<Record> {
@@ -179,7 +181,8 @@ fn written_bytes_match_golden_files() {
 /// The hex dump in the format documentation must cover every nonzero byte of the golden segment.
 #[test]
 fn documented_segment_matches_golden_file() {
-    let text = fs::read_to_string("../../docs/internals/format.md").unwrap();
+    let text =
+        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/format.md")).unwrap();
     let (_, example) = text.split_once("## Worked example").unwrap();
     let name = example.split('`').find(|word| word.ends_with(".segment")).unwrap();
     let bytes = &golden("closed")[name];
@@ -199,7 +202,8 @@ fn documented_segment_matches_golden_file() {
 
 #[test]
 fn documented_operation_record_matches_encoding() {
-    let text = fs::read_to_string("../../docs/internals/format.md").unwrap();
+    let text =
+        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/format.md")).unwrap();
     let (_, example) = text.split_once("The payload of SeqId 3").unwrap();
     let dump = example.split("```").nth(1).unwrap().trim_start_matches("text");
     let documented: String = dump.split_whitespace().collect();
@@ -306,7 +310,7 @@ fn in_memory(files: &Files) -> MemoryStorage {
 }
 
 fn directory(name: &str) -> PathBuf {
-    PathBuf::from("../data/golden/v1").join(name)
+    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../data/golden/v1")).join(name)
 }
 
 fn golden(name: &str) -> Files {

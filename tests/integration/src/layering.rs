@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+const LIBRARY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../src/stratalog/src");
+
 /// The modules that each module may depend on.
 ///
 /// `batch` and `options` depend on `format` because a batch is built in its on-disk layout, and the format
@@ -173,7 +175,7 @@ fn first_segments(path: &str) -> Vec<String> {
 
 /// Maps each name re-exported by `lib.rs` to its module, such as `SeqId` to `ids`.
 fn exports() -> BTreeMap<String, String> {
-    let code = strip_to_code(&fs::read_to_string("../../src/stratalog/src/lib.rs").unwrap());
+    let code = strip_to_code(&fs::read_to_string(Path::new(LIBRARY).join("lib.rs")).unwrap());
     let mut exports = BTreeMap::new();
     for item in code.split(';').filter_map(|item| item.split_once("pub use ")) {
         let (module, path) = item.1.trim_start_matches("crate::").split_once("::").unwrap();
@@ -185,10 +187,10 @@ fn exports() -> BTreeMap<String, String> {
 
 fn sources() -> Vec<Source> {
     let mut files = Vec::new();
-    collect(Path::new("../../src/stratalog/src"), &mut files);
+    collect(Path::new(LIBRARY), &mut files);
     assert!(files.len() > 30, "{files:?}");
     let read = |path: &PathBuf| Source {
-        name: path.strip_prefix("../../src/stratalog/src").unwrap().to_str().unwrap().to_owned(),
+        name: path.strip_prefix(LIBRARY).unwrap().to_str().unwrap().to_owned(),
         code: strip_to_code(&fs::read_to_string(path).unwrap()),
     };
     files.iter().map(read).collect()

@@ -4,18 +4,11 @@
 /// one that runs them all. A prime stride avoids aligning with the layout of the data.
 macro_rules! sweep_tests {
     ($name:ident, $stride:literal) => {
-        mod $name {
-            #[test]
-            fn sweep_sample() {
-                super::$name(&super::Sweep::new($stride));
-            }
-
-            #[test]
-            #[ignore = "slow; run by .ci/run extended"]
-            fn sweep_exhaustive() {
-                super::$name(&super::Sweep::new(1));
-            }
-        }
+        testkit::sampled_tests!(
+            $name,
+            sample = &super::Sweep::new($stride),
+            exhaustive = &super::Sweep::new(1)
+        );
     };
 }
 
