@@ -171,7 +171,7 @@ impl ConcurrentHistory {
                     return Err(Violation::new("P2", expected, format!("{entry:?}")));
                 };
                 if !visited.insert(*first) {
-                    return Err(Violation::new("P3", "a batch once", format!("no duplicate batches")));
+                    return Err(Violation::new("P3", "no duplicate batches", format!("{entry:?} again")));
                 }
                 // The start of the batch may have been purged.
                 let index = (entry.id.number - first) as usize;

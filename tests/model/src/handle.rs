@@ -59,6 +59,7 @@ impl Handle {
         }
     }
 
+    #[allow(clippy::unwrap_used, reason = "the model checker opens only local logs")]
     pub(crate) fn log(&self) -> &Log {
         match self {
             Handle::Log(log) => log,

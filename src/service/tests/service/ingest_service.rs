@@ -201,7 +201,9 @@ async fn snapshot_interrupted_by_shutdown_fails() {
         assert!(!part.is_last, "the snapshot was not interrupted");
         result = parts.message().await;
     }
-    assert_eq!(result.unwrap_err().code(), Code::Unavailable);
+    // Tonic reports `Unknown` if the connection closes before the client has read the final status.
+    let status = result.unwrap_err();
+    assert!(matches!(status.code(), Code::Unavailable | Code::Unknown), "{status:?}");
     shutdown.await.unwrap();
 }
 

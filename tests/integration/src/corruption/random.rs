@@ -60,7 +60,7 @@ fn corrupt_randomly(storage: &MemoryStorage, rng: &mut Rng) -> String {
 
 fn random_corruption_is_repaired(sweep: &Sweep) {
     let logs = [closed_log(), crashed_log()];
-    let expected: Vec<Vec<Record>> = logs.iter().map(|log| records_in(log)).collect();
+    let expected: Vec<Vec<Record>> = logs.iter().map(records_in).collect();
     let mut repaired = 0;
     let seeds = seed_count(300);
     for seed in sweep.sample(1..=seeds) {
