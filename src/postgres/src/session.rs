@@ -255,7 +255,7 @@ impl Session {
         let statement = self.prepare(query.sql).await.map_err(classify)?;
         let params: Vec<&(dyn ToSql + Sync)> = query.params.iter().map(|value| &**value as _).collect();
         if self.config.log_id.get().is_none() {
-            // The log is still being opened. A checked barrier follows these statements.
+            // The log is still being opened. A later replication barrier verifies its identity.
             let rows = self.client.query(&statement, &params).await.map_err(classify)?;
             return self.check_warnings().map(|()| rows);
         }

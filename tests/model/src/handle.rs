@@ -68,7 +68,7 @@ impl Handle {
         }
     }
 
-    /// Returns `None` for a plain log, which does not support pulls.
+    /// Returns `None` for a plain log, which does not support pull consumers.
     pub(crate) fn pull(&self, stream: u64, options: PullOptions) -> Option<Result<Pull>> {
         match self {
             Handle::Log(_) => None,

@@ -1,4 +1,5 @@
-//! Runs the operations of a session sequentially and checks each result against the model.
+//! Runs the operations of a session sequentially and checks each result against the model. `P1`, `P2` and so
+//! on identify the guarantees in `docs/internals/reliability.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ pub(crate) struct SessionRunner<'a> {
     follower: Option<Log>,
     /// The last committed SeqId when the follower was last refreshed.
     last_refresh_seq: Option<u64>,
-    /// The open pulls, each with its stream and next expected log offset.
+    /// The open pull consumers, each with its stream and next expected log offset.
     pulls: Vec<(u64, u64, Pull)>,
     /// The number of records that the inline subscription must have received.
     expected_deliveries: usize,
@@ -678,7 +679,7 @@ impl<'a> SessionRunner<'a> {
         Ok(())
     }
 
-    /// Checks that a pull returns every committed record of its stream exactly once and in order.
+    /// Checks that a pull consumer returns every committed record of its stream exactly once and in order.
     fn pull(&mut self, run: &mut Run<'_>, stream: u64) -> CheckResult {
         self.settle_pending(run, true)?;
         if self.in_doubt() {

@@ -1,4 +1,4 @@
-//! Inline delivery and pulls.
+//! Inline delivery and pull consumers.
 
 use std::sync::Arc;
 

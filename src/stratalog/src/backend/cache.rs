@@ -70,7 +70,7 @@ impl StatusCache {
     }
 
     /// Records that the log has reached `committed` without adding records to the `idle` collections, and
-    /// wakes the consumers that end there. The caller must not hold a lock.
+    /// wakes the consumers whose end SeqId has been reached. The caller must not hold a lock.
     pub fn advance(&self, committed: SeqId, idle: &[StreamId]) {
         let mut state = self.state.lock();
         for id in idle {
@@ -83,7 +83,7 @@ impl StatusCache {
         self.observers.committed(std::iter::empty());
     }
 
-    /// Returns the collections that have a subscription, a pull or an observer.
+    /// Returns the collections that have a subscription, a pull consumer or an observer.
     #[must_use]
     pub fn in_use(&self) -> HashSet<StreamId> {
         self.observers.watched_streams().into_iter().collect()

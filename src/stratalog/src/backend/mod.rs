@@ -1,8 +1,9 @@
 //! The storage interface behind [`Ingest`](crate::ingest::Ingest), and building blocks for implementing it.
 //!
 //! Applications do not need this module. To add a storage system, implement [`Backend`] and pass it to
-//! [`Ingest::new`](crate::ingest::Ingest::new), which provides subscriptions, pulls, batch limits, conditions
-//! and decoding. The `tokio` feature adds a private runtime and an in-flight limit for network backends.
+//! [`Ingest::new`](crate::ingest::Ingest::new), which provides subscriptions, pull consumers, batch limits,
+//! conditions and decoding. The `tokio` feature adds a private runtime and an in-flight limit for network
+//! backends.
 
 mod cache;
 mod failed_batches;

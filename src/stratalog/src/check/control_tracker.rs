@@ -28,7 +28,8 @@ pub(super) struct ControlTracker {
     any_lost: bool,
     /// SeqId ranges that hold live records although they are marked as freed.
     live_ranges: Vec<(u64, u64)>,
-    /// The purges, forks and freed ranges in the frames so far. Any later checkpoint must include them.
+    /// The purges, forks and freed ranges in the frames scanned so far. Any later checkpoint must include
+    /// them.
     observed: ControlState,
 }
 
@@ -187,7 +188,7 @@ impl ControlTracker {
         for (key, point) in cursors {
             let purged = self.control_state.purge_point(&key.0).unwrap_or_default();
             let reset = to_reset.contains(&key) || point.seq >= end;
-            // An unaffected cursor stays where it is, even if retention has overrun it.
+            // An unaffected cursor stays where it is, even if retention has purged past it.
             let to = if reset { purged } else { point };
             if to == point {
                 continue;

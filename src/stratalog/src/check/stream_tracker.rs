@@ -94,7 +94,7 @@ impl StreamTracker {
         self.freed.iter().any(|freed| freed.end > seq)
     }
 
-    /// Returns the last log offset of `stream` in the frames so far.
+    /// Returns the last log offset of `stream` in the frames scanned so far.
     pub(super) fn last_log_offset(&self, stream: &StreamId) -> u64 {
         self.streams.get(stream).map_or(0, |state| state.next_log_offset - 1)
     }

@@ -273,7 +273,8 @@ fn check_start(feed: &dyn Feed, stream: StreamId, start: SeqId) -> Result<SeqId>
     feed.check_not_purged(stream, start).map(|()| start)
 }
 
-/// Returns the cursor's position, or the purge point for a new cursor. Fails if retention has overtaken it.
+/// Returns the cursor's position, or the purge point for a new cursor. Fails if retention has purged past the
+/// cursor.
 fn cursor_start(feed: &dyn Feed, stream: StreamId, name: &str) -> Result<SeqId> {
     match feed.cursor(stream, name)? {
         Some(cursor) => feed.check_not_purged(stream, cursor.seq_id).map(|()| cursor.seq_id),

@@ -110,7 +110,7 @@ impl ConsumerOptions {
 
     /// Sets whether advancing a cursor also purges the records that all cursors have passed.
     ///
-    /// A local log defers the purge until it may free a segment. Defaults to `false`.
+    /// A local log defers the purge until purging could free a segment. Defaults to `false`.
     #[must_use]
     pub fn purge_on_advance(mut self, purge: bool) -> Self {
         self.purge_on_advance = purge;

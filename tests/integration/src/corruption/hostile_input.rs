@@ -114,7 +114,7 @@ fn record_frames(storage: &MemoryStorage) -> Vec<FrameSpan> {
     frames(storage).into_iter().filter(|frame| !frame.seq_ids.is_empty()).collect()
 }
 
-/// Returns false `(record count, body length)` pairs for the header of frame `k`.
+/// Returns forged `(record count, body length)` pairs for the header of frame `k`.
 fn false_lengths(frames: &[FrameSpan], k: usize) -> Vec<(u32, u32)> {
     let frame = &frames[k];
     let records = (frame.seq_ids.end - frame.seq_ids.start) as u32;
@@ -135,7 +135,7 @@ fn write_lengths(storage: &MemoryStorage, frame: &FrameSpan, (count, body): (u32
     write_at(storage, &frame.file, frame.start + 8, &[count.to_le_bytes(), body.to_le_bytes()].concat());
 }
 
-/// A point read skips over frames using unverified headers, so a false length must not mislead it.
+/// A point read skips over frames using unverified headers, so a forged length must not mislead it.
 fn false_frame_length_does_not_hide_later_records(sweep: &Sweep) {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();

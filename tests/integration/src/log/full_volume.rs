@@ -135,7 +135,7 @@ fn cursor_updates_and_restarts_do_not_exhaust_the_reserve() {
     let mut log = open(&options(), &disk);
     let appended = fill_volume(&log, &[A]);
     take_free_space(&disk);
-    // Together these updates are twice as large as the reserve.
+    // Together these updates are twice as large as the reserve file.
     let name = "c".repeat(255);
     for update in 0..3_000 {
         let position = log.advance_cursor(A, &name, log.committed()).unwrap();

@@ -78,8 +78,8 @@ fn waker_can_reenter_from_append() {
     reenter_from(|log| log.append(stream(2), &batch(9, 1, 100)).map(|_| ()));
 }
 
-/// Runs `call` in a waker while another thread leads a group. The commit thread is busy running the waker, so
-/// it cannot commit the next group.
+/// Runs `call` in a waker while another thread leads a group. The committer thread is busy running the waker,
+/// so it cannot commit the next group.
 fn reenter_during_commit(call: fn(&Log) -> Result<()>) {
     let gate = Gate::default();
     let storage = gate.before("write", &MemoryStorage::new());
@@ -119,7 +119,7 @@ fn waker_can_checkpoint_during_commit() {
     reenter_during_commit(Log::checkpoint);
 }
 
-/// The other thread holds the lock that the waker needs, and has staged work for the commit thread.
+/// The other thread holds the lock that the waker needs, and has staged work for the committer thread.
 #[test]
 fn waker_can_checkpoint_during_another_checkpoint() {
     let gate = Gate::default();

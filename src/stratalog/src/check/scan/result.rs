@@ -237,7 +237,8 @@ impl ScanResult {
         self.report.findings.extend(self.checkpoints.iter().filter_map(CheckpointFile::overrun_cursor));
     }
 
-    /// Compares the checkpoints selected by `is_at_position` with the state built from the frames so far.
+    /// Compares the checkpoints selected by `is_at_position` with the state built from the frames scanned so
+    /// far.
     pub(super) fn compare_checkpoints(
         &mut self,
         expected_seq: u64,

@@ -74,7 +74,7 @@ pub(crate) fn load(
 
 /// Returns the highest SeqId that a checkpoint proves durable, if it is greater than `known_durable`.
 ///
-/// Only the headers are read unless a checkpoint is that recent.
+/// A checkpoint is read in full only if its header claims a SeqId above `known_durable`.
 pub(crate) fn durable_after(
     storage: &dyn Storage,
     mode: ReadMode,

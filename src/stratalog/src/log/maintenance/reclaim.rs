@@ -37,8 +37,8 @@ pub(crate) fn reclaim_space(log: &LogInner) -> Result<()> {
     Ok(())
 }
 
-/// Frees the segments that cursor updates leave on a full volume, before they exhaust the reserve.
-/// Background maintenance alone may fall behind, or never run in a short session.
+/// Frees the segments that cursor updates leave on a full volume, before they exhaust the reserved disk
+/// space. Background maintenance alone may fall behind, or never run in a short session.
 pub(crate) fn reclaim_control_segments(log: &LogInner) {
     if log.reserve.take_control_segment_started() {
         // The cursor update is already committed, so ignore errors. The next segment roll retries.

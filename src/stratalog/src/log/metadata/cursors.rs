@@ -126,7 +126,7 @@ fn move_forward(log: &Arc<LogInner>, stream: StreamId, name: &str, current: Poin
     if to.0 == current.seq {
         return Ok(());
     }
-    // Retention may have overrun the cursor.
+    // Retention may have purged past the cursor.
     log.metadata.check_not_purged(stream, to)?;
     write_advance(log, stream, name, to)
 }

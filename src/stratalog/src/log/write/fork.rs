@@ -80,7 +80,7 @@ fn commit_fork(
 ) -> Result<LogOffset> {
     let mut state = log.appender.lock_running()?;
     if state.target.volume_full {
-        // A fork adds data, so it may not use the reserve.
+        // A fork adds data, so it may not use the reserved disk space.
         drop(state);
         state = log.appender.resume_appends(log, 0)?;
     }

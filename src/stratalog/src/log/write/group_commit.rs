@@ -331,7 +331,7 @@ impl Appender {
     /// SeqId.
     ///
     /// If the volume is full, the whole group fails. Control records are idempotent, so they are then
-    /// retried in a group that has no batches and may use the reserve.
+    /// retried in a group that has no batches and may use the reserved disk space.
     pub(crate) fn commit_controls(
         &self,
         log: &LogInner,

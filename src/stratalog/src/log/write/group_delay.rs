@@ -6,7 +6,8 @@
 //!
 //! So after a group with several waiters, the same number is expected again, and the last one to arrive
 //! leads. If they do not all arrive within the *group delay*, a fraction of the average sync time, the
-//! committer leads instead. Delays during which no thread arrives are retried with exponential backoff.
+//! background committer thread leads instead. If no thread arrives during a delay, the delay is disabled for
+//! an exponentially growing number of groups.
 
 use std::time::Duration;
 
@@ -27,7 +28,8 @@ pub(crate) struct LeaderState {
     has_leader: bool,
     /// Whether the committer has been notified but has not checked for work yet.
     wakeup_pending: bool,
-    /// The number of threads that were blocked on either group when the last commit finished.
+    /// The number of threads that were blocked on the finished or the staged group when the last commit
+    /// finished.
     waiters: usize,
     /// The number of blocked threads that ends the delay early. `None` if the next group is not delayed.
     expected_waiters: Option<usize>,

@@ -55,7 +55,7 @@ pub(crate) struct WriteTarget {
 /// The state protected by the write lock.
 ///
 /// Every SeqId between the commit watermark and `sequencer.next_seq` belongs to the staged group or the
-/// leader's.
+/// group being written.
 #[derive(Debug)]
 pub(crate) struct WriteState {
     pub(crate) sequencer: Sequencer,
@@ -558,7 +558,8 @@ pub(crate) struct SegmentRoll {
     pub(crate) salt: u32,
     pub(crate) capacity: u64,
     pub(crate) unix_micros: i64,
-    /// Whether the segment holds only control records on a full volume, and may therefore use the reserve.
+    /// Whether the segment holds only control records on a full volume, and may therefore use the reserved
+    /// disk space.
     pub(crate) control_only: bool,
 }
 

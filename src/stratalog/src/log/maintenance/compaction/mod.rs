@@ -474,7 +474,7 @@ pub(crate) fn compact(log: &Log, options: &CompactOptions) -> Result<CompactRepo
     Ok(report)
 }
 
-/// Returns the total size of the log's files, excluding the reserve.
+/// Returns the total size of the log's files, excluding the reserve file.
 fn total_file_bytes(log: &LogInner) -> Result<u64> {
     let mut bytes = 0;
     for file in listing::list_files(log.storage())?
