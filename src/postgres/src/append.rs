@@ -165,7 +165,7 @@ impl AppendQueue {
         // A producer's sequence number cannot replace the request number. It is not stored when a retry skips
         // a cancelled batch, so a delayed first attempt could still write that batch.
         let response = shard
-            .call_once(|caller, number| append_query(id, &group, caller, number, cached.next), deadline)
+            .call_idempotent(|caller, number| append_query(id, &group, caller, number, cached.next), deadline)
             .await;
         let outcomes = match response.and_then(|response| response.outcomes()) {
             Ok(outcomes) => match outcomes[..] {

@@ -106,13 +106,18 @@ impl PostgresBackend {
 
     /// Calls a stored function at most once. Its second and third parameters, which identify the request, are
     /// inserted into `params`.
-    fn call_once(&self, shard: &Arc<Shard>, sql: &'static str, mut params: Vec<Param>) -> Result<Response> {
+    fn call_idempotent(
+        &self,
+        shard: &Arc<Shard>,
+        sql: &'static str,
+        mut params: Vec<Param>,
+    ) -> Result<Response> {
         let shard = Arc::clone(shard);
         let query = move |caller, number| {
             params.splice(1..1, params![caller, number]);
             Query::write(sql, params)
         };
-        self.store.run(|store| async move { shard.call_once(query, store.deadline()).await })
+        self.store.run(|store| async move { shard.call_idempotent(query, store.deadline()).await })
     }
 
     /// Runs a query on every shard and decodes the rows once they have been replicated.
@@ -137,7 +142,7 @@ impl PostgresBackend {
         self.check_history(stream)?;
         let params = params![uuid(stream), name.as_bytes().to_vec(), to_bigint(requested.0)];
         let name = name.to_owned();
-        let error = match self.call_once(self.store.shard(stream), sql, params)?.outcome()? {
+        let error = match self.call_idempotent(self.store.shard(stream), sql, params)?.outcome()? {
             Outcome::Done(offset, _) => {
                 return Ok(Cursor::new(stream, name, SeqId(offset), LogOffset(offset)));
             }
@@ -271,7 +276,8 @@ impl Backend for PostgresBackend {
 
     fn drop_cursor(&self, id: StreamId, name: &str) -> Result<bool> {
         let params = params![uuid(id), name.as_bytes().to_vec()];
-        let response = self.call_once(self.store.shard(id), "select drop_cursor($1, $2, $3, $4)", params)?;
+        let response =
+            self.call_idempotent(self.store.shard(id), "select drop_cursor($1, $2, $3, $4)", params)?;
         Ok(matches!(response.outcome()?, Outcome::Done(1, _)))
     }
 
@@ -348,7 +354,7 @@ impl Backend for PostgresBackend {
     }
 
     fn delete(&self, id: StreamId) -> Result<()> {
-        self.call_once(self.store.shard(id), DELETE, params![uuid(id)])?;
+        self.call_idempotent(self.store.shard(id), DELETE, params![uuid(id)])?;
         self.refresh(id);
         self.spawn_reclaim(id);
         Ok(())
@@ -357,7 +363,7 @@ impl Backend for PostgresBackend {
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {
         on_accept();
         for shard in &self.store.shards {
-            self.call_once(shard, DELETE, params![None::<::uuid::Uuid>])?;
+            self.call_idempotent(shard, DELETE, params![None::<::uuid::Uuid>])?;
         }
         let store = Arc::clone(&self.store);
         self.store.runtime.spawn(async move { store.reclaim_all().await });

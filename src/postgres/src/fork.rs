@@ -47,7 +47,7 @@ impl Fork {
             let params = params![uuid(source), uuid(target), caller, number, to_bigint(from.0.max(1))];
             Query { extra_timeout: COPY_TIMEOUT, ..Query::write("select fork($1, $2, $3, $4, $5)", params) }
         };
-        match store.shard(target).call_once(query, store.deadline() + COPY_TIMEOUT).await?.outcome()? {
+        match store.shard(target).call_idempotent(query, store.deadline() + COPY_TIMEOUT).await?.outcome()? {
             Outcome::Done(last, _) => {
                 // The fork has succeeded even if the cache cannot be refreshed.
                 let _ = store.collection(target).await;

@@ -63,10 +63,10 @@ create table calls (
 ) with (fillfactor = 50);
 
 -- The functions below share these parameters:
---   target  the collection ID
---   given   the caller ID
---   this    the caller's request number
---   named   the cursor name
+--   target       the collection ID
+--   caller_id    the caller ID
+--   request      the caller's request number
+--   cursor_name  the cursor name
 --
 -- Most return one triple per operation, consisting of a status code and up to two values:
 --   0  success (for an append: first log offset, record count)
@@ -97,28 +97,29 @@ begin
 end $$;
 
 -- Returns the stored results of a request, or null if it has not been executed.
-create function made(given uuid, this bigint) returns bigint[] language plpgsql as $$
+create function made(caller_id uuid, request bigint) returns bigint[] language plpgsql as $$
 declare
     previous calls;
 begin
-    select * into previous from calls where caller = given;
-    if previous.number > this then
-        raise 'request % was superseded by %', this, previous.number using errcode = 'serialization_failure';
+    select * into previous from calls where caller = caller_id;
+    if previous.number > request then
+        raise 'request % was superseded by %', request, previous.number using errcode = 'serialization_failure';
     end if;
-    return case when previous.number = this then previous.results end;
+    return case when previous.number = request then previous.results end;
 end $$;
 
--- Stores the results (`found_out`) and timestamp (`at`) of a request.
-create function note(given uuid, this bigint, found_out bigint[], at bigint, target uuid default null)
-returns void language plpgsql as $$
+-- Stores the results and timestamp of a request.
+create function note(
+    caller_id uuid, request bigint, new_results bigint[], request_micros bigint, target uuid default null
+) returns void language plpgsql as $$
 begin
-    insert into calls values (given, this, found_out, at, target)
+    insert into calls values (caller_id, request, new_results, request_micros, target)
     on conflict (caller) do update
     set number = excluded.number, results = excluded.results, micros = excluded.micros,
         collection = excluded.collection
     where calls.number < excluded.number;
     if not found then
-        raise 'request % was superseded', this using errcode = 'serialization_failure';
+        raise 'request % was superseded', request using errcode = 'serialization_failure';
     end if;
 end $$;
 
@@ -128,17 +129,17 @@ $$;
 
 -- Appends a group of batches, accepting or rejecting each one individually.
 --
--- `records` is the concatenation of the batches. The next five arrays have one element per batch; `due` is
--- its required first log offset, or null. `row_sizes` and `row_counts` split `records` into rows, so that a
--- small read does not have to fetch a large group.
+-- `records` is the concatenation of the batches. The next five arrays have one element per batch.
+-- `required_offsets` holds its required first log offset, or null. `row_sizes` and `row_counts` split
+-- `records` into rows, so that a small read does not have to fetch a large group.
 create function append(
-    target uuid, given uuid, this bigint,
-    records bytea, sizes int[], counts int[], producers uuid[], sequences bigint[], due bigint[],
+    target uuid, caller_id uuid, request bigint,
+    records bytea, sizes int[], counts int[], producers uuid[], sequences bigint[], required_offsets bigint[],
     row_sizes int[], row_counts int[]
 ) returns bigint[] language plpgsql as $$
 declare
     state collections := locked(target);
-    results bigint[] := made(given, this);
+    results bigint[] := made(caller_id, request);
     batch_micros bigint := greatest(state.micros, micros_now());
     next_offset bigint := state.next;
     accepted int[] := '{}';
@@ -162,7 +163,7 @@ begin
                 continue;
             end if;
         end if;
-        if due[i] <> next_offset then
+        if required_offsets[i] <> next_offset then
             results := results || array[1, next_offset, 0];
             continue;
         end if;
@@ -193,17 +194,17 @@ begin
         ) chunks;
         update collections set next = next_offset, micros = batch_micros, filled = true where id = target;
     end if;
-    if given is not null then
-        perform note(given, this, results, batch_micros);
+    if caller_id is not null then
+        perform note(caller_id, request, results, batch_micros);
     end if;
     return results;
 end $$;
 
 -- Moves a cursor forward, creating it if necessary.
-create function advance(target uuid, given uuid, this bigint, named bytea, upto bigint) returns bigint[]
-language plpgsql as $$
+create function advance(target uuid, caller_id uuid, request bigint, cursor_name bytea, upto bigint)
+returns bigint[] language plpgsql as $$
 declare
-    results bigint[] := made(given, this);
+    results bigint[] := made(caller_id, request);
     state collections;
     cursor_offset bigint;
 begin
@@ -213,7 +214,7 @@ begin
     end if;
     -- The fast path does not lock the collection, so it never blocks appends.
     update cursors set applied = upto
-    where collection = target and name = named and applied <= upto
+    where collection = target and name = cursor_name and applied <= upto
         and upto < (select next from collections where id = target);
     if found then
         results := array[0, upto, 0];
@@ -221,7 +222,7 @@ begin
         state := locked(target);
         -- Lock the cursor too, since a concurrent request may move it on the fast path.
         select applied into cursor_offset from cursors
-        where collection = target and name = named for no key update;
+        where collection = target and name = cursor_name for no key update;
         results := case
             when upto >= state.next then array[3, state.next - 1, 0]
             when cursor_offset > upto then array[5, cursor_offset, 0]
@@ -229,26 +230,26 @@ begin
             else array[0, upto, 0]
         end;
         if results[1] = 0 then
-            insert into cursors values (target, named, upto)
+            insert into cursors values (target, cursor_name, upto)
             on conflict (collection, name) do update set applied = upto;
         end if;
     end if;
-    perform note(given, this, results, micros_now());
+    perform note(caller_id, request, results, micros_now());
     return results;
 end $$;
 
 -- Moves an existing cursor back.
-create function roll_back(target uuid, given uuid, this bigint, named bytea, upto bigint) returns bigint[]
-language plpgsql as $$
+create function roll_back(target uuid, caller_id uuid, request bigint, cursor_name bytea, upto bigint)
+returns bigint[] language plpgsql as $$
 declare
     state collections := locked(target);
-    results bigint[] := made(given, this);
+    results bigint[] := made(caller_id, request);
     cursor_offset bigint;
 begin
     if results is not null then
         return results;
     end if;
-    select applied into cursor_offset from cursors where collection = target and name = named;
+    select applied into cursor_offset from cursors where collection = target and name = cursor_name;
     results := case
         when cursor_offset is null then array[6, 0, 0]
         when upto > cursor_offset then array[5, cursor_offset, 0]
@@ -256,23 +257,23 @@ begin
         else array[0, upto, 0]
     end;
     if results[1] = 0 then
-        update cursors set applied = upto where collection = target and name = named;
+        update cursors set applied = upto where collection = target and name = cursor_name;
     end if;
-    perform note(given, this, results, micros_now());
+    perform note(caller_id, request, results, micros_now());
     return results;
 end $$;
 
 -- Deletes a cursor. The first result value is 1 if it existed.
-create function drop_cursor(target uuid, given uuid, this bigint, named bytea) returns bigint[]
-language plpgsql as $$
+create function drop_cursor(target uuid, caller_id uuid, request bigint, cursor_name bytea)
+returns bigint[] language plpgsql as $$
 declare
     state collections := locked(target);
-    results bigint[] := made(given, this);
+    results bigint[] := made(caller_id, request);
 begin
     if results is null then
-        delete from cursors where collection = target and name = named;
+        delete from cursors where collection = target and name = cursor_name;
         results := array[0, case when found then 1 else 0 end, 0];
-        perform note(given, this, results, micros_now());
+        perform note(caller_id, request, results, micros_now());
     end if;
     return results;
 end $$;
@@ -298,44 +299,44 @@ begin
     end if;
 end $$;
 
--- Deletes up to `most` fully purged rows, and returns the number deleted.
-create function free(target uuid, most int) returns bigint language sql as $$
+-- Deletes up to `max_rows` fully purged rows, and returns the number deleted.
+create function free(target uuid, max_rows int) returns bigint language sql as $$
     with deleted as (
         delete from batches where collection = target and first in (
             select first from batches
             where collection = target
                 and first <= (select purged from collections where id = target)
                 and first + count - 1 <= (select purged from collections where id = target)
-            order by first limit most
+            order by first limit max_rows
         ) returning 1
     )
     select count(*) from deleted
 $$;
 
 -- Purges all records and deletes all cursors of a collection, or of every collection if `target` is null.
-create function delete_all(target uuid, given uuid, this bigint) returns bigint[] language plpgsql as $$
+create function delete_all(target uuid, caller_id uuid, request bigint) returns bigint[] language plpgsql as $$
 declare
     results bigint[];
 begin
     perform 1 from collections where target is null or id = target order by id for no key update;
-    results := made(given, this);
+    results := made(caller_id, request);
     if results is null then
         delete from cursors where target is null or collection = target;
         update collections set purged = next - 1, filled = false
         where (target is null or id = target) and purged < next - 1;
         results := array[0, 0, 0];
-        perform note(given, this, results, micros_now());
+        perform note(caller_id, request, results, micros_now());
     end if;
     return results;
 end $$;
 
 -- Copies the cursors of `source`, and its records from log offset `start`, to `target`. The copy is a single
 -- statement, so it sees a consistent snapshot without blocking appends to the source.
-create function fork(source uuid, target uuid, given uuid, this bigint, start bigint) returns bigint[]
-language plpgsql as $$
+create function fork(source uuid, target uuid, caller_id uuid, request bigint, start bigint)
+returns bigint[] language plpgsql as $$
 declare
     state collections := locked(target);
-    results bigint[] := made(given, this);
+    results bigint[] := made(caller_id, request);
     source_next bigint;
 begin
     if results is not null then
@@ -369,7 +370,7 @@ begin
         )
         select array[0, next - 1, 0] into results from forked;
     end if;
-    perform note(given, this, results, micros_now());
+    perform note(caller_id, request, results, micros_now());
     return results;
 end $$;
 

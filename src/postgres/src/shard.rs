@@ -184,7 +184,7 @@ impl Shard {
     }
 
     /// Runs a write at most once, despite retries. `query` receives the caller ID and request number.
-    pub(crate) async fn call_once(
+    pub(crate) async fn call_idempotent(
         &self,
         query: impl FnOnce(Uuid, i64) -> Query,
         deadline: Instant,

@@ -198,7 +198,7 @@ impl ControlTracker {
             let reason = if to < point {
                 "a lost control record may have rolled it back"
             } else {
-                "the stream is purged up to there"
+                "the stream is purged up to that SeqId"
             };
             changes.push(format!(
                 "move cursor {name:?} of stream {stream} from SeqId {from} to {seq} because {reason}"

@@ -475,7 +475,7 @@ fn copy_intact_records(
         let lost_from = match &head {
             Some(head) if cursor.position == position => head.lost_from(),
             // A compacted segment may continue with frames that belong to later segments.
-            None if cursor.scanner.head_at(position)?.is_ok() => state.end,
+            None if cursor.scanner.header_at(position)?.is_ok() => state.end,
             _ => expected_seq,
         };
         writer.record_loss(lost_from, head.map_or(state.end, |head| head.first_seq), last_micros)?;

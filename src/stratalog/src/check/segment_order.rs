@@ -286,7 +286,7 @@ fn corrected_header(
     if header.base == base {
         return Ok(None);
     }
-    let first = scan::Scanner::new(file, name, header.salt)?.head_at(DATA_START)?;
+    let first = scan::Scanner::new(file, name, header.salt)?.header_at(DATA_START)?;
     let corrected =
         SegmentHeader { base, durable_upto: 0, rewritten: false, compacted: false, end: 0, ..*header };
     Ok(first.is_ok_and(|frame| frame.first_seq == base).then_some(corrected))

@@ -63,8 +63,8 @@ pub(crate) fn reconstruct(
     let Some((salt, next)) = salt_of_first_frame(file, name)? else { return Ok(None) };
     // A derived salt always matches the frame it came from, so a second frame must confirm it.
     let mut scanner = Scanner::new(file, name, salt)?;
-    let first = scanner.head_at(DATA_START)?.is_ok_and(|header| header.first_seq == base);
-    Ok((first && scanner.head_at(next)?.is_ok()).then(|| with_salt(salt)))
+    let first = scanner.header_at(DATA_START)?.is_ok_and(|header| header.first_seq == base);
+    Ok((first && scanner.header_at(next)?.is_ok()).then(|| with_salt(salt)))
 }
 
 /// Returns the identity stored in the index of segment `base`, if that index is valid.

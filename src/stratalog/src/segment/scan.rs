@@ -105,7 +105,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Reads the header at `position` and verifies it and the table, so the frame length can be trusted.
-    pub(crate) fn head_at(&mut self, position: u64) -> Result<Result<FrameHeader, FormatError>> {
+    pub(crate) fn header_at(&mut self, position: u64) -> Result<Result<FrameHeader, FormatError>> {
         let seed = frame::seed(self.salt, position);
         Ok(match self.peek_header(position)? {
             Ok(header) => {
@@ -117,7 +117,7 @@ impl<'a> Scanner<'a> {
 
     /// Reads the header at `position` and verifies the entire frame.
     pub(crate) fn frame_at(&mut self, position: u64) -> Result<Result<FrameHeader, FormatError>> {
-        let header = match self.head_at(position)? {
+        let header = match self.header_at(position)? {
             Ok(header) => header,
             error => return Ok(error),
         };
@@ -208,7 +208,7 @@ impl<'a> Scanner<'a> {
         from: u64,
         accept: impl FnMut(&FrameHeader) -> bool,
     ) -> Result<Option<(u64, FrameHeader)>> {
-        self.search(from, accept, Self::head_at)
+        self.search(from, accept, Self::header_at)
     }
 
     fn search(
@@ -320,7 +320,7 @@ impl<'a> FrameCursor<'a> {
     /// Reads the frame at the current position. The inner error means that there is no valid header.
     pub(crate) fn frame(&mut self) -> Result<Result<CheckedFrame, FormatError>> {
         let position = self.position;
-        let header = match self.scanner.head_at(position)? {
+        let header = match self.scanner.header_at(position)? {
             Ok(header) => header,
             Err(error) => return Ok(Err(error)),
         };

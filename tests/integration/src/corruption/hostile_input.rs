@@ -115,20 +115,20 @@ fn record_frames(storage: &MemoryStorage) -> Vec<FrameSpan> {
 }
 
 /// Returns forged `(record count, body length)` pairs for the header of frame `k`.
-fn false_lengths(frames: &[FrameSpan], k: usize) -> Vec<(u32, u32)> {
+fn forged_lengths(frames: &[FrameSpan], k: usize) -> Vec<(u32, u32)> {
     let frame = &frames[k];
     let records = (frame.seq_ids.end - frame.seq_ids.start) as u32;
     let body = (frame.end - frame.start) as u32 - 64 - 8 * records;
-    let mut false_lengths =
+    let mut forged_lengths =
         vec![(records, 0), (0, body), (u32::MAX, body), (records, u32::MAX), (records + 3, body)];
     // Make the frame end where a later one does, with and without counting the records in between.
     for later in frames.iter().skip(k + 1).take(6).filter(|later| later.file == frame.file) {
         let bytes = (later.end - frame.start) as u32;
-        false_lengths.push((records, bytes - 64 - 8 * records));
+        forged_lengths.push((records, bytes - 64 - 8 * records));
         let total = (later.seq_ids.end - frame.seq_ids.start) as u32;
-        false_lengths.extend(bytes.checked_sub(64 + 8 * total).map(|body| (total, body)));
+        forged_lengths.extend(bytes.checked_sub(64 + 8 * total).map(|body| (total, body)));
     }
-    false_lengths
+    forged_lengths
 }
 
 fn write_lengths(storage: &MemoryStorage, frame: &FrameSpan, (count, body): (u32, u32)) {
@@ -136,7 +136,7 @@ fn write_lengths(storage: &MemoryStorage, frame: &FrameSpan, (count, body): (u32
 }
 
 /// A point read skips over frames using unverified headers, so a forged length must not mislead it.
-fn false_frame_length_does_not_hide_later_records(sweep: &Sweep) {
+fn forged_frame_length_does_not_hide_later_records(sweep: &Sweep) {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     append_small_frames(&log);
@@ -145,7 +145,7 @@ fn false_frame_length_does_not_hide_later_records(sweep: &Sweep) {
     let frames = record_frames(&storage);
     assert_eq!(frames.len() as u64, BATCHES);
     for (k, frame) in frames.iter().enumerate() {
-        for lengths in sweep.sample(false_lengths(&frames, k)) {
+        for lengths in sweep.sample(forged_lengths(&frames, k)) {
             for mode in [ReadMode::Mapped, ReadMode::Positioned] {
                 let context = format!("frame {k} claims {lengths:?}, {mode:?}");
                 let corrupt = storage.copy().unwrap();
@@ -156,11 +156,11 @@ fn false_frame_length_does_not_hide_later_records(sweep: &Sweep) {
         }
     }
 }
-sweep_tests!(false_frame_length_does_not_hide_later_records, 7);
+sweep_tests!(forged_frame_length_does_not_hide_later_records, 7);
 
 /// The index was built before the corruption, so reads still pass through the corrupt header.
 #[test]
-fn false_frame_length_does_not_mislead_open_log() {
+fn forged_frame_length_does_not_mislead_open_log() {
     let storage = MemoryStorage::new();
     let log = open(&storage).unwrap();
     append_small_frames(&log);
@@ -170,7 +170,7 @@ fn false_frame_length_does_not_mislead_open_log() {
     for (k, frame) in frames.iter().enumerate() {
         let records = (frame.seq_ids.end - frame.seq_ids.start) as u32;
         let body = (frame.end - frame.start) as u32 - 64 - 8 * records;
-        for lengths in false_lengths(&frames, k) {
+        for lengths in forged_lengths(&frames, k) {
             write_lengths(&storage, frame, lengths);
             assert_only_lost(
                 &log,

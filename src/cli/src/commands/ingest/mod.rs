@@ -172,7 +172,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 fn resume_hint(records: u64, is_pipe: bool) -> String {
     let written = quantity(records, "record");
     match is_pipe {
-        false => format!("this run wrote {written}; rerun with --resume to continue"),
+        false => format!("this run wrote {written}; run the same command with --resume to continue"),
         true => format!(
             "this run wrote {written}; replay the same input with --resume, or send only new data with \
              --forget-interrupted"

@@ -120,7 +120,7 @@ impl<'a> SegmentScan<'a> {
     /// Skips the frames before SeqId `from`, which were scanned before compaction moved them to this file.
     fn skip_to(&mut self, from: u64) -> Result<()> {
         while from > self.header.base
-            && let Ok(head) = self.cursor.scanner.head_at(self.cursor.position)?
+            && let Ok(head) = self.cursor.scanner.header_at(self.cursor.position)?
             && head.next_seq() <= from
         {
             self.cursor.position += head.frame_bytes();
@@ -130,7 +130,7 @@ impl<'a> SegmentScan<'a> {
 
     /// Returns whether the rest of a compacted segment duplicates the next segment.
     fn reached_next_segment(&mut self) -> Result<bool> {
-        let head = self.cursor.scanner.head_at(self.cursor.position)?;
+        let head = self.cursor.scanner.header_at(self.cursor.position)?;
         Ok(head
             .is_ok_and(|head| self.scan_point(FrameProbe::Empty, 0).belongs_to_next_segment(head.first_seq)))
     }

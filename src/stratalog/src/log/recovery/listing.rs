@@ -312,7 +312,7 @@ pub(crate) fn inspect_freed_segment(
     }
     // After an interrupted merge, a compacted file overlaps the following segments.
     let overlaps_next =
-        header.compacted && scanner.head_at(position)?.is_ok_and(|head| head.first_seq >= end);
+        header.compacted && scanner.header_at(position)?.is_ok_and(|head| head.first_seq >= end);
     let is_torn =
         expected_seq < end && !overlaps_next && scanner.torn_tail_bytes(position, expected_seq, &header)? > 0;
     Ok(if is_contiguous && !is_torn { FreedContents::Purged } else { FreedContents::Unknown })

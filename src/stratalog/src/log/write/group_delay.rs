@@ -13,10 +13,10 @@ use std::time::Duration;
 
 /// With more waiters than this, appending threads delegate to the committer even while the delay is backed
 /// off.
-const FEW_WAITERS: usize = 3;
+const DELEGATION_THRESHOLD: usize = 3;
 
 /// With at least this many waiters, the delay is skipped if half have arrived. The rest form the next group.
-const MANY_WAITERS: usize = 32;
+const HALF_GROUP_THRESHOLD: usize = 32;
 
 /// The group delay is the average sync time divided by this value.
 const SYNC_TIME_DIVISOR: u32 = 4;
@@ -84,7 +84,8 @@ impl LeaderState {
 
     /// Returns whether the committer should let more threads join a group that has `blocked` waiters.
     pub(crate) fn should_delay(&self, blocked: usize) -> bool {
-        let target = if self.waiters < MANY_WAITERS { self.waiters } else { self.waiters.div_ceil(2) };
+        let target =
+            if self.waiters < HALF_GROUP_THRESHOLD { self.waiters } else { self.waiters.div_ceil(2) };
         self.expects_more() && blocked < target
     }
 
@@ -104,7 +105,7 @@ impl LeaderState {
     }
 
     fn expects_more(&self) -> bool {
-        self.expected_waiters.is_some() || self.waiters > FEW_WAITERS
+        self.expected_waiters.is_some() || self.waiters > DELEGATION_THRESHOLD
     }
 }
 
@@ -165,7 +166,7 @@ mod tests {
 
     #[test]
     fn last_expected_waiter_leads() {
-        for waiters in 2..MANY_WAITERS {
+        for waiters in 2..HALF_GROUP_THRESHOLD {
             let mut state = after_commit(waiters);
             for blocked in 1..waiters {
                 assert!(
@@ -187,8 +188,10 @@ mod tests {
 
     #[test]
     fn large_group_is_not_delayed_once_half_full() {
-        let state = after_commit(MANY_WAITERS);
-        assert!(state.should_delay(MANY_WAITERS / 2 - 1) && !state.should_delay(MANY_WAITERS / 2));
+        let state = after_commit(HALF_GROUP_THRESHOLD);
+        assert!(
+            state.should_delay(HALF_GROUP_THRESHOLD / 2 - 1) && !state.should_delay(HALF_GROUP_THRESHOLD / 2)
+        );
     }
 
     #[test]
