@@ -89,7 +89,11 @@ fuzz_target!(|data: &[u8]| {
         Ok(log) => check_reads(&log, &copy, model),
         Err(error) => assert!(!report.is_clean(), "the log passed verification but failed to open: {error}"),
     }
-    let plan = check::plan_repair(Arc::new(storage.clone())).unwrap();
+    let plan = match check::plan_repair(Arc::new(storage.clone())) {
+        // Repair deliberately rejects a segment that claims the name of another misnamed segment.
+        Err(error @ Error::Corrupt(_)) if error.to_string().contains("rename both manually") => return,
+        result => result.unwrap(),
+    };
     assert!(files(&storage) == before, "planning a repair modified the files");
     assert_eq!(plan.actions.is_empty(), report.is_clean(), "{plan:#?}");
     let repair = check::repair(Arc::new(storage.clone())).unwrap();
