@@ -193,7 +193,7 @@ fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log>
         discover(&options, storage, OpenMode::ReadOnly)?;
     let newest = checkpoints.newest.as_ref();
     let (table, control, producers) = checkpoint_state(newest);
-    listing.exclude_superseded(context.files(), newest, &control)?;
+    let compacted = listing.exclude_superseded(context.files(), newest, &control)?;
     let segments = listing.sealed_before(&context, &control, start.base);
     let replay = Scan::run(context.files(), &[], None, ScanMode::Follow, start)?;
     let report = RecoveryReport {
@@ -210,6 +210,18 @@ fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     let mut inner = new_inner(options, context, &replay, metadata, segments, write_state, report);
     inner.follower = Some(OrderedMutex::new(lock_order::FOLLOWER, start));
     inner.refresh(ScanMode::Follow)?;
+    // As in `replay_all`, a range freed after the checkpoint can show that a segment was wrongly excluded.
+    let scanned = inner.segments();
+    let state = inner.metadata.read();
+    if listing.superseded.iter().any(|base| !state.is_freed(*base) && !compacted.supersedes(*base, &state)) {
+        listing.segments.append(&mut listing.superseded);
+        listing.segments.sort_unstable();
+        listing.exclude_superseded(inner.context.files(), newest, &state)?;
+        let mut segments = listing.sealed_before(&inner.context, &state, start.base);
+        segments.extend(scanned.iter().filter(|segment| segment.base() >= start.base).cloned());
+        inner.segments.replace(segments);
+    }
+    drop(state);
     check_segments(inner.context.files(), &mut listing, newest, &inner.metadata.read())?;
     inner.recovery_report.last_seq_id = SeqId(inner.watermarks.committed());
     inner.origin = snapshot::load_origin(inner.storage(), &listing)?;
