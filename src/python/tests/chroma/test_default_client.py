@@ -93,7 +93,7 @@ def test_leave_recovers_wrongly_migrated_directory(
     collection.update("0", metadatas={"tags": tags})
     close_all()
     with monkeypatch.context() as patch:
-        patch.setattr(stratalog.chroma.strata_log, "check_directory", lambda *_: None, raising=False)
+        patch.setattr(stratalog.chroma.plugin.strata_log, "check_directory", lambda *_: None, raising=False)
         stratalog.chroma.client(tmp_path)
     assert_rejected(tmp_path, "notes.*stratalog.chroma.leave")
     stratalog.chroma.leave(tmp_path)

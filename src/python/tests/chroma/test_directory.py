@@ -131,7 +131,7 @@ def test_failed_leave_keeps_records(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         stratalog.chroma.leave(tmp_path)
     close_all()
     with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
-        patch.setattr(stratalog.chroma.directory, "_to_row", lambda *_: 1 // 0)
+        patch.setattr(stratalog.chroma.plugin.directory, "_to_row", lambda *_: 1 // 0)
         stratalog.chroma.leave(tmp_path)
     assert_records(stratalog.chroma.client(tmp_path), "notes", range(10))
 

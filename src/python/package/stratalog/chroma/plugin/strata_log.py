@@ -17,9 +17,9 @@ from chromadb.ingest import Consumer, ConsumerCallbackFn, Producer
 from chromadb.types import OperationRecord, SeqId
 from overrides import override
 
-from .. import _native
-from .._callbacks import synchronous
-from ..errors import BatchSizeError, Error, InvalidArgumentError, RetryError
+from ... import _native
+from ..._callbacks import synchronous
+from ...errors import BatchSizeError, Error, InvalidArgumentError, RetryError
 from .directory import CODEC, check_directory, has_queue, open_store
 from .shared import SharedLog
 from .validation import list_metadata_error

@@ -27,8 +27,8 @@ from chromadb.db.impl.sqlite import SqliteDB
 from chromadb.ingest.impl.utils import create_topic_name, parse_topic_name
 from chromadb.types import Operation, ScalarEncoding
 
-from .. import _native
-from ..errors import LockedError
+from ... import _native
+from ...errors import LockedError
 
 logger = logging.getLogger("stratalog")
 

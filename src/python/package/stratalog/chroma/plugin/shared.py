@@ -13,8 +13,8 @@ from threading import RLock
 from chromadb.config import Settings
 from chromadb.db.impl.sqlite import SqliteDB
 
-from .. import _native
-from ..base import close_stores
+from ... import _native
+from ...base import close_stores
 from .directory import restore_guard
 
 _LOCK = RLock()

@@ -14,8 +14,8 @@ from chromadb.ingest import ConsumerCallbackFn
 from chromadb.types import OperationRecord, SeqId
 from overrides import override
 
-from .. import _native
-from ..errors import ConflictError, InvalidArgumentError, PurgedError, RetryError
+from ... import _native
+from ...errors import ConflictError, InvalidArgumentError, PurgedError, RetryError
 from .directory import connect_store
 from .shared import SharedLog
 from .strata_log import StrataLog

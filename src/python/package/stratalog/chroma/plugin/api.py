@@ -37,7 +37,7 @@ from chromadb.segment.impl.manager.local import LocalSegmentManager
 from chromadb.types import Collection, OperationRecord, RequestVersionContext
 from overrides import override
 
-from ..errors import InvalidArgumentError, RetryError
+from ...errors import InvalidArgumentError, RetryError
 from . import validation
 from .directory import CODEC
 from .segments import SegmentManager

@@ -15,7 +15,7 @@ from chromadb.api.collection_configuration import (
 from chromadb.api.types import validate_metadata
 from chromadb.types import Collection, Operation, OperationRecord, Segment
 
-from ..errors import InvalidArgumentError, RecordError
+from ...errors import InvalidArgumentError, RecordError
 
 HNSW_METADATA_KEYS = {
     "space": "hnsw:space",
