@@ -72,14 +72,14 @@ impl Fork {
             self.copy(&mut pooled.session, source).await?;
             Ok(pooled)
         };
-        let pooled = match time::timeout_at(deadline, copy).await.map_err(timed_out).flatten() {
+        let mut pooled = match time::timeout_at(deadline, copy).await.map_err(timed_out).flatten() {
             Ok(pooled) => pooled,
             Err(Failure::Fatal(error)) => return Err(error),
             Err(Failure::Transient(reason) | Failure::Indeterminate(reason)) => {
                 return Err(Error::Unreachable { address, reason });
             }
         };
-        match time::timeout_at(deadline, pooled.session.run("commit")).await.map_err(timed_out).flatten() {
+        match time::timeout_at(deadline, pooled.session.commit(deadline)).await.map_err(timed_out).flatten() {
             Ok(()) => shard.pool.release(pooled),
             Err(Failure::Fatal(error)) => return Err(error),
             Err(Failure::Transient(reason) | Failure::Indeterminate(reason)) => {
@@ -101,7 +101,7 @@ impl Fork {
         let target = uuid(self.target);
         let purged = source.purged.max(self.from.0.saturating_sub(1));
         let mut records = self.next_row(purged + 1, source.next).await?;
-        session.run("begin").await?;
+        session.begin().await?;
         let params = params![target, to_bigint(source.next), to_bigint(purged)];
         if session.call(&Query::write(INSERT_COLLECTION, params)).await?.is_empty() {
             return Err(Failure::Fatal(LogError::StreamExists { stream: self.target }.into()));

@@ -286,6 +286,19 @@ impl Session {
         Ok(statement)
     }
 
+    /// Starts a transaction. Dropping the session rolls it back.
+    pub(crate) async fn begin(&mut self) -> Result<(), Failure> {
+        self.run("begin").await
+    }
+
+    /// Commits the transaction, unless the deadline has expired.
+    pub(crate) async fn commit(&mut self, deadline: tokio::time::Instant) -> Result<(), Failure> {
+        if deadline < tokio::time::Instant::now() {
+            return Err(Failure::Transient("the deadline expired before the commit".to_owned()));
+        }
+        self.run("commit").await
+    }
+
     /// Runs one or more statements without preparing them.
     pub(crate) async fn run(&self, sql: &str) -> Result<(), Failure> {
         self.client.batch_execute(sql).await.map_err(|error| Failure::classify(&error))?;
