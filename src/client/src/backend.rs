@@ -5,18 +5,19 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use stratalog::backend::{
-    Backend, BackendInfo, ConditionSupport, InFlightLimit, Permit, ReadFrom, StatusCache,
-};
+use stratalog::backend::{Backend, BackendInfo, ConditionSupport, ReadFrom, StatusCache};
 use stratalog::ingest::{
-    CollectionStatus, Condition, Error, Ingest, IngestStatus, PendingSubmit, Result, SubmitOptions,
+    CollectionInfo, CollectionStatus, Condition, Error, Ingest, IngestStatus, PendingSubmit, Result,
+    SubmitOptions,
 };
-use stratalog::stats::SnapshotReport;
+use stratalog::stats::{CompactReport, SnapshotReport};
 use stratalog::{
-    Appended, Backlog, Batch, Cursor, Error as LogError, ErrorKind, LogOffset, PurgePoint, Record, Resource,
-    SeqId, StreamId,
+    Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, ErrorKind, LogOffset, ProducerId,
+    PurgePoint, Record, Resource, Retention, SeqId, StreamId,
 };
+use stratalog_proto::MAX_LISTED_COLLECTIONS;
 use stratalog_proto::v1::{self, locate_request::At, read_request::Start, submit_request};
+use stratalog_runtime::{InFlightLimit, Permit};
 use tokio::sync::oneshot;
 use tokio::task;
 use tokio::time::Instant;
@@ -183,7 +184,7 @@ impl Backend for RemoteBackend {
                 task::block_in_place(|| drop(tx.send(result)));
             }
         });
-        Ok(PendingSubmit::new(self.complete(id, rx)))
+        Ok(PendingSubmit::new(task::unconstrained(self.complete(id, rx))))
     }
 
     fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
@@ -238,6 +239,39 @@ impl Backend for RemoteBackend {
         self.rpc.history.check()
     }
 
+    fn list_collections(&self, mut after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
+        let mut collections = Vec::new();
+        while collections.len() < limit {
+            let page_size = (limit - collections.len()).min(MAX_LISTED_COLLECTIONS);
+            let request = v1::ListCollectionsRequest { after: encode_id(after), limit: page_size as u32 };
+            let page = call!(self.rpc, ReadOnly, list_collections(request))?.collections;
+            for entry in &page {
+                let id = decode_id(&entry.collection)?;
+                collections.push(CollectionInfo::new(id, entry.name.clone(), entry.status()));
+                after = Some(id);
+            }
+            if page.len() < page_size {
+                break;
+            }
+        }
+        Ok(collections)
+    }
+
+    fn name_collection(&self, name: &str) -> Result<()> {
+        let request = v1::NameCollectionRequest { name: name.to_owned() };
+        call!(self.rpc, Idempotent, name_collection(request)).map(drop)
+    }
+
+    fn last_sequence(&self, producer: ProducerId) -> Result<Option<u64>> {
+        let request = v1::GetProducerRequest { id: Bytes::copy_from_slice(producer.as_bytes()) };
+        Ok(call!(self.rpc, ReadOnly, get_producer(request))?.last_sequence)
+    }
+
+    fn first_log_offset_since(&self, id: StreamId, unix_micros: i64) -> Result<LogOffset> {
+        let before = self.locate(id, At::UnixMicros(unix_micros))?.unwrap_or_default();
+        Ok(LogOffset(before.log_offset).next())
+    }
+
     fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset> {
         Ok(LogOffset(self.locate(id, At::SeqId(seq_id.0))?.map_or(0, |position| position.log_offset)))
     }
@@ -279,6 +313,23 @@ impl Backend for RemoteBackend {
         let request =
             v1::PurgeRequest { collection: id.to_string(), upto_seq_id: upto.map_or(0, |upto| upto.0) };
         Ok(call!(self.rpc, Idempotent, purge(request))?.purged.map(Into::into))
+    }
+
+    fn apply_retention(&self, retention: &Retention, id: Option<StreamId>) -> Result<u64> {
+        let age_micros = retention.max_age.map(|age| age.as_micros().max(1));
+        let request = v1::ApplyRetentionRequest {
+            collection: encode_id(id),
+            max_age_micros: age_micros.map(|micros| micros.try_into().unwrap_or(u64::MAX)),
+            max_collection_bytes: retention.max_stream_bytes,
+            max_log_bytes: retention.max_log_bytes,
+        };
+        Ok(call!(self.rpc, Idempotent, apply_retention(request))?.purged_records)
+    }
+
+    fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
+        let CompactOptions { min_garbage_ratio, min_garbage_bytes, remove_quarantined, .. } = *options;
+        let request = v1::CompactRequest { min_garbage_ratio, min_garbage_bytes, remove_quarantined };
+        call!(self.rpc, Idempotent, compact(request)).map(Into::into)
     }
 
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
@@ -350,11 +401,19 @@ fn cursor_request(id: StreamId, name: &str, seq_id: SeqId) -> v1::MoveCursorRequ
     v1::MoveCursorRequest { collection: id.to_string(), name: name.to_owned(), seq_id: seq_id.0 }
 }
 
-fn decode_backlog(backlog: &v1::Backlog) -> Result<Backlog> {
-    let id = backlog.collection.parse().map_err(|error| Error::Remote {
+fn encode_id(id: Option<StreamId>) -> String {
+    id.map(|id| id.to_string()).unwrap_or_default()
+}
+
+fn decode_id(id: &str) -> Result<StreamId> {
+    id.parse().map_err(|error| Error::Remote {
         kind: ErrorKind::InvalidArgument,
         message: format!("the service returned a malformed collection ID: {error}"),
-    })?;
+    })
+}
+
+fn decode_backlog(backlog: &v1::Backlog) -> Result<Backlog> {
+    let id = decode_id(&backlog.collection)?;
     Ok(Backlog::new(id, backlog.records, LogOffset(backlog.first_log_offset), backlog.first_unix_micros))
 }
 

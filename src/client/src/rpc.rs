@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use stratalog::ErrorKind;
-use stratalog::backend::Runtime;
 use stratalog::ingest::{Error, Result};
 use stratalog_proto::idempotency::RequestId;
 use stratalog_proto::v1::ingest_client::IngestClient;
 use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, status};
+use stratalog_runtime::Runtime;
 use tokio::time::{self, Instant};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;

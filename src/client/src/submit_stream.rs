@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stratalog::backend::{FailedBatches, Permit};
+use stratalog::backend::FailedBatches;
 use stratalog::ingest::{Error, Result};
 use stratalog::{Appended, Error as LogError, ErrorKind, LogOffset, ProducerId, SeqId};
 use stratalog_proto::status;
 use stratalog_proto::v1::{self, SubmitOutcome, SubmitRequest, submit_outcome};
+use stratalog_runtime::Permit;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{self, Instant};
 use tokio_stream::StreamExt as _;

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
-use stratalog::backend::{FailedBatches, Permit};
+use stratalog::backend::FailedBatches;
 use stratalog::ingest::{Cancellation, Error, Result};
 use stratalog::{Appended, Error as LogError, LogOffset, ProducerId, SeqId, StreamId};
+use stratalog_runtime::Permit;
 use tokio::sync::oneshot;
 use tokio::task;
 use tokio::time::Instant;

@@ -2,16 +2,16 @@
 
 use std::sync::{Arc, OnceLock};
 
-use stratalog::backend::{
-    Backend, BackendInfo, ConditionSupport, InFlightLimit, PAGE_BYTES, PAGE_RECORDS, ReadFrom, Runtime,
-};
+use stratalog::backend::{Backend, BackendInfo, ConditionSupport, PAGE_BYTES, PAGE_RECORDS, ReadFrom};
 use stratalog::ingest::{
-    Cancellation, CollectionStatus, Condition, Ingest, IngestStatus, PendingSubmit, Result, SubmitOptions,
+    Cancellation, CollectionInfo, CollectionStatus, Condition, Ingest, IngestStatus, PendingSubmit, Result,
+    SubmitOptions,
 };
 use stratalog::{
     Appended, Backlog, Batch, Cursor, Error as LogError, LogOffset, PurgePoint, Record, Resource, SeqId,
     StreamId,
 };
+use stratalog_runtime::{InFlightLimit, Runtime};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_postgres::Row;
@@ -213,9 +213,9 @@ impl Backend for PostgresBackend {
             tx,
         };
         self.queue.submit(id, batch);
-        Ok(PendingSubmit::new(async {
+        Ok(PendingSubmit::new(tokio::task::unconstrained(async {
             rx.await.map_err(|_| LogError::Closed)?.map_err(Arc::unwrap_or_clone)
-        }))
+        })))
     }
 
     fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
@@ -240,8 +240,11 @@ impl Backend for PostgresBackend {
         self.store.check_history(id)
     }
 
-    fn collections(&self) -> Result<Vec<StreamId>> {
-        self.read_all(Query::read(COLLECTIONS, params![]), |row| get_id(row, 0))
+    fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
+        let mut ids = self.read_all(Query::read(COLLECTIONS, params![]), |row| get_id(row, 0))?;
+        ids.sort_unstable();
+        let page = ids.into_iter().filter(|id| Some(*id) > after).take(limit);
+        page.map(|id| Ok(CollectionInfo::new(id, None, self.collection(id)?))).collect()
     }
 
     fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset> {

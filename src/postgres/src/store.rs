@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stratalog::backend::{Runtime, StatusCache};
+use stratalog::backend::StatusCache;
 use stratalog::ingest::{Cancellation, CollectionStatus, Error, Result};
 use stratalog::{Cursor, Error as LogError, ErrorKind, LogOffset, PurgePoint, Record, SeqId, StreamId};
+use stratalog_runtime::Runtime;
 use tokio::time::Instant;
 use tokio_postgres::Row;
 

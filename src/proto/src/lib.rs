@@ -5,6 +5,7 @@ pub mod record;
 pub mod status;
 
 use stratalog::ingest::{CollectionStatus, Error};
+use stratalog::stats::CompactReport;
 use stratalog::{Cursor, ErrorKind, LogOffset, PurgePoint, SeqId, StreamId};
 
 /// Bindings for `chroma.LogService`.
@@ -38,6 +39,39 @@ pub const MAX_OBSERVATIONS: usize = 1_024;
 
 /// The maximum number of collections in one `Watch` stream.
 pub const MAX_WATCHED_COLLECTIONS: usize = 100_000;
+
+/// The maximum number of collections in a `ListCollections` response. A page fits in a 4 MiB message.
+pub const MAX_LISTED_COLLECTIONS: usize = 10_000;
+
+impl From<CompactReport> for v1::CompactResponse {
+    fn from(report: CompactReport) -> Self {
+        v1::CompactResponse {
+            bytes_before: report.bytes_before,
+            bytes_after: report.bytes_after,
+            rewritten_segments: report.rewritten,
+            merged_segments: report.merged,
+            freed_segments: report.freed,
+            corrupt_segments: report.corrupt_segments,
+            quarantined: report.quarantined,
+            removed_quarantined: report.removed_quarantined,
+        }
+    }
+}
+
+impl From<v1::CompactResponse> for CompactReport {
+    fn from(response: v1::CompactResponse) -> Self {
+        let mut report = CompactReport::default();
+        report.bytes_before = response.bytes_before;
+        report.bytes_after = response.bytes_after;
+        report.rewritten = response.rewritten_segments;
+        report.merged = response.merged_segments;
+        report.freed = response.freed_segments;
+        report.corrupt_segments = response.corrupt_segments;
+        report.quarantined = response.quarantined;
+        report.removed_quarantined = response.removed_quarantined;
+        report
+    }
+}
 
 impl From<PurgePoint> for v1::Position {
     fn from(point: PurgePoint) -> Self {
@@ -75,7 +109,7 @@ impl TryFrom<v1::Cursor> for Cursor {
 }
 
 impl v1::Collection {
-    /// Creates the message from a collection's status, leaving `cursors` empty.
+    /// Creates the message from a collection's status, leaving `cursors` and `name` empty.
     #[must_use]
     pub fn new(collection: StreamId, status: &CollectionStatus) -> Self {
         v1::Collection {
@@ -87,6 +121,7 @@ impl v1::Collection {
             purged: status.purged.map(Into::into),
             is_fork: status.is_fork,
             cursors: Vec::new(),
+            name: None,
         }
     }
 

@@ -54,7 +54,7 @@ pub fn open_existing(location: &str, allow_single_node: bool) -> Result<Ingest> 
 
 /// Returns every collection that has a cursor or has ever had a record.
 fn collections(ingest: &Ingest) -> Result<Vec<StreamId>> {
-    let mut ids = ingest.collections()?;
+    let mut ids: Vec<_> = ingest.collections()?.iter().map(|collection| collection.id).collect();
     ids.extend(ingest.status()?.cursors.into_iter().map(|cursor| cursor.stream));
     ids.sort_unstable();
     ids.dedup();

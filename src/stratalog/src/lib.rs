@@ -100,3 +100,4 @@ pub use log::{
     RecordRef, SnapshotOptions, WithForks, stats,
 };
 pub use options::{CompactOptions, Durability, Maintenance, Options, ReadMode, Retention};
+pub use storage::location::Location;

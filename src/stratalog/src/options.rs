@@ -321,10 +321,14 @@ impl Options {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
+#[non_exhaustive]
 pub struct CompactOptions {
-    pub(crate) min_garbage_ratio: f64,
-    pub(crate) min_garbage_bytes: u64,
-    pub(crate) remove_quarantined: bool,
+    /// The fraction of garbage below which a segment is skipped.
+    pub min_garbage_ratio: f64,
+    /// The amount of garbage below which a segment is skipped, in bytes.
+    pub min_garbage_bytes: u64,
+    /// Whether to delete quarantined files.
+    pub remove_quarantined: bool,
 }
 
 impl CompactOptions {
@@ -396,10 +400,14 @@ impl CompactOptions {
 /// # drop(options);
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct Retention {
-    pub(crate) max_age: Option<Duration>,
-    pub(crate) max_stream_bytes: Option<u64>,
-    pub(crate) max_log_bytes: Option<u64>,
+    /// The maximum age of a record.
+    pub max_age: Option<Duration>,
+    /// The maximum size of each stream, in bytes.
+    pub max_stream_bytes: Option<u64>,
+    /// The maximum total size of all streams, in bytes.
+    pub max_log_bytes: Option<u64>,
 }
 
 impl Retention {

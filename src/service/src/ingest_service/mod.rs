@@ -10,9 +10,11 @@ mod watch;
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use stratalog::ingest::Producer as _;
-use stratalog::{LogOffset, SeqId, StreamId};
+use stratalog::{CompactOptions, LogOffset, ProducerId, Retention, SeqId, StreamId};
+use stratalog_proto::MAX_LISTED_COLLECTIONS;
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -141,6 +143,44 @@ impl ingest_server::Ingest for IngestService {
         self.reply(lookup.await)
     }
 
+    async fn list_collections(
+        &self,
+        request: Request<ListCollectionsRequest>,
+    ) -> Reply<ListCollectionsResponse> {
+        self.handle(request, |state, request| {
+            let limit = match request.limit as usize {
+                0 => MAX_LISTED_COLLECTIONS,
+                limit => limit.min(MAX_LISTED_COLLECTIONS),
+            };
+            let page = state.ingest.list_collections(parse_optional_collection(&request.after)?, limit)?;
+            let page = page
+                .into_iter()
+                .map(|entry| Collection { name: entry.name, ..Collection::new(entry.id, &entry.status) });
+            Ok(ListCollectionsResponse { collections: page.collect() })
+        })
+        .await
+    }
+
+    async fn name_collection(
+        &self,
+        request: Request<NameCollectionRequest>,
+    ) -> Reply<NameCollectionResponse> {
+        self.handle(request, |state, request| {
+            Ok(NameCollectionResponse {
+                collection: state.ingest.name_collection(&request.name)?.to_string(),
+            })
+        })
+        .await
+    }
+
+    async fn get_producer(&self, request: Request<GetProducerRequest>) -> Reply<GetProducerResponse> {
+        self.handle(request, |state, request| {
+            let id = request.id[..].try_into().map_err(|_| invalid_argument("a producer ID has 16 bytes"))?;
+            Ok(GetProducerResponse { last_sequence: state.ingest.last_sequence(ProducerId::from_bytes(id))? })
+        })
+        .await
+    }
+
     async fn locate(&self, request: Request<LocateRequest>) -> Reply<LocateResponse> {
         self.handle(request, |state, request| {
             let id = touch_collection(state, &request.collection)?;
@@ -152,7 +192,12 @@ impl ingest_server::Ingest for IngestService {
                 Some(At::SeqId(seq_id)) => {
                     Some(Position { seq_id, log_offset: state.ingest.log_offset_at(id, SeqId(seq_id))?.0 })
                 }
-                None => return Err(invalid_argument("either log_offset or seq_id is required")),
+                Some(At::UnixMicros(time)) => {
+                    let before = state.ingest.first_log_offset_since(id, time)?.previous();
+                    let seq_id = state.ingest.seq_id_at(id, before)?.unwrap_or_default();
+                    Some(Position { seq_id: seq_id.0, log_offset: before.0 })
+                }
+                None => return Err(invalid_argument("log_offset, seq_id or unix_micros is required")),
             };
             Ok(LocateResponse { position })
         })
@@ -220,6 +265,32 @@ impl ingest_server::Ingest for IngestService {
         .await
     }
 
+    async fn apply_retention(
+        &self,
+        request: Request<ApplyRetentionRequest>,
+    ) -> Reply<ApplyRetentionResponse> {
+        self.handle(request, |state, request| {
+            let retention = Retention::new()
+                .max_age(request.max_age_micros.map(Duration::from_micros))
+                .max_stream_bytes(request.max_collection_bytes)
+                .max_log_bytes(request.max_log_bytes);
+            let id = parse_optional_collection(&request.collection)?;
+            Ok(ApplyRetentionResponse { purged_records: state.ingest.apply_retention(&retention, id)? })
+        })
+        .await
+    }
+
+    async fn compact(&self, request: Request<CompactRequest>) -> Reply<CompactResponse> {
+        self.handle(request, |state, request| {
+            let options = CompactOptions::new()
+                .min_garbage_ratio(request.min_garbage_ratio)
+                .min_garbage_bytes(request.min_garbage_bytes)
+                .remove_quarantined(request.remove_quarantined);
+            Ok(state.ingest.compact(&options)?.into())
+        })
+        .await
+    }
+
     async fn fork(&self, request: Request<ForkRequest>) -> Reply<ForkResponse> {
         self.handle_once(request, |state, request| {
             let (source, target) = (parse_collection(&request.source)?, parse_collection(&request.target)?);
@@ -272,6 +343,10 @@ fn to_status(state: &State, error: RpcError) -> Status {
 
 fn parse_collection(id: &str) -> Result<StreamId, Status> {
     id.parse().map_err(|_| Status::invalid_argument(format!("collection \"{id:.64}\" is not a valid UUID")))
+}
+
+fn parse_optional_collection(id: &str) -> Result<Option<StreamId>, Status> {
+    (!id.is_empty()).then(|| parse_collection(id)).transpose()
 }
 
 /// Parses a collection ID and records the access, which cancels a pending deletion.

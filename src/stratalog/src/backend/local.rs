@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use super::{Backend, BackendInfo, ConditionSupport, ReadFrom};
 use crate::ingest::{
-    Cancellation, CollectionStatus, Condition, IngestStatus, PendingSubmit, Result, SubmitOptions,
+    Cancellation, CollectionInfo, CollectionStatus, Condition, IngestStatus, PendingSubmit, Result,
+    SubmitOptions,
 };
 use crate::log::SnapshotReport;
+use crate::log::stats::{CompactReport, StreamStats};
 use crate::{
-    AppendOptions, Appended, Backlog, Batch, Cursor, Error as LogError, Log, LogOffset, PurgePoint, Record,
-    SeqId, StreamId,
+    AppendOptions, Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, Log, LogOffset,
+    ProducerId, PurgePoint, Record, Retention, SeqId, StreamId,
 };
 
 /// How long a conditional submit competes with other writers before it reports a conflict.
@@ -35,6 +37,23 @@ impl LocalBackend {
             conditions: ConditionSupport::OffsetOnSubmit,
         };
         LocalBackend { log, info }
+    }
+
+    fn collection_status(
+        &self,
+        id: StreamId,
+        committed: SeqId,
+        purged: Option<PurgePoint>,
+        stats: Option<StreamStats>,
+    ) -> CollectionStatus {
+        let start = purged.map_or(LogOffset(1), |point| point.log_offset.next());
+        CollectionStatus {
+            committed,
+            newest_seq_id: stats.map_or(SeqId(0), |stats| stats.last_seq_id),
+            log_offsets: start..stats.map_or(start, |stats| stats.last_log_offset.next().max(start)),
+            purged,
+            is_fork: self.log.is_fork(id),
+        }
     }
 }
 
@@ -87,19 +106,31 @@ impl Backend for LocalBackend {
         // The stream's end is read last, so that it covers both `committed` and a concurrent purge.
         let committed = self.log.committed();
         let purged = self.log.purge_point(id);
-        let stats = self.log.stream(id)?;
-        let start = purged.map_or(LogOffset(1), |point| point.log_offset.next());
-        Ok(CollectionStatus {
-            committed,
-            newest_seq_id: stats.map_or(SeqId(0), |stats| stats.last_seq_id),
-            log_offsets: start..stats.map_or(start, |stats| stats.last_log_offset.next().max(start)),
-            purged,
-            is_fork: self.log.is_fork(id),
-        })
+        Ok(self.collection_status(id, committed, purged, self.log.stream(id)?))
     }
 
-    fn collections(&self) -> Result<Vec<StreamId>> {
-        Ok(self.log.streams()?.into_iter().map(|stats| stats.stream).collect())
+    fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
+        let committed = self.log.committed();
+        let page = self.log.streams()?.into_iter().filter(|stats| Some(stats.stream) > after).take(limit);
+        let mut names = self.log.stream_names();
+        let describe = |stats: StreamStats| {
+            let id = stats.stream;
+            let status = self.collection_status(id, committed, self.log.purge_point(id), Some(stats));
+            CollectionInfo::new(id, names.remove(&id), status)
+        };
+        Ok(page.map(describe).collect())
+    }
+
+    fn name_collection(&self, name: &str) -> Result<()> {
+        Ok(self.log.name_stream(name).map(drop)?)
+    }
+
+    fn last_sequence(&self, producer: ProducerId) -> Result<Option<u64>> {
+        Ok(self.log.last_sequence(producer))
+    }
+
+    fn first_log_offset_since(&self, id: StreamId, unix_micros: i64) -> Result<LogOffset> {
+        Ok(self.log.first_log_offset_since(id, unix_micros)?)
     }
 
     fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset> {
@@ -141,6 +172,14 @@ impl Backend for LocalBackend {
         })
     }
 
+    fn apply_retention(&self, retention: &Retention, id: Option<StreamId>) -> Result<u64> {
+        Ok(self.log.apply_retention(retention, id)?)
+    }
+
+    fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
+        Ok(self.log.compact(options)?)
+    }
+
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
         Ok(self.log.fork(source, target, from)?)
     }
@@ -158,7 +197,7 @@ impl Backend for LocalBackend {
             return Err(LogError::ReadOnly.into());
         }
         on_accept();
-        let mut ids = BTreeSet::from_iter(self.collections()?);
+        let mut ids: BTreeSet<_> = self.log.streams()?.iter().map(|stats| stats.stream).collect();
         // A collection can have a cursor without ever having held a record.
         ids.extend(self.log.cursors().iter().map(|cursor| cursor.stream));
         ids.into_iter().try_for_each(|id| self.delete(id))

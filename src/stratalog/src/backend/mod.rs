@@ -2,15 +2,13 @@
 //!
 //! Applications do not need this module. To add a storage system, implement [`Backend`] and pass it to
 //! [`Ingest::new`](crate::ingest::Ingest::new), which provides subscriptions, pull consumers, batch limits,
-//! conditions and decoding. The `tokio` feature adds a private runtime and an in-flight limit for network
-//! backends.
+//! conditions and decoding. The `stratalog-runtime` crate has a private runtime and an in-flight limit for
+//! network backends.
 
 mod cache;
 mod failed_batches;
 mod feed;
 mod local;
-#[cfg(feature = "tokio")]
-mod runtime;
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,13 +17,15 @@ pub use cache::StatusCache;
 pub use failed_batches::FailedBatches;
 pub(crate) use feed::CachedFeed;
 pub(crate) use local::LocalBackend;
-#[cfg(feature = "tokio")]
-pub use runtime::{InFlightLimit, Permit, Runtime};
 
-use crate::ingest::{CollectionStatus, IngestStatus, PendingSubmit, Result, SubmitOptions};
+use crate::ingest::{
+    CollectionInfo, CollectionStatus, Error, IngestStatus, PendingSubmit, Result, SubmitOptions,
+};
 use crate::log::SnapshotReport;
+use crate::log::stats::CompactReport;
 use crate::{
-    Appended, Backlog, Batch, Cursor, Error as LogError, LogOffset, PurgePoint, Record, SeqId, StreamId,
+    Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,
+    Record, Retention, SeqId, StreamId,
 };
 
 /// The target number of records in one [page](Backend::read_page).
@@ -46,6 +46,12 @@ pub struct BackendInfo {
     pub timeout: Duration,
     /// The conditions that the backend evaluates itself.
     pub conditions: ConditionSupport,
+}
+
+impl BackendInfo {
+    fn unsupported(&self, operation: &str) -> Error {
+        LogError::Invalid(format!("{} does not support {operation}", self.address)).into()
+    }
 }
 
 /// The kinds of [`Condition`](crate::ingest::Condition) that a backend evaluates.
@@ -118,9 +124,32 @@ pub trait Backend: Send + Sync {
         Ok(())
     }
 
-    /// Lists the collections that have ever held a record. Unsupported by default.
-    fn collections(&self) -> Result<Vec<StreamId>> {
-        Err(LogError::Invalid(format!("{} does not support listing collections", self.info().address)).into())
+    /// Lists up to `limit` collections that have ever held a record, in order of ID, starting after `after`.
+    fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>>;
+
+    /// Stores the name of the collection [`StreamId::named(name)`](StreamId::named). The name is valid and is
+    /// not a UUID.
+    fn name_collection(&self, _name: &str) -> Result<()> {
+        Err(self.info().unsupported("collection names"))
+    }
+
+    /// Returns the sequence number of a producer's last batch.
+    fn last_sequence(&self, _producer: ProducerId) -> Result<Option<u64>> {
+        Err(self.info().unsupported("looking up producers"))
+    }
+
+    /// Returns the offset of the first unpurged record at or after a time. The default is a binary search.
+    fn first_log_offset_since(&self, id: StreamId, unix_micros: i64) -> Result<LogOffset> {
+        let mut range = self.collection(id)?.log_offsets;
+        while !range.is_empty() {
+            let middle = LogOffset(range.start.0.midpoint(range.end.0));
+            match self.read(id, ReadFrom::Offset(middle), 1, 1) {
+                Ok(page) if page.iter().all(|record| record.unix_micros >= unix_micros) => range.end = middle,
+                Ok(_) | Err(Error::Log(LogError::Purged { .. })) => range.start = middle.next(),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(range.start)
     }
 
     /// Returns the log offset of the last record at or before `seq_id`.
@@ -160,6 +189,19 @@ pub trait Backend: Send + Sync {
         Ok(())
     }
 
+    /// Applies a valid retention policy once, without passing a cursor. Returns the number of records purged.
+    fn apply_retention(&self, _retention: &Retention, _id: Option<StreamId>) -> Result<u64> {
+        Err(self.info().unsupported("purging by age or size"))
+    }
+
+    /// Erases purged records from storage. The default suits backends that have no segment files.
+    fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
+        if *options != CompactOptions::new() {
+            return Err(self.info().unsupported("compaction options, because it has no segment files"));
+        }
+        self.reclaim().map(|()| CompactReport::default())
+    }
+
     /// Creates `target` from the records of `source` starting at `from`. Returns the last shared log offset.
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset>;
 
@@ -190,9 +232,7 @@ pub trait Backend: Send + Sync {
 
     /// Copies the log to the directory `target`. Unsupported by default.
     fn snapshot(&self, _target: &Path) -> Result<SnapshotReport> {
-        let address = &self.info().address;
-        Err(LogError::Invalid(format!("{address} does not support snapshots; use its own backup tools"))
-            .into())
+        Err(self.info().unsupported("snapshots; use its own backup tools"))
     }
 
     /// Waits for batches in flight and releases all resources. Must be idempotent.

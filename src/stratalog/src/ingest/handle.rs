@@ -7,16 +7,18 @@ use std::{fmt, future, slice};
 
 use super::log_record::decode_prefix;
 use super::{
-    CollectionStatus, Condition, Consume, Consumer, ConsumerOptions, Error, IngestOptions, IngestStatus,
-    LogRecord, OperationRecord, PendingSubmit, Producer, Result, SubmitOptions, condition,
+    CollectionInfo, CollectionStatus, Condition, Consume, Consumer, ConsumerOptions, Error, IngestOptions,
+    IngestStatus, LogRecord, OperationRecord, PendingSubmit, Producer, Result, SubmitOptions, condition,
 };
 use crate::backend::{Backend, CachedFeed, ConditionSupport, LocalBackend, ReadFrom, StatusCache};
 use crate::hub::{Feed, Subscriptions};
 use crate::log::SnapshotReport;
+use crate::log::metadata::check_stream_name;
+use crate::log::stats::CompactReport;
 use crate::{
-    Appended, Backlog, Batch, CommitObserver, Cursor, Error as LogError, Log, LogOffset, PermanentError,
-    Pull, PullOptions, PurgePoint, Record, Resource, SeqId, StreamId, SubscribeOptions, SubscriptionId,
-    SubscriptionStatus,
+    Appended, Backlog, Batch, CommitObserver, CompactOptions, Cursor, Error as LogError, Log, LogOffset,
+    PermanentError, ProducerId, Pull, PullOptions, PurgePoint, Record, Resource, Retention, SeqId, StreamId,
+    SubscribeOptions, SubscriptionId, SubscriptionStatus,
 };
 
 /// A handle to a log of operation records, stored locally, in the log service or in PostgreSQL.
@@ -266,12 +268,42 @@ impl Ingest {
         self.backend()?.collection(collection)
     }
 
-    /// Lists the collections that have ever held a record.
+    /// Lists the collections that have ever held a record, including deleted ones, in order of ID.
+    pub fn collections(&self) -> Result<Vec<CollectionInfo>> {
+        self.list_collections(None, u32::MAX as usize)
+    }
+
+    /// Returns one page of [`collections`](Self::collections): the first `limit` whose IDs follow `after`.
+    pub fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
+        self.backend()?.list_collections(after, limit)
+    }
+
+    /// Registers a name for listings and returns its ID, [`StreamId::named(name)`](StreamId::named).
+    ///
+    /// This does not create the collection, and deleting the collection does not remove its name. A name that
+    /// is a UUID is not stored. A log directory saves names in the background; see [`Log::name_stream`].
     ///
     /// # Errors
-    /// Returns [`LogError::Invalid`] for the log service, which cannot list collections.
-    pub fn collections(&self) -> Result<Vec<StreamId>> {
-        self.backend()?.collections()
+    /// Returns [`LogError::OutOfRange`] if the name is empty, and [`LogError::Limit`] if it exceeds 255
+    /// bytes.
+    pub fn name_collection(&self, name: &str) -> Result<StreamId> {
+        let backend = self.backend()?;
+        check_stream_name(name)?;
+        if name.parse::<StreamId>().is_err() {
+            backend.name_collection(name)?;
+        }
+        Ok(StreamId::named(name))
+    }
+
+    /// Returns the sequence number of a producer's last batch, or `None` if it is unknown or has expired.
+    pub fn last_sequence(&self, producer: ProducerId) -> Result<Option<u64>> {
+        self.backend()?.last_sequence(producer)
+    }
+
+    /// Returns the log offset of the first unpurged record submitted at or after a time, or the next offset
+    /// if there is none. The time is in microseconds since the Unix epoch.
+    pub fn first_log_offset_since(&self, collection: StreamId, unix_micros: i64) -> Result<LogOffset> {
+        self.backend()?.first_log_offset_since(collection, unix_micros)
     }
 
     /// Returns the log offsets of a collection's committed, unpurged records.
@@ -352,6 +384,26 @@ impl Ingest {
     pub fn purge_upto(&self, collection: StreamId, seq_id: SeqId) -> Result<PurgePoint> {
         let point = self.backend()?.purge(collection, Some(seq_id))?;
         Ok(point.unwrap_or(PurgePoint::new(seq_id, LogOffset(0))))
+    }
+
+    /// Applies a retention policy once to one collection or all, and returns the number of records purged.
+    /// It never purges past a cursor.
+    ///
+    /// # Errors
+    /// See [`Log::apply_retention`].
+    pub fn apply_retention(&self, retention: &Retention, collection: Option<StreamId>) -> Result<u64> {
+        retention.validate()?;
+        self.backend()?.apply_retention(retention, collection)
+    }
+
+    /// Erases purged and deleted records from storage. See [`Log::compact`].
+    ///
+    /// A database deletes their rows and returns an empty report.
+    ///
+    /// # Errors
+    /// Returns [`LogError::Invalid`] if the log is stored in a database and `options` is not the default.
+    pub fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
+        self.backend()?.compact(options)
     }
 
     /// Deletes the rows of purged records now, on backends that otherwise do so in the background.

@@ -57,5 +57,5 @@ pub use record::{
     DuplicateKeyError, Embedding, EmbeddingRef, Encoding, Metadata, MetadataValue, Operation,
     OperationRecord, OperationRef, SparseVector, SparseVectorError,
 };
-pub use status::{CollectionStatus, IngestStatus};
+pub use status::{CollectionInfo, CollectionStatus, IngestStatus};
 pub use traits::{Consume, Consumer, Producer};

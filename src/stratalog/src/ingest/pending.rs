@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::future::Future;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
@@ -21,6 +21,9 @@ pub struct PendingSubmit {
 
 impl PendingSubmit {
     /// Wraps a future that completes when the batch is committed.
+    ///
+    /// Wrap a tokio future in `tokio::task::unconstrained`. A task may call [`wait`](Self::wait), and its
+    /// cooperative budget is not refilled while it blocks.
     pub fn new(future: impl Future<Output = Result<Appended>> + Send + 'static) -> Self {
         PendingSubmit { future: Box::pin(future) }
     }
@@ -30,11 +33,7 @@ impl PendingSubmit {
     /// # Errors
     /// Returns the error that prevented the commit.
     pub fn wait(self) -> Result<Appended> {
-        let future = self.future;
-        // The caller may be a tokio task, whose cooperative budget is not refilled while it blocks.
-        #[cfg(feature = "tokio")]
-        let future = tokio::task::unconstrained(future);
-        let mut future = pin!(future);
+        let mut future = self.future;
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         let mut context = Context::from_waker(&waker);
         loop {

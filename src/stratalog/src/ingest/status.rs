@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::{Cursor, LogOffset, PurgePoint, SeqId, SubscriptionStatus};
+use crate::{Cursor, LogOffset, PurgePoint, SeqId, StreamId, SubscriptionStatus};
 
 /// The status of a collection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +26,26 @@ impl CollectionStatus {
     pub fn new(committed: SeqId) -> Self {
         let log_offsets = LogOffset(1)..LogOffset(1);
         CollectionStatus { committed, newest_seq_id: SeqId(0), log_offsets, purged: None, is_fork: false }
+    }
+}
+
+/// An entry in a [listing](super::Ingest::collections) of collections.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CollectionInfo {
+    /// The collection's ID.
+    pub id: StreamId,
+    /// The name, if one was [registered](super::Ingest::name_collection).
+    pub name: Option<String>,
+    /// The collection's status.
+    pub status: CollectionStatus,
+}
+
+impl CollectionInfo {
+    /// Creates an entry.
+    #[must_use]
+    pub fn new(id: StreamId, name: Option<String>, status: CollectionStatus) -> Self {
+        CollectionInfo { id, name, status }
     }
 }
 

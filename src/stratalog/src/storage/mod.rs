@@ -6,6 +6,7 @@
 pub(crate) mod atomic_file;
 mod disk;
 pub(crate) mod file_ops;
+pub(crate) mod location;
 pub(crate) mod lock_file;
 mod mapping;
 mod memory;

@@ -34,6 +34,7 @@ macro_rules! assert_err {
     };
 }
 
+mod admin;
 mod batches;
 mod callbacks;
 mod conditions;
@@ -293,6 +294,15 @@ cases! { $
         delete_drops_records_and_cursors
         deleted_collection_accepts_new_records
         purges_survive_restart [restarts]
+    }
+    admin {
+        collections_are_listed_in_pages
+        names_survive_deletion_and_restart [restarts]
+        invalid_names_are_rejected
+        last_sequence_tracks_producer
+        seek_by_time_skips_purged_records
+        retention_stops_at_cursors
+        compaction_keeps_live_records
     }
     lifecycle {
         calls_after_close_fail

@@ -179,10 +179,7 @@ impl Metadata {
 /// a cursor of the reserved stream [`StreamId::NAMES`], which checkpoints and followers treat like any other
 /// cursor. No control record is written: the name uses no SeqId and is persisted by the next checkpoint.
 pub(crate) fn name_stream(log: &Log, name: &str) -> Result<StreamId> {
-    if name.is_empty() {
-        return Err(Error::out_of_range("stream", "a name", "an empty string"));
-    }
-    Resource::StreamNameBytes.check(name.len(), MAX_CURSOR_NAME_BYTES)?;
+    check_stream_name(name)?;
     let (stream, inner) = (StreamId::named(name), log.inner());
     inner.appender.check_running()?;
     let metadata = &inner.metadata;
@@ -195,4 +192,11 @@ pub(crate) fn name_stream(log: &Log, name: &str) -> Result<StreamId> {
     inner.checkpoint_trigger.request();
     inner.maintenance.notify();
     Ok(stream)
+}
+
+pub(crate) fn check_stream_name(name: &str) -> Result<()> {
+    if name.is_empty() {
+        return Err(Error::out_of_range("stream", "a name", "an empty string"));
+    }
+    Resource::StreamNameBytes.check(name.len(), MAX_CURSOR_NAME_BYTES)
 }

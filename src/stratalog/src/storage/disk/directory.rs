@@ -15,6 +15,7 @@ use super::permissions::Permissions;
 use super::stat;
 use crate::error::{Error, Result};
 use crate::storage::DirectoryEntry;
+use crate::storage::location::check_is_path;
 use crate::sync::Mutex;
 
 /// The default mode of a new file, before the umask is applied.
@@ -296,23 +297,6 @@ impl Directory {
         self.sync_data(&copy)?;
         Ok(true)
     }
-}
-
-/// Rejects a URL or connection string, which would otherwise become the name of a directory.
-///
-/// The error does not quote the path because it may contain a password.
-pub(super) fn check_is_path(path: &Path) -> Result<()> {
-    const KEYWORDS: [&str; 7] = ["host=", "hostaddr=", "port=", "dbname=", "user=", "sslmode=", "service="];
-    let text = path.to_string_lossy().to_lowercase().replace(char::is_whitespace, "");
-    let is_connection_string = KEYWORDS.iter().any(|keyword| text.starts_with(keyword))
-        || text.contains("password=")
-        || text.split_once(':').is_some_and(|(_, rest)| rest.contains('@'));
-    if text.contains("://") || is_connection_string && !text.starts_with(['/', '.']) {
-        let text = "invalid directory: expected a path, found an address or connection string; use a \
-                    postgres:// URL where PostgreSQL is supported, or prefix a directory name with ./";
-        return Err(Error::Invalid(text.to_owned()));
-    }
-    Ok(())
 }
 
 impl AsFd for Directory {

@@ -70,7 +70,7 @@ impl DirectoryPath {
     /// Resolves `path`, which must have a parent and a final component.
     pub(crate) fn resolve(path: &Path) -> Result<Self> {
         let display_path = || path.display().to_string();
-        super::directory::check_is_path(path)?;
+        crate::storage::location::check_is_path(path)?;
         // Follow symbolic links so that the target is replaced rather than the link.
         let path = match fs::canonicalize(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => std::path::absolute(path),

@@ -469,7 +469,11 @@ pub(crate) fn compact(log: &Log, options: &CompactOptions) -> Result<CompactRepo
         let _compaction_guard = inner.compactor.lock(storage);
         report.freed += compaction.free_dead_segments()?;
     }
-    report.quarantined = quarantined_files(inner, options.remove_quarantined)?;
+    report.quarantined = quarantined_files(inner)?;
+    if options.remove_quarantined {
+        report.removed_quarantined = std::mem::take(&mut report.quarantined);
+        report.removed_quarantined.iter().try_for_each(|name| file_ops::remove(inner.storage(), name))?;
+    }
     report.bytes_after = total_file_bytes(inner)?;
     Ok(report)
 }
@@ -489,16 +493,11 @@ fn total_file_bytes(log: &LogInner) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Returns the names of the quarantined files, or deletes them all if `remove` is set.
-fn quarantined_files(log: &LogInner, remove: bool) -> Result<Vec<String>> {
+/// Returns the names of the quarantined files.
+fn quarantined_files(log: &LogInner) -> Result<Vec<String>> {
     let files =
         listing::list_files(log.storage())?.into_iter().filter(|file| file.kind == FileKind::Quarantined);
-    let names: Vec<String> = files.map(|file| file.name).collect();
-    if !remove {
-        return Ok(names);
-    }
-    names.iter().try_for_each(|name| file_ops::remove(log.storage(), name))?;
-    Ok(Vec::new())
+    Ok(files.map(|file| file.name).collect())
 }
 
 /// The result of [`Log::compact`].
@@ -519,6 +518,8 @@ pub struct CompactReport {
     pub corrupt_segments: Vec<String>,
     /// Names of the files quarantined by recovery or repair. They may still contain purged records.
     pub quarantined: Vec<String>,
+    /// Names of the quarantined files that were deleted.
+    pub removed_quarantined: Vec<String>,
 }
 
 /// Background compaction statistics since the log was opened.

@@ -1,4 +1,7 @@
 //! A private tokio runtime and backpressure for network backends.
+//!
+//! This is a crate rather than a feature of `stratalog`, because Cargo unifies features across the workspace
+//! and would then compile tokio for programs that use only a local log.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -6,13 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use stratalog::Error as LogError;
+use stratalog::backend::BackendInfo;
+use stratalog::ingest::{Error, Result};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::{task, time};
-
-use super::BackendInfo;
-use crate::Error as LogError;
-use crate::ingest::{Error, Result};
 
 /// Every batch in flight may have a waker that blocks, and each such waker occupies a thread.
 const MAX_BLOCKING_THREADS: usize = 2_048;

@@ -1,0 +1,109 @@
+//! Names, listings and maintenance.
+
+use std::time::Duration;
+
+use stratalog::ingest::{Error, SubmitOptions};
+use stratalog::{CompactOptions, Error as LogError, LogOffset, ProducerId, Retention, SeqId, StreamId};
+
+use super::support::*;
+use super::{Backend, TestResult};
+
+pub(super) fn collections_are_listed_in_pages(ingest: &Client) -> TestResult {
+    for n in [3, 1, 5, 2, 4] {
+        ingest.submit(n, 0..n)?;
+    }
+    ingest.purge_upto(collection(3), SeqId(2))?;
+    ingest.advance_cursor(collection(6), "without records", SeqId(0))?;
+    let all = ingest.collections()?;
+    assert!(all.iter().map(|entry| entry.id).eq((1..=5).map(collection)), "{all:?}");
+    assert_eq!(all[2].status.log_offsets, LogOffset(3)..LogOffset(4));
+    assert_eq!(all[2].status.purged, ingest.collection(collection(3))?.purged);
+    for (after, limit, expected) in [(None, 2, 0..2), (Some(2), 2, 2..4), (Some(4), 2, 4..5), (None, 0, 0..0)]
+    {
+        let page = ingest.list_collections(after.map(collection), limit)?;
+        assert!(page.iter().map(|entry| entry.id).eq(all[expected].iter().map(|entry| entry.id)), "{page:?}");
+    }
+    Ok(())
+}
+
+pub(super) fn names_survive_deletion_and_restart(backend: &mut dyn Backend) -> TestResult {
+    let ingest = Client::new(backend);
+    let (name, uuid) = ("caf\u{e9} 'menu'", collection(1).to_string());
+    for name in [name, name, "fork", "unused", &uuid] {
+        assert_eq!(ingest.name_collection(name)?, StreamId::named(name));
+    }
+    let (source, fork) = (StreamId::named(name), StreamId::named("fork"));
+    ingest.submit_embedding(source, &record(0))?;
+    ingest.fork_log(source, fork, LogOffset(1))?;
+    ingest.fork_log(source, collection(1), LogOffset(1))?;
+    ingest.delete_log(source)?;
+
+    let listed = Client::restart(backend)?.unwrap_or(ingest).collections()?;
+    let mut expected = [(source, Some(name)), (fork, Some("fork")), (collection(1), None)];
+    expected.sort_unstable();
+    assert!(listed.iter().map(|entry| (entry.id, entry.name.as_deref())).eq(expected), "{listed:?}");
+    Ok(())
+}
+
+pub(super) fn invalid_names_are_rejected(ingest: &Client) -> TestResult {
+    assert_err!(ingest.name_collection(""), Error::Log(LogError::OutOfRange { .. }));
+    assert_err!(ingest.name_collection(&"n".repeat(256)), Error::Log(LogError::Limit { .. }));
+    ingest.name_collection(&"n".repeat(255))?;
+    Ok(())
+}
+
+pub(super) fn last_sequence_tracks_producer(ingest: &Client) -> TestResult {
+    let producer = ProducerId::from_u128(7);
+    assert_eq!(ingest.last_sequence(producer)?, None);
+    for n in 0..4 {
+        ingest.submit_with(
+            collection(n),
+            &records(0..1),
+            &SubmitOptions::new().producer(producer, n << 40),
+        )?;
+        assert_eq!(ingest.last_sequence(producer)?, Some(n << 40));
+    }
+    Ok(())
+}
+
+pub(super) fn seek_by_time_skips_purged_records(ingest: &Client) -> TestResult {
+    let seek = |time| ingest.first_log_offset_since(collection(1), time);
+    assert_eq!(seek(0)?, LogOffset(1));
+    for _ in 0..5 {
+        ingest.submit(1, 0..2)?;
+    }
+    let all = ingest.read(1)?;
+    ingest.purge_upto(collection(1), SeqId(3))?;
+    let times = all.iter().flat_map(|record| [record.unix_micros, record.unix_micros + 1]);
+    for time in times.chain([i64::MIN, i64::MAX]) {
+        let first = all[3..].iter().find(|record| record.unix_micros >= time);
+        assert_eq!(seek(time)?, first.map_or(LogOffset(11), |record| record.log_offset), "at {time}");
+    }
+    Ok(())
+}
+
+pub(super) fn retention_stops_at_cursors(ingest: &Client) -> TestResult {
+    for n in 1..=3 {
+        ingest.submit(n, 0..5)?;
+    }
+    ingest.advance_cursor(collection(1), "c", SeqId(2))?;
+    let age = |millis| Retention::new().max_age(Duration::from_millis(millis));
+    assert_err!(ingest.apply_retention(&age(0), None), Error::Log(LogError::OutOfRange { .. }));
+    assert_eq!(ingest.apply_retention(&age(86_400_000).max_log_bytes(1 << 30), None)?, 0);
+    std::thread::sleep(Duration::from_millis(20));
+    assert_eq!(ingest.apply_retention(&age(1), Some(collection(2)))?, 5);
+    assert_eq!(ingest.apply_retention(&age(1), None)?, 7);
+    assert_eq!(ingest.log_offsets(collection(1))?, LogOffset(3)..LogOffset(6));
+    Ok(())
+}
+
+pub(super) fn compaction_keeps_live_records(ingest: &Client) -> TestResult {
+    ingest.submit(1, 0..5)?;
+    ingest.submit(2, 0..5)?;
+    let live = ingest.read(2)?;
+    ingest.delete_log(collection(1))?;
+    assert!(ingest.compact(&CompactOptions::new().min_garbage_ratio(2.0)).is_err());
+    ingest.compact(&CompactOptions::new())?;
+    assert_eq!(ingest.read(2)?, live);
+    Ok(())
+}
