@@ -5,8 +5,8 @@ use std::cell::Cell;
 use pyo3::exceptions::PyKeyboardInterrupt;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use stratalog::ingest::Consume;
-use stratalog::{ConsumeError, PermanentError};
+use stratalog::ingest::{Consume, LogRecord};
+use stratalog::{ConsumeError, PermanentError, Record};
 
 use crate::records::Records;
 
@@ -19,11 +19,23 @@ thread_local! {
 ///
 /// Exceptions are logged and the batch is retried, except that `PermanentError` stops the subscription.
 pub(crate) fn wrap(function: Py<PyAny>) -> Consume {
-    Box::new(move |records| {
-        let records = Records(records.to_vec());
-        Python::try_attach(|py| invoke(py, &function, records))
-            .unwrap_or_else(|| Err(PermanentError::new("the Python interpreter has shut down").into()))
-    })
+    Box::new(move |records| attach_and_invoke(&function, Records(records.to_vec())))
+}
+
+/// Wraps a Python function that takes one tuple: `Records` with the rejected record, and the error message.
+pub(crate) fn dead_letter(function: Py<PyAny>) -> impl Fn(&Record, &str) -> Result<(), ConsumeError> {
+    move |record, message| {
+        let record = LogRecord::decode(record.clone()).map_err(PermanentError::new)?;
+        attach_and_invoke(&function, (Records(vec![record]), message.to_owned()))
+    }
+}
+
+fn attach_and_invoke(
+    function: &Py<PyAny>,
+    argument: impl for<'py> IntoPyObject<'py>,
+) -> Result<(), ConsumeError> {
+    Python::try_attach(|py| invoke(py, function, argument))
+        .unwrap_or_else(|| Err(PermanentError::new("the Python interpreter has shut down").into()))
 }
 
 /// Releases the GIL for a call that may run inline callbacks, and re-raises their `KeyboardInterrupt`.
@@ -33,8 +45,12 @@ pub(crate) fn detach_interruptible<T: Send>(py: Python<'_>, call: impl FnOnce() 
     if INTERRUPTED.take() { Err(PyKeyboardInterrupt::new_err(())) } else { Ok(result) }
 }
 
-fn invoke(py: Python<'_>, function: &Py<PyAny>, records: Records) -> Result<(), ConsumeError> {
-    let Err(error) = function.call1(py, (records,)) else { return Ok(()) };
+fn invoke<'py>(
+    py: Python<'py>,
+    function: &Py<PyAny>,
+    argument: impl IntoPyObject<'py>,
+) -> Result<(), ConsumeError> {
+    let Err(error) = function.call1(py, (argument,)) else { return Ok(()) };
     let is_permanent = error.is_instance(py, &py.import("stratalog.errors")?.getattr("PermanentError")?);
     log_exception(py, &error)?;
     if error.is_instance_of::<PyKeyboardInterrupt>(py) {

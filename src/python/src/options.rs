@@ -8,6 +8,7 @@ use stratalog::ingest::{Condition, ConsumerOptions, IngestOptions, SubmitOptions
 use stratalog::{Delivery, Durability, LogOffset, Options, ProducerId, SeqId, Start, SubscribeOptions};
 use stratalog_client::ClientOptions;
 
+use crate::callback;
 use crate::errors::{invalid_argument, unexpected_value};
 
 /// Parses the options of a local log.
@@ -54,7 +55,7 @@ fn durability(value: &Bound<'_, PyAny>) -> PyResult<Durability> {
     }
 }
 
-fn duration(name: &str, seconds: f64) -> PyResult<Duration> {
+pub(crate) fn duration(name: &str, seconds: f64) -> PyResult<Duration> {
     Duration::try_from_secs_f64(seconds)
         .map_err(|_| unexpected_value(name, "a non-negative number of seconds", seconds))
 }
@@ -151,10 +152,12 @@ pub(crate) fn for_subscription(kwargs: &Bound<'_, PyDict>) -> PyResult<Subscribe
             "max_attempts" => options.max_attempts(value.extract::<Option<u32>>()?),
             "initial_backoff" => options.initial_backoff(duration("initial_backoff", value.extract()?)?),
             "max_backoff" => options.max_backoff(duration("max_backoff", value.extract()?)?),
+            "linger" => options.linger(duration("linger", value.extract()?)?),
+            "dead_letter" => options.dead_letter(callback::dead_letter(value.unbind())),
             "advance_cursor" => options.advance_cursor(value.extract()?),
             _ => {
                 let expected = "start, end, id, inline, max_batch_records, max_batch_bytes, max_attempts, \
-                    initial_backoff, max_backoff or advance_cursor";
+                    initial_backoff, max_backoff, linger, dead_letter or advance_cursor";
                 return Err(unexpected_value("option", expected, name));
             }
         };

@@ -161,6 +161,19 @@ impl Store {
         callback::detach_interruptible(py, || ingest.deliver(stream))?.map_err(exception)
     }
 
+    /// Returns whether the subscription consumed its records through `seq_id` within `seconds`.
+    fn wait_for(&self, py: Python<'_>, id: &str, seq_id: u64, seconds: f64) -> PyResult<bool> {
+        let (ingest, timeout) = (self.get()?, options::duration("timeout", seconds)?);
+        py.detach(|| ingest.wait_for(&id.into(), SeqId(seq_id), Some(timeout))).map_err(exception)
+    }
+
+    /// Returns the SeqIds of the stream's purge point and newest record, and its next log offset.
+    fn positions(&self, stream: &Bound<'_, PyAny>) -> PyResult<(u64, u64, u64)> {
+        let status = self.with_stream(stream, Ingest::collection)?;
+        let purged = status.purged.map_or(0, |point| point.seq_id.0);
+        Ok((purged, status.newest_seq_id.0, status.log_offsets.end.0))
+    }
+
     fn unsubscribe(&self, py: Python<'_>, id: &str) -> PyResult<()> {
         let ingest = self.get()?;
         py.detach(|| ingest.unsubscribe(&SubscriptionId::from(id))).map_err(exception)

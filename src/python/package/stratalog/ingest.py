@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, TypedDict
@@ -50,6 +52,23 @@ class Subscription:
     def status(self) -> dict[str, Any]:
         """A dict of ``state``, ``seq_id``, ``lag_records``, ``delivered``, ``failures``, ``last_error``."""
         return _native.subscription(self._store, self.id) or {"state": "unsubscribed"}
+
+    def wait_for(self, seq_id: int, timeout: float | None = None) -> bool:
+        """Wait until the records through ``seq_id`` are consumed, delivering them without ``linger``.
+
+        Returns ``False`` if ``timeout`` seconds pass first.
+
+        Raises:
+            InvalidArgumentError: ``seq_id`` is not committed, the subscription terminated before reaching
+                it, or the caller is a callback.
+        """
+        remaining = math.inf if timeout is None else timeout
+        deadline = time.monotonic() + remaining
+        # Short waits let the interpreter handle signals.
+        while not self._store.wait_for(self.id, seq_id, min(remaining, 0.1)):
+            if (remaining := deadline - time.monotonic()) <= 0:
+                return False
+        return True
 
     def unsubscribe(self) -> None:
         """End the subscription and wait for a running callback to return."""
@@ -212,6 +231,8 @@ class Ingest(BaseLog):
         consume: Callable[[_native.Records], object],
         start: int | str | None = 0,
         end: int | None = None,
+        *,
+        dead_letter: Callable[[_native.LogRecord, str], object] | None = None,
         **options: Any,
     ) -> Subscription:
         """Deliver the collection's records to ``consume`` in order, at least once.
@@ -225,15 +246,25 @@ class Ingest(BaseLog):
             consume: A synchronous function that handles one batch.
             start: An exclusive SeqId, a cursor name, or ``None`` for new records only.
             end: The last SeqId to deliver.
+            dead_letter: If set, ``PermanentError`` splits the batch until a single record fails. This
+                function receives that record and the error message, and delivery continues after it.
             **options: ``inline=True`` runs the callback before ``submit`` returns. ``advance_cursor=True``
                 advances the ``start`` cursor after each successful call. The others are ``id``,
                 ``max_batch_records``, ``max_batch_bytes``, ``max_attempts``, and ``initial_backoff`` and
-                ``max_backoff`` in seconds.
+                ``max_backoff`` in seconds. ``linger`` is how many seconds a partial batch waits to fill.
 
         Raises:
             InvalidArgumentError: ``consume`` is a coroutine or generator function.
             PurgedError: Records after ``start`` have been purged.
         """
+        if dead_letter is not None:
+            synchronous(dead_letter)  # type: ignore[arg-type]  # Rejects an unsuitable function early.
+
+            def divert(rejected: tuple[_native.Records, str]) -> object:
+                (record,), message = rejected
+                return dead_letter(record, message)
+
+            options["dead_letter"] = synchronous(divert)
         subscription = self._store.subscribe(
             collection, synchronous(consume), {"start": start, "end": end} | options
         )

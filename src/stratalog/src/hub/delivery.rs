@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::scheduler::{Suspend, Termination, Yield};
 use super::state::HubState;
-use super::subscription::{ConsumeError, PermanentError, Subscription, Task};
+use super::subscription::{ConsumeError, Linger, PermanentError, Subscription, Task};
 use crate::error::{Error, ErrorKind};
 use crate::ids::SeqId;
 use crate::log::Record;
@@ -26,7 +26,11 @@ enum Outcome {
     CaughtUp,
     /// The time slice expired, and more records may be available.
     Preempted,
+    /// A partial batch is waiting for more records until the given time.
+    Lingering(Instant),
     Failed(String),
+    /// User code returned a [`PermanentError`].
+    Rejected(String),
     /// The backend is unreachable. This is retried indefinitely and does not count as a failed attempt.
     Unreachable(String),
     Terminated(Termination),
@@ -76,23 +80,36 @@ fn deliver_batches(
         }
         // Clear the flag before reading, so that a concurrent commit triggers another read.
         subscription.notified.swap(false, Ordering::AcqRel);
-        let result =
-            task.reader.read_batch(state.feed.as_ref(), subscription.options.limits, task.retry_end, records);
+        if let Some(linger) = task.linger.filter(|linger| !linger.is_over(state.feed.as_ref(), subscription))
+        {
+            return Outcome::Lingering(linger.deadline);
+        }
+        let has_lingered = task.linger.take().is_some();
+        let result = task.reader.read_batch(state.feed.as_ref(), task.limits, task.retry_end, records);
         subscription.rewind_to(task.reader.position());
         let batch_end = match result {
             Ok(seq_id) => seq_id,
             Err(error) => return handle_read_error(subscription, task, error),
         };
         if records.is_empty() {
+            task.limits = subscription.options.limits;
             subscription.mark_caught_up(batch_end);
-            if subscription.is_inline() {
-                state.scheduler().notify_position_waiters();
-            }
+            state.scheduler().notify_position_waiters();
             let ended = subscription.options.end.is_some_and(|end| batch_end >= end);
             return if ended { Outcome::Terminated(Termination::Ended) } else { Outcome::CaughtUp };
         }
+        if !has_lingered && let Some(linger) = start_linger(state, subscription, task, records) {
+            task.linger = Some(linger);
+            task.reader.rewind();
+            return Outcome::Lingering(linger.deadline);
+        }
         let (count, last) = match invoke_callback(subscription, task, records) {
             Ok(consumed) => consumed,
+            Err(Outcome::Rejected(_)) if task.dead_letter.is_some() && records.len() > 1 => {
+                task.limits.records = records.len() / 2;
+                task.reader.rewind();
+                continue;
+            }
             Err(outcome) => {
                 task.retry_end = Some(batch_end);
                 task.reader.rewind();
@@ -108,9 +125,7 @@ fn deliver_batches(
         let has_more = is_partial || count >= subscription.options.limits.records;
         subscription.record_delivery(count, last, has_more);
         task.pending_cursor = subscription.cursor().map(|_| last.seq_id);
-        if subscription.is_inline() {
-            state.scheduler().notify_position_waiters();
-        }
+        state.scheduler().notify_position_waiters();
         // The batch has been consumed, so store the cursor even if the subscription was just cancelled.
         if let Err(outcome) = advance_cursor(state, subscription, task) {
             return outcome;
@@ -121,28 +136,56 @@ fn deliver_batches(
     }
 }
 
+/// Decides whether a newly read batch should wait for more records.
+fn start_linger(
+    state: &HubState,
+    subscription: &Subscription,
+    task: &Task,
+    records: &[Record],
+) -> Option<Linger> {
+    let options = &subscription.options;
+    let is_retry = task.retry_end.is_some() || task.limits.records < options.limits.records;
+    let is_full = records.len() >= options.limits.records || task.reader.stopped_early();
+    if options.linger.is_zero() || is_retry || is_full {
+        return None;
+    }
+    let linger = Linger::new(records.first()?, Instant::now() + options.linger);
+    (!linger.is_over(state.feed.as_ref(), subscription)).then_some(linger)
+}
+
 /// Invokes the callback. Returns the number of records it consumed and the last of them.
 fn invoke_callback<'a>(
     subscription: &Subscription,
     task: &mut Task,
     records: &'a [Record],
 ) -> Result<(usize, &'a Record), Outcome> {
-    let consume = &mut task.consume;
-    let classify = |error: ConsumeError| {
-        let message = error.to_string();
-        if error.is::<PermanentError>() {
-            subscription.record_failed_attempt(message);
-            return Outcome::Terminated(Termination::Stopped);
+    let result = call_user_code("the callback", || (task.consume)(records));
+    let count = match (result, &task.dead_letter, records) {
+        (Err(Outcome::Rejected(message)), Some(hook), [record]) => {
+            call_user_code("the dead-letter hook", || hook.0(record, &message))?;
+            subscription.record_error(message);
+            1
         }
-        Outcome::Failed(message)
+        (result, ..) => {
+            let count = result?.min(records.len());
+            task.limits.records =
+                task.limits.records.saturating_mul(2).min(subscription.options.limits.records);
+            count
+        }
     };
-    // Formatting and dropping the error also run user code, so they happen inside `catch_unwind`.
-    let count = catch_unwind(AssertUnwindSafe(|| consume(records).map_err(classify)))
-        .unwrap_or_else(|payload| Err(Outcome::Failed(describe_panic("the callback", payload))))?
-        .min(records.len());
     let last = count.checked_sub(1).and_then(|last| records.get(last));
     last.map(|last| (count, last))
         .ok_or_else(|| Outcome::Failed("the callback consumed no records".to_owned()))
+}
+
+fn call_user_code<T>(origin: &str, call: impl FnOnce() -> Result<T, ConsumeError>) -> Result<T, Outcome> {
+    let classify = |error: ConsumeError| {
+        let message = error.to_string();
+        if error.is::<PermanentError>() { Outcome::Rejected(message) } else { Outcome::Failed(message) }
+    };
+    // Formatting and dropping the error also run user code, so they happen inside `catch_unwind`.
+    catch_unwind(AssertUnwindSafe(|| call().map_err(classify)))
+        .unwrap_or_else(|payload| Err(Outcome::Failed(describe_panic(origin, payload))))
 }
 
 fn describe_panic(origin: &str, payload: Box<dyn Any + Send>) -> String {
@@ -203,7 +246,12 @@ fn finish(
     let next = match outcome {
         Outcome::CaughtUp => Ok(Yield::Idle),
         Outcome::Preempted => Ok(Yield::Queued),
+        Outcome::Lingering(deadline) => Ok(Yield::Linger(deadline)),
         Outcome::Terminated(reason) => Err(reason),
+        Outcome::Rejected(message) => {
+            subscription.record_failed_attempt(message);
+            Err(Termination::Stopped)
+        }
         Outcome::Unreachable(message) => {
             subscription.record_error(message);
             Ok(Yield::Backoff(UNREACHABLE_BACKOFF))

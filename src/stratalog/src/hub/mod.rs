@@ -22,6 +22,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 pub(crate) use feed::{Feed, FeedReader};
 pub use options::{Delivery, HubOptions, PullOptions, Start, SubscribeOptions};
@@ -202,6 +203,18 @@ impl Hub {
     /// Call this after appending directly to the log to get the same guarantee as [`append`](Hub::append).
     pub fn deliver(&self, stream: StreamId, upto: SeqId) {
         self.subscriptions.deliver(stream, upto);
+    }
+
+    /// Blocks until a subscription has consumed its records through `seq_id`. Returns `false` on timeout.
+    ///
+    /// Those records are delivered without [lingering](SubscribeOptions::linger). The subscription's cursor
+    /// may be stored after this method returns.
+    ///
+    /// # Errors
+    /// Fails if the hub is closed, `seq_id` is not committed, the subscription is unknown or terminates
+    /// before `seq_id`, or the call would block a callback.
+    pub fn wait_for(&self, id: &SubscriptionId, seq_id: SeqId, timeout: Option<Duration>) -> Result<bool> {
+        self.subscriptions.wait_for(id, seq_id, timeout)
     }
 
     /// Returns the status of a subscription, or `None` if the ID is unknown.

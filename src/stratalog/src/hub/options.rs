@@ -1,18 +1,21 @@
 //! Options for hubs, subscriptions and pull consumers.
 
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::SubscriptionId;
+use super::{ConsumeError, SubscriptionId};
 use crate::error::{Error, Result};
 use crate::ids::SeqId;
+use crate::log::Record;
 
 const MAX_THREADS: u64 = 65_536;
 const MAX_TERMINATED: u64 = 1 << 20;
 
 /// Prevents a callback that fails immediately from causing a busy loop.
 const MIN_BACKOFF: Duration = Duration::from_millis(1);
-/// About 100 years, so that adding a backoff to an `Instant` cannot overflow.
-const MAX_BACKOFF: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+/// About 100 years, so that adding a delay to an `Instant` cannot overflow.
+pub(super) const MAX_DELAY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// Options for [`Hub::new`](crate::Hub::new).
 #[derive(Debug, Clone)]
@@ -128,6 +131,8 @@ pub struct SubscribeOptions {
     pub(super) retry: RetryPolicy,
     pub(super) advance_cursor: bool,
     pub(super) purge: bool,
+    pub(super) linger: Duration,
+    pub(super) dead_letter: Option<DeadLetterHook>,
 }
 
 impl SubscribeOptions {
@@ -181,6 +186,31 @@ impl SubscribeOptions {
     #[must_use]
     pub fn max_batch_bytes(mut self, bytes: u64) -> Self {
         self.limits.bytes = bytes;
+        self
+    }
+
+    /// Sets how long to wait for more records before delivering a partial batch. Defaults to zero.
+    ///
+    /// The wait ends early when [`max_batch_records`](Self::max_batch_records) are available or a thread
+    /// [waits for](crate::Hub::wait_for) one of them. Requires [`Delivery::Threaded`].
+    #[must_use]
+    pub fn linger(mut self, linger: Duration) -> Self {
+        self.linger = linger.min(MAX_DELAY);
+        self
+    }
+
+    /// Sets a hook that receives rejected records, so that they do not stop the subscription.
+    ///
+    /// When the callback returns a [`PermanentError`](crate::PermanentError), the batch is delivered again in
+    /// smaller parts until a single record fails. The hook receives that record and the error message, at
+    /// least once, and delivery continues after it. A failure of the hook is handled like a failure of a
+    /// callback without a hook. Other errors never reach the hook, so an outage does not divert any records.
+    #[must_use]
+    pub fn dead_letter(
+        mut self,
+        hook: impl Fn(&Record, &str) -> Result<(), ConsumeError> + Send + Sync + 'static,
+    ) -> Self {
+        self.dead_letter = Some(DeadLetterHook(Arc::new(hook)));
         self
     }
 
@@ -268,7 +298,21 @@ impl SubscribeOptions {
         if self.purge && !self.advance_cursor {
             return Err(Error::Invalid("purge requires advance_cursor".into()));
         }
+        if !self.linger.is_zero() && self.delivery == Some(Delivery::Inline) {
+            return Err(Error::Invalid("linger cannot be combined with inline delivery".into()));
+        }
         self.retry.validate()
+    }
+}
+
+type DeadLetterFn = dyn Fn(&Record, &str) -> Result<(), ConsumeError> + Send + Sync;
+
+#[derive(Clone)]
+pub(super) struct DeadLetterHook(pub(super) Arc<DeadLetterFn>);
+
+impl fmt::Debug for DeadLetterHook {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("DeadLetterHook")
     }
 }
 
@@ -361,7 +405,7 @@ impl RetryPolicy {
             return None;
         }
         let factor = 1u32.checked_shl(failures.saturating_sub(1)).unwrap_or(u32::MAX);
-        let max = self.max_backoff.clamp(MIN_BACKOFF, MAX_BACKOFF);
+        let max = self.max_backoff.clamp(MIN_BACKOFF, MAX_DELAY);
         Some(self.initial_backoff.max(MIN_BACKOFF).saturating_mul(factor).min(max))
     }
 

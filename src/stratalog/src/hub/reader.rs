@@ -108,6 +108,11 @@ impl BatchReader {
         }
     }
 
+    /// Returns `true` if the last batch ended because of its size in bytes or a read error.
+    pub(super) fn stopped_early(&self) -> bool {
+        self.lookahead.is_some() || self.error.is_some()
+    }
+
     pub(super) fn position(&self) -> SeqId {
         self.position
     }

@@ -6,6 +6,7 @@
 //! ```text
 //! Running -> Idle    -> Queued -> Running    caught up, then woken by a commit
 //! Running -> Backoff -> Queued -> Running    failed, then woken by the timer
+//! Running -> Linger  -> Queued -> Running    read a partial batch, then woken by a commit or the timer
 //! Running ------------> Queued -> Running    time slice expired
 //! ```
 //!
@@ -46,10 +47,24 @@ pub(super) enum Phase {
     Running(ThreadId),
     /// Waiting until the given time to retry.
     Backoff(Instant),
+    /// Waiting until the given time for more records.
+    Linger(Instant),
     Terminated(Termination),
 }
 
 impl Phase {
+    fn awaits_records(self) -> bool {
+        matches!(self, Phase::Idle | Phase::Linger(_))
+    }
+
+    /// Returns when the timer ends this phase.
+    fn deadline(self) -> Option<Instant> {
+        match self {
+            Phase::Backoff(deadline) | Phase::Linger(deadline) => Some(deadline),
+            _ => None,
+        }
+    }
+
     pub(super) fn is_terminated(self) -> bool {
         matches!(self, Phase::Terminated(_))
     }
@@ -71,6 +86,7 @@ pub(super) enum Yield {
     Idle,
     Queued,
     Backoff(Duration),
+    Linger(Instant),
 }
 
 /// The result of [`Scheduler::suspend`].
@@ -97,7 +113,7 @@ pub(super) struct Scheduler {
     timer_woken: Condvar,
     /// Set, under the lock, when the hub or the log is closed.
     closed: AtomicBool,
-    /// The number of threads blocked in `claim_or_wait`.
+    /// The number of threads blocked in `claim_or_wait` or `wait_for`.
     position_waiters: AtomicUsize,
     /// Lets commits skip the lock when no consumer is waiting for the end of its range.
     has_end_waiters: AtomicBool,
@@ -207,7 +223,7 @@ impl Scheduler {
         if state.slots.get(&key).is_some_and(|slot| slot.cancel_reason.is_some()) {
             return Suspend::Cancelled(task);
         }
-        if let Yield::Idle = next {
+        if let Yield::Idle | Yield::Linger(_) = next {
             let end = subscription.options.end;
             if subscription.notified.load(Ordering::Acquire)
                 || end.is_some_and(|end| {
@@ -224,6 +240,11 @@ impl Scheduler {
             Yield::Queued => {
                 state.enqueue(key);
                 self.dispatch(&mut state);
+            }
+            Yield::Linger(deadline) => {
+                state.set_phase(key, Phase::Linger(deadline));
+                state.timer.retries.insert((deadline, key));
+                self.wake_timer(&mut state, deadline);
             }
             Yield::Backoff(delay) => {
                 let deadline = Instant::now() + delay;
@@ -327,7 +348,9 @@ impl Scheduler {
             }
             match entry.remove() {
                 EndWaiter::Pull(waker) => pulls.push(waker),
-                EndWaiter::Subscription if state.phase(key) == Some(Phase::Idle) => state.enqueue(key),
+                EndWaiter::Subscription if state.phase(key).is_some_and(Phase::awaits_records) => {
+                    state.enqueue(key)
+                }
                 EndWaiter::Subscription => {}
             }
         }
@@ -385,7 +408,28 @@ impl Scheduler {
         false
     }
 
-    /// Wakes the threads blocked in [`claim_or_wait`](Self::claim_or_wait).
+    /// Ends any linger, and blocks until the subscription reaches `upto`, is cancelled or `deadline` passes.
+    pub(super) fn wait_for(&self, subscription: &Subscription, upto: SeqId, deadline: Option<Instant>) {
+        subscription.awaited.fetch_max(upto.0, Ordering::SeqCst);
+        // An idle subscription must also run, so that its position passes the records of other streams.
+        subscription.notified.swap(true, Ordering::AcqRel);
+        let mut state = self.state.lock();
+        state.wake(subscription.key);
+        self.dispatch(&mut state);
+        self.position_waiters.fetch_add(1, Ordering::Relaxed);
+        // Pairs with the fence in `notify_position_waiters`.
+        fence(Ordering::SeqCst);
+        let mut timed_out = false;
+        while subscription.position() < upto && !subscription.is_cancelled() && !timed_out {
+            match deadline {
+                Some(deadline) => timed_out = state.wait_until(&self.changed, deadline),
+                None => state.wait(&self.changed),
+            }
+        }
+        self.position_waiters.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Wakes the threads that are waiting for a subscription's position to advance.
     pub(super) fn notify_position_waiters(&self) {
         // Pairs with the fence in `claim_or_wait`: either we see the waiter, or it sees the new position.
         fence(Ordering::SeqCst);
@@ -400,7 +444,7 @@ impl Scheduler {
         let key = subscription.key;
         let mut state = self.state.lock();
         state.remove_end_waiter(key);
-        if let Some(Phase::Backoff(deadline)) = state.phase(key) {
+        if let Some(deadline) = state.phase(key).and_then(Phase::deadline) {
             state.timer.retries.remove(&(deadline, key));
         }
         let Some(slot) = state.slots.get_mut(&key) else { return CancelOutcome::Immediate(None) };
@@ -547,7 +591,7 @@ impl Scheduler {
         }
         let now = Instant::now();
         while let Some((deadline, key)) = state.timer.pop_retry(now) {
-            if state.phase(key) == Some(Phase::Backoff(deadline)) {
+            if state.phase(key).and_then(Phase::deadline) == Some(deadline) {
                 state.enqueue(key);
             }
         }
@@ -683,7 +727,7 @@ impl State {
     }
 
     fn wake(&mut self, key: u64) {
-        if self.slots.get(&key).is_some_and(|slot| slot.phase == Phase::Idle && slot.inline_appends == 0) {
+        if self.slots.get(&key).is_some_and(|slot| slot.phase.awaits_records() && slot.inline_appends == 0) {
             self.enqueue(key);
         }
     }
@@ -691,6 +735,9 @@ impl State {
     fn enqueue(&mut self, key: u64) {
         self.remove_end_waiter(key);
         let Some(slot) = self.slots.get_mut(&key) else { return };
+        if let Phase::Linger(deadline) = slot.phase {
+            self.timer.retries.remove(&(deadline, key));
+        }
         slot.phase = Phase::Queued;
         if !slot.in_queue {
             slot.in_queue = true;
@@ -771,7 +818,7 @@ impl State {
                 Phase::Running(_) => {
                     slot.cancel_reason.get_or_insert(Termination::Closed);
                 }
-                Phase::Idle | Phase::Queued | Phase::Backoff(_) => {
+                Phase::Idle | Phase::Queued | Phase::Backoff(_) | Phase::Linger(_) => {
                     slot.phase = Phase::Terminated(Termination::Closed)
                 }
             }

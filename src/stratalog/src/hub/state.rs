@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use super::delivery::{self, ScopeGuard};
-use super::options::{HubOptions, Start, SubscribeOptions};
+use super::options::{HubOptions, MAX_DELAY, Start, SubscribeOptions};
 use super::pull::PullWaker;
 use super::scheduler::{CancelOutcome, Phase, Scheduler, Suspend, Termination, Yield};
 use super::subscription::{Consume, Subscription, SubscriptionId, SubscriptionStatus, Task};
@@ -13,8 +14,8 @@ use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
 use crate::log::deferred::{drop_catching_panic, in_waker};
 use crate::log::{Appended, CommitObserver};
-use crate::sync::OrderedRwLock;
 use crate::sync::atomic::{AtomicU64, Ordering};
+use crate::sync::{Instant, OrderedRwLock};
 
 static NEXT_HUB_ID: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
 
@@ -246,6 +247,45 @@ impl HubState {
                 delivery::run(self, subscription, Some(upto));
             }
         }
+    }
+
+    pub(super) fn wait_for(
+        &self,
+        id: &SubscriptionId,
+        seq_id: SeqId,
+        timeout: Option<Duration>,
+    ) -> Result<bool> {
+        self.check_open()?;
+        let invalid = |reason: &str| {
+            Error::Invalid(format!("cannot wait for subscription {id} to reach SeqId {seq_id}: {reason}"))
+        };
+        let (subscription, _) = self.scheduler().find(id).ok_or_else(|| invalid("it does not exist"))?;
+        if subscription.position() >= seq_id {
+            return Ok(true);
+        }
+        if delivery::in_callback() {
+            return Err(invalid("waiting in a callback could deadlock"));
+        }
+        if self.feed.is_read_only() {
+            self.feed.refresh()?;
+        }
+        let committed = self.feed.committed(subscription.stream);
+        if seq_id > committed {
+            return Err(Error::NotCommitted { seq_id, committed });
+        }
+        let deadline = timeout.map(|timeout| Instant::now() + timeout.min(MAX_DELAY));
+        self.scheduler().wait_for(&subscription, seq_id, deadline);
+        // A subscription can reach `seq_id` and then end, so the position is read last.
+        let terminated = subscription.is_cancelled();
+        let reached = subscription.position() >= seq_id;
+        if reached || !terminated {
+            return Ok(reached);
+        }
+        self.check_open()?;
+        Err(match self.status(id).and_then(|status| status.last_error) {
+            Some(error) => invalid(&format!("it has terminated, and its last error was: {error}")),
+            None => invalid("it has terminated"),
+        })
     }
 
     pub(super) fn status(&self, id: &SubscriptionId) -> Option<SubscriptionStatus> {

@@ -3,15 +3,15 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::options::{Delivery, Start, SubscribeOptions};
+use super::options::{BatchLimits, DeadLetterHook, Delivery, Start, SubscribeOptions};
 use super::reader::{BatchReader, ReaderCache};
 use super::scheduler::{Phase, Termination};
 use super::{Feed, lock_order};
 use crate::error::Result;
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Record;
-use crate::sync::OrderedMutex;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use crate::sync::{Instant, OrderedMutex};
 
 /// Identifies a subscription within its hub.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -55,7 +55,8 @@ pub type ConsumeError = Box<dyn std::error::Error + Send + Sync>;
 /// A callback that returns how many leading records it consumed. The remainder is delivered again.
 pub(crate) type Consume = Box<dyn FnMut(&[Record]) -> Result<usize, ConsumeError> + Send>;
 
-/// A callback error that stops the subscription immediately instead of being retried.
+/// A callback error that is not retried. It stops the subscription, unless that has a
+/// [dead-letter hook](SubscribeOptions::dead_letter).
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct PermanentError(ConsumeError);
@@ -128,6 +129,8 @@ pub(super) struct Subscription {
     cancelled: AtomicBool,
     /// The SeqId through which the stream has been consumed.
     position: AtomicU64,
+    /// The highest SeqId that a thread has waited for. Records up to it are delivered without lingering.
+    pub(super) awaited: AtomicU64,
     progress: OrderedMutex<Progress>,
     /// `None` during delivery and after termination. Only the thread in [`Phase::Running`] may take it.
     pub(super) task: OrderedMutex<Option<Box<Task>>>,
@@ -142,6 +145,34 @@ pub(super) struct Task {
     pub(super) retry_end: Option<SeqId>,
     /// A consumed position that has not been stored in the cursor yet.
     pub(super) pending_cursor: Option<SeqId>,
+    pub(super) dead_letter: Option<DeadLetterHook>,
+    /// The limits of the next batch, which are reduced to isolate a rejected record.
+    pub(super) limits: BatchLimits,
+    pub(super) linger: Option<Linger>,
+}
+
+/// A partial batch that is waiting for more records.
+#[derive(Clone, Copy)]
+pub(super) struct Linger {
+    pub(super) deadline: Instant,
+    first_seq_id: SeqId,
+    first_offset: LogOffset,
+}
+
+impl Linger {
+    pub(super) fn new(first: &Record, deadline: Instant) -> Self {
+        Linger { deadline, first_seq_id: first.seq_id, first_offset: first.log_offset }
+    }
+
+    /// Returns `true` if the batch must be delivered now. Does not read any records.
+    pub(super) fn is_over(&self, feed: &dyn Feed, subscription: &Subscription) -> bool {
+        let Subscription { stream, options, awaited, .. } = subscription;
+        let (_, newest) = feed.newest(*stream).unwrap_or_default();
+        newest.0.saturating_sub(self.first_offset.previous().0) >= options.limits.records as u64
+            || awaited.load(Ordering::SeqCst) >= self.first_seq_id.0
+            || options.end.is_some_and(|end| feed.committed(*stream) >= end)
+            || Instant::now() >= self.deadline
+    }
 }
 
 #[derive(Debug, Clone, Default)]
@@ -165,15 +196,27 @@ impl Subscription {
         consume: Consume,
     ) -> Self {
         let reader = BatchReader::new(stream, start, options.end);
-        let task = Box::new(Task { consume, reader, retry_end: None, pending_cursor: None });
+        let mut options = options.clone();
+        // The hook is user code, so it must be dropped with the task.
+        let dead_letter = options.dead_letter.take();
+        let task = Box::new(Task {
+            consume,
+            reader,
+            retry_end: None,
+            pending_cursor: None,
+            dead_letter,
+            limits: options.limits,
+            linger: None,
+        });
         Subscription {
             key,
             id,
             stream,
-            options: options.clone(),
+            options,
             notified: AtomicBool::new(false),
             cancelled: AtomicBool::new(false),
             position: AtomicU64::new(start.0),
+            awaited: AtomicU64::new(0),
             progress: OrderedMutex::new(lock_order::PROGRESS, Progress::default()),
             task: OrderedMutex::new(lock_order::TASK, Some(task)),
             cache: Arc::default(),

@@ -1,6 +1,7 @@
 //! The owning handle to a hub's state, shared by `Hub` and the ingest layer.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::feed::Feed;
 use super::options::{HubOptions, PullOptions, SubscribeOptions};
@@ -54,6 +55,20 @@ impl Subscriptions {
     pub(crate) fn deliver(&self, stream: StreamId, upto: SeqId) {
         let state = self.state();
         state.deliver(stream, upto.min(state.feed.committed(stream)));
+    }
+
+    pub(crate) fn wait_for(
+        &self,
+        id: &SubscriptionId,
+        seq_id: SeqId,
+        timeout: Option<Duration>,
+    ) -> Result<bool> {
+        self.state().wait_for(id, seq_id, timeout)
+    }
+
+    /// Returns the stream that a subscription delivers, or `None` if the ID is unknown.
+    pub(crate) fn stream(&self, id: &SubscriptionId) -> Option<StreamId> {
+        self.state().scheduler().find(id).map(|(subscription, _)| subscription.stream)
     }
 
     pub(crate) fn status(&self, id: &SubscriptionId) -> Option<SubscriptionStatus> {

@@ -146,7 +146,7 @@ pub(super) struct TimerState {
     pub(super) running: bool,
     /// The thread's next wakeup, or `None` if it sleeps until notified.
     pub(super) wakeup: Option<Instant>,
-    /// The retry time and key of each subscription that is backing off.
+    /// The deadline and key of each subscription that is backing off or lingering.
     pub(super) retries: BTreeSet<(Instant, u64)>,
     /// When to check whether the log has reached the end of a bounded range.
     pub(super) end_check: Option<Instant>,

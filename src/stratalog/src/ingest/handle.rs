@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 use std::{fmt, future, slice};
 
 use super::log_record::decode_prefix;
@@ -248,6 +249,18 @@ impl Ingest {
         let _guard = self.watch(collection)?;
         self.0.subscriptions.deliver(collection, SeqId::MAX);
         Ok(())
+    }
+
+    /// Blocks until a subscription has consumed its records through `seq_id`. Returns `false` on timeout.
+    ///
+    /// # Errors
+    /// See [`Hub::wait_for`](crate::Hub::wait_for).
+    pub fn wait_for(&self, id: &SubscriptionId, seq_id: SeqId, timeout: Option<Duration>) -> Result<bool> {
+        self.0.backend.check_open()?;
+        // The cached status of a remote collection may not include another client's write yet.
+        let stale = self.0.subscriptions.stream(id).filter(|stream| self.feed().committed(*stream) < seq_id);
+        let _guard = stale.map(|stream| self.watch(stream)).transpose()?;
+        Ok(self.0.subscriptions.wait_for(id, seq_id, timeout)?)
     }
 
     /// Notifies `observer` of commits until it is dropped.

@@ -1,9 +1,11 @@
 //! Tests for subscriptions and pull consumers.
 
 mod cursors;
+mod dead_letters;
 mod failures;
 mod inline;
 mod lifecycle;
+mod linger;
 mod maintenance;
 mod options;
 mod pull;

@@ -1,0 +1,50 @@
+//! The dead-letter hook.
+
+use std::sync::mpsc;
+
+use stratalog::{ConsumeError, PermanentError, SeqId, SubscriptionState};
+use testkit::{TIMEOUT, batch, fill, stream};
+
+use super::{DELIVERY_MODES, from_start, seq_ids, setup, wait_for_state};
+
+#[test]
+fn hook_receives_only_rejected_records_in_order() {
+    let is_bad = |seq_id: &u64| [1, 7, 8, 20].contains(seq_id);
+    for delivery in DELIVERY_MODES {
+        let (log, hub) = setup();
+        log.append(stream(1), &batch(0, 20, 20)).unwrap();
+        let (tx, rx) = mpsc::channel();
+        let rejected = tx.clone();
+        let options = from_start().delivery(delivery).dead_letter(move |record, message| {
+            assert_eq!(message, "bad");
+            Ok(rejected.send((record.seq_id.0, true))?)
+        });
+        let id = hub.subscribe(stream(1), options, move |records| {
+            if seq_ids(records).iter().any(is_bad) {
+                return Err(PermanentError::new("bad").into());
+            }
+            Ok(records.iter().try_for_each(|record| tx.send((record.seq_id.0, false)))?)
+        });
+        assert!(hub.wait_for(&id.unwrap(), SeqId(20), Some(TIMEOUT)).unwrap());
+        let expected: Vec<_> = (1..=20).map(|seq_id| (seq_id, is_bad(&seq_id))).collect();
+        assert_eq!(rx.try_iter().collect::<Vec<_>>(), expected);
+        hub.close();
+        assert_eq!(rx.try_recv(), Err(mpsc::TryRecvError::Disconnected), "the hook must be dropped");
+    }
+}
+
+#[test]
+fn record_is_not_skipped_after_temporary_error_or_failed_hook() {
+    type Behavior = fn() -> Result<(), ConsumeError>;
+    let temporary: Behavior = || Err("down".into());
+    let permanent: Behavior = || Err(PermanentError::new("bad").into());
+    let succeed: Behavior = || Ok(());
+    for (callback, hook) in [(temporary, succeed), (permanent, temporary), (permanent, permanent)] {
+        let (log, hub) = setup();
+        fill(&log, stream(1), 2);
+        let options = from_start().max_attempts(2).dead_letter(move |_, _| hook());
+        let id = hub.subscribe(stream(1), options, move |_| callback()).unwrap();
+        wait_for_state(&hub, &id, SubscriptionState::Stopped);
+        assert_eq!(hub.status(&id).unwrap().seq_id, SeqId(0));
+    }
+}
