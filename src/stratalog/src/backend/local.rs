@@ -1,16 +1,17 @@
 //! The backend for a [`Log`] in this process.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::Path;
 use std::time::Duration;
 
-use super::{Backend, BackendInfo, ConditionSupport, ReadFrom};
+use super::{Backend, BackendInfo, CollectionStart, ConditionSupport, ProducerState, ReadFrom};
 use crate::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, IngestStatus, PendingSubmit, Result,
     SubmitOptions,
 };
 use crate::log::SnapshotReport;
+use crate::log::metadata::producers;
 use crate::log::stats::{CompactReport, StreamStats};
 use crate::{
     AppendOptions, Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, Log, LogOffset,
@@ -186,6 +187,18 @@ impl Backend for LocalBackend {
 
     fn continue_at(&self, id: StreamId, next: LogOffset) -> Result<()> {
         Ok(self.log.continue_stream_at(id, next)?)
+    }
+
+    fn continue_all(&self, starts: &BTreeMap<StreamId, CollectionStart>) -> Result<Vec<StreamId>> {
+        Ok(self.log.continue_streams(starts)?)
+    }
+
+    fn producers(&self) -> Result<Vec<ProducerState>> {
+        Ok(producers::list(&self.log))
+    }
+
+    fn restore_producers(&self, states: &[ProducerState]) -> Result<()> {
+        Ok(producers::import(&self.log, states)?)
     }
 
     fn delete(&self, id: StreamId) -> Result<()> {

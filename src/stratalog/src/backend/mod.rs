@@ -10,6 +10,7 @@ mod failed_batches;
 mod feed;
 mod local;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -21,7 +22,9 @@ pub(crate) use local::LocalBackend;
 use crate::ingest::{
     CollectionInfo, CollectionStatus, Error, IngestStatus, PendingSubmit, Result, SubmitOptions,
 };
+pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
+pub use crate::log::metadata::producers::ProducerState;
 use crate::log::stats::CompactReport;
 use crate::{
     Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,
@@ -207,6 +210,21 @@ pub trait Backend: Send + Sync {
 
     /// Sets the next log offset of an empty collection.
     fn continue_at(&self, id: StreamId, next: LogOffset) -> Result<()>;
+
+    /// Continues the empty collections in `starts`, and returns the others. Unsupported by default.
+    fn continue_all(&self, _starts: &BTreeMap<StreamId, CollectionStart>) -> Result<Vec<StreamId>> {
+        Err(self.info().unsupported("importing positions"))
+    }
+
+    /// Returns the last batch of every producer. Unsupported by default.
+    fn producers(&self) -> Result<Vec<ProducerState>> {
+        Err(self.info().unsupported("listing producers"))
+    }
+
+    /// Durably stores each batch as its producer's last, unless a later one is known. Unsupported by default.
+    fn restore_producers(&self, _producers: &[ProducerState]) -> Result<()> {
+        Err(self.info().unsupported("restoring producers"))
+    }
 
     /// Deletes a collection and its cursors.
     fn delete(&self, id: StreamId) -> Result<()>;

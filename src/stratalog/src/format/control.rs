@@ -18,7 +18,7 @@ use std::ops::RangeInclusive;
 
 use super::field::Field;
 use super::frame::{FrameHeader, padded};
-use super::{FormatError, MAX_BATCH_RECORDS, MAX_NEXT};
+use super::{FormatError, MAX_BATCH_RECORDS, MAX_BODY_BYTES, MAX_NEXT};
 use crate::ids::{ProducerId, StreamId};
 
 type KindByte = Field<u8, 0>;
@@ -35,6 +35,8 @@ type Sequence = Field<u64, { Producer::END }>;
 
 /// The maximum length of a cursor name, in bytes.
 pub(crate) const MAX_CURSOR_NAME_BYTES: usize = 255;
+/// The number of control records that fit in a frame even if they all have the longest name.
+pub(crate) const MAX_CONTROLS_PER_FRAME: usize = MAX_BODY_BYTES / (HEADER_BYTES + MAX_CURSOR_NAME_BYTES + 1);
 /// The encoded size of a [`ProducerSequence`].
 pub(crate) const PRODUCER_SEQUENCE_BYTES: usize = Sequence::END;
 /// The encoded size of a [`Control::Produced`] record.

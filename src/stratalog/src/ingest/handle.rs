@@ -1,5 +1,7 @@
 //! [`Ingest`], which implements the ingest API once for every backend.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -11,16 +13,25 @@ use super::{
     CollectionInfo, CollectionStatus, Condition, Consume, Consumer, ConsumerOptions, Error, IngestOptions,
     IngestStatus, LogRecord, OperationRecord, PendingSubmit, Producer, Result, SubmitOptions, condition,
 };
-use crate::backend::{Backend, CachedFeed, ConditionSupport, LocalBackend, ReadFrom, StatusCache};
+use crate::backend::{
+    Backend, CachedFeed, CollectionStart, ConditionSupport, LocalBackend, ProducerState, ReadFrom,
+    StatusCache,
+};
+use crate::format::MAX_BATCH_RECORDS;
 use crate::hub::{Feed, Subscriptions};
 use crate::log::SnapshotReport;
 use crate::log::metadata::check_stream_name;
+use crate::log::metadata::cursors::check_cursor_name;
 use crate::log::stats::CompactReport;
 use crate::{
     Appended, Backlog, Batch, CommitObserver, CompactOptions, Cursor, Error as LogError, Log, LogOffset,
     PermanentError, ProducerId, Pull, PullOptions, PurgePoint, Record, Resource, Retention, SeqId, StreamId,
     SubscribeOptions, SubscriptionId, SubscriptionStatus,
 };
+
+/// The number of collections that a backend continues at once. A local log must fit their purge points and
+/// cursors in one frame.
+const CONTINUE_CHUNK: usize = 1 << 17;
 
 /// A handle to a log of operation records, stored locally, in the log service or in PostgreSQL.
 ///
@@ -445,6 +456,71 @@ impl Ingest {
     /// (2^48 + 1 through the log service), and [`LogError::Invalid`] if the collection holds records.
     pub fn continue_log(&self, collection: StreamId, next: LogOffset) -> Result<()> {
         self.backend()?.continue_at(collection, next)
+    }
+
+    /// Like [`continue_log`](Self::continue_log) for many collections, at a far lower cost per collection.
+    ///
+    /// An empty collection that is already past its start keeps its next offset. Collections that hold
+    /// records are left unchanged, and their sorted IDs are returned. Each collection changes atomically, so
+    /// an interrupted call can be repeated.
+    ///
+    /// # Errors
+    /// Fails without changing anything if an offset is 0 or exceeds [`LogOffset::MAX_START`], or if a cursor
+    /// name is invalid. The log service does not support this method.
+    pub fn continue_logs(&self, starts: BTreeMap<StreamId, CollectionStart>) -> Result<Vec<StreamId>> {
+        let backend = self.backend()?;
+        if starts.contains_key(&StreamId::NAMES) {
+            return Err(LogError::Invalid(format!("collection ID {} is reserved", StreamId::NAMES)).into());
+        }
+        for CollectionStart { next, cursor } in starts.values() {
+            let max = LogOffset::MAX_START;
+            if !(LogOffset(1)..=max).contains(next) {
+                return Err(LogError::out_of_range("log_offset", format_args!("1 to {max}"), next).into());
+            }
+            cursor.as_deref().map_or(Ok(()), check_cursor_name)?;
+        }
+        let (mut starts, mut nonempty) = (starts.into_iter().peekable(), Vec::new());
+        while starts.peek().is_some() {
+            nonempty.extend(backend.continue_all(&starts.by_ref().take(CONTINUE_CHUNK).collect())?);
+        }
+        nonempty.sort_unstable();
+        Ok(nonempty)
+    }
+
+    /// Returns the last batch of every producer, sorted by producer and sequence number.
+    ///
+    /// A sharded log lists a producer once for each shard that it has written to.
+    ///
+    /// # Errors
+    /// The log service does not support this method.
+    pub fn producers(&self) -> Result<Vec<ProducerState>> {
+        let mut producers = self.backend()?.producers()?;
+        producers.sort_unstable_by_key(|state| (state.producer, state.sequence));
+        Ok(producers)
+    }
+
+    /// Durably adds the [`producers`](Self::producers) of another log, so that their retries are recognized.
+    ///
+    /// A producer that already has the same or a higher sequence number is left unchanged.
+    ///
+    /// # Errors
+    /// Returns [`LogError::Invalid`] if a collection ends before its producer's batch, so copy the records
+    /// first. The log service does not support this method.
+    pub fn restore_producers(&self, producers: &[ProducerState]) -> Result<()> {
+        let backend = self.backend()?;
+        let mut ends = BTreeMap::new();
+        for state in producers {
+            let end = match ends.entry(state.collection) {
+                Entry::Occupied(entry) => *entry.get(),
+                Entry::Vacant(entry) => *entry.insert(self.log_offsets(state.collection)?.end),
+            };
+            let is_batch =
+                state.first_log_offset.0 > 0 && (1..=MAX_BATCH_RECORDS).contains(&(state.count as usize));
+            if !is_batch || state.last_log_offset() >= end {
+                return Err(state.not_found().into());
+            }
+        }
+        if producers.is_empty() { Ok(()) } else { backend.restore_producers(producers) }
     }
 
     /// Checks, without writing a record, that the backend can currently commit.

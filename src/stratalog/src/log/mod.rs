@@ -55,6 +55,7 @@ pub(crate) use stats::{
     CompactReport, DirectoryStats, LogStats, OverrunCursor, RecoveryReport, SnapshotOrigin, SnapshotReport,
     StreamStats,
 };
+pub use write::gap::CollectionStart;
 pub use write::{AppendOptions, Appended, PendingAppend};
 
 /// A handle to an open write-ahead log.
@@ -876,6 +877,15 @@ impl Log {
     pub(crate) fn cached_stream_stats(&self, stream: StreamId) -> Option<StreamStats> {
         let state = self.inner().committed_stream(stream)?;
         (state.next_log_offset > 1).then(|| StreamStats::from_state(stream, state))
+    }
+
+    /// Atomically continues the empty streams in `starts`, and returns the others. The caller must have
+    /// validated the offsets and cursor names.
+    pub(crate) fn continue_streams(
+        &self,
+        starts: &BTreeMap<StreamId, CollectionStart>,
+    ) -> Result<Vec<StreamId>> {
+        gap::continue_streams(self, starts)
     }
 
     /// Returns the SeqId of a committed record, or the SeqId of the purge point if the record was purged.

@@ -15,7 +15,7 @@ use crate::log::read::reader::Reader;
 use crate::log::stats::all_cached_stream_stats;
 
 /// The maximum number of cursors in a log. All cursors are held in memory.
-const MAX_CURSORS: usize = 4 << 20;
+pub(crate) const MAX_CURSORS: usize = 4 << 20;
 
 /// The maximum number of names in the [`BacklogIndex`]. Queries for other names scan all streams.
 const MAX_INDEXED_CURSOR_NAMES: usize = 16;
@@ -106,12 +106,16 @@ pub(crate) fn drop_cursor(log: &Log, stream: StreamId, name: &str) -> Result<boo
     Ok(existed)
 }
 
-fn check_cursor_update(log: &LogInner, name: &str, seq_id: SeqId) -> Result<()> {
-    log.appender.check_running()?;
+pub(crate) fn check_cursor_name(name: &str) -> Result<()> {
     if name.is_empty() {
         return Err(Error::out_of_range("cursor", "a name", "an empty string"));
     }
-    Resource::CursorNameBytes.check(name.len(), MAX_CURSOR_NAME_BYTES)?;
+    Resource::CursorNameBytes.check(name.len(), MAX_CURSOR_NAME_BYTES)
+}
+
+fn check_cursor_update(log: &LogInner, name: &str, seq_id: SeqId) -> Result<()> {
+    log.appender.check_running()?;
+    check_cursor_name(name)?;
     let committed = SeqId(log.last_visible_seq());
     if seq_id > committed {
         return Err(Error::NotCommitted { seq_id, committed });

@@ -10,7 +10,75 @@ use crate::error::{Error, Resource, Result};
 use crate::format::checkpoint::ProducerTable;
 use crate::format::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry, ProducerSequence};
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
+use crate::log::Log;
 use crate::log::write::Appended;
+
+/// The last batch of a producer, which a log remembers in order to recognize a retry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProducerState {
+    /// The producer's ID.
+    pub producer: ProducerId,
+    /// The batch's sequence number.
+    pub sequence: u64,
+    /// The collection that the batch was appended to.
+    pub collection: StreamId,
+    /// The log offset of the batch's first record.
+    pub first_log_offset: LogOffset,
+    /// The number of records in the batch.
+    pub count: u32,
+}
+
+impl ProducerState {
+    /// Returns the log offset of the batch's last record.
+    pub(crate) fn last_log_offset(&self) -> LogOffset {
+        LogOffset(self.first_log_offset.0.saturating_add(self.count.into()).saturating_sub(1))
+    }
+
+    /// Returns the error for a batch that is not part of its collection.
+    pub(crate) fn not_found(&self) -> Error {
+        let ProducerState { producer, collection, first_log_offset, count, .. } = self;
+        Error::Invalid(format!(
+            "cannot restore producer {producer}: collection {collection} has no batch of {count} records at \
+             log offset {first_log_offset}; copy the records first"
+        ))
+    }
+}
+
+/// Returns the last batch of every producer, including batches in flight.
+pub(crate) fn list(log: &Log) -> Vec<ProducerState> {
+    let entries = log.inner().appender.lock().sequencer.producers.all();
+    let states = entries.into_values().flatten().map(|entry| ProducerState {
+        producer: entry.id.producer,
+        sequence: entry.id.sequence,
+        collection: entry.stream,
+        first_log_offset: LogOffset(entry.first_log_offset),
+        count: entry.count,
+    });
+    states.collect()
+}
+
+/// Durably adds the producers of another log. A producer's sequence number never decreases.
+pub(crate) fn import(log: &Log, states: &[ProducerState]) -> Result<()> {
+    let inner = log.inner();
+    for state in states {
+        let last_seq = log.seq_id_at(state.collection, state.last_log_offset())?.unwrap_or_default();
+        let first_seq = (last_seq.0 + 1).saturating_sub(state.count.into());
+        if first_seq < state.first_log_offset.0 {
+            return Err(state.not_found());
+        }
+        let id = ProducerSequence { producer: state.producer, sequence: state.sequence };
+        let (stream, first_log_offset, count) = (state.collection, state.first_log_offset.0, state.count);
+        let mut write_state = inner.appender.lock_running()?;
+        let producers = &mut write_state.sequencer.producers;
+        if producers.last_batch(&id.producer).is_none_or(|last| last.id.sequence < id.sequence) {
+            producers.check_capacity(id, inner.options.max_producers)?;
+            producers.set(ProducerEntry { id, stream, first_seq, first_log_offset, count });
+        }
+    }
+    // No frame names these producers, so both checkpoint files must hold them.
+    inner.checkpoint(false)?;
+    inner.checkpoint(false)
+}
 
 /// The last batch of each changed producer, or `None` if its only batch was rolled back.
 pub(crate) type LastBatches = HashMap<ProducerId, Option<ProducerEntry>, foldhash::fast::RandomState>;
@@ -40,6 +108,13 @@ impl Producers {
     pub(crate) fn last_batch(&self, producer: &ProducerId) -> Option<ProducerEntry> {
         let entry = self.live.get(producer).or_else(|| self.frozen.as_ref()?.get(producer));
         entry.copied().unwrap_or_else(|| self.table.find(producer))
+    }
+
+    /// Merges the three layers.
+    fn all(&self) -> LastBatches {
+        let mut all: LastBatches = self.table.iter().map(|entry| (entry.id.producer, Some(entry))).collect();
+        all.extend(self.frozen.as_deref().into_iter().flatten().chain(&self.live));
+        all
     }
 
     /// Returns the original result if the batch `id` is a retry, or `None` if it is new.

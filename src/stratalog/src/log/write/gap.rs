@@ -6,13 +6,15 @@
 //! To skip log offsets, the same frame marks them as purged. The stream then looks as if it had records in
 //! the freed range, so the rest of the log needs no special handling.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::error::{Error, Resource, Result};
-use crate::format::control::{Control, Point};
+use crate::format::control::{Control, MAX_CONTROLS_PER_FRAME, Point};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Log;
 use crate::log::inner::LogInner;
+use crate::log::metadata::cursors::MAX_CURSORS;
 use crate::log::write::fork::MAX_CURSORS_PER_FRAME;
 use crate::log::write::group_commit::WriteGuard;
 use crate::log::write::staging::{FrameStamp, WriteState};
@@ -27,7 +29,7 @@ pub(crate) fn continue_at(log: &Log, next: SeqId) -> Result<()> {
         let current = state.sequencer.next_seq;
         // The control record takes the SeqId just before `next`, unless that would leave the gap empty.
         let end = next.0.saturating_sub(1).max(current + 1);
-        Ok((next.0 > current).then_some(Gap { end, stream_start: None }))
+        Ok((next.0 > current).then_some(Gap { end, ..Gap::default() }))
     })
 }
 
@@ -50,17 +52,63 @@ pub(crate) fn continue_stream_at(log: &Log, stream: StreamId, next: LogOffset) -
         let cursors = metadata.read().stream_cursors(&stream).count();
         Resource::StreamCursors.check(cursors, MAX_CURSORS_PER_FRAME)?;
         let end = next.0.max(state.sequencer.next_seq + 1);
-        Ok((next.0 > current).then_some(Gap { end, stream_start: Some((stream, next.0)) }))
+        Ok((next.0 > current).then(|| Gap { end, starts: vec![(stream, next.0)], ..Gap::default() }))
     })
+}
+
+/// The position at which an empty collection continues. See [`Ingest::continue_logs`].
+///
+/// [`Ingest::continue_logs`]: crate::ingest::Ingest::continue_logs
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CollectionStart {
+    /// The lowest log offset that the next record may be assigned.
+    pub next: LogOffset,
+    /// The name of a cursor to create at the end of the collection, unless it exists.
+    pub cursor: Option<String>,
+}
+
+/// Implements [`Log::continue_streams`]. All streams share one gap, and therefore one checkpoint.
+pub(crate) fn continue_streams(
+    log: &Log,
+    starts: &BTreeMap<StreamId, CollectionStart>,
+) -> Result<Vec<StreamId>> {
+    log.inner().appender.check_running()?;
+    let metadata = &log.inner().metadata;
+    let _guards = (metadata.lock_cursors_shared(), metadata.lock_purges());
+    let mut nonempty = Vec::new();
+    skip_ahead(log, |state| {
+        nonempty.clear();
+        let control = metadata.read();
+        let mut gap = Gap { end: state.sequencer.next_seq + 1, ..Gap::default() };
+        for (&stream, start) in starts {
+            let end = state.sequencer.streams.next_log_offset(&stream);
+            if control.purge_point(&stream).unwrap_or_default().log_offset + 1 < end {
+                nonempty.push(stream);
+                continue;
+            }
+            if start.next.0 > end {
+                gap.end = gap.end.max(start.next.0);
+                gap.starts.push((stream, start.next.0));
+            }
+            let missing = start.cursor.as_ref().filter(|name| control.cursor(&stream, name).is_none());
+            gap.new_cursors.extend(missing.map(|name| (stream, name.clone())));
+        }
+        if gap.starts.is_empty() && gap.new_cursors.is_empty() {
+            return Ok(None);
+        }
+        Resource::Cursors.check(control.cursor_count() + gap.new_cursors.len(), MAX_CURSORS)?;
+        Ok(Some(gap))
+    })?;
+    Ok(nonempty)
 }
 
 /// Durably commits the gap that `plan` computes under the write lock. `plan` returns `None` if no gap is
 /// needed.
-fn skip_ahead(log: &Log, plan: impl Fn(&WriteState) -> Result<Option<Gap>>) -> Result<()> {
+fn skip_ahead(log: &Log, mut plan: impl FnMut(&WriteState) -> Result<Option<Gap>>) -> Result<()> {
     let inner = log.inner();
     inner.appender.check_running()?;
-    let is_at_target = || plan(&inner.appender.lock()).map(|gap| gap.is_none());
     loop {
+        let mut is_at_target = || plan(&inner.appender.lock()).map(|gap| gap.is_none());
         if is_at_target()? {
             // The check included batches in flight, which may still be rolled back.
             inner.appender.flush(inner)?;
@@ -73,7 +121,7 @@ fn skip_ahead(log: &Log, plan: impl Fn(&WriteState) -> Result<Option<Gap>>) -> R
         prepare_gap(inner)?;
         // A checkpoint positioned before the gap must not include the gap's control records.
         let checkpoint_guard = inner.checkpointer.lock();
-        let committed = commit_gap(inner, &plan)?;
+        let committed = commit_gap(inner, &mut plan)?;
         drop(checkpoint_guard);
         if committed {
             // With a checkpoint, the gap survives even if its control record is later corrupted.
@@ -97,21 +145,33 @@ fn check_jump(name: &'static str, current: u64, next: u64) -> Result<()> {
 }
 
 /// A range of skipped SeqIds, from the next unassigned SeqId up to but excluding `end`.
+#[derive(Default)]
 pub(crate) struct Gap {
     pub(crate) end: u64,
-    /// The stream whose log offsets are also skipped, and its next log offset.
-    pub(crate) stream_start: Option<(StreamId, u64)>,
+    /// The streams whose log offsets are also skipped, sorted by ID, each with its next log offset.
+    pub(crate) starts: Vec<(StreamId, u64)>,
+    /// The cursors to create at the end of empty streams.
+    new_cursors: Vec<(StreamId, String)>,
 }
 
 /// Returns the control records for the first frame after the gap.
 fn gap_records(log: &LogInner, state: &WriteGuard<'_>, gap: &Gap) -> Vec<Control> {
     let mut controls = vec![Control::Freed { first: state.sequencer.next_seq, end: gap.end }];
-    if let Some((stream, next)) = gap.stream_start {
-        let to = Point { seq: gap.end - 1, log_offset: next - 1 };
-        let metadata = log.metadata.read();
+    let metadata = log.metadata.read();
+    let point_before = |next: u64| Point { seq: gap.end - 1, log_offset: next - 1 };
+    for &(stream, next) in &gap.starts {
+        let to = point_before(next);
         let cursors = metadata.stream_cursors(&stream);
         controls.extend(cursors.map(|(name, _)| Control::Advance { stream, name: name.to_owned(), to }));
         controls.push(Control::Purge { stream, upto: to });
+    }
+    for (stream, name) in &gap.new_cursors {
+        let index = gap.starts.binary_search_by_key(stream, |(stream, _)| *stream).ok();
+        let to = match index.and_then(|index| gap.starts.get(index)) {
+            Some((_, next)) => point_before(*next),
+            None => metadata.purge_point(stream).unwrap_or_default(),
+        };
+        controls.push(Control::Advance { stream: *stream, name: name.clone(), to });
     }
     controls
 }
@@ -128,7 +188,7 @@ fn prepare_gap(log: &LogInner) -> Result<()> {
 }
 
 /// Stages the planned gap and blocks until it is committed. Returns false if the caller must start over.
-fn commit_gap(log: &LogInner, plan: impl Fn(&WriteState) -> Result<Option<Gap>>) -> Result<bool> {
+fn commit_gap(log: &LogInner, plan: impl FnOnce(&WriteState) -> Result<Option<Gap>>) -> Result<bool> {
     let mut state = log.appender.lock_running()?;
     let Some(gap) = plan(&state)? else { return Ok(false) };
     if is_last_segment_empty(&log.segments()) {
@@ -136,6 +196,7 @@ fn commit_gap(log: &LogInner, plan: impl Fn(&WriteState) -> Result<Option<Gap>>)
         return Ok(false);
     }
     let controls = gap_records(log, &state, &gap);
+    Resource::BatchRecords.check(controls.len(), MAX_CONTROLS_PER_FRAME)?;
     log.appender.request_witness(&mut state);
     let ticket = state.stage_gap(&gap, controls, FrameStamp::now(log), || log.storage().random() as u32)?;
     log.appender.commit(log, &ticket, state).map(|()| true)

@@ -444,12 +444,12 @@ impl WriteState {
         }
         self.sequencer.next_seq = gap.end;
         self.target.position = None;
-        let stream = gap.stream_start.map_or(StreamId::NIL, |(stream, _)| stream);
+        let stream = if let [(stream, _)] = gap.starts[..] { stream } else { StreamId::NIL };
         let ticket = self.stage_controls(stream, controls, stamp, new_salt);
         if let Some(roll) = self.group.rolls.last_mut() {
             roll.previous_end = gap_start;
         }
-        if let Some((_, next)) = gap.stream_start {
+        for &(stream, next) in &gap.starts {
             let previous = self.sequencer.streams.find(&stream);
             self.sequencer.uncommitted.push_back(UndoEntry {
                 first_seq: gap.end,
