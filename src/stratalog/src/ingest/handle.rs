@@ -17,7 +17,6 @@ use crate::backend::{
     Backend, CachedFeed, CollectionStart, ConditionSupport, LocalBackend, ProducerState, ReadFrom,
     StatusCache,
 };
-use crate::format::MAX_BATCH_RECORDS;
 use crate::hub::{Feed, Subscriptions};
 use crate::log::SnapshotReport;
 use crate::log::metadata::check_stream_name;
@@ -514,11 +513,7 @@ impl Ingest {
                 Entry::Occupied(entry) => *entry.get(),
                 Entry::Vacant(entry) => *entry.insert(self.log_offsets(state.collection)?.end),
             };
-            let is_batch =
-                state.first_log_offset.0 > 0 && (1..=MAX_BATCH_RECORDS).contains(&(state.count as usize));
-            if !is_batch || state.last_log_offset() >= end {
-                return Err(state.not_found().into());
-            }
+            state.check_before(end)?;
         }
         if producers.is_empty() { Ok(()) } else { backend.restore_producers(producers) }
     }

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use fastrand::Rng;
+use stratalog::backend::CollectionStart;
+use stratalog::ingest::IngestOptions;
 use stratalog::storage::{SimulatedStorage, Storage, Survives};
 use stratalog::{Appended, Batch, CompactOptions, Log, LogOffset, SeqId, check};
 use testkit::{manual_options, payload, read_files, sampled_tests, stream};
@@ -37,6 +39,8 @@ enum Step {
     ContinueAt(u64),
     /// Makes an empty stream skip ahead: stream, log offset.
     ContinueStream(u64, u64),
+    /// Makes both streams skip ahead to these log offsets at once, and creates their cursors.
+    ContinueBoth([u64; 2]),
     /// Forks a stream: source, target, first log offset.
     Fork(u64, u64, u64),
 }
@@ -86,6 +90,16 @@ const GAPS: &[Step] = &[
     Step::Delete(1),
     Step::ContinueStream(1, 100),
     Step::Append(0, 1, 10),
+];
+
+/// Skips ahead in two streams at once, first in a new log and then with and without an existing cursor.
+const SHARED_GAPS: &[Step] = &[
+    Step::ContinueBoth([40, 7]),
+    Step::Append(0, 2, 600),
+    Step::Kill,
+    Step::Delete(0),
+    Step::ContinueBoth([50, 900]),
+    Step::AppendPair(30, 600),
 ];
 
 /// Forks a stream, purges both sides, and compacts.
@@ -249,6 +263,20 @@ fn run(program: &[Step], call: u64) -> Run {
                 state.last_offset.insert(n, offset - 1);
                 state.purge(n, offset - 1);
             }
+            Step::ContinueBoth(offsets) => {
+                let mut starts = BTreeMap::new();
+                for (n, offset) in (0u64..).zip(offsets) {
+                    let cursor = Some("reader".to_owned());
+                    starts.insert(stream(n.into()), CollectionStart { next: LogOffset(offset), cursor });
+                    state.last_offset.insert(n, offset - 1);
+                    state.cursors.insert(n, offset - 1);
+                    state.purge(n, offset - 1);
+                }
+                assert_eq!(
+                    IngestOptions::new().wrap(log.clone()).unwrap().continue_logs(starts).unwrap(),
+                    []
+                );
+            }
             Step::Close => {
                 log.close().unwrap();
                 log = try_open(&storage).unwrap();
@@ -371,6 +399,11 @@ fn skipping_ahead_is_atomic(stride: usize) {
     check_program(GAPS, stride, [100, 1_000, 500]);
 }
 sampled_tests!(skipping_ahead_is_atomic, sample = 13, exhaustive = 1);
+
+fn skipping_ahead_in_bulk_is_atomic(stride: usize) {
+    check_program(SHARED_GAPS, stride, [50, 300, 100]);
+}
+sampled_tests!(skipping_ahead_in_bulk_is_atomic, sample = 13, exhaustive = 1);
 
 fn fork_is_atomic_and_survives_source_purge(stride: usize) {
     check_program(FORKS, stride, [100, 1_000, 500]);

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::error::{Error, Resource, Result};
+use crate::format::MAX_BATCH_RECORDS;
 use crate::format::checkpoint::ProducerTable;
 use crate::format::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry, ProducerSequence};
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
@@ -30,12 +31,18 @@ pub struct ProducerState {
 
 impl ProducerState {
     /// Returns the log offset of the batch's last record.
-    pub(crate) fn last_log_offset(&self) -> LogOffset {
+    fn last_log_offset(&self) -> LogOffset {
         LogOffset(self.first_log_offset.0.saturating_add(self.count.into()).saturating_sub(1))
     }
 
-    /// Returns the error for a batch that is not part of its collection.
-    pub(crate) fn not_found(&self) -> Error {
+    /// Checks that the batch is valid and ends before the log offset `end`.
+    pub(crate) fn check_before(&self, end: LogOffset) -> Result<()> {
+        let is_valid =
+            self.first_log_offset.0 > 0 && (1..=MAX_BATCH_RECORDS).contains(&(self.count as usize));
+        if is_valid && self.last_log_offset() < end { Ok(()) } else { Err(self.not_found()) }
+    }
+
+    fn not_found(&self) -> Error {
         let ProducerState { producer, collection, first_log_offset, count, .. } = self;
         Error::Invalid(format!(
             "cannot restore producer {producer}: collection {collection} has no batch of {count} records at \
