@@ -1,5 +1,37 @@
-"""Integration with the Chroma vector database."""
+"""Integration with the Chroma vector database.
 
-from .plugin import ServiceLog, StrataLog, client, leave, settings
+``wrap`` puts a log in front of a stock Chroma client, and ``rebuild`` recreates a database from that log.
 
-__all__ = ["ServiceLog", "StrataLog", "client", "leave", "settings"]
+``client``, ``settings``, ``leave``, ``StrataLog`` and ``ServiceLog`` belong to the plug-in for Chroma's
+legacy engine. They need the ``chroma-plugin`` extra and are imported on first use.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from .wrapper.client import WrappedClient, wrap
+from .wrapper.dead_letters import DeadLetter, RejectedError
+from .wrapper.rebuild import IncompleteHistoryError, RebuildReport, rebuild
+
+__all__ = [
+    "DeadLetter",
+    "IncompleteHistoryError",
+    "RebuildReport",
+    "RejectedError",
+    "WrappedClient",
+    "rebuild",
+    "wrap",
+]
+
+if TYPE_CHECKING:
+    from .plugin import ServiceLog as ServiceLog
+    from .plugin import StrataLog as StrataLog
+    from .plugin import client as client
+    from .plugin import leave as leave
+    from .plugin import settings as settings
+else:
+
+    def __getattr__(name: str) -> object:
+        if name in ("ServiceLog", "StrataLog", "client", "leave", "settings"):
+            return getattr(import_module(".plugin", __name__), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,0 +1,209 @@
+"""Applies the log's writes to Chroma."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import numpy as np
+from chromadb.errors import NotFoundError
+
+from ..._native import LogRecord, Records
+from ...errors import ClosedError, ConflictError, Error, InvalidArgumentError, PermanentError, RetryError
+from ...ingest import Subscription
+from ...records import OperationRecord
+from .batching import Request, steps
+from .binding import Binding
+from .catalog import Base, Catalog
+from .database import Database, is_rejection
+from .dead_letters import DeadLetters
+from .options import Options
+from .progress import Progress
+from .streams import Streams
+
+COPY_PAGE = 500
+EMBEDDED_PURGE_DELAY = 1.0
+SERVER_PURGE_DELAY = 300.0
+"""A client cannot sync a server's files. By default, Linux starts writing them back within 35 seconds."""
+
+
+class Applier:
+    """A subscription to the writes. The appliers of several clients take turns through ``Progress.lock``."""
+
+    def __init__(
+        self,
+        streams: Streams,
+        database: Database,
+        catalog: Catalog,
+        progress: Progress,
+        binding: Binding,
+        dead_letters: DeadLetters,
+        options: Options,
+    ) -> None:
+        self.error: Exception | None = None
+        """The reason why the current batch is being retried."""
+        self._streams = streams
+        self._database = database
+        self._catalog = catalog
+        self._progress = progress
+        self._binding = binding
+        self._dead_letters = dead_letters
+        self._options = options
+        self._restart_lock = threading.Lock()
+        self._checked_at = time.monotonic()
+        self._subscription = self._subscribe()
+
+    def wait_for(self, seq_id: int, timeout: float) -> None:
+        """Apply the writes through ``seq_id`` without lingering, and wait up to ``timeout`` seconds."""
+        try:
+            self._subscription.wait_for(seq_id, timeout)
+        except InvalidArgumentError:
+            if not self._restart():
+                raise
+
+    def keep_running(self) -> None:
+        """Check, at most once a second, that the subscription has not stopped."""
+        if time.monotonic() - self._checked_at > 1:
+            self._checked_at = time.monotonic()
+            self._restart()
+
+    def stop(self) -> None:
+        self._subscription.unsubscribe()
+
+    def copy(self, key: str) -> None:
+        """Start a collection's history with a copy of the records that Chroma has."""
+        collection, copies = self._database.collection(self._binding.id(key)), self._streams.copies
+        with self._turn():
+            if self._catalog.entries[key].base is not None:
+                return
+            after = last = copies.positions().newest
+            for offset in range(0, collection.count(), COPY_PAGE):
+                page: Any = collection.get(
+                    limit=COPY_PAGE, offset=offset, include=["embeddings", "metadatas", "documents", "uris"]
+                )
+                last = copies.append(
+                    OperationRecord(
+                        id=f"{key}/{id}",
+                        operation="add",
+                        embedding=page["embeddings"][index].astype(np.float32),
+                        metadata=page["metadatas"][index],
+                        document=page["documents"][index],
+                        uri=page["uris"][index],
+                    )
+                    for index, id in enumerate(page["ids"])
+                )
+                self._progress.save()  # Tells waiting clients that the lock's owner is making progress.
+            base = Base(position=self._progress.state.position, after=after, last=last)
+            self._catalog.update(key, lambda entry: entry._replace(base=base))
+
+    def _subscribe(self) -> Subscription:
+        writes = self._streams.writes
+        if writes.positions().purged > (position := self._progress.refresh().position):
+            raise ConflictError(
+                f"the writes after SeqId {position} were purged from {writes.name} before Chroma applied "
+                "them; restore the log from a backup, or use a new log"
+            )
+        return writes.log.subscribe(
+            writes.name,
+            self._consume,
+            start=position,
+            dead_letter=self._divert,
+            linger=self._options.linger,
+            max_batch_records=self._database.max_batch_size,
+            max_attempts=None,
+            initial_backoff=0.1,
+            max_backoff=2.0,
+        )
+
+    def _restart(self) -> bool:
+        """Resubscribe if other appliers purged past this one. Returns whether the subscription is running."""
+        with self._restart_lock:
+            status = self._subscription.status
+            if status["state"] != "stopped":
+                return not self._progress.closing.is_set()
+            if self._progress.refresh().position <= status["seq_id"]:
+                return False
+            stopped, self._subscription = self._subscription, self._subscribe()
+            stopped.unsubscribe()
+            return True
+
+    @contextmanager
+    def _turn(self) -> Iterator[None]:
+        self._binding.check()
+        with self._progress.lock(self._options.timeout):
+            self._binding.check()
+            self._catalog.refresh()
+            yield
+
+    def _consume(self, records: Records) -> None:
+        try:
+            # The position is stored separately, so giving up on close does not acknowledge anything.
+            with suppress(ClosedError):
+                if not self._progress.closing.is_set():
+                    self._apply(records)
+        except PermanentError:
+            self.error = None
+            raise
+        except Exception as error:
+            self.error = error
+            # Every attempt is logged, and the traceback of a connection error fills several screens.
+            raise RetryError(f"cannot apply writes to Chroma yet: {error!r}") from None
+        self.error = None
+
+    def _apply(self, records: Records) -> None:
+        if self._progress.refresh().position >= records[-1].seq_id:
+            return
+        with self._turn():
+            position = self._progress.state.position
+            pending = (record for record in records if record.seq_id > position)
+            for step in steps(pending, self._database.max_batch_size):
+                for request in step.requests:
+                    self._send(request)
+                self._database.sync()
+                self._advance(step.last, release=step.last.seq_id == records[-1].seq_id)
+
+    def _send(self, request: Request) -> None:
+        if self._progress.closing.is_set():
+            raise ClosedError("the client was closed")
+        entry, id = self._catalog.entries.get(request.key), self._binding.id(request.key)
+        if entry is not None and entry.state == "deleted":
+            return
+        try:
+            if self.error is not None:
+                # Chroma queues a write before it finds its index damaged, so retries would fill its disk.
+                self._database.collection(id).get(limit=1, include=["embeddings"])
+            self._progress.check_owner()
+            self._database.write(id, request.records)
+        except Exception as error:
+            if isinstance(error, Error) or not is_rejection(error):
+                raise
+            if isinstance(error, NotFoundError) and entry is not None:
+                self._catalog.refresh()
+                if id in self._database.models():
+                    raise
+                if self._catalog.entries[request.key].state != "live":
+                    return
+            raise PermanentError(f"{type(error).__name__}: {error}") from None
+
+    def _divert(self, record: LogRecord, message: str) -> None:
+        with self._turn():
+            if record.seq_id > self._progress.state.position:
+                self._dead_letters.add(record, message.removeprefix("PermanentError: "))
+                self._advance(record, release=True)
+
+    def _advance(self, last: LogRecord, release: bool) -> None:
+        state, now = self._progress.state, time.time()
+        changes: dict[str, Any] = {"position": last.seq_id, "offset": last.log_offset}
+        if release:
+            changes["owner"] = None
+        if not self._catalog.history and now >= state.purge_time:
+            self._streams.writes.purge(state.purge_position)
+            delay = SERVER_PURGE_DELAY if self._database.remote else EMBEDDED_PURGE_DELAY
+            changes |= {"purge_position": last.seq_id, "purge_time": now + delay}
+        self._progress.save(**changes)
+        if release:
+            # This cursor shows the lag in the log's metrics and tools.
+            self._streams.writes.advance("applied", last.seq_id)

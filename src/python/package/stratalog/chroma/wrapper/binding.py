@@ -1,0 +1,100 @@
+"""Ties a log's catalog to the collections of one Chroma database."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from chromadb.errors import ChromaError
+from chromadb.types import Collection as Model
+
+from ...errors import ConflictError
+from .catalog import Catalog
+from .database import Database
+from .progress import Progress
+
+ADVICE = (
+    "use stratalog.chroma.rebuild to restore the log's contents, or wrap with resync=True to accept the "
+    "database as it is"
+)
+
+
+class Binding:
+    """Maps catalog keys to Chroma's collection IDs, which differ from them after a rebuild."""
+
+    def __init__(self, database: Database, catalog: Catalog, progress: Progress, timeout: float) -> None:
+        """If ``database`` is an up-to-date rebuild, this moves the log to it."""
+        self._database = database
+        self._catalog = catalog
+        self._progress = progress
+        self._generation = progress.state.generation
+        self.verified = False
+        catalog.refresh()
+        present = database.models()
+        for index, rebuild in enumerate(catalog.generations):
+            is_current = index > self._generation and rebuild["revision"] == catalog.revision
+            if is_current and not present.keys().isdisjoint(rebuild["ids"].values()):
+                with progress.lock(timeout):
+                    if progress.state.generation < index:
+                        position, offset = rebuild["position"], rebuild["offset"]
+                        progress.save(generation=index, position=position, offset=offset, purge_position=0)
+                self._generation = index
+        self._ids = catalog.generations[self._generation]["ids"]
+        self._keys = {id: key for key, id in self._ids.items()}
+
+    def id(self, key: str) -> str:
+        return self._ids.get(key, key)
+
+    def key(self, id: object) -> str:
+        return self._keys.get(str(id), str(id))
+
+    def models(self) -> dict[str, Model]:
+        """Return Chroma's collections by key."""
+        return {self.key(id): model for id, model in self._database.models().items()}
+
+    def check(self) -> None:
+        """Raise if the log belongs to another database, which would miss the writes applied to this one."""
+        if self._progress.state.generation != self._generation:
+            raise ConflictError(
+                "the log has moved to a rebuilt database; close this client and wrap that one"
+            )
+        if self.verified:
+            return
+        self._catalog.refresh()
+        if not (expected := self._catalog.existing()):
+            return
+        self.verified = not self._database.models().keys().isdisjoint(map(self.id, expected))
+        self._catalog.refresh()  # Another client may have been deleting the collections.
+        missing = [
+            entry.name for key, entry in expected.items() if self._catalog.entries[key].state == "live"
+        ]
+        if missing and not self.verified:
+            raise ConflictError(
+                f"the log belongs to another Chroma database: this one has none of its collections, such as "
+                f"{missing[0]!r} (compared by ID); {ADVICE}"
+            )
+
+    def save_counts(self) -> None:
+        """Store the size of each collection for ``check_counts``, unless another client is applying."""
+        state = self._progress.refresh()
+        if state.owner is None:
+            self._progress.replace(state, state._replace(counts=self._counts()))
+
+    def check_counts(self) -> None:
+        """Raise if the size of a collection changed while no client was applying the log."""
+        state = self._progress.refresh()
+        if state.counts is None:
+            return
+        for key, count in self._counts().items():
+            if count != state.counts.get(key, count) and self._progress.refresh() is state:
+                raise ConflictError(
+                    f"collection {self.models()[key].name!r} was changed without the log: it has {count} "
+                    f"records instead of {state.counts[key]}; {ADVICE}"
+                )
+
+    def _counts(self) -> dict[str, int]:
+        counts = {}
+        for id in self._database.models():
+            # A corrupt collection must not prevent access to the others.
+            with suppress(ChromaError):
+                counts[self.key(id)] = self._database.collection(id).count()
+        return counts

@@ -1,0 +1,183 @@
+"""Access to the Chroma database behind the log."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+from chromadb import Collection, errors
+from chromadb.api import ServerAPI
+from chromadb.api.client import Client
+from chromadb.config import Settings
+from chromadb.types import Collection as Model
+
+from ..._native import LogRecord
+from ...errors import InvalidArgumentError, LockedError
+from .streams import split_id
+
+_EMBEDDED = "chromadb.api.rust.RustBindingsAPI"
+_HTTP = "chromadb.api.fastapi.FastAPI"
+
+
+def check_client(client: object) -> Client:
+    """Return ``client`` if it is a stock client."""
+    if (
+        isinstance(client, Client)
+        and isinstance(client._server, ServerAPI)
+        and client.get_settings().chroma_api_impl in (_EMBEDDED, _HTTP)
+    ):
+        return client
+    raise InvalidArgumentError(
+        "client: expected an unwrapped chromadb.PersistentClient or HttpClient with the default "
+        f"chroma_api_impl, found {type(client).__name__}"
+    )
+
+
+def directory_of(settings: Settings) -> Path | None:
+    """Return the directory of an embedded, persistent database."""
+    embedded = settings.chroma_api_impl == _EMBEDDED and settings.is_persistent
+    return Path(settings.persist_directory).absolute() if embedded else None
+
+
+def is_rejection(error: Exception) -> bool:
+    """Return whether Chroma refused the request itself, as opposed to being unavailable or damaged."""
+    message = str(error).lower()
+    # Chroma reports some storage failures as invalid arguments, and a proxy may reply with an HTML page.
+    if "error in compaction" in message or isinstance(error, json.JSONDecodeError):
+        return False
+    if type(error) in (errors.ChromaError, Exception):
+        symptoms = ("failed to deserialize", "unimplemented", "too large", "length limit")
+        return any(symptom in message for symptom in symptoms)
+    return isinstance(
+        error,
+        ValueError
+        | TypeError
+        | errors.InvalidArgumentError
+        | errors.InvalidDimensionException
+        | errors.BatchSizeExceededError
+        | errors.QuotaError
+        | errors.NotFoundError,
+    )
+
+
+class Database:
+    """One database of a Chroma instance."""
+
+    def __init__(self, server: ServerAPI, tenant: str, name: str) -> None:
+        self.server = server
+        self.tenant = tenant
+        self.name = name
+        self.remote = server.get_settings().chroma_api_impl == _HTTP
+        self.directory = directory_of(server.get_settings())
+        self.max_batch_size = server.get_max_batch_size()
+        self._synced: dict[str, tuple[int, int]] = {}
+
+    def models(self) -> dict[str, Model]:
+        """Return every collection by ID."""
+        # Paging would skip a collection if an earlier one were deleted meanwhile.
+        models = self.server.list_collections(None, None, self.tenant, self.name)
+        return {str(model.id): model for model in models}
+
+    def collection(self, id: str) -> Collection:
+        """Return a handle that needs no lookup and never runs an embedding function."""
+        model = Model(UUID(id), "", {}, None, None, None, self.tenant, self.name)
+        return Collection(self.server, model, embedding_function=None)
+
+    def is_reachable(self) -> bool:
+        try:
+            self.server.heartbeat()
+        except Exception:
+            return False
+        return True
+
+    def write(self, id: str, records: Sequence[LogRecord]) -> None:
+        """Send the records of one ``Request`` to the collection ``id``."""
+        collection, first = self.collection(id), records[0]
+        ids: list[Any] = [split_id(record)[1] for record in records]
+        if ids[0] is None:
+            collection.delete(**json.loads(first.document or "{}"))
+        elif first.operation == "delete":
+            collection.delete(ids)
+        else:
+            getattr(collection, first.operation)(
+                ids,
+                embeddings=_column([record.embedding for record in records]),
+                metadatas=_column([record.metadata or None for record in records]),
+                documents=_column([record.document for record in records]),
+                uris=_column([record.uri for record in records]),
+            )
+
+    def sync(self) -> None:
+        """Make the completed writes of an embedded database survive a power failure.
+
+        Chroma 1.5 syncs its SQLite file, but not the vector indexes. It saves an index every
+        ``sync_threshold`` records, ending with ``index_metadata.pickle``, and then discards its own copy of
+        those vectors. The SQLite file must not be opened here: closing it would release SQLite's locks.
+        """
+        if self.directory is None:
+            return
+        for name in filter(_is_uuid, os.listdir(self.directory)):
+            index = self.directory / name
+            with suppress(FileNotFoundError, NotADirectoryError):
+                status = (index / "index_metadata.pickle").stat()
+                if self._synced.get(name) != (version := (status.st_mtime_ns, status.st_size)):
+                    for path in (*index.iterdir(), index):
+                        _sync(path)
+                    self._synced[name] = version
+        # This also completes SQLite's last commit, which consists of removing its journal.
+        _sync(self.directory)
+
+
+def _column(values: list[Any]) -> list[Any] | None:
+    return values if any(value is not None for value in values) else None
+
+
+def _is_uuid(name: str) -> bool:
+    return len(name) == 36 and name.count("-") == 4
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+_LOCKS: set[int] = set()
+
+
+@contextmanager
+def lock_directory(directory: Path) -> Iterator[None]:
+    """Exclude other appliers. Each process caches the vector indexes, so two would overwrite each other's."""
+    descriptor = os.open(directory, os.O_RDONLY)
+    _LOCKS.add(descriptor)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise LockedError(
+                f"another client is applying writes to {directory}; close it, pass apply=False to only "
+                "write, or share the database through a Chroma server",
+                {"directory": str(directory), "pid": None},
+            ) from None
+        yield
+    finally:
+        if descriptor in _LOCKS:
+            _LOCKS.remove(descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_UN)
+            os.close(descriptor)
+
+
+def _drop_inherited_locks() -> None:
+    while _LOCKS:
+        os.close(_LOCKS.pop())
+
+
+os.register_at_fork(after_in_child=_drop_inherited_locks)

@@ -1,0 +1,124 @@
+"""Intercepts the calls that Chroma's ``Client`` and ``Collection`` make to their ``ServerAPI``.
+
+Chroma's own code has normalized the arguments and run the embedding functions by then.
+"""
+
+from __future__ import annotations
+
+import threading
+from contextlib import ExitStack
+from functools import partialmethod
+from typing import Any
+from uuid import UUID
+
+import httpx
+from chromadb.api import ServerAPI
+from chromadb.types import Collection as Model
+
+from ...errors import ClosedError
+from ...ingest import Ingest
+from ...records import Operation
+from .database import Database
+from .options import Options
+from .session import Session
+from .validation import to_records
+
+
+class LoggedServer:
+    """Sends writes to the log, and everything else to Chroma."""
+
+    def __init__(self, server: ServerAPI, log: Ingest, options: Options) -> None:
+        self.closed = False
+        self._server = server
+        self._log = log
+        self._options = options
+        self._lock = threading.Lock()
+        self._sessions: dict[tuple[str, str], Session] = {}
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_server"), name)
+
+    def session(self, tenant: str, database: str) -> Session:
+        if self.closed:
+            raise ClosedError("the client was closed")
+        if (tenant, database) not in self._sessions:
+            with self._lock:
+                if (tenant, database) not in self._sessions:
+                    target = Database(self._server, tenant, database)
+                    self._sessions[tenant, database] = Session(self._log, target, self._options)
+        return self._sessions[tenant, database]
+
+    def sessions(self) -> list[Session]:
+        return list(self._sessions.values())
+
+    def _write(
+        self, operation: Operation, *, collection_id: UUID, tenant: str, database: str, **columns: Any
+    ) -> bool:
+        session = self.session(tenant, database)
+        session.write(collection_id, to_records(session.database, operation, **columns))
+        return True
+
+    _add = partialmethod(_write, "add")
+    _update = partialmethod(_write, "update")
+    _upsert = partialmethod(_write, "upsert")
+
+    def _delete(self, *, collection_id: UUID, tenant: str, database: str, **selection: Any) -> Any:
+        return {"deleted": self.session(tenant, database).delete(collection_id, **selection)}
+
+    def _read(self, method: str, **arguments: Any) -> Any:
+        session = self.session(arguments["tenant"], arguments["database"])
+        session.before_read(arguments["collection_id"], self._options.read_your_writes)
+        return getattr(self._server, method)(**arguments)
+
+    _count = partialmethod(_read, "_count")
+    _get = partialmethod(_read, "_get")
+    _peek = partialmethod(_read, "_peek")
+    _query = partialmethod(_read, "_query")
+    _search = partialmethod(_read, "_search")
+
+    def _open(self, method: str, **arguments: Any) -> Model:
+        session = self.session(arguments["tenant"], arguments["database"])
+        try:
+            session.check()
+            model = getattr(self._server, method)(**arguments)
+        except httpx.TransportError:
+            # Many applications look up their collection before every write.
+            if arguments.get("get_or_create", True) and (known := session.lookup(arguments.get("name", ""))):
+                return known
+            raise
+        return session.track(model)
+
+    create_collection = partialmethod(_open, "create_collection")
+    get_collection = partialmethod(_open, "get_collection")
+    get_collection_by_id = partialmethod(_open, "get_collection_by_id")
+    get_or_create_collection = partialmethod(_open, "get_or_create_collection")
+
+    def list_collections(
+        self, limit: int | None, offset: int | None, *, tenant: str, database: str
+    ) -> list[Model]:
+        session = self.session(tenant, database)
+        return list(map(session.track, self._server.list_collections(limit, offset, tenant, database)))
+
+    def _fork(self, **arguments: Any) -> Model:
+        session = self.session(arguments["tenant"], arguments["database"])
+        session.before_read(arguments["collection_id"], wait=True)
+        return session.track(self._server._fork(**arguments))
+
+    def _modify(self, **arguments: Any) -> None:
+        session = self.session(arguments["tenant"], arguments["database"])
+        self._server._modify(**arguments)
+        session.describe(arguments["id"])
+
+    def delete_collection(self, *, name: str, tenant: str, database: str) -> None:
+        session = self.session(tenant, database)
+        with session.deleting([self._server.get_collection(name, tenant, database)]):
+            self._server.delete_collection(name, tenant, database)
+
+    def reset(self) -> bool:
+        with ExitStack() as stack:
+            for scope in list(self._sessions):
+                session = self.session(*scope)
+                # A reset drops Chroma's tables, so it must not overlap with a batch.
+                stack.enter_context(session.paused())
+                stack.enter_context(session.deleting(session.database.models().values()))
+            return self._server.reset()

@@ -1,0 +1,289 @@
+"""The wrapper's operations on one database."""
+
+from __future__ import annotations
+
+import json
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from copy import deepcopy
+from typing import Any
+from uuid import UUID
+
+from chromadb import errors as chroma
+from chromadb.types import Collection as Model
+
+from ...errors import ClosedError, InvalidArgumentError, RetryError
+from ...ingest import Ingest
+from ...records import OperationRecord
+from .applier import Applier
+from .binding import Binding
+from .catalog import Catalog, Entry
+from .database import Database, is_rejection
+from .dead_letters import DeadLetters
+from .options import Options
+from .progress import Progress, poll_interval
+from .streams import Streams
+from .validation import to_records
+
+MAX_DELETE_BATCH = 100_000
+
+
+class Session:
+    """Appends writes, waits for them to be applied, and keeps the catalog up to date."""
+
+    def __init__(self, log: Ingest, database: Database, options: Options) -> None:
+        self.database = database
+        self._options = options
+        self._streams = streams = Streams.of(log, database.tenant, database.name)
+        self._catalog = Catalog(streams)
+        history = self._catalog.history if options.history is None else options.history
+        if not (history or database.remote or database.directory):
+            raise InvalidArgumentError("an in-memory Chroma stores nothing durably; pass history=True")
+        for stream in streams:
+            stream.protect()
+        exclusive = not options.shared or (options.apply and database.directory is not None)
+        self._progress = Progress(streams.progress, exclusive, database.remote, options.takeover_after)
+        self._binding = Binding(database, self._catalog, self._progress, options.timeout)
+        self._binding.verified = options.resync
+        self._binding.check()
+        if history and options.apply and not options.resync:
+            self._binding.check_counts()
+        self.dead_letters = DeadLetters(streams.dead_letters, self._catalog)
+        self._lock = threading.Lock()
+        self._opened_at = self._newest = self.newest()
+        self._last_write: dict[str, int] = {}
+        self._applier = None
+        if options.apply:
+            self._applier = Applier(
+                streams, database, self._catalog, self._progress, self._binding, self.dead_letters, options
+            )
+        try:
+            self._reconcile()
+        except BaseException:
+            self.stop()
+            raise
+
+    def newest(self) -> int:
+        return self._streams.writes.positions().newest
+
+    def backlog(self) -> int:
+        applied = self._progress.refresh().offset
+        return self._streams.writes.positions().next_offset - 1 - applied
+
+    def write(self, id: UUID, records: list[OperationRecord]) -> None:
+        """Append validated records. A record without an ID is a delete by filter."""
+        key = self._binding.key(id)
+        if self._options.shared:
+            self._catalog.refresh()
+            if self._applier:
+                self._applier.keep_running()
+        entry = self._catalog.entries.get(key)
+        if entry is None or entry.state == "deleted":
+            raise chroma.NotFoundError(f"Collection [{id}] does not exist.")
+        self._wait_for_room(len(records))
+        if (embedding := records[0].get("embedding")) is not None:
+            self._check_dimension(key, len(embedding))
+        for record in records:
+            record["id"] = "/".join((key, record["id"])) if "id" in record else key
+        seq_id = self._streams.writes.append(records)
+        with self._lock:
+            self._newest = self._last_write[key] = max(self._newest, seq_id)
+
+    def delete(self, id: UUID, ids: list[str] | None, limit: int | None, **filters: Any) -> int | None:
+        """Delete records and return their number, or ``None`` if the filter will be evaluated later."""
+        if any(filters.values()):
+            # A filter with a limit cannot be deferred, because a replay would delete more records.
+            try:
+                self.before_read(id, wait=True, patient=limit is not None)
+                ids = self.database.collection(str(id)).get(ids, limit=limit, include=[], **filters)["ids"]
+            except Exception as error:
+                if limit is not None or (self._can_read() and is_rejection(error)):
+                    raise
+                self.write(id, [{"operation": "delete", "document": json.dumps({"ids": ids, **filters})}])
+                return None
+        records = to_records(self.database, "delete", ids or [])
+        for start in range(0, len(records), MAX_DELETE_BATCH):
+            self.write(id, records[start : start + MAX_DELETE_BATCH])
+        return len(records)
+
+    def before_read(self, id: UUID, wait: bool, patient: bool = True) -> None:
+        """If ``wait`` is set, wait for the collection's acknowledged writes, including other clients'.
+
+        Unless ``patient`` is set, the wait fails as soon as Chroma is unreachable.
+        """
+        if not self._can_read():
+            raise InvalidArgumentError(
+                "a PersistentClient with apply=False cannot read records, because it does not see another "
+                "process's index; share the database through a Chroma server"
+            )
+        if wait:
+            own = self._last_write.get(self._binding.key(id), self._opened_at)
+            self.wait_for(self.newest() if self._options.shared else own, patient=patient)
+
+    def wait_for(self, seq_id: int, timeout: float | None = None, patient: bool = True) -> None:
+        def is_applied() -> bool:
+            if not patient:
+                self.database.server.heartbeat()
+            return self._progress.refresh().position >= seq_id
+
+        if self._progress.state.position < seq_id:
+            self._wait(seq_id, is_applied, timeout)
+        self._binding.check()
+
+    def check(self) -> None:
+        self._binding.check()
+
+    def track(self, model: Model) -> Model:
+        """Add a collection that Chroma returned to the catalog, if it is new."""
+        key = self._binding.key(model.id)
+        if key not in self._catalog.entries:
+            self._binding.check()
+            self.database.sync()  # The collection must be as durable as the writes that follow.
+            self._catalog.add(key, model)
+            self._binding.verified = True
+        if self._catalog.history and self._applier and self._catalog.entries[key].base is None:
+            self._applier.copy(key)
+        return model
+
+    def lookup(self, name: str) -> Model | None:
+        """Find a collection without contacting Chroma."""
+        self._catalog.refresh()
+        for key, entry in reversed(self._catalog.existing().items()):
+            if entry.name == name:
+                description = deepcopy((entry.configuration, entry.schema, entry.metadata, entry.dimension))
+                id = UUID(self._binding.id(key))
+                return Model(id, name, *description, self.database.tenant, self.database.name)
+        return None
+
+    def describe(self, id: object) -> None:
+        """Update a collection's entry from Chroma, and finish or cancel an interrupted deletion."""
+        key = self._binding.key(id)
+
+        def change(entry: Entry) -> Entry:
+            if model := self._binding.models().get(key):
+                return entry.updated(model)
+            return entry._replace(state="deleted") if entry.state == "deleting" else entry
+
+        self.database.sync()
+        self._catalog.update(key, change)
+
+    @contextmanager
+    def deleting(self, models: Iterable[Model]) -> Iterator[None]:
+        """Record the intent first, so that the collections are not mistaken for lost ones after a crash."""
+        keys = []
+        for model in models:
+            keys.append(key := self._binding.key(model.id))
+            self._catalog.add(key, model)
+            self._catalog.update(key, lambda entry: entry._replace(state="deleting"))
+        try:
+            yield
+        except Exception:
+            with suppress(Exception):  # If Chroma is unreachable, the next `wrap` determines the outcome.
+                for key in keys:
+                    self.describe(key)
+            raise
+        self.database.sync()
+        for key in keys:
+            self._catalog.update(key, lambda entry: entry._replace(state="deleted"))
+
+    def paused(self) -> AbstractContextManager[None]:
+        """Keep every applier from writing to Chroma."""
+        return self._progress.lock(self._options.timeout)
+
+    def drain(self, timeout: float | None) -> None:
+        """Apply the backlog before closing. A client that only writes leaves that to the applier."""
+        if self._applier:
+            self.wait_for(self.newest(), timeout)
+            position = self._progress.state.position
+            self._catalog.refresh()
+            if self._catalog.history:
+                if self.database.is_reachable():
+                    self._binding.save_counts()
+            elif not self.database.remote:
+                self._streams.writes.advance("applied", position)
+                self._streams.writes.purge(position)
+        self.dead_letters.report()
+
+    def interrupt(self, timeout: float) -> bool:
+        """Stop applying, and return whether the request in flight, if any, ended within ``timeout``."""
+        self._progress.closing.set()
+        return not self.database.remote or self._progress.wait_unlocked(timeout)
+
+    def stop(self) -> None:
+        self._progress.closing.set()
+        if self._applier:
+            self._applier.stop()
+
+    def _reconcile(self) -> None:
+        """Record the changes to collections that a crash interrupted, or that were made without the log."""
+        catalog, options = self._catalog, self._options
+        if options.resync:
+            self.wait_for(self.newest())
+        known, models = catalog.existing(), self._binding.models()
+        for key, entry in known.items():
+            if key not in models and options.resync:
+                catalog.update(key, lambda entry: entry._replace(state="deleted"))
+            elif entry.state == "deleting" or (key in models and entry.updated(models[key]) != entry):
+                self.describe(key)
+            if options.resync:
+                catalog.update(key, lambda entry: entry._replace(base=None))
+        # Every collection is listed before history starts, so an interrupted copy is known to be incomplete.
+        for key, model in models.items():
+            catalog.add(key, model)
+        self._binding.check()
+        if options.history is not None:
+            copies = self._streams.copies.positions()
+            catalog.set_history(options.history)
+            if not options.history and copies.newest > copies.purged:
+                self._streams.copies.purge(copies.newest)
+        for model in models.values():
+            with suppress(chroma.NotFoundError):
+                self.track(model)
+
+    def _can_read(self) -> bool:
+        return self._options.apply or self.database.remote
+
+    def _check_dimension(self, key: str, found: int) -> None:
+        if self._catalog.entries[key].dimension is None:
+            self._catalog.update(key, lambda entry: entry._replace(dimension=entry.dimension or found))
+        if (expected := self._catalog.entries[key].dimension) not in (found, None):
+            raise chroma.InvalidArgumentError(
+                f"Collection expecting embedding with dimension of {expected}, got {found}"
+            )
+
+    def _wait_for_room(self, count: int) -> None:
+        limit = max(self._options.max_backlog - count, 0)
+        # A difference of SeqIds is an upper bound that needs no call to the log.
+        if self._newest - self._progress.state.position > limit and self.backlog() > limit:
+            try:
+                self._wait(None, lambda: self.backlog() <= limit, None)
+            except RetryError as error:
+                raise RetryError(f"the backlog is full, so this write was not stored: {error}") from error
+
+    def _wait(self, seq_id: int | None, done: Callable[[], bool], timeout: float | None) -> None:
+        """Apply writes through ``seq_id``, or all of them, until ``done`` returns true.
+
+        Fails after ``timeout`` seconds or, by default, when the applied position stops advancing.
+        """
+        started = time.monotonic()
+        position, deadline = -1, started + (math.inf if timeout is None else timeout)
+        while not done():
+            self._binding.check()
+            if timeout is None and position != self._progress.state.position:
+                position, deadline = self._progress.state.position, time.monotonic() + self._options.timeout
+            elif time.monotonic() >= deadline:
+                cause = self._applier.error if self._applier else None
+                idle = "Chroma has not responded" if self._applier else "no client with apply=True is running"
+                reason = self._progress.obstacle() or (repr(cause) if cause else idle)
+                raise RetryError(
+                    f"timed out with {self.backlog()} record(s) in the log still to be applied: {reason}"
+                ) from cause
+            if self._progress.closing.is_set():
+                raise ClosedError("the client was closed")
+            if self._applier:
+                self._applier.wait_for(seq_id or self.newest(), 0.05)
+            else:
+                time.sleep(poll_interval(started))

@@ -1,0 +1,117 @@
+"""The streams that the wrapper keeps in a log for one Chroma database."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
+from typing import Any, NamedTuple
+
+from ..._native import LogRecord, Records
+from ...errors import CursorDirectionError, InvalidArgumentError, PurgedError, RetryError
+from ...ingest import Ingest
+from ...records import OperationRecord
+
+LogSource = str | os.PathLike[str] | Ingest
+
+MARKER = "#"
+"""The ID of a record that only reserves a SeqId for a catalog change."""
+
+
+def is_directory(log: LogSource) -> bool:
+    return isinstance(log, os.PathLike) or (isinstance(log, str) and not re.match(r"\w+://", log))
+
+
+def open_log(log: LogSource) -> AbstractContextManager[Ingest]:
+    """Open a directory or URL. A log that the caller opened is left open on exit."""
+    if isinstance(log, Ingest):
+        return nullcontext(log)
+    if is_directory(log):
+        # Chroma's largest batch exceeds the default limit at about 3,000 dimensions.
+        return Ingest.open(log, max_batch_bytes=256 << 20, max_record_bytes=256 << 20)
+    if isinstance(log, str):
+        return Ingest.connect(log)
+    raise InvalidArgumentError(f"log: expected a directory, a URL or an Ingest, found {type(log).__name__}")
+
+
+def split_id(record: LogRecord) -> tuple[str, str | None]:
+    """Return a write's collection key and Chroma ID. The ID is ``None`` for a delete by filter."""
+    key, separator, id = record.id.partition("/")
+    return key, id if separator else None
+
+
+class Positions(NamedTuple):
+    purged: int
+    newest: int
+    next_offset: int
+
+
+class Stream:
+    """One stream of a log."""
+
+    def __init__(self, log: Ingest, name: str) -> None:
+        self.log = log
+        self.name = name
+
+    def positions(self) -> Positions:
+        return Positions(*self.log._store.positions(self.name))
+
+    def append(self, records: Iterable[OperationRecord]) -> int:
+        """Append a non-empty batch and return its last SeqId."""
+        return self.log.submit(self.name, records)[-1]
+
+    def append_json(self, value: Mapping[str, Any], next_offset: int) -> int:
+        """Append ``value`` and return its SeqId. Raises ``OffsetConflictError`` if the stream has grown."""
+        record = OperationRecord(id=MARKER, document=json.dumps(value))
+        return self.log.submit(self.name, [record], next_offset=next_offset)[0]
+
+    def batches(self, after: int, last: int) -> Iterator[Records]:
+        """Yield all records after SeqId ``after``, through the record ``last``, or raise."""
+        if after >= last:
+            return
+        for batch in self.log.read_batches(self.name, after, last):
+            # A read from 0 silently starts at the purge point.
+            if after == 0 and batch[0].log_offset != 1:
+                break
+            after = batch[-1].seq_id
+            yield batch
+        if after < last:
+            if (purged := self.positions().purged) > after:
+                raise PurgedError(f"stream {self.name} was purged through SeqId {purged}; restore a backup")
+            raise RetryError(f"could not read stream {self.name} after SeqId {after}")
+
+    def records(self, after: int) -> Iterator[LogRecord]:
+        for batch in self.batches(after, self.positions().newest):
+            yield from batch
+
+    def cursor(self, name: str) -> int | None:
+        return next((cursor.seq_id for cursor in self.log.cursors(self.name) if cursor.name == name), None)
+
+    def advance(self, cursor: str, seq_id: int) -> None:
+        """Move a cursor to ``seq_id``, unless another client has moved it further."""
+        with suppress(CursorDirectionError, PurgedError):
+            self.log.advance_cursor(self.name, cursor, seq_id)
+
+    def protect(self) -> None:
+        """Keep retention and manual purges from removing the stream's records."""
+        if self.cursor("keep") is None:
+            self.advance("keep", self.positions().purged)
+
+    def purge(self, seq_id: int) -> None:
+        """Purge through ``seq_id``, or as far as the cursors of other consumers allow."""
+        self.advance("keep", seq_id)
+        self.log.purge(self.name)
+
+
+class Streams(NamedTuple):
+    writes: Stream
+    catalog: Stream
+    progress: Stream
+    copies: Stream
+    dead_letters: Stream
+
+    @classmethod
+    def of(cls, log: Ingest, tenant: str, database: str) -> Streams:
+        return cls(*(Stream(log, f"chroma/{tenant}/{database}/{name}") for name in cls._fields))

@@ -1,0 +1,116 @@
+"""The checks that Chroma's engine makes after its Python client has accepted a write.
+
+The exception types are those of Chroma 1.5.9, where they depend on whether the engine is embedded or remote.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from chromadb.errors import ChromaError, InternalError, InvalidArgumentError
+
+from ...records import Operation, OperationRecord
+from .database import Database
+
+Column = Sequence[Any] | None
+
+
+def to_records(
+    database: Database,
+    operation: Operation,
+    ids: Sequence[str],
+    embeddings: Column = None,
+    metadatas: Column = None,
+    documents: Column = None,
+    uris: Column = None,
+) -> list[OperationRecord]:
+    """Return the records that Chroma would store, or raise the error that it would raise."""
+    remote = database.remote
+    records = [OperationRecord(id=_text(id, remote), operation=operation) for id in ids]
+    if operation == "delete":
+        return records
+    if len(ids) > database.max_batch_size:
+        message = f"Batch size {len(ids)} exceeds the limit of {database.max_batch_size}"
+        raise (ValueError if remote else InternalError)(message)
+    if any(column is not None and len(column) != len(ids) for column in (embeddings, metadatas)):
+        raise InvalidArgumentError(f"The embedding function must return {len(ids)} embeddings, one per ID")
+    for index, record in enumerate(records):
+        if metadatas is not None and metadatas[index]:
+            values = {
+                _text(key, remote): _value(key, value, operation, remote)
+                for key, value in metadatas[index].items()
+            }
+            if operation == "add":
+                values = {key: value for key, value in values.items() if value is not None}
+            record["metadata"] = values
+        if documents is not None and documents[index] is not None:
+            record["document"] = _text(documents[index], remote)
+        if uris is not None and uris[index] is not None:
+            record["uri"] = _text(uris[index], remote)
+    for metadata in metadatas or ():
+        for key in metadata or ():
+            if key[:1] in ("", "#", "$"):
+                raise InvalidArgumentError(f"Metadata key {key!r} must not be empty or start with # or $")
+    if embeddings is not None:
+        for record, row in zip(records, _matrix(embeddings)):
+            record["embedding"] = row
+    if "" in ids:
+        raise InvalidArgumentError("An ID must not be empty")
+    return records
+
+
+def _matrix(embeddings: Sequence[Any]) -> Any:
+    shapes = set(map(np.shape, embeddings))
+    if any(len(shape) != 1 for shape in shapes):
+        raise TypeError(f"Each embedding must be one-dimensional, got shapes {sorted(shapes)}")
+    if len(shapes) > 1 or shapes == {(0,)}:
+        raise InvalidArgumentError(f"Embeddings must have the same positive dimension, got {sorted(shapes)}")
+    with np.errstate(over="ignore"):
+        matrix = np.array(embeddings, dtype=np.float32)
+    if not np.isfinite(matrix).all():
+        raise InvalidArgumentError("Embeddings must be finite float32 values, got NaN or infinity")
+    return matrix
+
+
+def _wrong_type(message: str, remote: bool) -> Exception:
+    return ChromaError(message) if remote else TypeError(message)  # type: ignore[abstract]
+
+
+def _text(value: object, remote: bool) -> str:
+    if not isinstance(value, str):
+        raise _wrong_type(f"Expected a str, got {type(value).__name__}", remote)
+    try:
+        value.encode()
+    except UnicodeEncodeError as error:
+        if remote:
+            raise TypeError(str(error)) from None
+        raise
+    return value
+
+
+def _value(key: str, value: Any, operation: Operation, remote: bool) -> Any:
+    if isinstance(value, str):
+        return _text(value, remote=True)  # Both clients raise TypeError for a metadata value.
+    if isinstance(value, int):
+        if -(2**63) <= value < 2**63:
+            return value
+        if (0 < value < 2**64) if remote else value.bit_length() < 1024:
+            return float(value)
+        raise TypeError(f"Metadata {key!r} is an integer outside the supported range")
+    if isinstance(value, list):
+        items = [_value(key, item, "add", remote) for item in value]
+        if None in items:
+            # An embedded Chroma raises this after storing the list, and can never read the collection again.
+            raise InvalidArgumentError(f"Metadata {key!r} is a list that contains NaN or infinity")
+        return list(map(float, items)) if any(isinstance(item, float) for item in items) else items
+    if isinstance(value, float) and math.isfinite(value):
+        return value
+    # NaN and infinity become null in JSON. An embedded Chroma converts to JSON only after validating.
+    if isinstance(value, float) and not remote:
+        return None
+    if isinstance(value, float | None) and operation != "add":
+        return None
+    raise _wrong_type(f"Metadata {key!r} cannot be {value!r} in {operation}", remote)

@@ -1,0 +1,180 @@
+"""Visibility, dead letters, purging and memory use of a wrapped client."""
+
+import re
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
+from pathlib import Path
+
+import chromadb
+import numpy as np
+import pytest
+import stratalog
+from stratalog.chroma import RejectedError
+from stratalog.chroma.wrapper import applier, database
+from stratalog.errors import ClosedError, ConflictError, InvalidArgumentError, RetryError
+
+from .conftest import TIMEOUT, kill, rebuild, wait_until, wrap
+from .workload import FULL_SIZE, contents, execute, operations, predict
+
+WRITES = "chroma/default_tenant/default_database/writes"
+
+
+def test_threads_on_every_backend(stock, fresh, ingest):
+    histories = {f"thread-{seed}": list(islice(operations(seed, f"thread-{seed}"), 12)) for seed in range(3)}
+
+    def work(name):
+        client.create_collection(name)
+        for operation in histories[name]:
+            execute(client, operation)
+
+    with wrap(stock, ingest, history=True, max_backlog=10) as client, ThreadPoolExecutor(3) as pool:
+        list(pool.map(work, histories))
+    rebuild(fresh, ingest)
+    assert contents(stock) == contents(fresh) == predict({}, sum(histories.values(), []))
+
+
+def test_writes_are_batched_until_flushed(stock, log, monkeypatch):
+    sizes, add = [], stock._server._add
+    monkeypatch.setattr(stock._server, "_add", lambda **call: (sizes.append(len(call["ids"])), add(**call)))
+    with wrap(stock, log, read_your_writes=False) as client:
+        pair = client.create_collection("even"), client.create_collection("odd")
+        for number in range(20):
+            pair[number % 2].add(str(number), [1, 2])
+        assert pair[0].count() == 0
+        client.flush()
+        assert (pair[0].count(), client.backlog, sizes) == (10, 0, [10, 10])
+    with pytest.raises(ClosedError):
+        pair[0].add("late", [1, 2])
+
+
+def test_databases_are_separate(stock, log):
+    stock._admin_client.create_database("other")
+    with wrap(stock, log) as client:
+        first = client.create_collection("main")
+        client.set_database("other")
+        client.create_collection("main").add("b", [1])
+        first.add("a", [1, 2])
+    assert stock.get_collection("main").get()["ids"] == ["a"]
+    stock.set_database("other")
+    assert stock.get_collection("main").get()["ids"] == ["b"]
+
+
+def test_rejected_writes_are_kept_and_reported_once(stock, ingest):
+    with wrap(stock, ingest) as client:
+        good, resized, removed = map(client.create_collection, ["good", "resized", "removed"])
+        stock.get_collection("resized").add("x", [1, 2, 3])
+        stock.delete_collection("removed")
+        for id, collection in zip("abcde", [good, resized, good, removed, good]):
+            collection.add(id, [1, 2], {"k": 1})
+        with pytest.raises(RejectedError, match="dimension") as raised:
+            client.flush()
+        assert raised.value.count == 2
+        assert good.get()["ids"] == ["a", "c", "e"]
+    with wrap(stock, ingest) as client:
+        found = [(d.collection, d.record["id"], d.record["metadata"]) for d in client.dead_letters()]
+        assert found == [("resized", "b", {"k": 1}), ("removed", "d", {"k": 1})]
+
+
+def test_clients_agree_on_dimension_and_deletion(server, ingest):
+    with wrap(server.client, ingest) as first, wrap(server.client, ingest) as second:
+        one, other = first.create_collection("main"), second.get_collection("main")
+        one.add("a", [1, 2])
+        with pytest.raises(chromadb.errors.InvalidArgumentError):
+            other.add("b", [1])
+        assert other.count() == 1
+        one.add("b", [1, 2])
+        first.delete_collection("main")
+        assert first.create_collection("main").count() == 0
+        with pytest.raises(chromadb.errors.NotFoundError):
+            other.add("c", [1, 2])
+
+
+def test_applier_resumes_after_another_purged_past_it(server, ingest, monkeypatch):
+    monkeypatch.setattr(applier, "SERVER_PURGE_DELAY", 0)
+    with wrap(server.client, ingest) as idle:
+        with wrap(server.client, ingest) as busy:
+            for id in "abc":
+                busy.get_or_create_collection("main").add(id, [1, 2])
+                busy.flush()
+        assert len(list(ingest.read(WRITES))) == 1
+        idle.get_collection("main").add("d", [1, 2])
+        assert idle.get_collection("main").count() == 4
+
+
+def test_log_is_purged_only_after_index_is_synced(stock, tmp_path, monkeypatch):
+    attempts, synced = [], set()
+
+    def fail(path):
+        attempts.append(path)
+        raise OSError("injected")
+
+    with stratalog.Ingest.ephemeral() as log:
+        client = wrap(stock, log, linger=0)
+        collection = client.create_collection("main", configuration={"hnsw": {"sync_threshold": 2}})
+        client.flush()
+        monkeypatch.setattr(database, "_sync", fail)
+        collection.add(list("abc"), np.eye(3))
+        wait_until(lambda: len(attempts) > 1)
+        with pytest.raises(RetryError, match="injected"):
+            client.close(0)
+        assert sum(record.operation == "add" for record in log.read(WRITES)) == 3
+        monkeypatch.setattr(database, "_sync", synced.add)
+        wrap(stock, log).close()
+        assert not list(log.read(WRITES))
+    files = set(tmp_path.glob("chroma/*/*"))
+    assert files and files <= synced
+
+
+def test_other_database_is_refused(stock, fresh, log):
+    with wrap(stock, log, apply=False) as client:
+        client.create_collection("main").add("a", [1, 2])
+    fresh.create_collection("main")
+    with pytest.raises(ConflictError, match="another Chroma database"):
+        wrap(fresh, log)
+    wrap(stock, log).close()
+    assert stock.get_collection("main").count() == 1
+
+
+def test_invalid_arguments(stock, log, tmp_path):
+    for options in [{"linger": -1}, {"max_backlog": 0}, {"timeout": float("nan")}, {"history": "no"}]:
+        with pytest.raises(InvalidArgumentError, match=next(iter(options))):
+            wrap(stock, log, **options)
+    for arguments in [(None, log), (stock, None), (stock, tmp_path / "chroma")]:
+        with pytest.raises(InvalidArgumentError):
+            wrap(*arguments)
+    with wrap(stock, log) as client, pytest.raises(InvalidArgumentError, match="unwrapped"):
+        wrap(client, tmp_path / "other")
+
+
+def test_exit_drains_backlog_and_plugin_is_not_needed(stock, tmp_path):
+    script = """if True:
+        import sys
+        sys.modules["hnswlib"] = sys.modules["stratalog.chroma.plugin"] = None
+        import chromadb, stratalog.chroma
+        client = stratalog.chroma.wrap(chromadb.PersistentClient("chroma"), "log", linger=3600, timeout=300)
+        client.create_collection("main").add("a", [1, 2])
+    """
+    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, timeout=TIMEOUT)
+    assert stock.get_collection("main").count() == 1
+
+
+def anonymous_mib():
+    """Return the resident memory, excluding mapped files, which the kernel can reclaim."""
+    return int(re.search(r"RssAnon:\s*(\d+)", Path("/proc/self/status").read_text())[1]) / 1024
+
+
+def test_memory_does_not_grow_with_backlog(server, log):
+    batches, dimension = (1000, 128) if FULL_SIZE else (40, 1024)
+    client = wrap(server.client, log, max_backlog=2_000_000)
+    collection, vectors, samples = client.create_collection("main"), np.ones((1000, dimension), "f"), []
+    kill(server.process)
+    for batch in range(batches):
+        collection.add([f"{batch}-{k}" for k in range(1000)], vectors)
+        samples.append(anonymous_mib())
+    assert client.backlog >= batches * 1000
+    with pytest.raises(RetryError):
+        client.close(0)
+    print("MiB:", samples[batches // 10 - 1 :: batches // 10])
+    assert min(samples[-5:]) - max(samples[: batches // 4]) < 60
