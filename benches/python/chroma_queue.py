@@ -1,6 +1,6 @@
 """Compares SQLite's ``embeddings_queue`` with stratalog on the same records and disk.
 
-    pip install './src/python[chroma]'
+    pip install './src/python[chroma-plugin]'
     python benches/python/chroma_queue.py
 
 Both engines sync every batch, and they run alternately. The output is a Markdown table of the medians and the

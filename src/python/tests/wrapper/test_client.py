@@ -49,6 +49,15 @@ def test_writes_are_batched_until_flushed(stock, log, monkeypatch):
         pair[0].add("late", [1, 2])
 
 
+def test_ignored_update_does_not_affect_later_add(stock, log):
+    with wrap(stock, log) as client:
+        collection = client.create_collection("main")
+        collection.update("a", [1, 1])
+        for id in "ab":
+            collection.add(id, [2, 2])
+            assert collection.peek(1)["embeddings"].tolist() == [[2, 2]]
+
+
 def test_databases_are_separate(stock, log):
     stock._admin_client.create_database("other")
     with wrap(stock, log) as client:

@@ -118,6 +118,7 @@ def test_server_killed_under_load(server, log):
 def test_backlog_is_bounded_and_survives_close_during_outage(server, log):
     client = wrap(server.client, log, max_backlog=5, timeout=0.2)
     collection = client.create_collection("main")
+    collection.add("first", [1, 2])
     client.flush(TIMEOUT)
     kill(server.process)
     for id in "abcde":
@@ -130,7 +131,7 @@ def test_backlog_is_bounded_and_survives_close_during_outage(server, log):
             call()
     server.start()
     wrap(server.client, log).close()
-    assert server.client.get_collection("main").get()["ids"] == list("abcde")
+    assert server.client.get_collection("main").get()["ids"] == ["first", *"abcde"]
 
 
 def work(port, url, seed, apply):

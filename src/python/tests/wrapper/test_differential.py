@@ -64,6 +64,11 @@ def outcome(function, *arguments):
         return function(*arguments)
     except Exception as error:
         return type(error)
+    except BaseException as error:
+        # Chroma panics if the configuration of a deleted collection is modified.
+        if type(error).__name__ != "PanicException":
+            raise
+        return type(error)
 
 
 def descriptions(client):
@@ -123,6 +128,8 @@ class WrappedAndStock(RuleBasedStateMachine):
     def write(self, handle, calls):
         for method, columns in calls:
             self.on(handle, lambda c: getattr(c, method)(**columns))
+            # Chroma replays its queue after the first read. An early read keeps that from changing results.
+            outcome(self.handles[self.stock][handle].count)
 
     @rule(handle=HANDLES, method=st.sampled_from(["get", "delete"]), selection=FILTERS)
     def select(self, handle, method, selection):

@@ -97,7 +97,7 @@ class WrappedClient(Client):
 
     @property
     def backlog(self) -> int:
-        """The number of log records that remain to be applied to the current database."""
+        """The number of unapplied records for the current database, including changes to collections."""
         return self._session().backlog()
 
     def flush(self, timeout: float | None = None) -> int:

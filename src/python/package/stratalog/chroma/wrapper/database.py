@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from chromadb import Collection, errors
 from chromadb.api import ServerAPI
@@ -105,6 +105,11 @@ class Database:
         elif first.operation == "delete":
             collection.delete(ids)
         else:
+            if first.operation == "update" and first.encoding is not None:
+                # Chroma 1.5.9 can replay its own queue over its index, and then applies the embedding of an
+                # ignored update to a later add. An unused ID prevents that, but still sets the dimension.
+                present = set(collection.get(ids, include=[])["ids"])
+                ids = [id if id in present else uuid4().hex for id in ids]
             getattr(collection, first.operation)(
                 ids,
                 embeddings=_column([record.embedding for record in records]),

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from datetime import datetime
 from typing import Any, NamedTuple, cast
+from uuid import uuid4
 
 import numpy as np
 from chromadb.api import ClientAPI
@@ -149,7 +150,7 @@ def _create(database: Database, name: str, entry: Entry) -> str:
             database.server._modify(model.id, new_metadata=entry.metadata, **scope)
     if entry.dimension:
         # Updating a missing record sets the dimension, which a collection keeps even when it is empty.
-        database.collection(str(model.id)).update("missing", np.ones(entry.dimension, np.float32))
+        database.collection(str(model.id)).update(uuid4().hex, np.ones(entry.dimension, np.float32))
     return str(model.id)
 
 
