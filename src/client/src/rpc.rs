@@ -28,7 +28,9 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) fn backoff() -> impl Iterator<Item = Duration> {
     ExponentialBuilder::new()
         .with_min_delay(INITIAL_BACKOFF)
-        .with_max_delay(MAX_BACKOFF)
+        // Jitter, which can double a delay, keeps rejected clients from returning together.
+        .with_max_delay(MAX_BACKOFF / 2)
+        .with_jitter()
         .without_max_times()
         .build()
 }
@@ -154,14 +156,14 @@ impl RpcClient {
                 }
                 Some(error) => return Err(error),
                 None if self.is_now_verified(&status) => delays = backoff(),
-                None if is_transport_error(status.code()) => {}
+                None if is_transport_error(&status) => {}
                 None if id.is_some() && status.code() == Code::Aborted => {
                     return Err(self.no_response(effect, &status, true));
                 }
                 None if may_have_arrived => return Err(self.no_response(effect, &status, true)),
                 None => return Err(self.rejection(&status)),
             }
-            may_have_arrived |= !is_connect_error(&status) && rejecting_instance(&status).is_none();
+            may_have_arrived |= !is_connect_error(&status) && !was_refused(&status);
             let delay = delays.next().unwrap_or(MAX_BACKOFF);
             if Instant::now() + delay >= deadline {
                 return Err(self.no_response(effect, &status, may_have_arrived));
@@ -244,12 +246,19 @@ impl RpcClient {
     }
 }
 
-/// Returns whether `code` indicates a broken or slow connection, or a service that is shutting down.
-pub(crate) fn is_transport_error(code: Code) -> bool {
-    matches!(
-        code,
-        Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal
-    )
+/// Returns whether `status` indicates a broken or slow connection, or a service that is busy or stopping.
+pub(crate) fn is_transport_error(status: &Status) -> bool {
+    // Only a local status has a source. Tonic maps some HTTP/2 errors to codes such as `ResourceExhausted`.
+    status.source().is_some()
+        || matches!(
+            status.code(),
+            Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal
+        )
+}
+
+/// Returns whether the service did not execute the call but may accept a retry.
+pub(crate) fn was_refused(status: &Status) -> bool {
+    status::is_overloaded(status) || rejecting_instance(status).is_some()
 }
 
 /// Returns the service instance's ID if it rejected the call because the client has not verified it.

@@ -5,14 +5,16 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
 
+use backon::Retryable as _;
 use stratalog::ingest::{Error, Result};
 use stratalog::stats::SnapshotReport;
 use stratalog::{Error as LogError, Log};
 use stratalog_proto::status;
 use stratalog_proto::v1::SnapshotRequest;
 
-use crate::rpc::{RpcClient, describe, is_transport_error};
+use crate::rpc::{RpcClient, backoff, describe, is_transport_error};
 
 /// Downloads the files and takes a local snapshot of them, which verifies them before `target` is replaced.
 pub(crate) fn fetch(rpc: &Arc<RpcClient>, target: &Path) -> Result<SnapshotReport> {
@@ -48,10 +50,13 @@ async fn download(rpc: &RpcClient, download_dir: &Path) -> Result<()> {
     let unreachable = |reason| Error::Unreachable { address: rpc.address.clone(), reason };
     let to_error = |status: &tonic::Status| match status::from_status(status) {
         Some(error) => error,
-        None if is_transport_error(status.code()) => unreachable(describe(status)),
+        None if is_transport_error(status) => unreachable(describe(status)),
         None => rpc.rejection(status),
     };
-    let response = rpc.client().snapshot(rpc.streaming_request(SnapshotRequest {})).await;
+    let deadline = Instant::now() + rpc.deadline;
+    let start = || async { rpc.client().snapshot(rpc.streaming_request(SnapshotRequest {})).await };
+    let delays = backoff().take_while(|delay| Instant::now() + *delay < deadline);
+    let response = start.retry(delays).when(status::is_overloaded).await;
     let mut parts = response.map_err(|status| to_error(&status))?.into_inner();
     let mut current: Option<(PathBuf, File)> = None;
     loop {

@@ -103,6 +103,14 @@ impl InFlightBatch {
     }
 }
 
+/// How an open stream ended, and whether any batch completed on it.
+enum StreamEnd {
+    /// The service wrote none of the unacknowledged batches.
+    Refused { made_progress: bool },
+    /// The unacknowledged batches may have been written.
+    Closed { made_progress: bool },
+}
+
 /// The sending half of a [`SubmitStream`].
 #[derive(Debug)]
 pub(crate) struct SubmitHandle {
@@ -215,15 +223,18 @@ impl SubmitStream {
             None => false,
             Some(Ok(responses)) => {
                 TIMED_OUT.clone_into(&mut self.last_error);
-                self.exchange(&mut responses.into_inner(), &outgoing).await
+                match self.exchange(&mut responses.into_inner(), &outgoing).await {
+                    StreamEnd::Refused { made_progress } => return made_progress,
+                    StreamEnd::Closed { made_progress } => made_progress,
+                }
             }
             Some(Err(status)) => {
                 self.last_error = rpc::describe(&status);
-                if rpc::rejecting_instance(&status).is_some() {
+                if rpc::was_refused(&status) {
                     // The service read none of the batches.
                     return rpc.is_now_verified(&status);
                 }
-                if !rpc::is_transport_error(status.code()) {
+                if !rpc::is_transport_error(&status) {
                     // A retry would be rejected too.
                     while self.reject_oldest(&status, &send_gate) {}
                 }
@@ -236,35 +247,38 @@ impl SubmitStream {
         made_progress
     }
 
-    /// Sends new batches and handles responses on an open stream. Returns whether any batch completed.
+    /// Sends new batches and handles responses until the stream ends.
     async fn exchange(
         &mut self,
         responses: &mut Streaming<SubmitOutcome>,
         outgoing: &mpsc::UnboundedSender<Outgoing>,
-    ) -> bool {
+    ) -> StreamEnd {
         let (mut made_progress, mut is_closed) = (false, false);
         // A queued batch is sent even after its deadline, with a timeout of 0.
         let send_gate = OnceLock::from(true);
         loop {
             if is_closed && self.in_flight.is_empty() {
-                return made_progress;
+                return StreamEnd::Closed { made_progress };
             }
             tokio::select! {
                 result = responses.message() => match result {
                     Ok(Some(outcome)) => {
                         if !self.complete(outcome) {
-                            return made_progress;
+                            return StreamEnd::Closed { made_progress };
                         }
                         made_progress = true;
                     }
-                    Ok(None) => return made_progress,
+                    Ok(None) => return StreamEnd::Closed { made_progress },
                     Err(status) => {
                         self.last_error = rpc::describe(&status);
-                        if !rpc::is_transport_error(status.code()) {
+                        if rpc::was_refused(&status) {
+                            return StreamEnd::Refused { made_progress };
+                        }
+                        if !rpc::is_transport_error(&status) {
                             // Responses arrive in order, so the oldest batch caused the error.
                             self.reject_oldest(&status, &send_gate);
                         }
-                        return made_progress;
+                        return StreamEnd::Closed { made_progress };
                     }
                 },
                 batch = self.rx.recv(), if !is_closed => match batch {
@@ -280,7 +294,7 @@ impl SubmitStream {
                     if self.in_flight.len() > 2 * MAX_BATCHES as usize
                         || self.expired_bytes() > MAX_BYTES as usize
                     {
-                        return made_progress;
+                        return StreamEnd::Closed { made_progress };
                     }
                 }
             }

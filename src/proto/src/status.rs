@@ -16,6 +16,7 @@ use crate::v1::SubmitError;
 
 const DOMAIN: &str = "stratalog";
 const KIND_KEY: &str = "kind";
+const OVERLOADED: &str = "OVERLOADED";
 const VOLUME_FULL: &str = "VOLUME_FULL";
 /// The reason for errors that clients distinguish only by kind.
 const OTHER: &str = "OTHER";
@@ -42,7 +43,7 @@ pub fn to_status(error: &Error) -> Status {
 /// An unknown reason or a malformed field results in [`Error::Remote`] with the server's message.
 #[must_use]
 pub fn from_status(status: &Status) -> Option<Error> {
-    let ErrorInfo { reason, metadata, .. } = error_info(status)?;
+    let ErrorInfo { reason, metadata, .. } = error_info(status).filter(|info| info.reason != OVERLOADED)?;
     Some(decode_error(&reason, &metadata).unwrap_or_else(|| Error::Remote {
         // `Conflict` is the safe default, because it makes the caller check the log before retrying.
         kind: get(&metadata, KIND_KEY).unwrap_or(ErrorKind::Conflict),
@@ -54,6 +55,24 @@ pub fn from_status(status: &Status) -> Option<Error> {
 #[must_use]
 pub fn is_volume_full(status: &Status) -> bool {
     error_info(status).is_some_and(|info| info.reason == VOLUME_FULL)
+}
+
+/// Returns the status of a request that was not executed because one of the service's limits is reached.
+#[must_use]
+pub fn overloaded(limit: &str) -> Status {
+    let fields = [(KIND_KEY.to_owned(), ErrorKind::Retry.encode())];
+    let message = format!("the service is overloaded: {limit}; retry later");
+    Status::with_error_details(
+        Code::Unavailable,
+        message,
+        ErrorDetails::with_error_info(OVERLOADED, DOMAIN, fields),
+    )
+}
+
+/// Returns `true` if the status was created by [`overloaded`].
+#[must_use]
+pub fn is_overloaded(status: &Status) -> bool {
+    error_info(status).is_some_and(|info| info.reason == OVERLOADED)
 }
 
 fn error_info(status: &Status) -> Option<ErrorInfo> {

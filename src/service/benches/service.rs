@@ -108,7 +108,7 @@ fn is_selected(name: &str) -> bool {
 fn serve(runtime: &Runtime, ingest: &Ingest) -> (String, Client, Ingest, tokio::sync::oneshot::Sender<()>) {
     let mut config = Config::default();
     config.listen.set_port(0);
-    config.limits.max_uncompacted_records = u64::MAX;
+    config.limits.max_uncompacted_records = i64::MAX as u64;
     let server = runtime.block_on(Server::bind(ingest.clone(), config)).unwrap();
     let address = format!("http://{}", server.address());
     let (shutdown_tx, shutdown_rx) = tokio::sync::oneshot::channel();

@@ -1,45 +1,192 @@
-//! Bearer token authentication.
+//! Bearer tokens, their rights, and the reloading of tokens and certificates.
 
-use std::path::Path;
+use std::fmt;
+use std::path::{Path, PathBuf};
 
+use axum::http::HeaderValue;
 use secrecy::{ExposeSecret as _, SecretString};
 use subtle::ConstantTimeEq as _;
-use tonic::{Request, Status};
+use tokio::sync::watch;
+use tonic::Status;
 
-use crate::config::ConfigError;
+use crate::config::{Config, ConfigError, Tls};
+use crate::server::tls::Acceptor;
 
-#[derive(Debug, Clone)]
-pub(crate) struct Authenticator {
-    /// The required `authorization` header, or `None` if authentication is disabled.
-    header: Option<SecretString>,
+/// What a token allows. Each right includes the lower ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Right {
+    Read,
+    Write,
+    Admin,
 }
 
-impl Authenticator {
-    pub(crate) fn load(token_file: Option<&Path>) -> Result<Self, ConfigError> {
-        let Some(path) = token_file else { return Ok(Authenticator { header: None }) };
+impl Right {
+    /// Returns the right that a method requires, or `None` if it needs no token. The default is `Admin`.
+    pub(crate) fn required_by(service: &str, method: &str) -> Option<Right> {
+        Some(match service {
+            "grpc.health.v1.Health" => return None,
+            "grpc.reflection.v1.ServerReflection" => Right::Read,
+            "stratalog.v1.Ingest" => match method {
+                "Read" | "Subscribe" | "Watch" | "GetStatus" | "VerifyHistory" | "GetCollection"
+                | "Locate" | "ListBacklogs" | "ListCollections" | "GetProducer" => Right::Read,
+                "Submit" | "SubmitAll" | "AdvanceCursor" | "RollbackCursor" | "DropCursor" | "Fork"
+                | "NameCollection" => Right::Write,
+                _ => Right::Admin,
+            },
+            "chroma.LogService" => match method {
+                "ScoutLogs"
+                | "ScoutLogFragments"
+                | "PullLogs"
+                | "GetAllCollectionInfoToCompact"
+                | "InspectDirtyLog"
+                | "InspectLogState" => Right::Read,
+                "PushLogs" | "ForkLogs" | "UpdateCollectionLogOffset" => Right::Write,
+                _ => Right::Admin,
+            },
+            _ => Right::Admin,
+        })
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Right::Read => "read",
+            Right::Write => "write",
+            Right::Admin => "admin",
+        }
+    }
+}
+
+struct Token {
+    /// The `authorization` header that presents the token.
+    header: SecretString,
+    right: Right,
+}
+
+impl Token {
+    fn read_all(path: &Path) -> Result<Vec<Token>, ConfigError> {
         // The error omits the path because it may be the token itself, given by mistake.
         let contents = std::fs::read_to_string(path)
             .map_err(|error| ConfigError(format!("failed to read token_file: {error}")))?;
-        let invalid =
-            |requirement| ConfigError(format!("token_file {} must contain {requirement}", path.display()));
-        match contents.trim() {
-            "" => Err(invalid("a token")),
-            // Other characters cannot be sent in a gRPC header.
-            token if !token.bytes().all(|byte| (b' '..=b'~').contains(&byte)) => {
-                Err(invalid("one line of printable ASCII"))
+        let (mut tokens, path) = (Vec::<Token>::new(), path.display());
+        let lines = contents.lines().map(str::trim).zip(1..);
+        for (line, number) in lines.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')) {
+            let invalid =
+                |what| ConfigError(format!("token_file {path}, line {number}, must contain {what}"));
+            let token = Token::parse(line).map_err(invalid)?;
+            if tokens.iter().any(|other| other.right != token.right && other.matches(token.as_bytes())) {
+                return Err(invalid("a token that does not already have another right"));
             }
-            token => Ok(Authenticator { header: Some(format!("Bearer {token}").into()) }),
+            tokens.push(token);
+        }
+        if tokens.is_empty() {
+            return Err(ConfigError(format!("token_file {path} must contain a token")));
+        }
+        Ok(tokens)
+    }
+
+    /// Parses a line, or returns what it should contain. A misspelled right never becomes an admin token.
+    fn parse(line: &str) -> Result<Token, &'static str> {
+        let words: Vec<_> = line.split_whitespace().collect();
+        let is_first =
+            |right: &Right| words.first().is_some_and(|word| word.eq_ignore_ascii_case(right.name()));
+        let (right, token) =
+            match ([Right::Read, Right::Write, Right::Admin].into_iter().find(is_first), &*words) {
+                (Some(right), [_, token]) => (right, token),
+                (None, [token]) => (Right::Admin, token),
+                _ => return Err("`read`, `write` or `admin`, followed by one token without spaces"),
+            };
+        // Other characters cannot be sent in a gRPC header.
+        if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err("only printable ASCII");
+        }
+        Ok(Token { header: format!("Bearer {token}").into(), right })
+    }
+
+    fn as_bytes(&self) -> &[u8] {
+        self.header.expose_secret().as_bytes()
+    }
+
+    fn matches(&self, header: &[u8]) -> bool {
+        self.as_bytes().ct_eq(header).into()
+    }
+}
+
+/// The contents of the credential files. A field is `None` if that feature is disabled.
+#[derive(Default)]
+struct Loaded {
+    tokens: Option<Vec<Token>>,
+    tls: Option<Acceptor>,
+}
+
+/// A handle to the tokens and certificates of a [`Server`](crate::Server).
+#[derive(Clone)]
+pub struct Credentials {
+    token_file: Option<PathBuf>,
+    tls_files: Option<Tls>,
+    loaded: watch::Sender<Loaded>,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").finish_non_exhaustive()
+    }
+}
+
+impl Credentials {
+    /// Returns the credentials of a listener that requires neither tokens nor TLS.
+    pub(crate) fn none() -> Self {
+        Credentials { token_file: None, tls_files: None, loaded: watch::Sender::default() }
+    }
+
+    pub(crate) fn load(config: &Config) -> Result<Self, ConfigError> {
+        let (token_file, tls_files) = (config.token_file.clone(), config.tls.clone());
+        let credentials = Credentials { token_file, tls_files, ..Credentials::none() };
+        credentials.reload()?;
+        Ok(credentials)
+    }
+
+    /// Reads the token file and the TLS files again.
+    ///
+    /// The tokens apply at once, and streams that were opened with a revoked token end. The certificates
+    /// apply to new connections.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or invalid. All previous tokens and certificates then stay in effect.
+    pub fn reload(&self) -> Result<(), ConfigError> {
+        let tokens = self.token_file.as_deref().map(Token::read_all).transpose()?;
+        let tls = self.tls_files.as_ref().map(Acceptor::load).transpose()?;
+        self.loaded.send_replace(Loaded { tokens, tls });
+        Ok(())
+    }
+
+    pub(crate) fn tls(&self) -> Option<Acceptor> {
+        self.loaded.borrow().tls.clone()
+    }
+
+    /// Checks that an `authorization` header grants the `required` right.
+    pub(crate) fn check(&self, header: Option<&HeaderValue>, required: Right) -> Result<(), Status> {
+        let Some(tokens) = &self.loaded.borrow().tokens else { return Ok(()) };
+        let header = header.ok_or_else(|| Status::unauthenticated("missing bearer token"))?;
+        match tokens.iter().find(|token| token.matches(header.as_bytes())) {
+            None => Err(Status::unauthenticated("invalid bearer token")),
+            Some(token) if token.right >= required => Ok(()),
+            Some(token) => Err(Status::permission_denied(format!(
+                "this request requires {} rights, but the token has {} rights",
+                required.name(),
+                token.right.name()
+            ))),
         }
     }
 
-    pub(crate) fn check(&self, request: Request<()>) -> Result<Request<()>, Status> {
-        let Some(expected) = &self.header else { return Ok(request) };
-        match request.metadata().get("authorization") {
-            Some(header) if header.as_bytes().ct_eq(expected.expose_secret().as_bytes()).into() => {
-                Ok(request)
+    /// Completes when `header` no longer grants the `required` right.
+    pub(crate) async fn revoked(&self, header: Option<&HeaderValue>, required: Right) -> Status {
+        let mut reloads = self.loaded.subscribe();
+        loop {
+            if let Err(status) = self.check(header, required) {
+                return status;
             }
-            Some(_) => Err(Status::unauthenticated("invalid bearer token")),
-            None => Err(Status::unauthenticated("missing bearer token")),
+            // This cannot fail, because `self` holds a sender.
+            let _ = reloads.changed().await;
         }
     }
 }

@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use figment::Figment;
-use figment::providers::{Env, Format, Serialized, Toml};
-use figment::value::UncasedStr;
+use figment::providers::{Format, Serialized, Toml};
 use serde::{Deserialize, Serialize};
 
 use crate::secret::{REDACTED, SecretUrl, may_contain_password};
@@ -23,6 +23,9 @@ pub const ADDRESS_HINT: &str = "expected an IP address and a port, such as 127.0
 pub struct Config {
     /// The gRPC listen address. Port 0 selects a free port. Defaults to `127.0.0.1:50051`.
     pub listen: SocketAddr,
+    /// An additional gRPC address that serves only `chroma.LogService` and health checks, without tokens or
+    /// TLS, which Chroma's clients do not support. Disabled by default.
+    pub chroma_listen: Option<SocketAddr>,
     /// The HTTP address of the status page and metrics, which are unauthenticated. Disabled by default.
     pub status_listen: Option<SocketAddr>,
     /// The log directory. Defaults to `stratalog-data`.
@@ -39,7 +42,8 @@ pub struct Config {
     pub drain_ms: u64,
     /// Enables `stratalog.v1.Ingest/Reset`, which deletes all collections. Disabled by default.
     pub allow_reset: bool,
-    /// A file containing the bearer token that clients must send. No token is required by default.
+    /// A file of bearer tokens, one per line, each after its right: `read`, `write` or `admin`. A token alone
+    /// has admin rights. No token is required by default.
     pub token_file: Option<PathBuf>,
     /// The OTLP/gRPC endpoint to which request spans are exported. Disabled by default.
     pub trace_endpoint: Option<SecretUrl>,
@@ -77,12 +81,20 @@ pub enum Durability {
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct Limits {
+    /// The memory for requests and responses across all connections. It must be at least six times
+    /// `max_message_bytes`. Defaults to 1 GiB.
+    pub max_memory_bytes: u64,
     /// The maximum gRPC message size. Defaults to 40 MiB; Chroma's clients use up to 32,000,000 bytes.
     pub max_message_bytes: u64,
     /// The maximum number of in-flight requests per connection. Defaults to 256.
     pub max_concurrent_requests: u32,
-    /// The maximum number of open connections. Additional ones wait to be accepted. Defaults to 4,096.
+    /// The maximum number of authorized connections to each gRPC listener. Defaults to 4,096.
     pub max_connections: usize,
+    /// The maximum number of concurrent snapshot downloads, each of which uses disk space. Defaults to 2.
+    pub max_snapshots: u64,
+    /// The time that a client has to make its first request, and to send or read each MiB of a message. It is
+    /// reduced to a sixth while memory is short. Defaults to 30.
+    pub client_timeout_seconds: u64,
     /// The per-collection compaction backlog at which pushes are rejected. Defaults to 1,000,000.
     pub max_uncompacted_records: u64,
     /// The age at which a backlog is reported to the compactor regardless of its size. Defaults to 100.
@@ -117,6 +129,7 @@ impl Default for Config {
     fn default() -> Self {
         Config {
             listen: SocketAddr::from(([127, 0, 0, 1], 50_051)),
+            chroma_listen: None,
             status_listen: None,
             directory: PathBuf::from("stratalog-data"),
             backend: None,
@@ -134,12 +147,21 @@ impl Default for Config {
     }
 }
 
+impl Limits {
+    pub(crate) fn client_timeout(&self) -> Duration {
+        Duration::from_secs(self.client_timeout_seconds)
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Limits {
+            max_memory_bytes: 1 << 30,
             max_message_bytes: 40 << 20,
             max_concurrent_requests: 256,
             max_connections: 4_096,
+            max_snapshots: 2,
+            client_timeout_seconds: 30,
             max_uncompacted_records: 1_000_000,
             compact_after_seconds: 100,
         }
@@ -169,16 +191,18 @@ impl Config {
             check_syntax(file)?;
             figment = figment.merge(Toml::file_exact(file));
         }
-        // Kubernetes injects variables with the same prefix if the cluster has a service named `stratalog`.
-        let is_setting = |key: &UncasedStr| !key.starts_with("port") && !key.starts_with("service_");
-        let figment = figment.merge(Env::prefixed(ENV_PREFIX).filter(is_setting).split("__"));
-        let config: Config = figment.extract().map_err(|error| ConfigError(describe(error)))?;
+        let variables = variables()?;
+        for Variable { key, value, .. } in &variables {
+            figment = figment.merge(Serialized::default(key, value));
+        }
+        // Variables are strings. A lossy extraction parses them only where a number or a boolean is expected.
+        let config: Config = figment.extract_lossy().map_err(|error| describe(&error, file, &variables))?;
         config.validate()?;
         Ok(config)
     }
 
     /// Rejects unusable limits, and PEM data given in place of a path, which would leak when printed.
-    fn validate(&self) -> Result<(), ConfigError> {
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let mut files =
             self.tls.iter().flat_map(|tls| [&tls.certificate, &tls.key].into_iter().chain(&tls.client_ca));
         if files.any(|file| file.to_string_lossy().contains("-----BEGIN")) {
@@ -187,6 +211,9 @@ impl Config {
         let limits = &self.limits;
         let ranges = [
             ("limits.max_message_bytes", limits.max_message_bytes, 1 << 16, i32::MAX as u64),
+            ("limits.max_memory_bytes", limits.max_memory_bytes, 16 << 20, 1 << 48),
+            ("limits.max_snapshots", limits.max_snapshots, 1, 1 << 10),
+            ("limits.client_timeout_seconds", limits.client_timeout_seconds, 1, 86_400),
             ("limits.max_concurrent_requests", limits.max_concurrent_requests.into(), 1, 1 << 20),
             ("limits.max_connections", limits.max_connections as u64, 1, 1 << 20),
             ("limits.max_uncompacted_records", limits.max_uncompacted_records, 1, i64::MAX as u64),
@@ -199,6 +226,11 @@ impl Config {
             Some((key, actual, min, max)) => {
                 Err(ConfigError(format!("{key}: expected {min} to {max}, found {actual}")))
             }
+            // The copies of the largest request must fit in the two thirds that one request may use.
+            None if limits.max_memory_bytes < 6 * limits.max_message_bytes => Err(ConfigError(format!(
+                "limits.max_memory_bytes must be at least six times limits.max_message_bytes, which is {}",
+                limits.max_message_bytes
+            ))),
             None => Ok(()),
         }
     }
@@ -225,25 +257,76 @@ fn check_syntax(file: &Path) -> Result<(), ConfigError> {
     })
 }
 
-/// Describes an error without quoting string values, which may be misplaced secrets.
-fn describe(mut error: figment::Error) -> String {
-    use figment::error::{Actual, Kind};
-    if let Kind::InvalidType(Actual::Str(value), _)
-    | Kind::InvalidValue(Actual::Str(value), _)
-    | Kind::UnknownVariant(value, _) = &mut error.kind
-    {
-        REDACTED.clone_into(value);
+/// An environment variable that sets a key.
+struct Variable {
+    name: String,
+    key: String,
+    value: String,
+}
+
+fn variables() -> Result<Vec<Variable>, ConfigError> {
+    let mut variables = Vec::new();
+    for (name, value) in std::env::vars_os() {
+        let name = name.to_string_lossy().into_owned();
+        let Some(suffix) = name.strip_prefix(ENV_PREFIX) else { continue };
+        let value = value.into_string().map_err(|_| ConfigError(format!("{name} is not valid UTF-8")))?;
+        // `STRATALOG_TOKEN` belongs to the CLI, which may share the daemon's environment.
+        if suffix != "TOKEN" && !is_service_link(&name, &value) {
+            variables.push(Variable { key: suffix.to_lowercase().replace("__", "."), name, value });
+        }
     }
-    let mut text = error.to_string();
-    if let Kind::UnknownField(actual, valid_keys) = &error.kind {
-        let distance = |key: &&&str| strsim::damerau_levenshtein(actual, key);
-        let nearest = valid_keys.iter().min_by_key(distance).map(|key| format!("; did you mean {key:?}?"));
-        text.push_str(&nearest.unwrap_or_default());
+    Ok(variables)
+}
+
+/// Returns whether Kubernetes injected a variable for a service whose name starts with `stratalog`.
+///
+/// See <https://kubernetes.io/docs/concepts/services-networking/service/#environment-variables>.
+fn is_service_link(name: &str, value: &str) -> bool {
+    let words: Vec<_> = name.split('_').collect();
+    match words.as_slice() {
+        _ if words.windows(2).any(|pair| pair == ["SERVICE", "PORT"]) => true,
+        [.., "SERVICE", "HOST"]
+        | [.., "PORT", _, "TCP" | "UDP" | "SCTP"]
+        | [.., "PORT", _, "TCP" | "UDP" | "SCTP", "PROTO" | "PORT" | "ADDR"] => true,
+        [.., "PORT"] => value.contains("://"),
+        _ => false,
     }
-    if text.contains("socket address") {
-        text = format!("{text}; {ADDRESS_HINT}");
-    }
-    text
+}
+
+/// Names the setting and its problem without quoting the value, which may be a misplaced secret.
+fn describe(error: &figment::Error, file: Option<&Path>, variables: &[Variable]) -> ConfigError {
+    use figment::error::Kind;
+    let key = error.path.join(".");
+    let variable =
+        variables.iter().find(|variable| format!("{}.", variable.key).starts_with(&format!("{key}.")));
+    let setting = match (variable, file) {
+        (Some(variable), _) => format!("{key} (set by {})", variable.name),
+        (None, Some(file)) => format!("{key} (set in {})", file.display()),
+        (None, None) => key,
+    };
+    let problem = match &error.kind {
+        Kind::UnknownField(actual, keys) => {
+            let nearest = keys.iter().map(|key| (strsim::damerau_levenshtein(actual, key), key)).min();
+            match nearest.filter(|(distance, key)| *distance <= key.len() / 2) {
+                Some((_, key)) => format!("unknown key; did you mean {key:?}?"),
+                None => format!("unknown key; expected one of {}", keys.join(", ")),
+            }
+        }
+        Kind::UnknownVariant(_, values) => format!("expected {}", values.join(" or ")),
+        Kind::MissingField(field) => format!("`{field}` is also required"),
+        kind if kind.to_string().contains("socket address") => ADDRESS_HINT.to_owned(),
+        Kind::InvalidType(_, expected) | Kind::InvalidValue(_, expected) => match expected.as_str() {
+            "u32" => format!("expected an integer from 0 to {}", u32::MAX),
+            "u64" | "usize" => "expected a non-negative integer".to_owned(),
+            "a boolean" => "expected true or false".to_owned(),
+            "path string" => "expected a path in quotes".to_owned(),
+            name if name.starts_with("struct ") => "expected a table of settings".to_owned(),
+            name if name.starts_with("enum ") => "expected a string".to_owned(),
+            other => format!("expected {other}"),
+        },
+        kind => kind.to_string(),
+    };
+    ConfigError(format!("{setting}: {problem}"))
 }
 
 /// An invalid setting, described by the contained message.

@@ -23,6 +23,7 @@ mod commits;
 pub mod config;
 mod error;
 mod ingest_service;
+mod limits;
 mod locks;
 mod log_service;
 mod markers;
@@ -32,7 +33,9 @@ pub mod secret;
 mod server;
 mod state;
 mod telemetry;
+mod throttle;
 
+pub use auth::Credentials;
 pub use config::Config;
 pub use markers::COMPACTION_CURSOR;
 pub use server::Server;

@@ -10,15 +10,16 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{Args, Parser, Subcommand};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use stratalog::ingest::{Ingest, IngestOptions};
 use stratalog::{Durability, LogOffset, Options, SeqId, StreamId};
 use stratalog_service::advance::{self, Replay};
 use stratalog_service::config::{self, ConfigError, LogFormat};
 use stratalog_service::migrate;
 use stratalog_service::secret::{REDACTED, SecretUrl, may_contain_password};
-use stratalog_service::{Config, Server};
-use tokio::signal::unix::{SignalKind, signal};
-use tracing::{error, info};
+use stratalog_service::{Config, Credentials, Server};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tracing::{error, info, warn};
 
 type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
@@ -40,6 +41,9 @@ struct Cli {
     /// gRPC listen address [default: 127.0.0.1:50051]
     #[arg(long, value_name = "ADDRESS", value_parser = parse_address)]
     listen: Option<SocketAddr>,
+    /// Additional gRPC address for chroma.LogService alone, without tokens or TLS [default: disabled]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_address)]
+    chroma_listen: Option<SocketAddr>,
     /// HTTP listen address for the status page (/) and metrics (/metrics) [default: disabled]
     #[arg(long, value_name = "ADDRESS", value_parser = parse_address)]
     status_listen: Option<SocketAddr>,
@@ -180,6 +184,10 @@ fn run_daemon(cli: &Cli) -> Result<()> {
         return Ok(write!(io::stdout(), "{}", config.to_toml())?);
     }
     let positions = cli.positions.as_deref().map(read_positions).transpose()?.unwrap_or_default();
+    if config.token_file.is_none() && std::env::var_os("STRATALOG_TOKEN").is_some() {
+        warn!("STRATALOG_TOKEN applies only to clients; set token_file to require a token");
+    }
+    raise_descriptor_limit();
     let runtime = tokio::runtime::Runtime::new()?;
     let result = runtime.block_on(serve(config, positions));
     // Dropping the runtime would wait for tasks that are blocked on an unreachable database.
@@ -189,6 +197,7 @@ fn run_daemon(cli: &Cli) -> Result<()> {
 
 fn apply_flags(mut config: Config, cli: &Cli) -> Result<Config, ConfigError> {
     config.listen = cli.listen.unwrap_or(config.listen);
+    config.chroma_listen = cli.chroma_listen.or(config.chroma_listen);
     config.status_listen = cli.status_listen.or(config.status_listen);
     config.directory = cli.dir.clone().unwrap_or(config.directory);
     config.backend = cli.backend.clone().or(config.backend);
@@ -209,6 +218,7 @@ async fn serve(config: Config, positions: Vec<(StreamId, LogOffset)>) -> Result<
     // Install the handlers before logging anything, because a supervisor may react to the first line.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    let hangup = signal(SignalKind::hangup())?;
     let mut shutdown = Box::pin(async move {
         tokio::select! {
             _ = terminate.recv() => {}
@@ -226,13 +236,32 @@ async fn serve(config: Config, positions: Vec<(StreamId, LogOffset)>) -> Result<
             .continue_collection(id, offset)
             .map_err(|error| format!("failed to import position {offset} of collection {id}: {error}"))?;
     }
+    tokio::spawn(reload_on_signal(hangup, server.credentials()));
     info!("listening on {}, {location}, newest SeqId {newest}", server.address());
+    if let Some(address) = server.chroma_address() {
+        info!("serving chroma.LogService without authentication on {address}");
+    }
     if let Some(address) = server.status_address() {
         info!("status page: http://{address}/");
     }
     server.run(shutdown).await?;
     info!("shutdown complete");
     Ok(())
+}
+
+async fn reload_on_signal(mut signal: Signal, credentials: Credentials) {
+    while signal.recv().await.is_some() {
+        match tokio::task::block_in_place(|| credentials.reload()) {
+            Ok(()) => info!("reloaded the tokens and certificates"),
+            Err(error) => error!("kept the previous tokens and certificates: {error}"),
+        }
+    }
+}
+
+/// Raises the soft limit on open files, which is often 1,024. The server warns if it is still too low.
+fn raise_descriptor_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
 /// Runs [`open`] on the blocking pool, since it may wait for a failover. Also returns the newest SeqId.

@@ -16,6 +16,7 @@ use crate::commits::CommitNotifier;
 use crate::config::Config;
 use crate::error::{RpcResult, internal};
 use crate::ingest_service::instance::Instance;
+use crate::limits::{Budget, CallResources};
 use crate::locks::PushLocks;
 use crate::purger::Purger;
 use crate::telemetry::metrics::Metrics;
@@ -26,6 +27,7 @@ pub(crate) const MAX_INLINE_RECORDS: usize = 256;
 pub(crate) struct State {
     pub(crate) ingest: Ingest,
     pub(crate) config: Config,
+    pub(crate) budget: Arc<Budget>,
     pub(crate) instance: Instance,
     pub(crate) commits: Arc<CommitNotifier>,
     pub(crate) purger: Purger,
@@ -46,6 +48,7 @@ pub(crate) struct State {
 impl State {
     pub(crate) fn new(ingest: Ingest, config: Config) -> ingest::Result<Self> {
         Ok(State {
+            budget: Budget::new(&config.limits),
             instance: Instance::new(&ingest, &config)?,
             commits: CommitNotifier::register(&ingest)?,
             purger: Purger::new(&ingest, &config.retention)?,
@@ -90,13 +93,13 @@ impl State {
         token: Cancellation,
         call: impl FnOnce(&State) -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {
-        let state = Arc::clone(self);
+        let (state, resources) = (Arc::clone(self), CallResources::current());
         let (tx, rx) = oneshot::channel();
         // Boxing avoids instantiating the runtime's task code for every closure.
         let task: Box<dyn FnOnce() + Send> = Box::new(move || {
             // The request may have ended while the task waited for a thread.
             let active = token.check().map_err(|error| Status::cancelled(error.to_string()).into());
-            let _ = tx.send(active.and_then(|()| token.scope(|| call(&state))));
+            let _ = tx.send(active.and_then(|()| resources.sync_scope(|| token.scope(|| call(&state)))));
         });
         tokio::task::spawn_blocking(task).await.map_err(internal)?;
         rx.await.map_err(internal)?

@@ -11,6 +11,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use crate::error::internal;
+use crate::limits::CallResources;
 use crate::state::CancelOnDrop;
 
 const CAPACITY: usize = 4_096;
@@ -49,7 +50,7 @@ impl IdempotencyCache {
         let Some(id) = RequestId::from_metadata(metadata)? else { return call(token).await };
         let slot = self.slot(id, metadata)?;
         // A separate task records the result even if the client disconnects while the call is in flight.
-        let task = tokio::spawn(async move {
+        let task = tokio::spawn(CallResources::current().scope(async move {
             let result = slot.get_or_try_init(|| async {
                 match call(token).await {
                     // Nothing was written, so leave the slot empty for a retry.
@@ -58,7 +59,7 @@ impl IdempotencyCache {
                 }
             });
             result.await?.clone()
-        });
+        }));
         T::decode(task.await.map_err(internal)??.as_slice()).map_err(internal)
     }
 

@@ -3,10 +3,11 @@
 //! Each request lists the service instances that its client has verified, and any other instance rejects it.
 //! After a restart, no request reaches the log until the client's observations have been checked against it.
 
+use axum::http::HeaderMap;
 use stratalog::ingest::{Error, Ingest, Result};
 use stratalog::{ErrorKind, LogOffset, SeqId, StreamId};
 use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, MAX_OBSERVATIONS, status};
-use tonic::{Request, Status};
+use tonic::Status;
 
 use super::parse_collection;
 use crate::config::Config;
@@ -34,10 +35,10 @@ impl Instance {
     }
 
     /// Rejects a request that is restricted to other instances.
-    pub(crate) fn admit(&self, request: Request<()>) -> Result<Request<()>, Status> {
-        let Some(header) = request.metadata().get(INSTANCES_HEADER) else { return Ok(request) };
+    pub(crate) fn admit(&self, headers: &HeaderMap) -> Result<(), Status> {
+        let Some(header) = headers.get(INSTANCES_HEADER) else { return Ok(()) };
         if header.to_str().is_ok_and(|names| names.split(',').any(|name| name == self.name)) {
-            return Ok(request);
+            return Ok(());
         }
         let mut status =
             Status::unavailable("the client has not verified this service instance; call VerifyHistory");

@@ -22,6 +22,7 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use self::idempotency::IdempotencyCache;
 use crate::error::{RpcError, RpcResult, invalid_argument};
+use crate::limits::CallResources;
 use crate::markers::MAX_POSITION;
 use crate::state::State;
 use crate::v1::locate_request::At;
@@ -90,7 +91,7 @@ impl ingest_server::Ingest for IngestService {
     }
 
     async fn read(&self, request: Request<ReadRequest>) -> Reply<ReadResponse> {
-        self.handle(request, |state, request| Ok(read::read_page(state, request)?.0)).await
+        self.handle(request, read::read).await
     }
 
     async fn subscribe(&self, request: Request<ReadRequest>) -> Reply<Self::SubscribeStream> {
@@ -363,7 +364,7 @@ fn spawn_stream<T: Send + 'static, F: Future<Output = RpcResult<()>> + Send + 's
 ) -> ResponseStream<T> {
     // Buffering a single response bounds the memory that a slow client can hold.
     let (tx, rx) = mpsc::channel(1);
-    let task = produce(Arc::clone(state), tx.clone());
+    let task = CallResources::current().scope(produce(Arc::clone(state), tx.clone()));
     let state = Arc::clone(state);
     tokio::spawn(async move {
         if let Err(error) = task.await {

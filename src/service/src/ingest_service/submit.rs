@@ -17,6 +17,7 @@ use super::{
     ResponseStream, columns, parse_collection, shutting_down, spawn_stream, to_status, touch_collection,
 };
 use crate::error::{RpcResult, internal, invalid_argument, invalid_record};
+use crate::limits::CallResources;
 use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
 use crate::telemetry::metrics::StreamKind;
 use crate::v1::submit_outcome::Outcome;
@@ -48,7 +49,8 @@ pub(super) fn submit_all(
     let guard = CancelOnDrop::default();
     let token = guard.token();
     let (batch_tx, mut batch_rx) = mpsc::channel(MAX_IN_FLIGHT);
-    let reader = tokio::spawn(enqueue_all(Arc::clone(state), requests, guard.token(), batch_tx));
+    let reader = enqueue_all(Arc::clone(state), requests, guard.token(), batch_tx);
+    let reader = tokio::spawn(CallResources::current().scope(reader));
     let responses = spawn_stream(state, |state, tx| async move {
         while let Some(InFlight { pending, deadline }) = batch_rx.recv().await {
             let commit = async { pending?.await.map_err(|error| to_status(&state, error.into())) };
@@ -82,6 +84,7 @@ async fn enqueue_all(
     loop {
         let request = tokio::select! {
             request = requests.message() => request?,
+            () = tx.closed() => return Ok(()),
             () = state.shutdown.cancelled() => return Err(shutting_down()),
         };
         let Some(request) = request else { return Ok(()) };

@@ -12,12 +12,15 @@ use tonic::{Status, Streaming};
 use super::{ResponseStream, parse_collection, shutting_down, spawn_stream};
 use crate::commits::CommitListener;
 use crate::error::RpcResult;
+use crate::limits::Reservation;
 use crate::state::State;
 use crate::telemetry::metrics::StreamKind;
 use crate::v1::{Collection, WatchRequest, WatchResponse};
 
 /// The interval at which the log's committed SeqId is reported, even if the watched collections are idle.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
+/// The memory for one watched collection: its table entries, and its status in the queued responses.
+const WATCH_BYTES: u64 = 768;
 
 pub(super) fn watch(
     state: &Arc<State>,
@@ -26,6 +29,7 @@ pub(super) fn watch(
     spawn_stream(state, |state, tx| async move {
         let _gauge = state.metrics.track_stream(StreamKind::Watch);
         let mut listener = state.commits.listener();
+        let mut memory = state.budget.charge(0);
         let (mut requests, mut reported) = (0, 0);
         // PostgreSQL numbers each collection separately, so it has no log-wide progress to report.
         let has_global_order = state.ingest.is_nonblocking();
@@ -36,7 +40,7 @@ pub(super) fn watch(
                 request = incoming.message() => {
                     let Some(request) = request? else { return Ok(()) };
                     requests += 1;
-                    let added = update_watch_set(&mut listener, &request)?;
+                    let added = update_watch_set(&mut listener, &mut memory, &request)?;
                     added.iter().for_each(|id| state.purger.touch(*id));
                     (statuses(&state, added).await?, 0)
                 }
@@ -83,6 +87,7 @@ async fn progress(
 /// Applies a request to the watched set, and returns the collections that it adds.
 fn update_watch_set(
     listener: &mut CommitListener,
+    memory: &mut Reservation,
     request: &WatchRequest,
 ) -> Result<HashSet<StreamId>, Status> {
     for id in &request.remove {
@@ -94,6 +99,8 @@ fn update_watch_set(
         let message = format!("cannot watch {count} collections; the limit is {MAX_WATCHED_COLLECTIONS}");
         return Err(Status::resource_exhausted(message));
     }
+    // The tables do not shrink when collections are removed.
+    memory.resize(memory.bytes().max(count as u64 * WATCH_BYTES))?;
     added.iter().for_each(|id| listener.add(*id));
     Ok(added)
 }

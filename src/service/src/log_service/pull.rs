@@ -8,6 +8,7 @@ use tonic::Status;
 use super::{check_database, parse_collection, status};
 use crate::chroma::{self, PullLogsRequest, PullLogsResponse, ScoutLogsRequest, ScoutLogsResponse};
 use crate::error::{RpcResult, invalid_argument};
+use crate::limits::{CallResources, Page, PageFormat};
 use crate::markers::{self, Markers, Ownership};
 use crate::state::State;
 
@@ -54,12 +55,15 @@ pub(super) fn pull(state: &State, request: &PullLogsRequest) -> RpcResult<PullLo
         return Err(status::purged(&detail).into());
     }
     let limit = state.config.limits.max_message_bytes;
-    let records = state.ingest.read_log(id, LogOffset(start), count, limit)?;
+    let available = end.min(stored.end.0).saturating_sub(start);
+    let Page { records, memory, error } =
+        Page::read(state, id, LogOffset(start), available as usize, limit, PageFormat::Operations)?;
+    CallResources::current().hold(memory);
     let capacity = count_within(&records, limit);
     // Clients concatenate ranges without checking for gaps, so omitting a stored record must be an error.
-    let available = end.min(stored.end.0).saturating_sub(start);
     if (capacity as u64) < available {
         if capacity == records.len() {
+            error.map_or(Ok(()), Err)?;
             // If the read stopped at a corrupt record, report that error instead.
             state.ingest.read_log(id, LogOffset(start + capacity as u64), 1, 0)?;
         }

@@ -1,7 +1,15 @@
 //! The gRPC server's startup, background tasks and graceful shutdown.
 
-mod connections;
+mod admission;
+mod connection;
+mod listener;
+mod methods;
+mod peers;
 mod producers;
+mod request_body;
+mod response_body;
+#[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
+pub(crate) mod tls;
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -12,35 +20,33 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use stratalog::ingest::Ingest;
 use stratalog::{LogOffset, StreamId};
-use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 use tokio::{task, time};
-use tonic::service::interceptor::InterceptedService;
-use tonic::transport;
+use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use tracing::{error, info};
 
+use self::listener::Listener;
+use self::methods::Methods;
 use self::producers::IdleProducers;
-use crate::auth::Authenticator;
+use crate::auth::Credentials;
 use crate::chroma::log_service_server::{self, LogServiceServer};
-use crate::config::{Config, ConfigError, Tls};
+use crate::config::Config;
 use crate::ingest_service::{IngestService, snapshot};
 use crate::log_service::ChromaService;
 use crate::markers::{self, Markers};
 use crate::state::State;
-use crate::telemetry::metrics::Instrumented;
 use crate::telemetry::traces::TraceExporter;
 use crate::v1::ingest_server::{self, IngestServer};
 use crate::{advance, telemetry};
 
 const PURGE_INTERVAL: Duration = Duration::from_secs(10);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time allowed for in-flight requests to finish once the server stops accepting new ones.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Large HTTP/2 frames reduce the overhead of large batches.
-const MAX_FRAME_BYTES: u32 = 1 << 20;
+/// A client must transfer this much of a message, or the rest of it, within the client timeout.
+const PROGRESS_BYTES: usize = 1 << 20;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -48,17 +54,16 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// A gRPC server for one log. See the [crate documentation](crate) for an example.
 pub struct Server {
     state: Arc<State>,
-    authenticator: Authenticator,
-    listener: TcpListener,
-    address: SocketAddr,
-    status_listener: Option<TcpListener>,
+    credentials: Credentials,
+    listener: Listener,
+    chroma_listener: Option<Listener>,
+    status_listener: Option<Listener>,
     traces: Option<Arc<TraceExporter>>,
-    builder: transport::Server,
 }
 
 impl std::fmt::Debug for Server {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Server").field("address", &self.address).finish_non_exhaustive()
+        f.debug_struct("Server").field("address", &self.address()).finish_non_exhaustive()
     }
 }
 
@@ -66,41 +71,46 @@ impl Server {
     /// Binds the configured addresses. Connections are queued until [`run`](Server::run) is called.
     ///
     /// # Errors
-    /// Fails if an address cannot be bound, a token or TLS file is invalid, or the backend is unavailable.
+    /// Fails if an address cannot be bound, a setting or its file is invalid, or the backend is unavailable.
     pub async fn bind(ingest: Ingest, config: Config) -> Result<Server, BoxError> {
-        let authenticator = Authenticator::load(config.token_file.as_deref())?;
-        let mut builder = transport::Server::builder()
-            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-            .max_frame_size(MAX_FRAME_BYTES)
-            .max_concurrent_streams(config.limits.max_concurrent_requests);
-        if let Some(tls) = &config.tls {
-            builder = with_tls(builder, tls)?;
-        }
+        config.validate()?;
+        let credentials = Credentials::load(&config)?;
         if config.backend.is_none() {
             snapshot::remove_orphans(&config.directory);
         }
         let traces = config.trace_endpoint.as_ref().map(TraceExporter::new).transpose()?.map(Arc::new);
         let state = Arc::new(State::new(ingest, config)?);
-        let listener = bind("listen", state.config.listen).await?;
-        let address = listener.local_addr()?;
-        let status_listener = match state.config.status_listen {
-            Some(address) => Some(bind("status_listen", address).await?),
-            None => None,
-        };
-        Ok(Server { state, authenticator, listener, address, status_listener, traces, builder })
+        let bind = |key, address| Listener::bind(&state, key, address);
+        let listener = bind("listen", state.config.listen)?;
+        let chroma_listener =
+            state.config.chroma_listen.map(|address| bind("chroma_listen", address)).transpose()?;
+        let status_listener =
+            state.config.status_listen.map(|address| bind("status_listen", address)).transpose()?;
+        Ok(Server { state, credentials, listener, chroma_listener, status_listener, traces })
+    }
+
+    /// Returns a handle that reloads the tokens and certificates while the server is running.
+    #[must_use]
+    pub fn credentials(&self) -> Credentials {
+        self.credentials.clone()
     }
 
     /// Returns the address of the gRPC listener.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
-        self.address
+        self.listener.address
+    }
+
+    /// Returns the address of the separate listener for Chroma, if it is enabled.
+    #[must_use]
+    pub fn chroma_address(&self) -> Option<SocketAddr> {
+        Some(self.chroma_listener.as_ref()?.address)
     }
 
     /// Returns the address of the status page, if it is enabled.
     #[must_use]
     pub fn status_address(&self) -> Option<SocketAddr> {
-        self.status_listener.as_ref()?.local_addr().ok()
+        Some(self.status_listener.as_ref()?.address)
     }
 
     /// Marks a collection as owned by Chroma and compacted up to `log_offset`.
@@ -141,7 +151,7 @@ impl Server {
     }
 
     async fn serve(self, signal: BoxFuture<()>) -> Result<(), BoxError> {
-        let Server { state, authenticator, traces, .. } = self;
+        let Server { state, credentials, traces, .. } = self;
         // The spawned tasks must also stop if this future is dropped.
         let _shutdown_guard = state.shutdown.clone().drop_guard();
         let limit = usize::try_from(state.config.limits.max_message_bytes).unwrap_or(usize::MAX);
@@ -153,30 +163,22 @@ impl Server {
             .build_v1()?;
         let (health, health_service) = tonic_health::server::health_reporter();
         set_health(&health, true).await;
-        let interceptor = {
-            let state = state.clone();
-            move |request| state.instance.admit(authenticator.check(request)?)
-        };
-        let instrument = {
-            let (metrics, traces) = (state.metrics.clone(), traces.clone());
-            move |inner| Instrumented { inner, metrics: metrics.clone(), traces: traces.clone() }
-        };
-        let router = self
-            .builder
-            .layer(tower_layer::layer_fn(instrument))
-            .add_service(InterceptedService::new(chroma, interceptor.clone()))
-            .add_service(InterceptedService::new(ingest, interceptor.clone()))
-            .add_service(InterceptedService::new(reflection, interceptor))
-            // Health checks do not require a token.
-            .add_service(health_service);
-
-        let incoming =
-            connections::accept(self.listener, state.config.limits.max_connections, state.metrics.clone());
-        let shutdown = state.shutdown.clone().cancelled_owned();
-        let grpc_task = tokio::spawn(router.serve_with_incoming_shutdown(incoming, shutdown));
+        let methods = Arc::new(Methods::new(&state.config.limits)?);
+        let routes = Routes::new(health_service).add_service(chroma);
+        let mut grpc_tasks = JoinSet::new();
+        if let Some(listener) = self.chroma_listener {
+            grpc_tasks.spawn(listener.serve_grpc(
+                routes.clone(),
+                methods.clone(),
+                Credentials::none(),
+                traces.clone(),
+            ));
+        }
+        let routes = routes.add_service(ingest).add_service(reflection);
+        grpc_tasks.spawn(self.listener.serve_grpc(routes, methods, credentials, traces.clone()));
         let purge_task = tokio::spawn(purge_periodically(state.clone()));
         if let Some(listener) = self.status_listener {
-            tokio::spawn(telemetry::serve(listener, state.clone()));
+            tokio::spawn(listener.serve_http(telemetry::router(state.clone())));
         }
         let is_local = state.ingest.is_nonblocking();
         let log_failed = tokio::select! {
@@ -189,7 +191,7 @@ impl Server {
         time::sleep(Duration::from_millis(state.config.drain_ms)).await;
         state.shutdown.cancel();
         // Abandoning slow connections is safe, because every acknowledged write is already in the log.
-        let grpc_result = time::timeout(SHUTDOWN_TIMEOUT, grpc_task).await.unwrap_or(Ok(Ok(())));
+        let grpc_results = time::timeout(SHUTDOWN_TIMEOUT, grpc_tasks.join_all()).await.unwrap_or_default();
         purge_task.abort();
         // A remote backend may be unreachable, and no client is waiting for its pending writes anymore.
         let close_timeout = if is_local { Duration::MAX } else { SHUTDOWN_TIMEOUT };
@@ -203,7 +205,7 @@ impl Server {
             return Err(format!("the log failed; restart the service to recover{cause}").into());
         }
         close_result?;
-        Ok(grpc_result??)
+        grpc_results.into_iter().try_for_each(|result| Ok(result?))
     }
 }
 
@@ -231,11 +233,6 @@ async fn set_health(health: &HealthReporter, is_serving: bool) {
     }
 }
 
-async fn bind(key: &str, address: SocketAddr) -> Result<TcpListener, ConfigError> {
-    let result = TcpListener::bind(address).await;
-    result.map_err(|error| ConfigError(format!("{key}: failed to bind {address}: {error}")))
-}
-
 async fn purge_periodically(state: Arc<State>) {
     let producers = Arc::new(Mutex::new(IdleProducers::default()));
     loop {
@@ -250,25 +247,4 @@ async fn purge_periodically(state: Arc<State>) {
             error!("background purge failed and will be retried: {error}");
         }
     }
-}
-
-#[cfg(feature = "tls")]
-fn with_tls(builder: transport::Server, files: &Tls) -> Result<transport::Server, ConfigError> {
-    use tonic::transport::{Certificate, Identity, ServerTlsConfig};
-    const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
-    // The error omits the path because it may be the private key itself, given by mistake.
-    let read = |key, path| {
-        std::fs::read(path).map_err(|error| ConfigError(format!("failed to read tls.{key}: {error}")))
-    };
-    let identity = Identity::from_pem(read("certificate", &files.certificate)?, read("key", &files.key)?);
-    let mut tls = ServerTlsConfig::new().identity(identity).timeout(TLS_HANDSHAKE_TIMEOUT);
-    if let Some(path) = &files.client_ca {
-        tls = tls.client_ca_root(Certificate::from_pem(read("client_ca", path)?));
-    }
-    builder.tls_config(tls).map_err(|error| ConfigError(format!("tls: invalid certificate or key: {error}")))
-}
-
-#[cfg(not(feature = "tls"))]
-fn with_tls(_: transport::Server, _: &Tls) -> Result<transport::Server, ConfigError> {
-    Err(ConfigError("tls: stratalogd was built without the `tls` feature".to_owned()))
 }

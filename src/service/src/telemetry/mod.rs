@@ -10,20 +10,17 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{Html, IntoResponse};
 use axum::routing::get;
 use axum::{Router, extract};
-use tokio::net::TcpListener;
 
 use self::stats::StatsCollector;
 use crate::state::State;
 
-/// Serves the HTTP endpoints until shutdown.
-pub(crate) async fn serve(listener: TcpListener, state: Arc<State>) {
-    let shutdown = state.shutdown.clone().cancelled_owned();
-    let router = Router::new()
+/// Returns the routes of the HTTP listener.
+pub(crate) fn router(state: Arc<State>) -> Router {
+    Router::new()
         .route("/", get(|| async { Html(include_str!("page.html")) }))
         .route("/status.json", get(status_json))
         .route("/metrics", get(open_metrics))
-        .with_state(StatsCollector::new(state));
-    let _ = axum::serve(listener, router).with_graceful_shutdown(shutdown).await;
+        .with_state(StatsCollector::new(state))
 }
 
 async fn status_json(collector: extract::State<StatsCollector>) -> impl IntoResponse {

@@ -8,18 +8,20 @@ use stratalog::ingest::{Consumer as _, LogRecord, OperationRecord, Producer as _
 use stratalog::{SeqId, StreamId, SubscribeOptions};
 use stratalog_client::ClientOptions;
 use stratalog_service::chroma::ScoutLogsRequest;
-use stratalog_service::{Config, Server};
+use stratalog_service::v1::ingest_client::IngestClient;
+use stratalog_service::{Config, Server, v1};
 use testkit::{TIMEOUT, wait_until};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::{Code, Request};
 
+use crate::hostile_input::{call, methods};
 use crate::proxy;
 use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_require_token() {
-    let file = temp_file("open sesame\n");
+    let file = temp_file("open-sesame\n");
     let mut service =
         TestServer::with_config(|config| config.token_file = Some(file.path().to_owned())).await;
     let scout = |token: Option<&str>| {
@@ -35,14 +37,14 @@ async fn requests_require_token() {
         Code::Unauthenticated,
         "missing bearer token",
     );
-    for header in ["open sesame", "Bearer open sesamo", "Bearer open", "Bearer "] {
+    for header in ["open-sesame", "Bearer open-sesamo", "Bearer open", "Bearer "] {
         assert_rejected(
             service.client.scout_logs(scout(Some(header))).await,
             Code::Unauthenticated,
             "invalid bearer token",
         );
     }
-    service.client.scout_logs(scout(Some("Bearer open sesame"))).await.unwrap();
+    service.client.scout_logs(scout(Some("Bearer open-sesame"))).await.unwrap();
     // Health checks need no token.
     let mut health = tonic_health::pb::health_client::HealthClient::new(channel(service.address));
     let request = tonic_health::pb::HealthCheckRequest { service: "chroma.LogService".into() };
@@ -52,7 +54,15 @@ async fn requests_require_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_token_fails_startup() {
-    for (token, expected) in [("", "a token"), ("schlüssel", "one line"), ("one\ntwo", "one line")] {
+    for (token, expected) in [
+        ("", "a token"),
+        ("# none", "a token"),
+        ("schlüssel", "only printable ASCII"),
+        ("raed one", "`read`"),
+        ("write one\nread ", "`read`"),
+        ("read one two", "`read`"),
+        ("read one\none", "a token that does not"),
+    ] {
         let file = temp_file(token);
         let mut config = Config::default();
         config.token_file = Some(file.path().to_owned());
@@ -101,6 +111,79 @@ async fn subscription_resumes_when_token_is_accepted_again() {
     assert_eq!(timeout(TIMEOUT, rx.recv()).await.unwrap(), Some(1));
     drop(client);
     service.shutdown().await;
+}
+
+fn with_token<T>(token: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+    request
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_method_enforces_its_right() {
+    let file = temp_file("# Comment\nread r\n\n  write\tw\r\nadmin a\n");
+    let service = TestServer::with_config(|config| {
+        config.token_file = Some(file.path().to_owned());
+        config.chroma_listen = Some(config.listen);
+        config.allow_reset = true;
+    })
+    .await;
+    let (main, chroma) = (channel(service.address), channel(service.chroma_address.unwrap()));
+    let reads = ["Get", "Inspect", "List", "Locate", "Pull", "Read", "Scout", "Subscribe", "Verify", "Watch"];
+    let writes = ["Cursor", "Fork", "Name", "Push", "Submit", "Update"];
+    for path in methods() {
+        let is_any = |names: &[&str]| names.iter().any(|name| path.contains(name));
+        let code = async |channel, token| {
+            call(channel, &path, with_token(token, Vec::new())).await.err().map(|status| status.code())
+        };
+        assert_eq!(code(&main, "x").await, Some(Code::Unauthenticated), "{path}");
+        for (token, is_allowed) in
+            [("r", is_any(&reads)), ("w", is_any(&reads) || is_any(&writes)), ("a", true)]
+        {
+            let code = code(&main, token).await;
+            assert_ne!(code, Some(Code::Unauthenticated), "{path} {token}");
+            assert_eq!(code != Some(Code::PermissionDenied), is_allowed, "{path} {token}");
+        }
+        let expected =
+            if path.starts_with("/chroma.") { code(&main, "a").await } else { Some(Code::Unimplemented) };
+        assert_eq!(code(&chroma, "x").await, expected, "{path}");
+    }
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sighup_reloads_tokens_and_ends_revoked_streams() {
+    let (log, tokens, stderr) = (TestLog::new(), temp_file("write old-secret"), temp_file(""));
+    let (daemon, address) = Daemon::spawn(
+        Daemon::command(&log).env("STRATALOG_TOKEN_FILE", tokens.path()).stderr(stderr.reopen().unwrap()),
+    );
+    let reload = |contents| {
+        std::fs::write(tokens.path(), contents).unwrap();
+        daemon.signal("HUP");
+    };
+    let is_valid = |token| ClientOptions::new().token(token).connect(&format!("http://{address}")).is_ok();
+    let output = || std::fs::read_to_string(stderr.path()).unwrap();
+    let mut client = IngestClient::new(channel(address));
+    let read = v1::ReadRequest { collection: new_id(), ..Default::default() };
+    let mut pages = client.subscribe(with_token("old-secret", read)).await.unwrap().into_inner();
+    let mut outcomes =
+        client.submit_all(with_token("old-secret", tokio_stream::pending())).await.unwrap().into_inner();
+
+    reload("wirte new-secret");
+    wait_until("the reload fails", || output().contains("kept the previous tokens"));
+    assert!(is_valid("old-secret") && !is_valid("new-secret"));
+    reload("write old-secret\nwrite new-secret");
+    wait_until("the new token is valid", || is_valid("new-secret"));
+    assert!(is_valid("old-secret"));
+    reload("write new-secret");
+    assert_rejected(timeout(TIMEOUT, pages.message()).await.unwrap(), Code::Unauthenticated, "invalid");
+    assert_rejected(timeout(TIMEOUT, outcomes.message()).await.unwrap(), Code::Unauthenticated, "invalid");
+    assert!(!is_valid("old-secret"));
+    let output = output();
+    assert!(
+        output.contains("invalid bearer token peer=127.0.0.1") && !output.contains("-secret"),
+        "{output}"
+    );
 }
 
 #[test]

@@ -25,13 +25,59 @@ fn flags_override_environment_and_file() {
     {
         assert!(output.contains(expected), "expected {expected}, found {output}");
     }
-    // Kubernetes sets these variables for a service named `stratalog`.
-    let variables = [("STRATALOG_PORT", "tcp://10.0.0.1:50051"), ("STRATALOG_SERVICE_HOST", "10.0.0.1")];
-    assert!(stratalogd(&["--print-config"], &variables).status.success());
     // The output is itself a valid configuration file.
     let file = temp_file(&output);
     let round_trip = stratalogd(&["--print-config", "--config", file.path().to_str().unwrap()], &[]);
     assert_eq!(String::from_utf8(round_trip.stdout).unwrap(), output);
+}
+
+#[test]
+fn variables_injected_by_kubernetes_are_ignored() {
+    let mut command = Command::new(STRATALOGD);
+    for service in ["STRATALOG", "STRATALOG_DB_RW", "STRATALOG_TLS", "STRATALOG_LIMITS__2"] {
+        for (suffix, value) in [
+            ("SERVICE_HOST", "10.0.0.1"),
+            ("SERVICE_PORT", "53"),
+            ("SERVICE_PORT_GRPC_WEB", "53"),
+            ("PORT", "tcp://10.0.0.1:53"),
+            ("PORT_53_TCP", "tcp://10.0.0.1:53"),
+            ("PORT_53_TCP_PROTO", "tcp"),
+            ("PORT_53_TCP_PORT", "53"),
+            ("PORT_53_UDP_ADDR", "10.0.0.1"),
+        ] {
+            command.env(format!("{service}_{suffix}"), value);
+        }
+    }
+    let output = command.arg("--print-config").output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout), Config::default().to_toml(), "{output:?}");
+}
+
+#[test]
+fn variables_are_parsed_as_the_type_of_their_key() {
+    for directory in ["2026", "007", "1.50", "true", "[a]"] {
+        let output = stratalogd(
+            &["--print-config"],
+            &[("STRATALOG_DIRECTORY", directory), ("STRATALOG_ALLOW_RESET", "true")],
+        );
+        let config: Config = toml::from_str(&String::from_utf8_lossy(&output.stdout)).unwrap();
+        assert_eq!((config.directory, config.allow_reset), (directory.into(), true), "{output:?}");
+    }
+    for (key, value, problem) in [
+        ("drain_ms", "soon", "expected a non-negative integer"),
+        ("limits.max_connections", "-1", "expected a non-negative integer"),
+        ("allow_reset", "maybe", "expected true or false"),
+        ("durability", "none", "expected sync or buffered"),
+        ("limits", "1", "expected a table of settings"),
+        ("lisen", "1", "unknown key; did you mean \"listen\"?"),
+        ("port", "50051", "unknown key; expected one of listen,"),
+    ] {
+        let name = format!("STRATALOG_{}", key.to_uppercase().replace('.', "__"));
+        let error = String::from_utf8(stratalogd(&["--print-config"], &[(&name, value)]).stderr).unwrap();
+        assert!(
+            error.contains(&format!("invalid configuration: {key} (set by {name}): {problem}")),
+            "{error}"
+        );
+    }
 }
 
 #[test]
@@ -45,6 +91,7 @@ fn invalid_settings_are_explained() {
         ("durability = \"maybe\"", "sync"),
         ("[limits]\nmax_concurrent_requests = -1", "requests"),
         ("[limits]\nmax_message_bytes = 0", "expected 65536 to"),
+        ("[limits]\nmax_memory_bytes = 100_000_000", "six times limits.max_message_bytes"),
         ("[tls]\nkey = \"a\"", "certificate"),
     ];
     for (text, expected) in cases {
@@ -99,7 +146,7 @@ fn defaults_match_documentation() {
             count += 1;
         }
     }
-    assert_eq!(count, 14);
+    assert_eq!(count, 17);
 }
 
 #[test]

@@ -61,7 +61,7 @@ impl Decoder for RawCodec {
 }
 
 /// Returns the paths of all gRPC methods.
-fn methods() -> Vec<String> {
+pub(crate) fn methods() -> Vec<String> {
     let files = FileDescriptorSet::decode(DESCRIPTORS).unwrap().file;
     let services = files.iter().flat_map(|file| file.service.iter().map(move |service| (file, service)));
     let paths = services.flat_map(|(file, service)| {
@@ -94,11 +94,10 @@ fn random_message(rng: &mut fastrand::Rng) -> Vec<u8> {
     bytes
 }
 
-async fn call(channel: &Channel, path: &str, message: Vec<u8>) -> Result<(), Status> {
+pub(crate) async fn call(channel: &Channel, path: &str, request: Request<Vec<u8>>) -> Result<(), Status> {
     let mut client = tonic::client::Grpc::new(channel.clone());
     client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let responses =
-        client.streaming(Request::new(tokio_stream::once(message)), path.parse().unwrap(), RawCodec);
+    let responses = client.streaming(request.map(tokio_stream::once), path.parse().unwrap(), RawCodec);
     let mut responses = responses.await?.into_inner();
     // The timeout is needed because subscriptions never end.
     while let Ok(Some(response)) = tokio::time::timeout(Duration::from_millis(5), responses.next()).await {
@@ -118,7 +117,7 @@ async fn malformed_messages_are_harmless(count: usize) {
     for n in 0..count {
         let path = &methods[n % methods.len()];
         let message = random_message(&mut rng);
-        if let Err(status) = call(&channel, path, message.clone()).await {
+        if let Err(status) = call(&channel, path, Request::new(message.clone())).await {
             // A random log ID is correctly reported as a different log.
             let is_mismatch = path.ends_with("/VerifyHistory") && status.code() == Code::DataLoss;
             let is_expected =

@@ -201,9 +201,7 @@ async fn snapshot_interrupted_by_shutdown_fails() {
         assert!(!part.is_last, "the snapshot was not interrupted");
         result = parts.message().await;
     }
-    // Tonic reports `Unknown` if the connection closes before the client has read the final status.
-    let status = result.unwrap_err();
-    assert!(matches!(status.code(), Code::Unavailable | Code::Unknown), "{status:?}");
+    assert_rejected(result, Code::Unavailable, "shutting down");
     shutdown.await.unwrap();
 }
 

@@ -14,6 +14,7 @@ mod full_volume;
 mod hostile_input;
 mod ingest_service;
 mod legacy_clients;
+mod limits;
 mod log_service;
 mod proxy;
 mod restores;

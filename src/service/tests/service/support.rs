@@ -124,6 +124,7 @@ pub(crate) struct TestServer {
     pub(crate) client: LogServiceClient<Channel>,
     pub(crate) address: SocketAddr,
     pub(crate) status_address: Option<SocketAddr>,
+    pub(crate) chroma_address: Option<SocketAddr>,
     pub(crate) ingest: Ingest,
     /// Keeps the temporary directory alive.
     _log: Option<TestLog>,
@@ -160,11 +161,12 @@ impl TestServer {
 
     fn spawn(server: Server, ingest: Ingest) -> Self {
         let (address, status_address) = (server.address(), server.status_address());
+        let chroma_address = server.chroma_address();
         let (shutdown_tx, rx) = oneshot::channel();
         let signal = async { drop(rx.await) };
         let task = tokio::spawn(async { server.run(signal).await.map_err(|error| error.to_string()) });
         let client = LogServiceClient::new(channel(address)).max_decoding_message_size(usize::MAX);
-        TestServer { client, address, status_address, ingest, _log: None, shutdown_tx, task }
+        TestServer { client, address, status_address, chroma_address, ingest, _log: None, shutdown_tx, task }
     }
 
     /// Shuts down gracefully, as on SIGTERM.
@@ -281,11 +283,15 @@ impl Daemon {
         (daemon, suffix.split(',').next().unwrap().parse().unwrap())
     }
 
+    pub(crate) fn signal(&self, name: &str) {
+        // The shell's builtin is used because minimal systems have no `kill` program.
+        let script = format!("kill -{name} {}", self.0.id());
+        assert!(Command::new("sh").args(["-c", &script]).status().unwrap().success());
+    }
+
     /// Sends SIGTERM and asserts that the daemon exits cleanly.
     pub(crate) fn terminate(mut self) {
-        // The shell's builtin is used because minimal systems have no `kill` program.
-        let script = format!("kill {}", self.0.id());
-        assert!(Command::new("sh").args(["-c", &script]).status().unwrap().success());
+        self.signal("TERM");
         assert_eq!(self.0.wait().unwrap().code(), Some(0));
     }
 }

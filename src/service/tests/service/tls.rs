@@ -66,3 +66,39 @@ async fn mutual_tls_requires_client_certificate() {
     assert_eq!(submit(&address, options).unwrap(), LogOffset(1));
     service.shutdown().await;
 }
+
+#[test]
+fn sighup_reloads_certificates_and_explains_invalid_ones() {
+    let (log, [certificate, key, stderr]) = (TestLog::new(), ["", "", ""].map(temp_file));
+    let install = |certificate_name, key_name| {
+        std::fs::write(&certificate, read(certificate_name)).unwrap();
+        std::fs::write(&key, read(key_name)).unwrap();
+    };
+    // Clients reject this certificate, because it is not valid for servers.
+    install("client.pem", "client.key");
+    let (daemon, address) = Daemon::spawn(
+        Daemon::command(&log)
+            .env("STRATALOG_TLS__CERTIFICATE", certificate.path())
+            .env("STRATALOG_TLS__KEY", key.path())
+            .stderr(stderr.reopen().unwrap()),
+    );
+    let (address, options) =
+        (format!("https://{address}"), ClientOptions::new().root_certificate(read("root.pem")));
+    testkit::wait_until("the client reports the cause", || {
+        submit_error(&address, options.clone()).contains("invalid peer certificate")
+    });
+    install("server.pem", "server.key");
+    daemon.signal("HUP");
+    submit(&address, options.clone()).unwrap();
+    for (certificate, key, cause) in [
+        ("server.pem", "client.key", "does not match the certificate"),
+        ("server-v1.pem", "server.key", "X.509 v3"),
+        ("server.key", "server.key", "contains no certificate"),
+        ("server.pem", "server.pem", "contains no unencrypted private key"),
+    ] {
+        install(certificate, key);
+        daemon.signal("HUP");
+        testkit::wait_until(cause, || std::fs::read_to_string(&stderr).unwrap().contains(cause));
+    }
+    submit(&address, options).unwrap();
+}

@@ -1,0 +1,128 @@
+//! Middleware that authorizes each gRPC call and applies the limits to it.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{self, Request};
+use axum::http::HeaderValue;
+use axum::http::header::AUTHORIZATION;
+use axum::middleware::Next;
+use axum::response::Response;
+use stratalog_proto::status::overloaded;
+use tokio::time;
+use tonic::Status;
+use tracing::warn;
+
+use super::methods::{CALL_BYTES, Method, Methods};
+use super::peers::{CallGuard, Peer, Peers};
+use super::request_body::RequestBody;
+use super::response_body::ResponseBody;
+use crate::auth::{Credentials, Right};
+use crate::error::internal;
+use crate::limits::{Budget, CallResources, Reservation};
+use crate::state::State;
+use crate::throttle::Throttle;
+
+/// Health checks on anonymous connections must work when memory is short, so they are limited by number.
+const MAX_ANONYMOUS_CALLS: usize = 8;
+/// The time for a handler to start its response. Administrative calls can take any time and are exempt.
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(600);
+/// Tonic's buffers never shrink. An idle stream with a larger one than this ends when memory is short.
+const MAX_IDLE_BUFFER_BYTES: u64 = 64 << 10;
+
+/// The middleware's state for one listener.
+pub(super) struct Admission {
+    state: Arc<State>,
+    peers: Arc<Peers>,
+    methods: Arc<Methods>,
+    credentials: Credentials,
+    warnings: Throttle,
+}
+
+pub(super) async fn handle(
+    admission: extract::State<Arc<Admission>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    admission.0.run(request, next).await.unwrap_or_else(Status::into_http)
+}
+
+impl Admission {
+    pub(super) fn new(
+        state: Arc<State>,
+        peers: Arc<Peers>,
+        methods: Arc<Methods>,
+        credentials: Credentials,
+    ) -> Arc<Self> {
+        Arc::new(Admission { state, peers, methods, credentials, warnings: Throttle::default() })
+    }
+
+    async fn run(self: Arc<Self>, request: Request, next: Next) -> Result<Response, Status> {
+        let call = Arc::new(self.admit(&request)?);
+        let (head, body) = request.into_parts();
+        let request = Request::from_parts(head, RequestBody::limit(body, Arc::clone(&call)).await?);
+        call.resources.set_slot(call.method.acquire_slot().await?);
+        let timeout = if call.method.right == Some(Right::Admin) { Duration::MAX } else { HANDLER_TIMEOUT };
+        let response = time::timeout(timeout, call.resources.clone().scope(next.run(request))).await;
+        let response = response.map_err(|_| Status::deadline_exceeded("timed out waiting for the log"))?;
+        Ok(response.map(|body| ResponseBody::limit(body, call)))
+    }
+
+    /// Decides from the headers whether a call may proceed.
+    fn admit(self: Arc<Self>, request: &Request) -> Result<Call, Status> {
+        let peer: &Arc<Peer> = request.extensions().get().ok_or_else(|| internal("unknown connection"))?;
+        let (path, authorization) = (request.uri().path(), request.headers().get(AUTHORIZATION));
+        let method = self.methods.get(path).ok_or_else(|| Status::unimplemented("unknown method"))?;
+        if let Some(right) = method.right {
+            self.credentials.check(authorization, right).inspect_err(|status| {
+                if let Some(suppressed) = self.warnings.admit() {
+                    warn!(peer = %peer.address, method = path, suppressed, "access denied: {}", status.message());
+                }
+            })?;
+            self.peers.establish(peer)?;
+            self.state.instance.admit(request.headers())?;
+        }
+        let guard = peer.track_call();
+        let overhead = if method.right.is_some() || self.peers.is_established(peer) {
+            Some(self.state.budget.reserve(CALL_BYTES)?)
+        } else if peer.calls() > MAX_ANONYMOUS_CALLS {
+            return Err(overloaded("this connection has too many health checks in progress"));
+        } else {
+            None
+        };
+        let (resources, authorization) = (CallResources::default(), authorization.cloned());
+        Ok(Call { method, resources, guard, authorization, _overhead: overhead, admission: self })
+    }
+}
+
+/// An admitted call, which lasts until its response has been sent or dropped.
+pub(super) struct Call {
+    pub(super) method: Arc<Method>,
+    pub(super) resources: CallResources,
+    pub(super) guard: CallGuard,
+    authorization: Option<HeaderValue>,
+    _overhead: Option<Reservation>,
+    admission: Arc<Admission>,
+}
+
+impl Call {
+    pub(super) fn budget(&self) -> &Arc<Budget> {
+        &self.admission.state.budget
+    }
+
+    /// Completes when the call's token is revoked.
+    pub(super) async fn revoked(&self) -> Status {
+        let Some(right) = self.method.right else { return pending().await };
+        self.admission.credentials.revoked(self.authorization.as_ref(), right).await
+    }
+
+    /// Completes when an idle stream must end in order to free `buffer`.
+    pub(super) async fn evicted(&self, buffer: &Reservation) -> Status {
+        if buffer.bytes() <= MAX_IDLE_BUFFER_BYTES {
+            return pending().await;
+        }
+        self.budget().needed().await;
+        Status::unavailable("the service ended this idle stream to free memory; open it again to resume")
+    }
+}

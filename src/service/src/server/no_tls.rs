@@ -1,0 +1,21 @@
+//! Replaces the `tls` module in builds without that feature.
+
+use std::io;
+
+use tokio::net::TcpStream;
+
+use super::connection::Transport;
+use crate::config::{ConfigError, Tls};
+
+#[derive(Clone)]
+pub(crate) enum Acceptor {}
+
+impl Acceptor {
+    pub(crate) fn load(_: &Tls) -> Result<Self, ConfigError> {
+        Err(ConfigError("tls: stratalogd was built without the `tls` feature".to_owned()))
+    }
+
+    pub(super) async fn accept(&self, _: TcpStream) -> io::Result<Box<dyn Transport>> {
+        match *self {}
+    }
+}

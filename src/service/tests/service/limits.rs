@@ -1,0 +1,350 @@
+//! Abusive clients cannot exhaust memory, connections or disk space, or lock other clients out.
+
+use std::net::SocketAddr;
+use std::process::Stdio;
+use std::time::Duration;
+
+use bytes::Bytes;
+use h2::client::{ResponseFuture, SendRequest};
+use prost::Message;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use stratalog::ingest::{Error, Ingest, OperationRecord, Producer as _};
+use stratalog::{LogOffset, StreamId};
+use stratalog_client::ClientOptions;
+use stratalog_proto::status::is_overloaded;
+use stratalog_service::{Config, chroma, v1};
+use testkit::TIMEOUT;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
+use tokio::time::{sleep, timeout};
+use tokio_stream::StreamExt as _;
+use tonic::{Code, Status};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
+
+use crate::support::*;
+use crate::telemetry::get as http_get;
+
+const MIB: usize = 1 << 20;
+const TOKEN: &str = "secret";
+const LARGE: StreamId = StreamId::from_u128(1);
+const HEALTH: &str = "grpc.health.v1.Health/Check";
+const PUSH: &str = "chroma.LogService/PushLogs";
+const PULL: &str = "chroma.LogService/PullLogs";
+const SUBMIT: &str = "stratalog.v1.Ingest/Submit";
+const SNAPSHOT: &str = "stratalog.v1.Ingest/Snapshot";
+
+/// An HTTP/2 client that answers pings but never reads a response body.
+struct RawClient {
+    sender: SendRequest<Bytes>,
+    connection: JoinHandle<Result<(), h2::Error>>,
+    unfinished: Vec<h2::SendStream<Bytes>>,
+    unread: Vec<h2::RecvStream>,
+}
+
+impl RawClient {
+    async fn connect(address: SocketAddr) -> Self {
+        let (sender, connection) =
+            h2::client::handshake(TcpStream::connect(address).await.unwrap()).await.unwrap();
+        RawClient { sender, connection: tokio::spawn(connection), unfinished: Vec::new(), unread: Vec::new() }
+    }
+
+    /// Sends `message` as the start of a message of `len` bytes.
+    async fn send(&mut self, method: &str, message: Bytes, len: usize) -> Result<ResponseFuture, Status> {
+        let mut request = axum::http::Request::post(format!("http://test/{method}"));
+        if method != HEALTH {
+            request = request.header("authorization", format!("Bearer {TOKEN}"));
+        }
+        let (response, mut body) =
+            self.sender.clone().ready().await?.send_request(request.body(()).unwrap(), false)?;
+        let is_complete = message.len() == len;
+        // Sending fails if the service has already responded.
+        let _ = body.send_data([&[0], &(len as u32).to_be_bytes()[..]].concat().into(), false);
+        let _ = body.send_data(message, is_complete);
+        self.unfinished.push(body);
+        Ok(response)
+    }
+
+    async fn headers(&mut self, response: ResponseFuture) -> Result<(), Status> {
+        let (head, body) = timeout(3 * TIMEOUT, response).await.unwrap()?.into_parts();
+        self.unread.push(body);
+        Status::from_header_map(&head.headers).map_or(Ok(()), Err)
+    }
+
+    async fn call(&mut self, method: &str, message: impl Into<Bytes>) -> Result<(), Status> {
+        let message = message.into();
+        let response = self.send(method, message.clone(), message.len()).await?;
+        self.headers(response).await
+    }
+
+    /// Makes a call on a new connection, which is opened again if a connection flood displaces it.
+    async fn call_once(address: SocketAddr, method: &str, message: Bytes) -> (Self, Result<(), Status>) {
+        loop {
+            let mut client = RawClient::connect(address).await;
+            match client.call(method, message.clone()).await {
+                Err(status) if std::error::Error::source(&status).is_some() => {}
+                result => return (client, result),
+            }
+        }
+    }
+
+    async fn wait_until_closed(mut self) {
+        let _ = timeout(TIMEOUT, &mut self.connection).await.unwrap();
+    }
+}
+
+/// Opens connections that send one byte.
+async fn flood(address: SocketAddr, count: usize) -> Vec<TcpStream> {
+    let limit = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    let mut streams = Vec::new();
+    for _ in 0..count {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        let _ = stream.write_all(b"P").await;
+        streams.push(stream);
+    }
+    streams
+}
+
+fn document(bytes: usize) -> OperationRecord {
+    OperationRecord::add("a").document("x".repeat(bytes))
+}
+
+/// Writes `mib` MiB, and returns an encoded request that pulls them.
+fn fill(ingest: &Ingest, mib: usize) -> Bytes {
+    for _ in 0..mib {
+        ingest.submit_embeddings(LARGE, &vec![document(MIB / 16); 16]).unwrap();
+    }
+    let request = chroma::PullLogsRequest {
+        collection_id: LARGE.to_string(),
+        start_from_offset: 1,
+        batch_size: 16 * mib as i32,
+        database_name: "default".into(),
+        ..Default::default()
+    };
+    request.encode_to_vec().into()
+}
+
+/// Encodes `contents` in nested length-delimited fields with the given numbers.
+fn nest(path: &[u32], contents: Vec<u8>) -> Vec<u8> {
+    path.iter().rfold(contents, |contents, number| {
+        let mut message = Vec::new();
+        prost::encoding::bytes::encode(*number, &contents, &mut message);
+        message
+    })
+}
+
+fn snapshot_count(log: &TestLog) -> usize {
+    let names = log.directory().read_dir().unwrap().map(|entry| entry.unwrap().file_name());
+    names.filter(|name| name.to_string_lossy().starts_with("stratalog-snapshot-")).count()
+}
+
+fn small_budget(client_timeout_seconds: u64) -> impl FnOnce(&mut Config) {
+    move |config| {
+        config.limits.max_memory_bytes = 18 << 20;
+        config.limits.max_message_bytes = 3 << 20;
+        config.limits.client_timeout_seconds = client_timeout_seconds;
+        config.status_listen = Some(config.listen);
+    }
+}
+
+async fn check_health(address: SocketAddr) {
+    HealthClient::new(channel(address)).check(HealthCheckRequest::default()).await.unwrap();
+}
+
+#[cfg(target_os = "linux")]
+testkit::sampled_tests!(abusive_clients_stay_within_budget, sample = 4, exhaustive = 1);
+
+/// Runs all abusive clients at once, with the budget and the sizes divided by `divisor`.
+#[cfg(target_os = "linux")]
+#[tokio::main]
+async fn abusive_clients_stay_within_budget(divisor: usize) {
+    let (log, tokens, unit) = (TestLog::new(), temp_file(TOKEN), MIB / divisor);
+    let (daemon, address) = Daemon::spawn(
+        Daemon::command(&log)
+            .env("STRATALOG_TOKEN_FILE", tokens.path())
+            .env("STRATALOG_LIMITS__MAX_MEMORY_BYTES", (256 * unit).to_string())
+            .env("STRATALOG_LIMITS__MAX_MESSAGE_BYTES", (40 * unit).to_string())
+            .stderr(Stdio::null()),
+    );
+    let (status_file, watched_log) = (format!("/proc/{}/status", daemon.0.id()), log.clone());
+    let monitor = std::thread::spawn(move || {
+        let (mut memory, mut snapshots) = (0, 0);
+        while let Ok(status) = std::fs::read_to_string(&status_file)
+            && let Some((_, rest)) = status.split_once("RssAnon:")
+        {
+            memory = memory.max(rest.split_whitespace().next().unwrap().parse::<usize>().unwrap() << 10);
+            snapshots = snapshots.max(if is_postgres() { 0 } else { snapshot_count(&watched_log) });
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        (memory, snapshots)
+    });
+    let connect = move || {
+        ClientOptions::new().token(TOKEN).deadline(3 * TIMEOUT).connect(&format!("http://{address}")).unwrap()
+    };
+    let pull = fill(&connect(), 30 / divisor);
+
+    let silent = tokio::spawn(flood(address, 4_096 / divisor));
+    let mut abusers = JoinSet::new();
+    for method in [HEALTH, PUSH] {
+        abusers.spawn(async move {
+            let (mut client, _) = RawClient::call_once(address, method, Bytes::new()).await;
+            let message = Bytes::from(vec![0; 4 * unit - 1]);
+            // The pushes leave part of the budget to the other abusers.
+            for _ in 0..if method == HEALTH { 256 } else { 2 } {
+                let _ = client.send(method, message.clone(), 4 * unit).await;
+            }
+            client
+        });
+    }
+    let empty_records = Bytes::from([0x12, 0].repeat(39 * unit / 2));
+    for (method, message, count) in [(PUSH, empty_records, 1), (PULL, pull, 40), (SNAPSHOT, Bytes::new(), 20)]
+    {
+        for message in vec![message; count] {
+            abusers.spawn(async move { RawClient::call_once(address, method, message).await.0 });
+        }
+    }
+    let mut producers = JoinSet::new();
+    for _ in 0..5 {
+        producers.spawn_blocking(move || {
+            let (client, id) = (connect(), new_id().parse().unwrap());
+            let submit = |_| client.submit_async(id, &[document(1)], &Default::default()).unwrap();
+            for (pending, offset) in
+                (0..2_000 / divisor / divisor).map(submit).collect::<Vec<_>>().into_iter().zip(1..)
+            {
+                assert_eq!(pending.wait().unwrap().first_log_offset, LogOffset(offset));
+            }
+        });
+    }
+    let ordinary_client = move || {
+        let (client, id) = (connect(), new_id().parse().unwrap());
+        for batch in 0..10 {
+            client.submit_embeddings(id, &vec![document(2_048); 100]).unwrap();
+            assert_eq!(client.read_log(id, LogOffset(1 + 100 * batch), 1_000, 1 << 20).unwrap().len(), 100);
+        }
+    };
+    spawn_blocking(ordinary_client).await.unwrap();
+    let _connections = (silent.await.unwrap(), abusers.join_all().await, producers.join_all().await);
+    spawn_blocking(ordinary_client).await.unwrap();
+    check_health(address).await;
+
+    drop(daemon);
+    let (memory, snapshots) = monitor.join().unwrap();
+    println!("peak anonymous memory: {} MiB; snapshots: {snapshots}", memory / MIB);
+    assert!((1..512 * unit).contains(&memory) && snapshots <= 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_that_expand_when_decoded_are_rejected() {
+    let service = TestServer::with_config(small_budget(3_600)).await;
+    let mut client = RawClient::connect(service.address).await;
+    let empty = |number| nest(&[number], Vec::new()).repeat(MIB / 4);
+    for (method, message) in [
+        (PUSH, empty(2)),                                // Records
+        (PUSH, nest(&[4], empty(2))),                    // A condition's IDs
+        (PUSH, nest(&[2, 3], empty(1))),                 // Metadata entries
+        (PUSH, nest(&[2, 3, 1, 2, 9], empty(1))),        // A list of strings
+        (PUSH, nest(&[2, 3, 1, 2, 7, 1], vec![0; MIB])), // A list of integers
+        (SUBMIT, nest(&[8], empty(6))),                  // The metadata column
+    ] {
+        assert_rejected(client.call(method, message).await, Code::ResourceExhausted, "use smaller batches");
+    }
+    assert_rejected(client.call(HEALTH, vec![0; 2_000]).await, Code::OutOfRange, "too large");
+    drop(client);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_clients_time_out() {
+    let log = TestLog::directory_only();
+    let service = TestServer::with_log(&log, small_budget(1)).await;
+    let pull = fill(&service.ingest, 2);
+    fill(&service.ingest, 6);
+    let mut silent = flood(service.address, 1).await;
+    silent.extend(flood(service.status_address.unwrap(), 1).await);
+    let mut readers = Vec::new();
+    for (method, message) in [(PULL, pull), (SNAPSHOT, Bytes::new())] {
+        // On a slow machine, the request itself can time out.
+        readers.push(loop {
+            match RawClient::call_once(service.address, method, message.clone()).await {
+                (client, Ok(())) => break client,
+                (_, Err(status)) => assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}"),
+            }
+        });
+    }
+    let (mut writer, _) = RawClient::call_once(service.address, PUSH, Bytes::new()).await;
+    let response = writer.send(PUSH, Bytes::new(), 100).await.unwrap();
+    assert_rejected(writer.headers(response).await, Code::DeadlineExceeded, "the rest of the request");
+    for reader in readers {
+        reader.wait_until_closed().await;
+    }
+    for mut stream in silent {
+        let _ = timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await.unwrap();
+    }
+    testkit::wait_until("the snapshot is removed", || snapshot_count(&log) == 0);
+    drop(writer);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_retries_until_memory_is_free() {
+    let mut service = TestServer::with_config(small_budget(3_600)).await;
+    let (pull, mut hog) = (fill(&service.ingest, 2), RawClient::connect(service.address).await);
+    let mut result = Ok(());
+    for _ in 0..9 {
+        result = hog.call(PULL, pull.clone()).await;
+    }
+    assert!(is_overloaded(&result.unwrap_err()));
+    service.push(&new_id(), 10).await.unwrap();
+
+    let (client, id) = (connect(service.address), new_id().parse().unwrap());
+    let submit = |bytes| client.submit_async(id, &[document(bytes)], &Default::default()).unwrap();
+    let [first, large, last] = [1, 2 * MIB, 1].map(submit);
+    first.await.unwrap();
+    sleep(Duration::from_millis(100)).await;
+    assert_eq!(service.ingest.log_offsets(id).unwrap().end, LogOffset(2));
+    drop(hog);
+    assert_eq!(large.await.unwrap().first_log_offset, LogOffset(2));
+    assert_eq!(last.await.unwrap().first_log_offset, LogOffset(3));
+    drop(client);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_streams_give_up_their_buffers() {
+    let service = TestServer::with_config(small_budget(6)).await;
+    service.ingest.submit_embedding(LARGE, &document(2 * MIB)).unwrap();
+    let request = v1::ReadRequest { collection: LARGE.to_string(), ..Default::default() };
+    let mut pages = service.ingest_client().await.subscribe(request).await.unwrap().into_inner();
+    pages.message().await.unwrap();
+    let end = tokio::spawn(async move { pages.filter_map(Result::err).next().await.unwrap() });
+    // This batch does not fit next to the subscription's buffer.
+    connect(service.address).submit_embedding(StreamId::from_u128(2), &document(3 * MIB - 1_000)).unwrap();
+    timeout(TIMEOUT, end).await.unwrap().unwrap();
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_limit_rejects_clients_but_not_health_checks() {
+    let mut service = TestServer::with_config(|config| {
+        small_budget(3_600)(config);
+        config.limits.max_connections = 2;
+    })
+    .await;
+    service.push(&new_id(), 1).await.unwrap();
+    let second = connect(service.address);
+    let status_address = service.status_address.unwrap();
+    let silent = (flood(service.address, 150).await, flood(status_address, 150).await);
+    check_health(service.address).await;
+    assert!(http_get(status_address, "/metrics").await.starts_with("HTTP/1.1 200"));
+    let options = ClientOptions::new().deadline(Duration::from_millis(200));
+    testkit::wait_until("the client reports the limit", || {
+        let error = options.connect(&format!("http://{}", service.address)).unwrap_err();
+        matches!(error, Error::Unreachable { reason, .. } if reason.contains("limits.max_connections"))
+    });
+    service.push(&new_id(), 1).await.unwrap();
+    drop((second, silent));
+    drop(connect(service.address));
+    service.shutdown().await;
+}
