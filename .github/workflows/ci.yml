@@ -40,4 +40,5 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
-      - run: .ci/run campaign
+      # Network partitions require root.
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run campaign

@@ -21,7 +21,9 @@ const APPEND: &str = "select append($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11
 const WORKLOADS: [(usize, usize); 4] = [(1, 1), (64, 1), (1, 100), (16, 100)];
 
 fn main() {
-    let Ok(address) = std::env::var("TEST_POSTGRES") else {
+    // The baseline uses prepared statements, so it cannot run through a pooler.
+    let Ok(address) = std::env::var("TEST_POSTGRES_DIRECT").or_else(|_| std::env::var("TEST_POSTGRES"))
+    else {
         println!("skipped: run `src/postgres/cluster cargo bench -p stratalog-postgres` to provide a server");
         return;
     };
@@ -31,7 +33,7 @@ fn main() {
     let (rounds, duration) =
         if is_test { (1, Duration::from_millis(50)) } else { (ROUNDS, Duration::from_secs(2)) };
     let single_node = !address.contains(',');
-    let options = PostgresOptions::new().connections(64).schema("bench").allow_single_node(single_node);
+    let options = PostgresOptions::new().connections(65).schema("bench").allow_single_node(single_node);
     let (ingest, runtime) = (options.connect(&address).unwrap(), Runtime::new().unwrap());
     println!("Records per second (2 KiB records, one collection per client)");
     println!("{:>8} {:>8} {:>10} {:>10} {:>6}", "clients", "batch", "stratalog", "direct SQL", "ratio");

@@ -1,175 +1,236 @@
-//! Parsing of connection URLs and shard lists.
+//! The addresses of a log's shards.
 
-use std::collections::HashMap;
-use std::path::PathBuf;
-use std::str::FromStr as _;
+use std::fmt;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use percent_encoding::percent_decode_str;
 use stratalog::{Error, Result};
 use tokio_postgres::Config;
-use tokio_postgres::config::Host;
+use tokio_postgres::config::{ChannelBinding, SslNegotiation, TargetSessionAttrs};
 
-use crate::{failure, security};
+use crate::parameters::{Parameters, strip_scheme, syntax_error};
+use crate::tls::TlsSettings;
 
-const SYNTAX: &str =
-    "expected postgres://USER@HOST,HOST,HOST/DATABASE, or a space-separated list of NAME=postgres://...";
+/// libpq waits forever by default, but a hung server accepts connections and never responds.
+const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The server truncates longer names.
+const MAX_NAME_BYTES: usize = 63;
 
 /// The address of one shard: a database, and the hosts that can become its primary.
 #[derive(Debug, Clone)]
 pub(crate) struct Address {
     /// The shard's name, which may be empty if the log has only one shard.
     pub(crate) name: String,
+    /// The driver settings that apply to every host.
     pub(crate) config: Config,
-    pub(crate) hosts: Vec<(Host, u16)>,
-    /// The root certificate file used to verify the servers.
-    pub(crate) root: Option<PathBuf>,
-    /// The URL's `schema` parameter.
+    pub(crate) hosts: Vec<Host>,
+    pub(crate) tls: TlsSettings,
+    pub(crate) password_file: Option<PathBuf>,
+    /// The time limit for connecting and logging in to one host.
+    pub(crate) connect_timeout: Duration,
+    /// The `schema` parameter.
     pub(crate) schema: Option<String>,
-    /// The URL without credentials, for use in messages.
+    /// The address as a URL without credentials, for use in messages.
     pub(crate) redacted: String,
 }
 
 impl Address {
-    /// Formats the host at `index` as `name:port`.
-    pub(crate) fn host(&self, index: usize) -> String {
-        match &self.hosts[index] {
-            (Host::Tcp(name), port) => format!("{name}:{port}"),
-            (Host::Unix(path), port) => format!("{}:{port}", path.display()),
+    fn parse(name: &str, text: &str) -> Result<Address> {
+        let parameters = Parameters::parse(text)?;
+        let schema = parameters.explicit("schema").map(str::to_owned);
+        if let Some(schema) = &schema
+            && (schema.is_empty() || !schema.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'))
+        {
+            return Err(Error::Invalid(
+                "invalid address: schema must consist of letters, digits and _".to_owned(),
+            ));
+        }
+        let (hosts, config) = (Host::list(&parameters)?, driver_config(&parameters)?);
+        let redacted = format!(
+            "postgres://{}/{}{}",
+            hosts.iter().map(Host::to_string).collect::<Vec<_>>().join(","),
+            config.get_dbname().unwrap_or_default(),
+            schema.as_ref().map_or_else(String::new, |schema| format!("?schema={schema}"))
+        );
+        Ok(Address {
+            name: name.to_owned(),
+            tls: TlsSettings::new(&parameters)?,
+            password_file: parameters.file("passfile", ".pgpass"),
+            connect_timeout: match parameters.integer("connect_timeout")? {
+                None => DEFAULT_CONNECT_TIMEOUT,
+                Some(0) => Duration::MAX,
+                Some(seconds) => Duration::from_secs(seconds.into()),
+            },
+            config,
+            hosts,
+            schema,
+            redacted,
+        })
+    }
+}
+
+/// A server or connection pooler.
+#[derive(Debug, Clone)]
+pub(crate) struct Host {
+    /// A host name, an IP address, or the directory of a Unix socket.
+    pub(crate) name: String,
+    /// If set, `name` is not resolved, and is used only for TLS and the password file.
+    pub(crate) ip: Option<IpAddr>,
+    pub(crate) port: u16,
+}
+
+impl Host {
+    fn list(parameters: &Parameters) -> Result<Vec<Host>> {
+        let [names, ips, ports] = ["host", "hostaddr", "port"].map(|name| parameters.list(name));
+        let count = names.len().max(ips.len()).max(1);
+        let ports = if ports.len() == 1 { ports.repeat(count) } else { ports };
+        let lists = [&names, &ips, &ports];
+        if lists.iter().any(|list| !list.is_empty() && list.len() != count) {
+            return Err(syntax_error("the host, hostaddr and port lists differ in length"));
+        }
+        let host = |index: usize| {
+            let [name, ip, port] = lists.map(|list| list.get(index).copied().filter(|item| !item.is_empty()));
+            let port = port.unwrap_or("5432").parse().ok().filter(|port| *port != 0);
+            Ok(Host {
+                name: name.or(ip).unwrap_or_else(|| default_socket_directory()).to_owned(),
+                ip: ip
+                    .map(str::parse)
+                    .transpose()
+                    .map_err(|_| syntax_error("hostaddr is not an IP address"))?,
+                port: port.ok_or_else(|| syntax_error("the port is not a number from 1 to 65535"))?,
+            })
+        };
+        (0..count).map(host).collect()
+    }
+
+    pub(crate) fn is_unix_socket(&self) -> bool {
+        self.ip.is_none() && self.name.starts_with('/')
+    }
+}
+
+impl fmt::Display for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.ip.map_or_else(|| self.name.clone(), |ip| ip.to_string()) {
+            name if name.contains(':') => write!(f, "[{name}]:{}", self.port),
+            name => write!(f, "{name}:{}", self.port),
         }
     }
 }
 
-/// Parses a URL or a list of `NAME=URL` entries. The result is sorted by name.
-pub(crate) fn parse(text: &str) -> Result<Vec<Address>> {
-    let mut shards = text.split_whitespace().map(parse_shard).collect::<Result<Vec<_>>>()?;
-    shards.sort_by(|a, b| a.name.cmp(&b.name));
-    if shards.is_empty() {
-        return Err(syntax_error("it is empty"));
-    }
-    if shards.len() > 1 && shards.iter().any(|shard| shard.name.is_empty()) {
-        return Err(syntax_error("every shard needs a name"));
-    }
-    match shards.windows(2).find(|pair| pair[0].name == pair[1].name) {
-        Some(pair) => Err(syntax_error(&format!("duplicate shard name {}", pair[0].name))),
-        None => Ok(shards),
-    }
+/// libpq's default is set at build time. Linux distributions change it from `/tmp`.
+pub(crate) fn default_socket_directory() -> &'static str {
+    if Path::new("/var/run/postgresql").exists() { "/var/run/postgresql" } else { "/tmp" }
 }
 
-fn syntax_error(reason: &str) -> Error {
-    Error::Invalid(format!("invalid address: {reason}; {SYNTAX}"))
+fn driver_config(parameters: &Parameters) -> Result<Config> {
+    let user = parameters.get("user").map_or_else(whoami::username, |user| Ok(user.to_owned()));
+    let user = user.map_err(|_| syntax_error("it has no user, and the operating system user has no name"))?;
+    let database = parameters.get("dbname").unwrap_or(&user);
+    if user.len().max(database.len()) > MAX_NAME_BYTES {
+        return Err(syntax_error(&format!("user or dbname is longer than {MAX_NAME_BYTES} bytes")));
+    }
+    let application = parameters.get("application_name").or(parameters.get("fallback_application_name"));
+    let mut config = Config::new();
+    config.user(&user).dbname(database).application_name(application.unwrap_or("stratalog"));
+    if let Some(password) = parameters.get("password") {
+        config.password(password);
+    }
+    if let Some(options) = parameters.get("options") {
+        config.options(options);
+    }
+    config.channel_binding(match parameters.get("channel_binding") {
+        Some("disable") => ChannelBinding::Disable,
+        Some("require") => ChannelBinding::Require,
+        _ => ChannelBinding::Prefer,
+    });
+    if parameters.get("sslnegotiation") == Some("direct") {
+        config.ssl_negotiation(SslNegotiation::Direct);
+    }
+    if matches!(parameters.get("target_session_attrs"), Some("read-write" | "primary")) {
+        config.target_session_attrs(TargetSessionAttrs::ReadWrite);
+    }
+    config.keepalives(parameters.get("keepalives") != Some("0"));
+    if let Some(seconds @ 1..) = parameters.integer("keepalives_idle")? {
+        config.keepalives_idle(Duration::from_secs(seconds.into()));
+    }
+    if let Some(seconds @ 1..) = parameters.integer("keepalives_interval")? {
+        config.keepalives_interval(Duration::from_secs(seconds.into()));
+    }
+    if let Some(count @ 1..) = parameters.integer("keepalives_count")? {
+        config.keepalives_retries(count);
+    }
+    if let Some(millis @ 1..) = parameters.integer("tcp_user_timeout")? {
+        config.tcp_user_timeout(Duration::from_millis(millis.into()));
+    }
+    Ok(config)
+}
+
+/// Parses a connection string or a list of `NAME=URL` entries. The result is sorted by name.
+pub(crate) fn parse(text: &str) -> Result<Vec<Address>> {
+    let first = text.split_whitespace().next().ok_or_else(|| syntax_error("it is empty"))?;
+    if split_name(first).is_none() {
+        return Ok(vec![Address::parse("", text)?]);
+    }
+    let entries: Option<Vec<_>> = text.split_whitespace().map(split_name).collect();
+    let mut entries = entries.ok_or_else(|| syntax_error("unsupported scheme or shard name"))?;
+    entries.sort_unstable();
+    if entries.len() > 1 && entries.iter().any(|(name, _)| name.is_empty()) {
+        return Err(syntax_error("every shard needs a name"));
+    }
+    if let Some(pair) = entries.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+        return Err(syntax_error(&format!("duplicate shard name {}", pair[0].0)));
+    }
+    entries.into_iter().map(|(name, url)| Address::parse(name, url)).collect()
 }
 
 /// Returns whether `text` looks like a PostgreSQL address rather than a directory or service URL.
 #[must_use]
 pub fn is_address(text: &str) -> bool {
-    let first = text.split_whitespace().next().unwrap_or_default();
-    let (_, url) = split_name(first);
-    url.starts_with("postgres://") || url.starts_with("postgresql://")
+    split_name(text.trim_start()).is_some()
 }
 
-fn split_name(text: &str) -> (&str, &str) {
-    match text.split_once('=') {
-        Some((name, url)) if !name.contains(':') => (name, url),
-        _ => ("", text),
-    }
-}
-
-fn parse_shard(text: &str) -> Result<Address> {
-    let (name, url) = split_name(text);
-    if !is_address(text) || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_') {
-        // The input is not quoted because it may contain a password.
-        return Err(syntax_error("unsupported scheme or shard name"));
-    }
-    let (mut config, mut parameters) = parse_url(url)?;
-    let schema = parameters.remove("schema");
-    if let Some(schema) = &schema
-        && (schema.is_empty() || !schema.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'))
-    {
-        return Err(Error::Invalid(
-            "invalid address: schema must consist of letters, digits and _".to_owned(),
-        ));
-    }
-    let root = security::configure(&mut config, &parameters)?;
-    if let (None, Some(password)) = (config.get_password(), std::env::var_os("PGPASSWORD")) {
-        config.password(password.into_encoded_bytes());
-    }
-    let port = |i: usize| config.get_ports().get(i).or(config.get_ports().first()).copied().unwrap_or(5432);
-    let hosts: Vec<_> =
-        config.get_hosts().iter().enumerate().map(|(i, host)| (host.clone(), port(i))).collect();
-    if hosts.is_empty() {
-        return Err(syntax_error("missing host"));
-    }
-    let database = config.get_dbname().or(config.get_user()).unwrap_or_default().to_owned();
-    let mut address = Address { name: name.to_owned(), config, hosts, root, schema, redacted: String::new() };
-    let hosts: Vec<_> = (0..address.hosts.len()).map(|index| address.host(index)).collect();
-    let schema = address.schema.iter().map(|schema| format!("?schema={schema}")).collect::<String>();
-    address.redacted = format!("postgres://{}/{database}{schema}", hosts.join(","));
-    Ok(address)
-}
-
-/// Parses a URL, and returns separately the decoded parameters that this crate interprets itself.
-///
-/// Hosts, user, database and file names appear in messages. A URL is therefore rejected if a typo or missing
-/// percent-encoding could have moved part of a password into one of them.
-fn parse_url(url: &str) -> Result<(Config, HashMap<String, String>)> {
-    let malformed =
-        || syntax_error("malformed URL or unsupported parameter (passwords must be percent-encoded)");
-    let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
-    // tokio-postgres takes everything before the first `@` as credentials.
-    let (credentials, rest) = url.split_at(url.find('@').map_or(0, |index| index + 1));
-    let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
-    if location.contains(['@', '=']) || credentials.to_lowercase().contains("password=") {
-        return Err(malformed());
-    }
-    let (mut local_params, mut driver_params) = (HashMap::new(), Vec::new());
-    let mut may_contain_password = query.contains('@');
-    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-        let (key, value) = parameter.split_once('=').ok_or_else(malformed)?;
-        let (key, value) = (decode(key), decode(value));
-        match key.as_str() {
-            "password" => {
-                may_contain_password = true;
-                driver_params.push(parameter);
-            }
-            _ if value.to_lowercase().contains("password=") => return Err(malformed()),
-            // As in libpq, the last occurrence wins.
-            "schema" | "sslmode" | "sslrootcert" | "channel_binding" => drop(local_params.insert(key, value)),
-            _ => driver_params.push(parameter),
-        }
-    }
-    match Config::from_str(&format!("{credentials}{location}?{}", driver_params.join("&"))) {
-        Ok(config) => Ok((config, local_params)),
-        // The parser quotes unknown parameter names.
-        Err(_) if may_contain_password => Err(malformed()),
-        Err(error) => Err(syntax_error(&failure::describe(&error))),
-    }
+/// Splits `NAME=URL`, in which the name is optional.
+fn split_name(text: &str) -> Option<(&str, &str)> {
+    let is_name = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_');
+    let (name, url) = text.split_once('=').filter(|(name, _)| is_name(name)).unwrap_or(("", text));
+    strip_scheme(url).map(|_| (name, url))
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use tokio_postgres::config::SslMode;
-
     use super::*;
 
     #[test]
     fn parses_single_and_sharded_addresses() {
-        let single = parse("postgres://log:secret@north,south:5433/log").unwrap();
-        assert_eq!(single[0].redacted, "postgres://north:5432,south:5433/log");
+        for text in [
+            "postgres://log:secret@north,[::1]:5433/log",
+            "postgresql:///log?host=north,::1&port=,5433&user=a@b",
+            r"host = north,::1 password='a \' b' port=5432,5433 dbname=log",
+        ] {
+            assert_eq!(parse(text).unwrap()[0].redacted, "postgres://north:5432,[::1]:5433/log");
+        }
         let sharded = parse("b=postgres://log@h/two a=postgres://log@h/one").unwrap();
         assert_eq!(sharded.iter().map(|shard| shard.name.as_str()).collect::<Vec<_>>(), ["a", "b"]);
     }
 
     #[test]
-    fn an_address_that_is_none_is_rejected_without_its_password() {
+    fn errors_omit_the_password() {
         let invalid = [
             "",
             "http://log:secret@h/log",
+            "http://log:secret@h/log?sslmode=require",
             "postgres://log:secret@h/log postgres://log:secret@g/log",
             "a=postgres://log:secret@h/log a=postgres://log:secret@g/log",
             "postgres://log:secret@h/log?sslmode=never",
+            "postgres://log:secret@[::1/log",
             "a b=postgres://log:secret@h/log",
-            "postgres:///log",
+            "host=h dbname=postgres://log:secret@h/log",
+            "host=h password=my secret=1",
+            "host=h password='secret",
+            "host= password=secret",
+            "host=a,b port=1,2,3",
         ];
         for text in invalid {
             let error = parse(text).unwrap_err().to_string();
@@ -179,22 +240,12 @@ mod tests {
 
     #[test]
     fn parses_schema_parameter() {
-        let address = parse("postgres://log@h/log?schema=second&connect_timeout=3").unwrap().remove(0);
+        let address = parse("postgres://log@h:5432/log?schema=second&connect_timeout=3").unwrap().remove(0);
         assert_eq!(address.schema.as_deref(), Some("second"));
         assert_eq!(address.redacted, "postgres://h:5432/log?schema=second");
         assert!(
             parse("postgres://log@h/log?schema=").is_err()
                 && parse("postgres://log@h/log?schema=a%20b").is_err()
         );
-    }
-
-    #[test]
-    fn root_certificate_requires_tls() {
-        let address =
-            parse("postgres://log@h/log?sslrootcert=/etc/root.pem&connect_timeout=3").unwrap().remove(0);
-        assert_eq!(address.root.as_deref(), Some("/etc/root.pem".as_ref()));
-        assert_eq!(address.config.get_ssl_mode(), SslMode::Require);
-        let strict = parse("postgres://log@h/log?sslmode=verify-full&sslrootcert=r").unwrap().remove(0);
-        assert_eq!(strict.config.get_ssl_mode(), SslMode::Require);
     }
 }

@@ -1,6 +1,6 @@
 //! The [`Backend`] implementation, which maps each storage operation to SQL.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use stratalog::backend::{Backend, BackendInfo, ConditionSupport, PAGE_BYTES, PAGE_RECORDS, ReadFrom};
 use stratalog::ingest::{
@@ -23,10 +23,9 @@ use crate::pool::Pool;
 use crate::query::{
     Outcome, Param, Query, Response, get_cursor_name, get_id, get_u64, params, to_bigint, uuid,
 };
-use crate::session::ConnectConfig;
 use crate::shard::Shard;
 use crate::store::{Collection, Store, purged_error};
-use crate::{PostgresOptions, address, payload, schema, tls, watch};
+use crate::{PostgresOptions, address, payload, schema, watch};
 
 /// Matches the default of a local log.
 const MAX_BATCH_BYTES: u64 = 64 << 20;
@@ -66,14 +65,7 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
     for address in address::parse(address)? {
         let name = address.name.clone();
         addresses.push(format!("{name}{}{}", if name.is_empty() { "" } else { "=" }, address.redacted));
-        let config = ConnectConfig {
-            tls: tls::connector(&address)?,
-            schema: address.schema.as_ref().unwrap_or(&options.schema).clone(),
-            allow_single_node: options.allow_single_node,
-            log_id: OnceLock::new(),
-            address,
-        };
-        shards.push(Shard::new(name, Pool::new(config, options.connections)));
+        shards.push(Shard::new(name, Pool::new(address, options)));
     }
     let runtime = Runtime::new("stratalog-postgres")?;
     let deadline = Instant::now() + options.deadline;
@@ -180,7 +172,7 @@ impl PostgresBackend {
             ("connections_lost", stats.lost as f64),
         ];
         // Values are numeric, so the primary's host is reported as part of a name.
-        let primary = stats.primary.map(|host| format!("primary_{}", shard.pool.config.address.host(host)));
+        let primary = stats.primary.map(|host| format!("primary_{}", shard.pool.config.address.hosts[host]));
         let metrics = metrics.into_iter().chain(primary.as_deref().map(|name| (name, 1.0)));
         let separator = if shard.name.is_empty() { "" } else { "_" };
         Ok(metrics.map(|(name, value)| (format!("{}{separator}{name}", shard.name), value)).collect())

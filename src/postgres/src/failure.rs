@@ -1,7 +1,13 @@
 //! Classification of driver errors for the retry loop.
 
+use std::fmt;
+
 use stratalog::ErrorKind;
 use stratalog::ingest::Error;
+
+/// The text in the error with which the server rolls back a late write.
+pub(crate) const DEADLINE_EXPIRED: &str = "the deadline expired before the commit";
+const PRIVILEGE_HINT: &str = "grant the missing privilege to the role";
 
 /// The failure of a single attempt to run a query.
 #[derive(Debug, Clone)]
@@ -29,6 +35,15 @@ impl Failure {
             };
         };
         match code.code() {
+            "22P02" if describe(error).contains(DEADLINE_EXPIRED) => {
+                Failure::Transient(DEADLINE_EXPIRED.to_owned())
+            }
+            "42501" => Failure::Fatal(invalid(format!("{}; {PRIVILEGE_HINT}", describe(error)))),
+            "08P01" if describe(error).contains("statement pooling") => Failure::Fatal(invalid(
+                "the connection pooler does not allow transactions, which are needed to verify that commits \
+                 are replicated; set pool_mode to transaction or session"
+                    .to_owned(),
+            )),
             // Serialization failure, deadlock, lock timeout, demoted primary, server starting up, too many
             // connections, and cancelled query.
             "40001" | "40P01" | "55P03" | "25006" | "57P03" | "53300" | "57014" => {
@@ -45,6 +60,33 @@ impl Failure {
                 remote(ErrorKind::Retry)
             }
             _ => remote(ErrorKind::InvalidArgument),
+        }
+    }
+
+    /// Adjusts a failure that occurred before any write was sent.
+    pub(crate) fn before_write(self) -> Self {
+        match self {
+            Failure::Indeterminate(reason) => Failure::Transient(reason),
+            failure => failure,
+        }
+    }
+
+    pub(crate) fn is_permission_denied(&self) -> bool {
+        matches!(self, Failure::Fatal(error) if error.to_string().ends_with(PRIVILEGE_HINT))
+    }
+}
+
+impl From<tokio_postgres::Error> for Failure {
+    fn from(error: tokio_postgres::Error) -> Self {
+        Failure::classify(&error)
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Failure::Transient(reason) | Failure::Indeterminate(reason) => reason.fmt(f),
+            Failure::Fatal(error) => error.fmt(f),
         }
     }
 }

@@ -21,14 +21,15 @@
 mod address;
 mod append;
 mod backend;
+mod connection;
 mod failure;
 mod fork;
 mod options;
+mod parameters;
 mod payload;
 mod pool;
 mod query;
 mod schema;
-mod security;
 mod session;
 mod shard;
 mod store;

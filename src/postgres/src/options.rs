@@ -19,6 +19,7 @@ pub struct PostgresOptions {
     pub(crate) deadline: Duration,
     pub(crate) consumers: ConsumerOptions,
     pub(crate) connections: usize,
+    pub(crate) idle_timeout: Duration,
     pub(crate) schema: String,
     pub(crate) allow_single_node: bool,
     pub(crate) max_batch_records: usize,
@@ -30,6 +31,7 @@ impl Default for PostgresOptions {
             deadline: Duration::from_secs(30),
             consumers: ConsumerOptions::new(),
             connections: 32,
+            idle_timeout: Duration::from_secs(30),
             schema: "stratalog".to_owned(),
             allow_single_node: false,
             max_batch_records: 1 << 20,
@@ -60,10 +62,20 @@ impl PostgresOptions {
         self
     }
 
-    /// Sets the maximum number of connections to each database. Defaults to 32.
+    /// Sets the maximum number of connections to each database. Defaults to 32, and is at least 2.
+    ///
+    /// A request that has timed out counts until its server process finishes. One connection is reserved for
+    /// monitoring such processes.
     #[must_use]
     pub fn connections(mut self, connections: usize) -> Self {
         self.connections = connections.clamp(2, 10_000);
+        self
+    }
+
+    /// Sets the time after which an unused connection is closed. Defaults to 30 seconds.
+    #[must_use]
+    pub fn idle_timeout(mut self, timeout: Duration) -> Self {
+        self.idle_timeout = timeout;
         self
     }
 
@@ -94,7 +106,7 @@ impl PostgresOptions {
     }
 
     /// Connects to `postgres://USER@HOST,HOST,HOST/DATABASE`, which lists every host that can become the
-    /// primary.
+    /// primary. libpq's `keyword=value` form, `PG*` variables and password file are supported too.
     ///
     /// A sharded log is addressed as `NAME=postgres://... NAME=postgres://...`. Shard names must never
     /// change.
@@ -102,7 +114,7 @@ impl PostgresOptions {
     /// # Errors
     /// Returns [`Unreachable`](stratalog::ingest::Error::Unreachable) if no primary responds before the
     /// deadline, and [`Invalid`](stratalog::Error::Invalid) for a malformed address, a server that could lose
-    /// acknowledged writes, a connection pooler, or a shard list that does not match the log.
+    /// acknowledged writes, or a shard list that does not match the log.
     pub fn connect(&self, address: &str) -> Result<Ingest> {
         backend::connect(address, self)
     }

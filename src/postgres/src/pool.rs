@@ -2,55 +2,89 @@
 //!
 //! PostgreSQL increments its timeline on each promotion. If several hosts claim to be the primary, the pool
 //! picks the highest timeline, and it never returns to a lower one.
+//!
+//! The pool limits server processes, not sockets. A process that is waiting for a standby outlives its
+//! connection, so an abandoned request keeps its permit until the primary shows that it has finished. One
+//! connection is reserved for that check.
 
-use std::sync::Arc;
+use std::collections::{BTreeMap, HashSet};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::{self, Instant};
 
+use crate::PostgresOptions;
+use crate::address::Address;
 use crate::failure::Failure;
-use crate::session::{ConnectConfig, Session};
-
-/// The timeout for connecting to one host. A hung server accepts connections but never responds.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::query::{Query, params};
+use crate::session::{BusyProcess, ConnectConfig, Session};
 
 /// The time that other hosts have to report a newer timeline after the first primary responds.
 const DISCOVERY_GRACE: Duration = Duration::from_millis(200);
+/// The interval at which the other hosts are tried while one is slow to respond.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A process that is waiting for input exits as soon as it notices that its connection is closed.
+const BUSY_PROCESSES: &str = "
+    select pid from pg_stat_activity
+    where pid = any($1) and pid <> pg_backend_pid() and usename = session_user and datname = current_database()
+        and wait_event is distinct from 'ClientRead'";
 
 pub(crate) struct Pool {
     pub(crate) config: Arc<ConnectConfig>,
+    /// The number of connections available to requests.
     capacity: usize,
+    idle_timeout: Duration,
+    request_timeout: Duration,
     semaphore: Arc<Semaphore>,
     state: Mutex<State>,
+    maintenance: Once,
 }
 
 #[derive(Default)]
 struct State {
-    idle: Vec<Session>,
-    /// The highest timeline seen so far.
-    timeline: u32,
+    /// Each session with the time of its release. The newest is reused first, so that the surplus expires.
+    idle: Vec<(Session, Instant)>,
+    /// The server processes that may still be running an abandoned request.
+    abandoned: Vec<(i32, OwnedSemaphorePermit)>,
     /// The host index of the last known primary.
     primary: Option<usize>,
-    /// Incremented when a connection is lost. Sessions from earlier generations are not reused.
-    generation: u64,
-    /// The total number of connections opened.
+    /// The outcome of the latest search for a primary, if it failed.
+    last_failure: Option<Failure>,
     opened: u64,
+    lost: u64,
 }
 
 /// A session checked out of the pool. Dropping it instead of releasing it closes the connection.
 pub(crate) struct PooledSession {
     pub(crate) session: Session,
-    generation: u64,
-    _permit: OwnedSemaphorePermit,
+    slot: Slot,
+}
+
+/// A permit that is not returned on drop if its server process is still busy.
+struct Slot {
+    pool: Arc<Pool>,
+    process: BusyProcess,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        if let Some(entry) = self.process.get().zip(self.permit.take()) {
+            self.pool.state.lock().abandoned.push(entry);
+        }
+    }
 }
 
 /// A snapshot of the pool's counters.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PoolStats {
     pub(crate) timeline: u32,
+    /// Includes abandoned server processes.
     pub(crate) in_use: usize,
     pub(crate) opened: u64,
     pub(crate) lost: u64,
@@ -59,44 +93,70 @@ pub(crate) struct PoolStats {
 }
 
 impl Pool {
-    pub(crate) fn new(config: ConnectConfig, capacity: usize) -> Self {
-        let semaphore = Arc::new(Semaphore::new(capacity));
-        Pool { config: Arc::new(config), capacity, semaphore, state: Mutex::default() }
+    pub(crate) fn new(address: Address, options: &PostgresOptions) -> Arc<Self> {
+        let capacity = options.connections - 1;
+        Arc::new(Pool {
+            config: Arc::new(ConnectConfig::new(address, options)),
+            capacity,
+            idle_timeout: options.idle_timeout,
+            request_timeout: options.deadline,
+            semaphore: Arc::new(Semaphore::new(capacity)),
+            state: Mutex::default(),
+            maintenance: Once::new(),
+        })
     }
 
     /// Returns an idle session or opens a new one, waiting if the pool is at capacity.
-    pub(crate) async fn acquire(&self) -> Result<PooledSession, Failure> {
+    pub(crate) async fn acquire(self: &Arc<Self>) -> Result<PooledSession, Failure> {
+        self.maintenance.call_once(|| drop(tokio::spawn(Arc::clone(self).maintain())));
         let permit = Arc::clone(&self.semaphore).acquire_owned().await;
         let permit = permit.map_err(|_| Failure::Fatal(stratalog::Error::Closed.into()))?;
-        let generation = {
+        let (idle, primary) = {
             let mut state = self.state.lock();
-            while let Some(session) = state.idle.pop() {
-                if !session.is_closed() {
-                    return Ok(PooledSession { session, generation: state.generation, _permit: permit });
-                }
-            }
-            state.generation
+            (
+                std::iter::from_fn(|| state.idle.pop()).find(|(session, _)| session.is_reusable()),
+                state.primary,
+            )
         };
-        let session = self.connect().await?;
-        Ok(PooledSession { session, generation, _permit: permit })
+        let session = match idle {
+            Some((session, _)) => session,
+            None => self.connect(primary).await?,
+        };
+        let slot =
+            Slot { pool: Arc::clone(self), process: session.busy_process.clone(), permit: Some(permit) };
+        Ok(PooledSession { session, slot })
     }
 
-    /// Returns a healthy session to the pool.
-    pub(crate) fn release(&self, pooled: PooledSession) {
-        let mut state = self.state.lock();
-        if pooled.generation == state.generation && pooled.session.timeline == state.timeline {
-            state.idle.push(pooled.session);
+    /// Explains why [`acquire`](Self::acquire) has not returned in time.
+    pub(crate) fn describe_delay(&self) -> String {
+        let state = self.state.lock();
+        match (&state.last_failure, state.abandoned.len()) {
+            (Some(failure), _) => failure.to_string(),
+            _ if self.semaphore.available_permits() > 0 => "timed out connecting".to_owned(),
+            (None, 0) => "timed out waiting for a connection".to_owned(),
+            (None, count) => format!(
+                "no connection is free, and {count} are held by requests that timed out; the primary may be \
+                 waiting for a standby"
+            ),
         }
     }
 
-    /// Closes a failed session and retires the rest of its generation, which has probably failed too.
+    /// Returns a session to the pool, or closes it if it cannot be reused.
+    pub(crate) fn release(&self, mut pooled: PooledSession) {
+        if pooled.session.is_reusable() {
+            // The permit leaves the slot first, because another request can make the session busy at once.
+            let _permit = pooled.slot.permit.take();
+            self.state.lock().idle.push((pooled.session, Instant::now()));
+        }
+    }
+
+    /// Closes a failed session and the idle ones, which have probably failed too.
     pub(crate) fn discard(&self, pooled: PooledSession) {
+        drop(pooled);
         let mut state = self.state.lock();
-        if pooled.generation == state.generation {
-            state.generation += 1;
-            state.primary = None;
-            state.idle.clear();
-        }
+        state.lost += 1;
+        state.primary = None;
+        state.idle.clear();
     }
 
     /// Closes the idle sessions and makes further calls to `acquire` fail.
@@ -106,85 +166,90 @@ impl Pool {
     }
 
     pub(crate) fn stats(&self) -> PoolStats {
-        let (state, in_use) = (self.state.lock(), self.capacity - self.semaphore.available_permits());
-        let State { timeline, primary, generation, opened, .. } = *state;
-        PoolStats { timeline, in_use, opened, lost: generation, primary }
+        let State { primary, opened, lost, .. } = *self.state.lock();
+        let in_use = self.capacity - self.semaphore.available_permits();
+        PoolStats { timeline: self.config.newest_timeline(), in_use, opened, lost, primary }
     }
 
-    /// Connects to the last known primary, or probes all hosts concurrently if that fails.
-    async fn connect(&self) -> Result<Session, Failure> {
-        let primary = self.state.lock().primary;
-        if let Some(primary) = primary
-            && let Ok(session) = connect(Arc::clone(&self.config), primary).await
-            && let Ok(session) = self.accept(session, primary)
-        {
-            return Ok(session);
+    /// Closes idle sessions and recovers the permits of abandoned requests, until the pool is closed.
+    async fn maintain(self: Arc<Self>) {
+        while !self.semaphore.is_closed() {
+            time::sleep(MAINTENANCE_INTERVAL).await;
+            self.state.lock().idle.retain(|(_, released)| released.elapsed() < self.idle_timeout);
+            // After a failure the permits stay reserved, and the next round tries again.
+            let deadline = Instant::now() + self.request_timeout;
+            let _ = time::timeout_at(deadline, self.recover_permits(deadline)).await;
         }
-        let mut probes = JoinSet::new();
-        for host in 0..self.config.address.hosts.len() {
-            let config = Arc::clone(&self.config);
-            probes.spawn(async move { (host, connect(config, host).await) });
+    }
+
+    async fn recover_permits(&self, deadline: Instant) -> Result<(), Failure> {
+        if self.state.lock().abandoned.is_empty() {
+            return Ok(());
         }
-        let (mut reasons, mut fatal_errors) = (Vec::new(), Vec::new());
-        let (mut newest, mut deadline) = (None::<(Session, usize)>, None);
-        while let Some(probe) = join_next_before(&mut probes, deadline).await {
-            let Ok((host, result)) = probe else { continue };
-            match result {
-                Ok(session) => {
-                    // This may be a deposed primary that has not noticed the failover yet.
-                    deadline.get_or_insert(Instant::now() + DISCOVERY_GRACE);
-                    if newest.as_ref().is_none_or(|(newest, _)| session.timeline > newest.timeline) {
-                        newest = Some((session, host));
+        // Every host is asked, because the processes of a deposed primary may never finish.
+        let mut session = self.connect(None).await?;
+        let pids: Vec<_> = self.state.lock().abandoned.iter().map(|(pid, _)| *pid).collect();
+        let rows = session.execute(&Query::read(BUSY_PROCESSES, params![pids.clone()]), deadline).await?;
+        let busy = rows.iter().map(|row| row.try_get(0)).collect::<Result<Vec<i32>, _>>()?;
+        self.state.lock().abandoned.retain(|(pid, _)| busy.contains(pid) || !pids.contains(pid));
+        Ok(())
+    }
+
+    /// Connects to the primary. All hosts are tried concurrently, after a head start for `preferred`.
+    async fn connect(&self, mut preferred: Option<usize>) -> Result<Session, Failure> {
+        let hosts = 0..self.config.address.hosts.len();
+        let (mut probes, mut pending, mut failures) = (JoinSet::new(), HashSet::new(), BTreeMap::new());
+        while failures.len() < hosts.len() {
+            for host in preferred.take().map_or(hosts.clone(), |host| host..host + 1) {
+                if pending.insert(host) {
+                    let config = Arc::clone(&self.config);
+                    probes.spawn(async move { (host, probe(&config, host).await) });
+                }
+            }
+            let (mut primaries, mut deadline) = (Vec::new(), Instant::now() + DISCOVERY_INTERVAL);
+            while let Ok(Some(joined)) = time::timeout_at(deadline, probes.join_next()).await {
+                let (host, result) = joined.map_err(|error| Failure::Transient(error.to_string()))?;
+                pending.remove(&host);
+                match result {
+                    Ok(session) => {
+                        // This may be a deposed primary that has not noticed the failover yet.
+                        deadline = Instant::now() + DISCOVERY_GRACE;
+                        primaries.push((session, host));
                     }
-                }
-                Err(Failure::Fatal(error)) => fatal_errors.push(error),
-                Err(Failure::Transient(reason) | Failure::Indeterminate(reason)) => {
-                    reasons.push(format!("{}: {reason}", self.config.address.host(host)));
+                    Err(failure) => drop(failures.insert(host, failure)),
                 }
             }
-        }
-        if let Some((session, host)) = newest {
-            return self.accept(session, host);
-        }
-        // A misconfigured host is fatal only on the first connection, and only if no other host could become
-        // the primary.
-        let has_connected = self.state.lock().opened > 0;
-        match fatal_errors.into_iter().next() {
-            Some(fatal) if reasons.is_empty() && !has_connected => Err(Failure::Fatal(fatal)),
-            fatal => {
-                reasons.extend(fatal.map(|error| error.to_string()));
-                Err(Failure::Transient(format!("no primary is available ({})", reasons.join("; "))))
+            if let Some((session, host)) = primaries.into_iter().find(|(session, _)| session.is_reusable()) {
+                let mut state = self.state.lock();
+                (state.primary, state.last_failure) = (Some(host), None);
+                state.opened += 1;
+                return Ok(session);
             }
         }
-    }
-
-    /// Records `host` as the primary, unless a newer timeline has already been seen.
-    fn accept(&self, session: Session, host: usize) -> Result<Session, Failure> {
+        let failure = self.summarize(&failures);
         let mut state = self.state.lock();
-        if session.timeline < state.timeline {
-            return Err(Failure::Transient("the only reachable primary has been deposed".to_owned()));
+        (state.primary, state.last_failure) = (None, Some(failure.clone()));
+        Err(failure)
+    }
+
+    /// Combines the failures of all hosts.
+    fn summarize(&self, failures: &BTreeMap<usize, Failure>) -> Failure {
+        // A misconfigured host is fatal only on the first connection, and only if no other host could become
+        // the primary. Privileges are replicated, so a failover cannot restore them.
+        let is_fatal = self.state.lock().opened == 0
+            && failures.values().all(|failure| matches!(failure, Failure::Fatal(_)));
+        if let Some(failure) = failures.values().find(|failure| is_fatal || failure.is_permission_denied()) {
+            return failure.clone();
         }
-        if session.timeline > state.timeline {
-            state.idle.clear();
-        }
-        (state.timeline, state.primary) = (session.timeline, Some(host));
-        state.opened += 1;
-        Ok(session)
+        let hosts = &self.config.address.hosts;
+        let reasons: Vec<_> =
+            failures.iter().map(|(host, failure)| format!("{}: {failure}", hosts[*host])).collect();
+        Failure::Transient(format!("no primary is available ({})", reasons.join("; ")))
     }
 }
 
-/// Waits for the next task. Returns `None` if none remain or the deadline expires.
-async fn join_next_before<T: 'static>(
-    tasks: &mut JoinSet<T>,
-    deadline: Option<Instant>,
-) -> Option<Result<T, JoinError>> {
-    match deadline {
-        Some(deadline) => time::timeout_at(deadline, tasks.join_next()).await.ok()?,
-        None => tasks.join_next().await,
-    }
-}
-
-async fn connect(config: Arc<ConnectConfig>, host: usize) -> Result<Session, Failure> {
-    let result = time::timeout(CONNECT_TIMEOUT, Session::connect(&config, host)).await;
-    result.unwrap_or_else(|_| Err(Failure::Transient(format!("timed out after {CONNECT_TIMEOUT:?}"))))
+async fn probe(config: &Arc<ConnectConfig>, host: usize) -> Result<Session, Failure> {
+    let timeout = config.address.connect_timeout;
+    let result = time::timeout(timeout, Session::connect(config, host)).await;
+    result.unwrap_or_else(|_| Err(Failure::Transient(format!("connect_timeout expired after {timeout:?}"))))
 }

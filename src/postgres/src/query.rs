@@ -5,19 +5,39 @@ use std::time::Duration;
 use stratalog::StreamId;
 use stratalog::ingest::Result;
 use tokio_postgres::Row;
-use tokio_postgres::types::ToSql;
+use tokio_postgres::types::{ToSql, Type};
 use uuid::Uuid;
 
 use crate::failure::decode_error;
 
 /// Boxes the parameters of a [`Query`].
 macro_rules! params {
-    ($($value:expr),*) => { vec![$(Box::new($value) as $crate::query::Param),*] };
+    ($($value:expr),*) => { vec![$($crate::query::Param::new($value)),*] };
 }
 pub(crate) use params;
 
-/// An owned query parameter.
-pub(crate) type Param = Box<dyn ToSql + Send + Sync>;
+/// An owned query parameter. Knowing its SQL type lets a statement run without being prepared.
+pub(crate) struct Param(Box<dyn ToSql + Send + Sync>, Type);
+
+impl Param {
+    pub(crate) fn new<T: ToSql + Send + Sync + 'static>(value: T) -> Self {
+        static TYPES: [[Type; 2]; 7] = [
+            [Type::INT8, Type::INT8_ARRAY],
+            [Type::INT4, Type::INT4_ARRAY],
+            [Type::UUID, Type::UUID_ARRAY],
+            [Type::BYTEA, Type::BYTEA_ARRAY],
+            [Type::TEXT, Type::TEXT_ARRAY],
+            [Type::BOOL, Type::BOOL_ARRAY],
+            [Type::FLOAT8, Type::FLOAT8_ARRAY],
+        ];
+        let ty = TYPES.iter().flatten().find(|ty| T::accepts(ty));
+        Param(Box::new(value), ty.cloned().unwrap_or(Type::UNKNOWN))
+    }
+
+    pub(crate) fn typed(&self) -> (&(dyn ToSql + Sync), Type) {
+        (&*self.0, self.1.clone())
+    }
+}
 
 /// A SQL statement that owns its parameters, so that it can be retried.
 pub(crate) struct Query {

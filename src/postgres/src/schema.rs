@@ -29,7 +29,7 @@ const LOG_EXISTS: &str = "select to_regclass('log') is not null";
 const SHARD_INFO: &str = "select version, id, name, databases, (to_jsonb(log) ->> 'shard_id')::uuid from log";
 const INSERT: &str = "insert into log values ($1, $2, $3, $4, $2)";
 const ACTIVATE: &str = "update log set version = $1, id = $2 where version = $3 and shard_id = $4";
-const LOCK: &str = "select pg_advisory_lock(hashtext('stratalog'), hashtext($1))";
+const LOCK: &str = "select pg_advisory_xact_lock(hashtext('stratalog'), hashtext($1))";
 /// Identifies a schema regardless of the host name by which its server was reached.
 const LOCATION: &str =
     "select row(extract(epoch from pg_postmaster_start_time()), current_database(), $1::text::name)::text";
@@ -202,21 +202,21 @@ async fn wait_for_standby(shard: &Shard, deadline: Instant) -> Result<()> {
 /// Creates a pending shard unless the database already holds one, and waits until it is durable.
 async fn create(shard: &Shard, names: &str, deadline: Instant) -> Result<()> {
     let config = &shard.pool.config;
-    let ddl = format!("begin; create schema if not exists {}; {SCHEMA}", config.quoted_schema());
+    let ddl = format!("create schema if not exists {}; {SCHEMA}", config.quoted_schema());
     let insert = Query::write(INSERT, params![PENDING, Uuid::new_v4(), shard.name.clone(), names.to_owned()]);
     loop {
         let attempt = async {
             let mut pooled = shard.pool.acquire().await?;
-            // Locking outside the transaction lets it see the catalog changes of the previous holder. After a
-            // failure the session is dropped, which releases the lock.
+            pooled.session.begin().await?;
             pooled.session.call(&Query::read(LOCK, params![config.schema.clone()])).await?;
-            let exists = pooled.session.call(&Query::read(LOG_EXISTS, Vec::new())).await?;
+            let exists =
+                "select exists (select from pg_tables where schemaname = $1::name and tablename = 'log')";
+            let exists = pooled.session.call(&Query::read(exists, params![config.schema.clone()])).await?;
             if !exists.first().is_some_and(|row| row.get(0)) {
                 pooled.session.run(&ddl).await?;
                 pooled.session.call(&insert).await?;
-                pooled.session.run("commit").await?;
             }
-            pooled.session.run("select pg_advisory_unlock_all()").await?;
+            pooled.session.commit(deadline).await?;
             shard.pool.release(pooled);
             Ok(())
         };

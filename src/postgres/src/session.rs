@@ -1,339 +1,374 @@
-//! A connection to a primary, and the checks that ensure its commits are durable.
+//! Runs statements on a primary, with the checks that ensure that their commits are durable.
+//!
+//! A direct connection is configured and verified once, and uses prepared statements. Behind a connection
+//! pooler, each transaction may get another server process, or even another server. Every transaction then
+//! configures and verifies its own process, and leaves no state behind.
 
 use std::collections::HashMap;
-use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::SystemTime;
 
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
-use tokio::task::AbortHandle;
-use tokio_postgres::config::Host;
+use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::tls::MakeTlsConnect;
-use tokio_postgres::types::ToSql;
-use tokio_postgres::{
-    AsyncMessage, Client, Config, Connection, NoTls, Row, SimpleQueryMessage, SimpleQueryRow, Statement,
-};
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Row, Statement};
 use uuid::Uuid;
 
+use crate::PostgresOptions;
 use crate::address::Address;
-use crate::failure::{self, Failure, invalid};
+use crate::connection::Connection;
+use crate::failure::{DEADLINE_EXPIRED, Failure, invalid};
 use crate::query::Query;
-use crate::tls::{self, Tls};
 
-/// Runs on every new connection to an open log and after every statement.
-const CHECK_IDENTITY: &str = "select id, name, current_setting('synchronous_standby_names') <> '' from log";
+const SETTINGS: [&str; 4] = [
+    // Waits for a synchronous standby whenever one is configured, and otherwise only for the local flush.
+    "synchronous_commit = on",
+    // A warning is the only sign that the wait for a standby was cancelled.
+    "client_min_messages = warning",
+    "lock_timeout = '3s'",
+    "idle_in_transaction_session_timeout = '60s'",
+];
+
+/// The first eight hex digits of a WAL file's name are its timeline. The column is null on a standby.
+const SERVER_STATE: &str = "select pg_backend_pid() as pid, clock_timestamp() as clock,
+    case when not pg_is_in_recovery() then left(pg_walfile_name(pg_current_wal_lsn()), 8) end as timeline,
+    current_setting('fsync') = 'on' as fsync, current_setting('full_page_writes') = 'on' as full_page_writes,
+    current_setting('data_checksums') = 'on' as data_checksums,
+    current_setting('synchronous_standby_names') <> '' as has_standby";
+
+type QueryResult = Result<Vec<Row>, tokio_postgres::Error>;
 
 /// The configuration shared by all connections to a shard.
 pub(crate) struct ConnectConfig {
     pub(crate) address: Address,
-    pub(crate) tls: Option<Tls>,
     pub(crate) schema: String,
     pub(crate) allow_single_node: bool,
     /// Set when the log is opened. From then on, sessions verify that the database still holds this log.
     pub(crate) log_id: OnceLock<Uuid>,
+    newest_timeline: AtomicU32,
 }
 
 impl ConnectConfig {
-    /// The settings that every session needs, spelled as `pg_settings` reports them.
-    fn settings(&self) -> [(&'static str, String); 6] {
-        [
-            ("search_path", self.quoted_schema()),
-            // Waits for a synchronous standby whenever one is configured, and otherwise only for the local
-            // flush.
-            ("synchronous_commit", "on".to_owned()),
-            // A warning is the only sign that the wait for a standby was cancelled.
-            ("client_min_messages", "warning".to_owned()),
-            ("lock_timeout", "3000".to_owned()),
-            ("idle_in_transaction_session_timeout", "60000".to_owned()),
-            ("default_transaction_isolation", "read committed".to_owned()),
-        ]
-    }
-
-    /// Returns the connection parameters with the session settings appended to `options`.
-    ///
-    /// Startup options override role and database defaults and the URL's own `options`. Unlike `SET`, they
-    /// cannot leak into a server connection that a pooler shares with other clients.
-    fn driver_config(&self) -> Config {
-        let mut config = self.address.config.clone();
-        let mut options = config.get_options().unwrap_or_default().to_owned();
-        for (name, value) in self.settings() {
-            options.extend([" -c ", name, "="]);
-            for c in value.chars() {
-                if c == '\\' || c.is_whitespace() {
-                    options.push('\\');
-                }
-                options.push(c);
-            }
+    pub(crate) fn new(address: Address, options: &PostgresOptions) -> Self {
+        ConnectConfig {
+            schema: address.schema.as_ref().unwrap_or(&options.schema).clone(),
+            allow_single_node: options.allow_single_node,
+            log_id: OnceLock::new(),
+            newest_timeline: AtomicU32::new(0),
+            address,
         }
-        config.options(options);
-        config
     }
 
     pub(crate) fn quoted_schema(&self) -> String {
         format!("\"{}\"", self.schema.replace('"', "\"\""))
     }
 
-    fn pooler_error(&self) -> Failure {
-        Failure::Fatal(invalid(format!(
-            "{}: the session's startup options were not applied, which indicates a connection pooler such \
-             as PgBouncer. Poolers are not supported because the log depends on session state; connect to \
-             PostgreSQL directly",
-            self.address.redacted
-        )))
+    /// Returns the highest timeline that any session has seen.
+    pub(crate) fn newest_timeline(&self) -> u32 {
+        self.newest_timeline.load(Ordering::SeqCst)
     }
 
-    /// Verifies the log ID and shard name in the result of [`CHECK_IDENTITY`].
-    fn check_identity(&self, result: Result<Vec<Row>, tokio_postgres::Error>) -> Result<Row, String> {
+    /// Returns the statements that apply the settings with the given scope, `local` or `session`.
+    fn settings(&self, scope: &str) -> String {
+        // Unless pg_temp is listed, temporary tables left by a pooler's other clients take precedence.
+        let search_path = format!("set {scope} search_path = {}, pg_temp", self.quoted_schema());
+        SETTINGS.iter().fold(search_path, |sql, setting| format!("{sql}; set {scope} {setting}"))
+    }
+
+    /// Returns the query that identifies the log. It does not depend on any of the settings.
+    fn identity_query(&self) -> String {
+        format!(
+            "select id, name, clock_timestamp() as clock,
+                current_setting('synchronous_standby_names') <> '' as has_standby
+            from {}.log",
+            self.quoted_schema()
+        )
+    }
+
+    /// Verifies the log ID and shard name in the result of the identity query.
+    fn check_identity(&self, result: QueryResult) -> Result<Row, Failure> {
         let rows = match result {
-            Ok(rows) => rows,
             Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Vec::new(),
-            Err(error) => return Err(failure::describe(&error)),
+            result => result?,
         };
         let matches = |row: &Row| {
             row.try_get(0).ok() == self.log_id.get().copied()
                 && row.try_get(1).ok() == Some(self.address.name.as_str())
         };
-        rows.into_iter().find(matches).ok_or_else(|| {
-            "the database no longer holds the log or shard that was opened; restore it or correct the address"
-                .to_owned()
-        })
+        let reason = "the database no longer holds the log or shard that was opened; restore it or correct the address";
+        rows.into_iter().find(matches).ok_or_else(|| Failure::Transient(reason.to_owned()))
+    }
+
+    /// Verifies that [`SERVER_STATE`] describes a primary that commits durably, and returns its timeline.
+    fn check_server(&self, state: &Row) -> Result<u32, Failure> {
+        let timeline: Option<&str> = state.try_get("timeline")?;
+        let Some(timeline) = timeline.and_then(|hex| u32::from_str_radix(hex, 16).ok()) else {
+            return Err(Failure::Transient("the host is a standby".to_owned()));
+        };
+        let is_off = |column| !state.try_get(column).unwrap_or(false);
+        let mut problems = Vec::new();
+        if is_off("fsync") {
+            problems.push("fsync = off: set it to on");
+        }
+        if is_off("full_page_writes") {
+            problems.push("full_page_writes = off: set it to on");
+        }
+        if !self.allow_single_node && is_off("data_checksums") {
+            problems.push("data_checksums = off: stop the server and run pg_checksums --enable");
+        }
+        if !self.allow_single_node && is_off("has_standby") {
+            problems.push(
+                "no synchronous_standby_names: set it, for example to 'ANY 1 (*)', or set allow_single_node",
+            );
+        }
+        if problems.is_empty() {
+            return Ok(timeline);
+        }
+        let reason =
+            format!("{} could lose acknowledged writes: {}", self.address.redacted, problems.join("; "));
+        // A failover manager may not have finished configuring a new primary.
+        let has_connected = self.newest_timeline() > 0;
+        Err(if has_connected { Failure::Transient(reason) } else { Failure::Fatal(invalid(reason)) })
     }
 }
 
-/// A connection and its prepared statements, used by one request at a time.
-///
-/// Dropping a session closes the connection without cancelling its query. Cancelling a commit that is waiting
-/// for a standby would make it visible before it is replicated.
+/// The ID of the server process that has an unfinished transaction of a session, if there is one.
+#[derive(Clone, Default)]
+pub(crate) struct BusyProcess(Arc<AtomicI32>);
+
+impl BusyProcess {
+    pub(crate) fn get(&self) -> Option<i32> {
+        Some(self.0.load(Ordering::SeqCst)).filter(|pid| *pid != 0)
+    }
+
+    fn set(&self, pid: Option<i32>) {
+        self.0.store(pid.unwrap_or(0), Ordering::SeqCst);
+    }
+}
+
+/// A connection to a primary, used by one request at a time.
 pub(crate) struct Session {
-    client: Client,
-    /// The server's timeline, which is constant for the lifetime of the connection.
-    pub(crate) timeline: u32,
-    /// Set by the connection task when the server sends a warning.
-    has_warning: Arc<AtomicBool>,
-    statements: HashMap<&'static str, Statement>,
-    connection: AbortHandle,
+    connection: Connection,
     config: Arc<ConnectConfig>,
+    /// The timeline of the server that ran the latest transaction.
+    pub(crate) timeline: u32,
+    pub(crate) busy_process: BusyProcess,
+    /// The ID of the server process, unless a pooler shares it with other clients.
+    own_process: Option<i32>,
+    /// The latest reading of the server's clock, and the local time at which it arrived.
+    clock: (SystemTime, Instant),
+    statements: HashMap<&'static str, Statement>,
+    identity_statement: Option<Statement>,
 }
 
 impl Session {
     /// Connects to the host at the given index. Fails unless it is a correctly configured primary.
     pub(crate) async fn connect(config: &Arc<ConnectConfig>, host: usize) -> Result<Session, Failure> {
-        let endpoint = config.address.host(host);
-        let (host, port) = &config.address.hosts[host];
-        let driver = config.driver_config();
-        let io_failure = |error: std::io::Error| Failure::Transient(error.to_string());
-        let classify = |error: tokio_postgres::Error| match Failure::classify(&error) {
-            // PgBouncer rejects startup options unless it is configured to ignore them.
-            Failure::Indeterminate(reason) if reason.contains("unsupported startup parameter") => {
-                config.pooler_error()
-            }
-            Failure::Indeterminate(reason) if tls::is_certificate_error(&error) => {
-                let remedy =
-                    "check sslrootcert, the host name and the server's certificate, which must be X.509 v3";
-                Failure::Fatal(invalid(format!("{endpoint}: {reason}; {remedy}")))
-            }
-            Failure::Indeterminate(reason) => Failure::Transient(reason),
-            other => other,
-        };
-        let name = match host {
-            Host::Tcp(name) => name,
-            Host::Unix(path) => {
-                let stream =
-                    UnixStream::connect(path.join(format!(".s.PGSQL.{port}"))).await.map_err(io_failure)?;
-                let (client, connection) = driver.connect_raw(stream, NoTls).await.map_err(classify)?;
-                return Session::initialize(client, connection, config).await;
-            }
-        };
-        let stream = TcpStream::connect((name.as_str(), *port)).await.map_err(io_failure)?;
-        stream.set_nodelay(true).map_err(io_failure)?;
-        if let Some(tls) = &config.tls {
-            let tls = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls.clone(), name)
-                .map_err(|error| Failure::Fatal(invalid(format!("invalid TLS host name {name}: {error}"))))?;
-            let (client, connection) = driver.connect_raw(stream, tls).await.map_err(classify)?;
-            Session::initialize(client, connection, config).await
-        } else {
-            let (client, connection) = driver.connect_raw(stream, NoTls).await.map_err(classify)?;
-            Session::initialize(client, connection, config).await
-        }
-    }
-
-    async fn initialize<S, T>(
-        client: Client,
-        connection: Connection<S, T>,
-        config: &Arc<ConnectConfig>,
-    ) -> Result<Session, Failure>
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
-        let has_warning = Arc::new(AtomicBool::new(false));
-        let connection = tokio::spawn(drive(connection, Arc::clone(&has_warning))).abort_handle();
         let mut session = Session {
-            client,
-            timeline: 0,
-            has_warning,
-            statements: HashMap::new(),
-            connection,
+            connection: Connection::open(&config.address, &config.address.hosts[host]).await?,
             config: Arc::clone(config),
+            timeline: 0,
+            busy_process: BusyProcess::default(),
+            own_process: None,
+            clock: (SystemTime::now(), Instant::now()),
+            statements: HashMap::new(),
+            identity_statement: None,
         };
-        session.check_settings().await?;
-        session.timeline = session.check_server().await?;
-        if config.log_id.get().is_some() {
-            config
-                .check_identity(session.client.query_typed(CHECK_IDENTITY, &[]).await)
-                .map_err(Failure::Transient)?;
+        session.begin().await?;
+        if let Some(pid) = session.busy_process.get()
+            && session.connection.owns_process(pid).await
+        {
+            session.own_process = Some(pid);
+            let isolation = "set default_transaction_isolation = 'read committed'";
+            session.run(&format!("{}; {isolation}; commit", config.settings("session"))).await?;
+        } else {
+            session.run("commit").await?;
         }
-        // Warnings sent during login are unrelated to any commit.
-        session.has_warning.store(false, Ordering::SeqCst);
+        session.busy_process.set(None);
         Ok(session)
     }
 
-    /// Verifies that the server process received our startup options, and so belongs to this connection
-    /// alone.
-    ///
-    /// A pooler starts its server connections itself. If it replays the options with `SET`, their source is
-    /// `session`.
-    async fn check_settings(&self) -> Result<(), Failure> {
-        let rows = self
-            .simple_query("select name, setting from pg_catalog.pg_settings where source = 'client'")
-            .await?;
-        let applied = self.config.settings().iter().all(|(name, value)| {
-            rows.iter().any(|row| row.get(0) == Some(name) && row.get(1) == Some(value))
-        });
-        if applied { Ok(()) } else { Err(self.config.pooler_error()) }
+    /// Returns whether the session can serve another request.
+    pub(crate) fn is_reusable(&self) -> bool {
+        !self.connection.client.is_closed()
+            && self.busy_process.get().is_none()
+            && self.timeline == self.config.newest_timeline()
     }
 
-    /// Verifies that the server is a primary that commits durably, and returns its timeline.
-    async fn check_server(&self) -> Result<u32, Failure> {
-        // The first eight hex digits of a WAL file's name are its timeline.
-        let sql = "select
-            case when pg_is_in_recovery() then '' else left(pg_walfile_name(pg_current_wal_lsn()), 8) end,
-            current_setting('fsync'), current_setting('full_page_writes'), current_setting('data_checksums'),
-            current_setting('synchronous_standby_names')";
-        let rows = self.simple_query(sql).await?;
-        let column = |index| rows.first().and_then(|row| row.get(index)).unwrap_or_default();
-        let timeline = match column(0) {
-            "" => return Err(Failure::Transient("the host is a standby".to_owned())),
-            timeline => u32::from_str_radix(timeline, 16).unwrap_or(0),
-        };
-        let settings = [
-            ("fsync", "set it to on"),
-            ("full_page_writes", "set it to on"),
-            ("data_checksums", "stop the server and run pg_checksums --enable"),
-        ];
-        let mut problems: Vec<_> = (1..)
-            .zip(settings)
-            .filter(|(index, _)| column(*index) != "on")
-            .map(|(index, (name, remedy))| format!("{name} = {}: {remedy}", column(index)))
-            .collect();
-        if !self.config.allow_single_node && column(4).is_empty() {
-            let remedy = "set it, for example to 'ANY 1 (*)', or set allow_single_node";
-            problems.push(format!("no synchronous_standby_names: {remedy}"));
+    /// Runs a query in its own transaction. The server rolls back a write that finishes after the deadline.
+    pub(crate) async fn execute(&mut self, query: &Query, deadline: Instant) -> Result<Vec<Row>, Failure> {
+        let is_select = query.sql.trim_start().starts_with("select");
+        if self.own_process.is_some() && self.config.log_id.get().is_some() && (is_select || !query.writes) {
+            return self.execute_prepared(query, deadline).await;
         }
-        if problems.is_empty() {
-            return Ok(timeline);
+        self.begin().await?;
+        if query.writes {
+            return self.commit_after(Some(query), deadline).await;
         }
-        let (address, problems) = (&self.config.address.redacted, problems.join("; "));
-        Err(Failure::Fatal(invalid(format!("{address} could lose acknowledged writes: {problems}"))))
+        let (rows, end) = tokio::join!(biased; self.call(query), self.run("commit"));
+        end?;
+        self.busy_process.set(None);
+        rows
     }
 
-    /// Runs a query without preparing it, which leaves no state behind on a pooler's server connection.
-    async fn simple_query(&self, sql: &str) -> Result<Vec<SimpleQueryRow>, Failure> {
-        let messages = self.client.simple_query(sql).await.map_err(|error| Failure::classify(&error))?;
-        let rows = messages.into_iter().filter_map(|message| match message {
-            SimpleQueryMessage::Row(row) => Some(row),
-            _ => None,
-        });
-        Ok(rows.collect())
-    }
-
-    /// Runs a query as a prepared statement, then verifies the log's identity and replication.
-    pub(crate) async fn call(&mut self, query: &Query) -> Result<Vec<Row>, Failure> {
-        let classify = |error: tokio_postgres::Error| Failure::classify(&error);
-        let statement = self.prepare(query.sql).await.map_err(classify)?;
-        let params: Vec<&(dyn ToSql + Sync)> = query.params.iter().map(|value| &**value as _).collect();
-        if self.config.log_id.get().is_none() {
-            // The log is still being opened. A later replication barrier verifies its identity.
-            let rows = self.client.query(&statement, &params).await.map_err(classify)?;
-            return self.check_warnings().map(|()| rows);
-        }
-        let check = self.prepare(CHECK_IDENTITY).await.map_err(classify)?;
-        // The check is pipelined behind the statement, so it adds no round trip.
+    /// Runs a query in one round trip, which requires a direct connection.
+    async fn execute_prepared(&mut self, query: &Query, deadline: Instant) -> Result<Vec<Row>, Failure> {
+        let (statement, check) = self.prepare(query).await.map_err(Failure::before_write)?;
+        let (client, deadline) = (&self.connection.client, self.server_time(deadline));
+        let mut params: Vec<_> = query.params.iter().map(|param| param.typed().0).collect();
+        params.extend(query.writes.then_some(&deadline as &(dyn ToSql + Sync)));
+        self.busy_process.set(self.own_process);
         let (rows, identity) =
-            tokio::join!(biased; self.client.query(&statement, &params), self.client.query(&check, &[]));
-        let rows = rows.map_err(classify)?;
-        self.check_warnings()?;
-        // The statement has committed, so any failure from here on leaves its outcome unknown.
-        let identity = self.config.check_identity(identity).map_err(Failure::Indeterminate)?;
-        // Clearing synchronous_standby_names releases waiting commits without a warning.
-        let has_standby = identity.try_get(2).unwrap_or(false);
-        if query.writes && !has_standby && !self.config.allow_single_node {
-            return Err(Failure::Indeterminate(
-                "synchronous_standby_names was cleared on the server".to_owned(),
-            ));
+            tokio::join!(biased; client.query(&statement, &params), client.query(&check, &[]));
+        if identity.is_ok() {
+            self.busy_process.set(None);
+        }
+        let rows = rows?;
+        if query.writes {
+            self.check_commit(Some(identity))?;
+        } else {
+            self.read_clock(&self.config.check_identity(identity)?);
         }
         Ok(rows)
     }
 
-    async fn prepare(&mut self, sql: &'static str) -> Result<Statement, tokio_postgres::Error> {
-        if let Some(statement) = self.statements.get(sql) {
-            return Ok(statement.clone());
+    /// Returns prepared statements for `query` and the identity query. A write gains a deadline parameter.
+    async fn prepare(&mut self, query: &Query) -> Result<(Statement, Statement), Failure> {
+        let client = &self.connection.client;
+        let check = match &self.identity_statement {
+            Some(check) => check.clone(),
+            None => {
+                self.identity_statement.insert(client.prepare(&self.config.identity_query()).await?).clone()
+            }
+        };
+        if let Some(statement) = self.statements.get(query.sql) {
+            return Ok((statement.clone(), check));
         }
-        let statement = self.client.prepare(sql).await?;
-        self.statements.insert(sql, statement.clone());
-        Ok(statement)
+        let types: Vec<_> = query.params.iter().map(|param| param.typed().1).collect();
+        let mut sql = query.sql.to_owned();
+        if query.writes {
+            let check = deadline_check(types.len() + 1);
+            sql = format!("with result as materialized ({sql}) select * from result where {check}");
+        }
+        let statement = client.prepare_typed(&sql, &types).await?;
+        self.statements.insert(query.sql, statement.clone());
+        Ok((statement, check))
     }
 
-    /// Starts a transaction. Dropping the session rolls it back.
+    /// Starts a transaction, and verifies the server that runs it. Dropping the session rolls it back.
     pub(crate) async fn begin(&mut self) -> Result<(), Failure> {
-        self.run("begin").await
-    }
-
-    /// Commits the transaction, unless the deadline has expired.
-    pub(crate) async fn commit(&mut self, deadline: tokio::time::Instant) -> Result<(), Failure> {
-        if deadline < tokio::time::Instant::now() {
-            return Err(Failure::Transient("the deadline expired before the commit".to_owned()));
+        let result = self.try_begin().await;
+        if result.is_err() {
+            // This lets a pooler reuse the server process. It fails only if the connection is lost.
+            let _ = self.run("rollback").await;
         }
-        self.run("commit").await
+        result.map_err(Failure::before_write)
     }
 
-    /// Runs one or more statements without preparing them.
+    async fn try_begin(&mut self) -> Result<(), Failure> {
+        let sql = format!("begin isolation level read committed; {}", self.config.settings("local"));
+        let state = self.connection.client.query_typed_one(SERVER_STATE, &[]);
+        let (begin, state, identity) = tokio::join!(biased; self.run(&sql), state, self.query_identity());
+        begin?;
+        let state = state?;
+        self.timeline = self.config.check_server(&state)?;
+        if let Some(identity) = identity {
+            self.config.check_identity(identity)?;
+        }
+        if self.config.newest_timeline.fetch_max(self.timeline, Ordering::SeqCst) > self.timeline {
+            return Err(Failure::Transient("the host is a deposed primary".to_owned()));
+        }
+        self.read_clock(&state);
+        // Earlier warnings, such as those sent during login, are unrelated to this transaction.
+        self.connection.take_warning();
+        self.busy_process.set(Some(state.try_get("pid")?));
+        Ok(())
+    }
+
+    /// Runs a query in the current transaction, without creating a named statement.
+    pub(crate) async fn call(&self, query: &Query) -> Result<Vec<Row>, Failure> {
+        let params: Vec<_> = query.params.iter().map(|param| param.typed()).collect();
+        Ok(self.connection.client.query_typed(query.sql, &params).await?)
+    }
+
+    /// Runs one or more statements without parameters in the current transaction.
     pub(crate) async fn run(&self, sql: &str) -> Result<(), Failure> {
-        self.client.batch_execute(sql).await.map_err(|error| Failure::classify(&error))?;
-        self.check_warnings()
+        Ok(self.connection.client.batch_execute(sql).await?)
     }
 
-    /// Fails if the server sent a warning. A commit whose wait for a standby is cancelled reports success
-    /// with only a warning, although a failover could still lose it.
-    fn check_warnings(&self) -> Result<(), Failure> {
-        if self.has_warning.swap(false, Ordering::SeqCst) {
+    /// Commits the transaction, unless the deadline has expired by the time that the server gets to it.
+    pub(crate) async fn commit(&mut self, deadline: Instant) -> Result<(), Failure> {
+        self.commit_after(None, deadline).await.map(drop)
+    }
+
+    /// Sends the commit together with a final query, so that the query holds no locks during a round trip.
+    async fn commit_after(&mut self, query: Option<&Query>, deadline: Instant) -> Result<Vec<Row>, Failure> {
+        let (check, deadline) = (format!("select {}", deadline_check(1)), self.server_time(deadline));
+        let params = [(&deadline as &(dyn ToSql + Sync), Type::TIMESTAMPTZ)];
+        let (rows, in_time, commit, identity, end) = tokio::join!(
+            biased;
+            async { if let Some(query) = query { self.call(query).await } else { Ok(Vec::new()) } },
+            self.connection.client.query_typed(&check, &params),
+            // The chained transaction keeps a pooler from switching processes before the identity query. If
+            // an earlier statement has failed, this is a rollback.
+            self.run("commit and chain"),
+            self.query_identity(),
+            self.run("rollback"),
+        );
+        if end.is_ok() {
+            self.busy_process.set(None);
+        }
+        let rows = rows?;
+        in_time?;
+        commit?;
+        self.check_commit(identity)?;
+        Ok(rows)
+    }
+
+    /// Returns `None` while the log is being opened. A later replication barrier verifies its identity.
+    async fn query_identity(&self) -> Option<QueryResult> {
+        self.config.log_id.get()?;
+        Some(self.connection.client.query_typed(&self.config.identity_query(), &[]).await)
+    }
+
+    /// Verifies that a commit was replicated, given the result of an identity query that followed it.
+    fn check_commit(&mut self, identity: Option<QueryResult>) -> Result<(), Failure> {
+        // A commit whose wait for a standby is cancelled reports success, with only a warning.
+        if self.connection.take_warning() {
             return Err(Failure::Indeterminate("the server did not wait for its standbys".to_owned()));
+        }
+        let Some(identity) = identity else { return Ok(()) };
+        let identity = self
+            .config
+            .check_identity(identity)
+            .map_err(|failure| Failure::Indeterminate(failure.to_string()))?;
+        self.read_clock(&identity);
+        // Clearing synchronous_standby_names releases waiting commits without a warning.
+        let has_standby = identity.try_get("has_standby").unwrap_or(false);
+        if !has_standby && !self.config.allow_single_node {
+            return Err(Failure::Indeterminate(
+                "synchronous_standby_names was cleared on the server".to_owned(),
+            ));
         }
         Ok(())
     }
 
-    pub(crate) fn is_closed(&self) -> bool {
-        self.client.is_closed()
-    }
-}
-
-impl Drop for Session {
-    fn drop(&mut self) {
-        self.connection.abort();
-    }
-}
-
-/// Drives a connection until it closes. Each warning is recorded before the next response is delivered.
-async fn drive<S, T>(mut connection: Connection<S, T>, has_warning: Arc<AtomicBool>)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
-        if matches!(message, AsyncMessage::Notice(notice) if *notice.code() == SqlState::WARNING) {
-            has_warning.store(true, Ordering::SeqCst);
+    fn read_clock(&mut self, row: &Row) {
+        if let Ok(time) = row.try_get("clock") {
+            self.clock = (time, Instant::now());
         }
     }
+
+    /// Converts a local time to the server's clock. The result is early by the latency of the last response.
+    fn server_time(&self, time: Instant) -> SystemTime {
+        self.clock.0 + time.saturating_duration_since(self.clock.1)
+    }
+}
+
+/// Returns an expression that fails once the server's clock has passed the given parameter.
+///
+/// Plain SQL has no way to raise an error, so the expression makes an invalid cast.
+fn deadline_check(parameter: usize) -> String {
+    format!("(case when clock_timestamp() < ${parameter} then 'true' else '{DEADLINE_EXPIRED}' end)::boolean")
 }

@@ -4,6 +4,7 @@
 //! standby was cancelled. A failover would lose them. Readers therefore follow a query with a *barrier*: a
 //! commit on the same primary, whose acknowledgement proves that all earlier commits are replicated.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ tokio::task_local! {
 /// A database that stores a subset of a log's collections.
 pub(crate) struct Shard {
     pub(crate) name: String,
-    pub(crate) pool: Pool,
+    pub(crate) pool: Arc<Pool>,
     barriers_started: AtomicU64,
     /// The number and timeline of the last completed barrier. Locked while a barrier is in flight.
     last_barrier: tokio::sync::Mutex<(u64, u32)>,
@@ -48,7 +49,7 @@ pub(crate) struct Shard {
 }
 
 impl Shard {
-    pub(crate) fn new(name: String, pool: Pool) -> Self {
+    pub(crate) fn new(name: String, pool: Arc<Pool>) -> Self {
         Shard {
             name,
             pool,
@@ -67,7 +68,7 @@ impl Shard {
     /// Runs an idempotent query, retrying transient failures until the deadline or cancellation.
     pub(crate) async fn call(&self, query: &Query, deadline: Instant) -> Result<Response> {
         let (mut delays, mut attempts, mut may_have_committed) = (BACKOFF.build(), 0, false);
-        let (start, mut reason) = (Instant::now(), "no connection".to_owned());
+        let (start, mut reason) = (Instant::now(), String::new());
         while let Some(result) = self.attempt(query, attempts, deadline).await {
             attempts += 1;
             match result {
@@ -86,6 +87,9 @@ impl Shard {
             }
             let Some(delay) = delays.next().filter(|delay| Instant::now() + *delay < deadline) else { break };
             time::sleep(delay).await;
+        }
+        if attempts == 0 {
+            reason = self.pool.describe_delay();
         }
         let address = self.address().to_owned();
         let reason =
@@ -121,12 +125,23 @@ impl Shard {
             self.pool.release(pooled);
             return None;
         }
-        let timeout = (ATTEMPT_TIMEOUT * (retries + 1) + query.extra_timeout).min(remaining);
-        let response = time::timeout(timeout, pooled.session.call(query)).await;
+        let timeout = ATTEMPT_TIMEOUT * (retries + 1) + query.extra_timeout;
+        let Ok(response) =
+            time::timeout(timeout.min(remaining), pooled.session.execute(query, deadline)).await
+        else {
+            let failure = match pooled.session.busy_process.get() {
+                Some(_) => Failure::Indeterminate(
+                    "the primary timed out; it may be waiting for a standby".to_owned(),
+                ),
+                None => Failure::Transient("the server or connection pooler timed out".to_owned()),
+            };
+            // A short deadline says nothing about the other connections.
+            if timeout <= remaining {
+                self.pool.discard(pooled);
+            }
+            return Some(Err(failure));
+        };
         let timeline = pooled.session.timeline;
-        let response = response.unwrap_or_else(|_| {
-            Err(Failure::Indeterminate("the primary timed out; it may be waiting for a standby".to_owned()))
-        });
         match &response {
             Ok(_) | Err(Failure::Fatal(_)) => self.pool.release(pooled),
             Err(Failure::Indeterminate(_)) => self.pool.discard(pooled),

@@ -1,16 +1,14 @@
-//! Validation of addresses and servers, including the detection of connection poolers.
+//! Validation of servers, and the timeouts of connections.
 
-use std::fs;
-use std::os::unix::fs::symlink;
-use std::os::unix::net::UnixStream;
+use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::Producer;
+use stratalog::ingest::{Error, Producer};
 use stratalog_postgres::PostgresOptions;
 use testkit::wait_until;
 
-use crate::servers::{Process, ServerDirectory};
-use crate::support::{address, collection, open, options, record, schema, sql};
+use crate::servers::signal;
+use crate::support::{address, collection, direct_address, open, options, record, schema, sql};
 
 #[track_caller]
 fn assert_rejected(options: &PostgresOptions, address: &str, fragments: &[&str]) {
@@ -36,7 +34,7 @@ fn unreachable_server_fails_within_deadline() {
 
 #[test]
 fn rejects_missing_database() {
-    let address = address();
+    let address = direct_address();
     let (server, _) = address.rsplit_once('/').unwrap();
     assert_rejected(&options("log"), &format!("{server}/nowhere"), &["nowhere", "does not exist"]);
 }
@@ -72,57 +70,49 @@ fn is_address_accepts_only_postgres_urls() {
     assert_eq!(inputs.map(stratalog_postgres::is_address), [true, true, true, false, false, false]);
 }
 
-const SOCKET: &str = ".s.PGSQL.5432";
-const IGNORE_OPTIONS: &str = "ignore_startup_parameters = options";
-
-/// Starts PgBouncer with one server connection, so that every transaction sees the same backend.
-fn pgbouncer(directory: &ServerDirectory, mode: &str, extra: &str) -> Process {
-    let (path, port) = (directory.0.path(), sql(&address(), "show port"));
-    let config = format!(
-        "[databases]\npostgres = host=127.0.0.1 port={port} user=postgres\n[pgbouncer]\nauth_type = any\n\
-         unix_socket_dir = {}\nlisten_port = 5432\npool_mode = {mode}\ndefault_pool_size = 1\n{extra}\n",
-        path.display()
-    );
-    fs::write(path.join("pgbouncer.ini"), config).unwrap();
-    let process = Process::spawn(directory.command("pgbouncer").arg("pgbouncer.ini"));
-    wait_until("PgBouncer is listening", || UnixStream::connect(path.join(SOCKET)).is_ok());
-    process
+#[test]
+fn slow_login_is_limited_only_by_connect_timeout() {
+    let url = format!("{}?options=-c%20post_auth_delay%3D3", direct_address());
+    options(&schema()).connect(&url).unwrap();
+    let options = options(&schema()).deadline(Duration::from_secs(4));
+    assert_rejected(&options, &format!("{url}&connect_timeout=1"), &["connect_timeout expired"]);
 }
 
 #[test]
-fn pgbouncer_is_rejected_without_side_effects() {
-    for mode in ["transaction", "statement", "session"] {
-        for extra in ["", IGNORE_OPTIONS] {
-            let (directory, schema) = (ServerDirectory::new(), schema());
-            let _pooler = pgbouncer(&directory, mode, extra);
-            let state = "select name, setting from pg_settings where source in ('session', 'client') \
-                         union all select name, statement from pg_prepared_statements";
-            let before = sql(&directory.address(), state);
-            let error = options(&schema).connect(&directory.address()).unwrap_err();
-            assert!(error.to_string().contains("connection pooler"), "{mode} {extra}: {error}");
-            assert_eq!(error.kind(), stratalog::ErrorKind::InvalidArgument);
-            assert_eq!(sql(&directory.address(), state), before);
-            assert_eq!(sql(&address(), &format!("select to_regnamespace('{schema}')")), "");
-        }
-    }
+fn hung_host_does_not_hide_the_primary() {
+    let hung = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = address().replace('@', &format!("@{},", hung.local_addr().unwrap()));
+    options(&schema()).connect(&format!("{url}?connect_timeout=0")).unwrap();
+}
+
+/// Returns an address, and a function that lists the IDs of the server processes that use it.
+fn traced_address() -> (String, impl Fn() -> String) {
+    let name = schema();
+    let query = format!("select pid from pg_stat_activity where application_name = '{name}'");
+    (format!("{}?application_name={name}", direct_address()), move || sql(&address(), &query))
 }
 
 #[test]
-fn pgbouncer_is_rejected_on_reconnect() {
-    let (directory, schema) = (ServerDirectory::new(), schema());
-    let server =
-        "select current_setting('unix_socket_directories') || '/.s.PGSQL.' || current_setting('port')";
-    let socket = directory.0.path().join(SOCKET);
-    symlink(sql(&address(), server), &socket).unwrap();
-    options(&schema).connect(&address()).unwrap();
-    let url = format!("{}?application_name={schema}", directory.address());
-    let ingest = options(&schema).deadline(Duration::from_secs(5)).connect(&url).unwrap();
+fn idle_connections_are_closed() {
+    let (url, processes) = traced_address();
+    let ingest = options(&schema()).idle_timeout(Duration::from_millis(100)).connect(&url).unwrap();
+    wait_until("the connections are closed", || processes().is_empty());
+    ingest.submit_embedding(collection(1), &record("a")).unwrap();
+}
 
-    fs::remove_file(socket).unwrap();
-    let _pooler = pgbouncer(&directory, "transaction", IGNORE_OPTIONS);
-    let terminate = "select pg_terminate_backend(pid, 20000) from pg_stat_activity";
-    sql(&address(), &format!("{terminate} where application_name = '{schema}'"));
-    let error = ingest.submit_embedding(collection(1), &record("a")).unwrap_err();
-    assert!(error.to_string().contains("connection pooler"), "{error}");
-    assert_eq!(sql(&address(), &format!("select count(*) from {schema}.batches")), "0");
+#[test]
+fn frozen_server_does_not_commit_after_deadline() {
+    let (schema, (url, processes)) = (schema(), traced_address());
+    let reader = open(&schema);
+    // The deadline leaves no time for a second attempt, which would use a new process.
+    let ingest = options(&schema).deadline(Duration::from_secs(4)).connect(&url).unwrap();
+    ingest.submit_embedding(collection(1), &record("in time")).unwrap();
+    let frozen = processes();
+    frozen.lines().for_each(|pid| signal("-STOP", pid));
+    let result = ingest.submit_embedding(collection(1), &record("late"));
+    frozen.lines().for_each(|pid| signal("-CONT", pid));
+    assert!(matches!(result, Err(Error::OutcomeUnknown { .. })), "{result:?}");
+    ingest.close().unwrap();
+    wait_until("the server has processed the request", || processes().is_empty());
+    assert_eq!(reader.log_offsets(collection(1)).unwrap().end.0, 2);
 }

@@ -12,11 +12,11 @@ use stratalog::{LogOffset, ProducerId, SeqId, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
 use stratalog_service::{Config, Server};
 use tempfile::TempDir;
-use testkit::wait_until;
+use testkit::{TIMEOUT, spawn_with, wait_until, with_timeout};
 use tokio::sync::oneshot;
 
-use crate::servers::{PrivateServer, Process, ServerDirectory};
-use crate::support::{collection, options, record, schema, sql};
+use crate::servers::{PgBouncer, PrivateServer, Process, ServerDirectory, signal};
+use crate::support::{collection, options, psql, record, schema, sql};
 
 const STANDBY_NAMES: &str = "ANY 1 (receiver)";
 /// How long to watch for a premature result. This is enough for a commit and one retry.
@@ -63,15 +63,13 @@ impl Cluster {
         wait_until("a commit blocks", || self.primary.sql(&cancel) != "0");
     }
 
-    fn signal_standby(&self, signal: &str) {
-        assert!(
-            Command::new("kill").args([signal, &self.standby.id().to_string()]).status().unwrap().success()
-        );
+    fn count_processes(&self, condition: &str) -> usize {
+        self.primary.sql(&format!("select count(*) from pg_stat_activity where {condition}")).parse().unwrap()
     }
 
     /// Suspends the standby, which blocks all commits.
     fn freeze_standby(&self) {
-        self.signal_standby("-STOP");
+        signal("-STOP", self.standby.id());
     }
 
     /// Commits one record, freezes the standby, and submits a second record on another thread.
@@ -84,14 +82,14 @@ impl Cluster {
     }
 
     fn disconnect_standby(&self) {
-        self.signal_standby("-KILL");
+        signal("-KILL", self.standby.id());
         wait_until("the standby disconnects", || {
             self.primary.sql("select count(*) from pg_stat_replication") == "0"
         });
     }
 
     fn thaw_standby(&self) {
-        self.signal_standby("-CONT");
+        signal("-CONT", self.standby.id());
     }
 }
 
@@ -324,25 +322,110 @@ fn stalled_replication_does_not_block_metrics_or_shutdown() {
     runtime.shutdown_background();
 }
 
+/// Starts a standby that can be promoted.
+fn start_standby(primary: &PrivateServer, directory: &ServerDirectory) -> Process {
+    let backup = ["-R", "--no-sync", "--checkpoint=fast", "-D", "data", "-d", &primary.address];
+    assert!(directory.command("pg_basebackup").args(backup).status().unwrap().success());
+    let arguments = ["-D", "data", "-h", "", "-p", "5432", "--synchronous_standby_names=", "-k"];
+    Process::spawn(directory.command("postgres").args(arguments).arg(directory.0.path()))
+}
+
 #[test]
 fn single_node_mode_waits_for_standby_added_later() {
     let (primary, directory) = (PrivateServer::start(), ServerDirectory::new());
     let ingest = options("log").deadline(Duration::from_secs(120)).connect(&primary.address).unwrap();
     ingest.submit_embedding(collection(1), &record("a")).unwrap();
     primary.set("synchronous_standby_names", "*");
-    let backup = ["-R", "--no-sync", "--checkpoint=fast", "-D", "data", "-d", &primary.address];
-    assert!(directory.command("pg_basebackup").args(backup).status().unwrap().success());
 
     let submit = thread::spawn(move || ingest.submit_embedding(collection(1), &record("b")));
     let waiting = "select count(*) from pg_stat_activity where wait_event = 'SyncRep'";
     wait_until("the commit blocks", || submit.is_finished() || sql(&primary.address, waiting) != "0");
     assert!(!submit.is_finished(), "the commit did not wait for the standby");
-    let arguments = ["-D", "data", "-h", "", "-p", "5432", "--synchronous_standby_names=", "-k"];
-    let _standby = Process::spawn(directory.command("postgres").args(arguments).arg(directory.0.path()));
+    let _standby = start_standby(&primary, &directory);
     assert_eq!(submit.join().unwrap().unwrap(), SeqId(2));
 
     drop(primary);
     assert_eq!(sql(&directory.address(), "select pg_promote()"), "t");
     let promoted = options("log").connect(&directory.address()).unwrap();
     assert_eq!(promoted.log_offsets(collection(1)).unwrap().end, LogOffset(3));
+}
+
+#[test]
+fn pooled_commit_waits_for_standby() {
+    let cluster = Cluster::start();
+    let pooler = PgBouncer::start(&cluster.primary.address, "");
+    let options = PostgresOptions::new().deadline(Duration::from_secs(120));
+    for clears_standby_names in [false, true] {
+        let ingest = options.clone().schema(schema()).connect(&pooler.address).unwrap();
+        sql(&pooler.address, "set synchronous_commit = off; set client_min_messages = error");
+        let rx = cluster.start_blocked_submit(&ingest);
+        if clears_standby_names {
+            wait_until("the commit blocks", || cluster.count_processes("wait_event = 'SyncRep'") > 0);
+            cluster.primary.set("synchronous_standby_names", "");
+        } else {
+            cluster.cancel_commit("commit");
+        }
+        assert!(rx.recv_timeout(QUIET_PERIOD).is_err(), "acknowledged an unreplicated write");
+        cluster.primary.set("synchronous_standby_names", STANDBY_NAMES);
+        cluster.thaw_standby();
+        assert_eq!(rx.recv_timeout(TIMEOUT).unwrap().unwrap(), SeqId(2));
+    }
+}
+
+#[test]
+fn pooled_connection_follows_promotion_and_never_returns() {
+    let (old, new) = (PrivateServer::start(), ServerDirectory::new());
+    options("log").connect(&old.address).unwrap();
+    let pooler = PgBouncer::start(&old.address, "");
+    let ingest = options("log").deadline(Duration::from_secs(8)).connect(&pooler.address).unwrap();
+    let submit = |id| ingest.submit_embedding(collection(id), &record("a"));
+    let _standby = start_standby(&old, &new);
+    wait_until("the standby is promoted", || {
+        psql(&new.address()).args(["-c", "select pg_promote()"]).output().unwrap().status.success()
+    });
+    pooler.redirect(&new.address());
+    wait_until("the new primary accepts a write", || submit(1).is_ok());
+
+    pooler.redirect(&old.address);
+    let error = submit(2).unwrap_err();
+    assert!(error.to_string().contains("deposed"), "{error}");
+    assert_eq!(old.sql("select count(*) from log.batches"), "0");
+    // A server does not shut down while it has clients.
+    drop(pooler);
+}
+
+/// Stops replication under load for `OUTAGE_SECONDS`. The default is long enough for requests to be retried.
+fn check_connection_limit(cluster: &Cluster, address: &str) {
+    const LIMIT: usize = 8;
+    let outage = Duration::from_secs(std::env::var("OUTAGE_SECONDS").map_or(7, |text| text.parse().unwrap()));
+    let ingest = PostgresOptions::new().connections(LIMIT).connect(address).unwrap();
+    cluster.freeze_standby();
+    let start_writer = |id| {
+        spawn_with(&ingest, move |ingest| {
+            let options = SubmitOptions::new().producer(ProducerId::from_u128(id), 1);
+            while ingest.submit_with(collection(id), &[record("a")], &options).is_err() {}
+            assert_eq!(ingest.log_offsets(collection(id)).unwrap().end, LogOffset(2));
+        })
+    };
+    let (writers, start) = ((1..=32).map(start_writer).collect::<Vec<_>>(), Instant::now());
+    wait_until("a commit blocks", || cluster.count_processes("wait_event = 'SyncRep'") > 0);
+    while start.elapsed() < outage {
+        thread::sleep(Duration::from_secs(1));
+        // The process of a closed connection takes a moment to exit, but a blocked one never does.
+        wait_until("the limit holds", || cluster.count_processes("application_name = 'stratalog'") <= LIMIT);
+    }
+    cluster.thaw_standby();
+    with_timeout(|| writers.into_iter().for_each(|writer| writer.join().unwrap()));
+}
+
+#[test]
+fn connection_limit_holds_without_standby() {
+    let cluster = Cluster::start();
+    check_connection_limit(&cluster, &cluster.primary.address);
+}
+
+#[test]
+fn connection_limit_holds_without_standby_through_pooler() {
+    let cluster = Cluster::start();
+    check_connection_limit(&cluster, &PgBouncer::start(&cluster.primary.address, "").address);
 }

@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
@@ -42,11 +43,14 @@ impl PrivateServer {
         PrivateServer::with_flags(&["--one"])
     }
 
-    /// Runs the `cluster` script with `flags`.
+    /// Runs the `cluster` script with `flags`. The server never has a pooler in front of it.
     pub(crate) fn with_flags(flags: &[&str]) -> PrivateServer {
         // `cat` exits when its input closes, so the servers stop even if this process is killed.
         let script = "printenv TEST_POSTGRES TEST_POSTGRES_BIN TEST_CLUSTER; exec cat";
         let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/cluster"));
+        if std::env::var("TEST_SERVER").is_ok_and(|server| server == "pgbouncer") {
+            command.env_remove("TEST_SERVER");
+        }
         command.args(flags).args(["sh", "-c", script]);
         let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines();
@@ -98,4 +102,47 @@ impl ServerDirectory {
     pub(crate) fn address(&self) -> String {
         format!("postgres://postgres@{}:5432/postgres", self.0.path().to_str().unwrap().replace('/', "%2F"))
     }
+}
+
+/// A private PgBouncer, by default in transaction mode.
+pub(crate) struct PgBouncer {
+    pub(crate) address: String,
+    _process: Process,
+    directory: ServerDirectory,
+}
+
+impl PgBouncer {
+    pub(crate) fn start(server: &str, settings: &str) -> PgBouncer {
+        let directory = ServerDirectory::new();
+        let path = directory.0.path();
+        let config = format!(
+            "[pgbouncer]\nauth_type = any\nadmin_users = postgres\nunix_socket_dir = {}\nlisten_port = 5432\n\
+             pool_mode = transaction\n{settings}\n%include databases.ini\n",
+            path.display()
+        );
+        std::fs::write(path.join("pgbouncer.ini"), config).unwrap();
+        PgBouncer::write_databases(&directory, server);
+        let process = Process::spawn(directory.command("pgbouncer").arg("pgbouncer.ini"));
+        wait_until("PgBouncer is listening", || UnixStream::connect(path.join(".s.PGSQL.5432")).is_ok());
+        PgBouncer { address: directory.address(), _process: process, directory }
+    }
+
+    /// Sends later transactions to another server, without disconnecting the clients.
+    pub(crate) fn redirect(&self, server: &str) {
+        PgBouncer::write_databases(&self.directory, server);
+        for command in ["reload", "wait_close"] {
+            sql(&format!("{}?dbname=pgbouncer", self.address), command);
+        }
+    }
+
+    fn write_databases(directory: &ServerDirectory, server: &str) {
+        let (host, port) = (sql(server, "show unix_socket_directories"), sql(server, "show port"));
+        let config = format!("[databases]\npostgres = host={host} port={port} user=postgres\n");
+        std::fs::write(directory.0.path().join("databases.ini"), config).unwrap();
+    }
+}
+
+/// Sends a signal, such as `-STOP`, to a process.
+pub(crate) fn signal(signal: &str, pid: impl ToString) {
+    assert!(Command::new("kill").args([signal, &pid.to_string()]).status().unwrap().success());
 }

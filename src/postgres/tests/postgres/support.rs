@@ -13,6 +13,11 @@ pub(crate) fn address() -> String {
     std::env::var("TEST_POSTGRES").expect("TEST_POSTGRES is not set; run under `src/postgres/cluster --one`")
 }
 
+/// Returns an address of the shared server that bypasses its pooler, if it has one.
+pub(crate) fn direct_address() -> String {
+    std::env::var("TEST_POSTGRES_DIRECT").unwrap_or_else(|_| address())
+}
+
 /// Creates a database on the shared server and returns its address.
 pub(crate) fn create_database() -> String {
     let (address, name) = (address(), schema());

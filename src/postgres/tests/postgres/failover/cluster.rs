@@ -4,26 +4,20 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
 use stratalog::ingest::Ingest;
 use stratalog_postgres::PostgresOptions;
 use testkit::wait_until;
 
 use crate::servers::PrivateServer;
 
-/// Clusters run one at a time, because the tests measure downtime.
-static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
-
 pub(super) struct Cluster {
     pub(super) nodes: PrivateServer,
-    _guard: MutexGuard<'static, ()>,
 }
 
 impl Cluster {
     pub(super) fn start() -> Cluster {
-        let guard = CLUSTER_LOCK.lock();
         let flags: &[&str] = if Cluster::supports_partitions() { &["--network"] } else { &[] };
-        Cluster { nodes: PrivateServer::with_flags(flags), _guard: guard }
+        Cluster { nodes: PrivateServer::with_flags(flags) }
     }
 
     pub(super) fn supports_partitions() -> bool {
@@ -42,8 +36,9 @@ impl Cluster {
             "select count(*) from pg_stat_replication where state = 'streaming' and sync_state = 'quorum'";
         while !(1..=3).any(|node| self.query(node, standbys).as_deref() == Some("2")) {
             assert!(Instant::now() < deadline, "the cluster did not recover");
-            thread::sleep(Duration::from_millis(200));
+            thread::sleep(Duration::from_millis(500));
         }
+        self.nodes.control("wait", 1);
     }
 
     pub(super) fn primary(&self) -> u32 {

@@ -35,7 +35,7 @@ fn run_with_fault(name: &str, max_downtime: Duration, inject: impl Fn(&Cluster, 
         inject(&cluster, &workload);
         workload.wait_for_ack();
         downtimes.push(workload.take_downtime());
-        cluster.wait_until_healthy();
+        workload.throttled(|| cluster.wait_until_healthy());
     }
     let batches = workload.check();
     println!("{name}: {rounds} rounds, {batches} batches, downtime {downtimes:.1?}");
@@ -80,7 +80,7 @@ fn survives_frozen_primary() {
     run_with_fault("primary frozen", MAX_DOWNTIME, |cluster, workload| {
         let primary = cluster.primary();
         cluster.nodes.control("freeze", primary);
-        thread::sleep(Duration::from_secs(40));
+        workload.throttled(|| thread::sleep(Duration::from_secs(40)));
         workload.wait_for_ack();
         cluster.nodes.control("thaw", primary);
     });
@@ -90,13 +90,13 @@ fn survives_frozen_primary() {
 #[ignore = "needs three nodes and network namespaces"]
 fn survives_partitioned_primary() {
     if !Cluster::supports_partitions() {
-        return println!("SKIPPED: set TEST_PARTITIONS=1 and run as root");
+        return println!("SKIPPED: network partitions: set TEST_PARTITIONS=1 and run as root");
     }
     run_with_fault("primary partitioned", MAX_DOWNTIME, |cluster, workload| {
         let primary = cluster.primary();
         cluster.nodes.control("partition", primary);
         // Clients can still reach the old primary, which must not acknowledge unreplicated writes.
-        thread::sleep(Duration::from_secs(40));
+        workload.throttled(|| thread::sleep(Duration::from_secs(40)));
         workload.wait_for_ack();
         cluster.nodes.control("heal", primary);
     });

@@ -21,9 +21,15 @@ const BATCH_SIZE: u64 = 10;
 /// An acknowledged batch: its writer, sequence number and first log offset.
 type Ack = (u64, u64, u64);
 
+#[derive(Default)]
+struct Flags {
+    is_stopped: AtomicBool,
+    is_throttled: AtomicBool,
+}
+
 pub(super) struct Workload {
     ingests: Vec<Ingest>,
-    stop: Arc<AtomicBool>,
+    flags: Arc<Flags>,
     writers: Vec<JoinHandle<Vec<Ack>>>,
     /// Each subscriber's collection number and delivered records.
     subscribers: Vec<(u64, Receiver<(u64, String)>)>,
@@ -35,20 +41,20 @@ impl Workload {
     /// Starts eight writers and four subscribers, split across two handles.
     pub(super) fn start(cluster: &Cluster) -> Workload {
         let ingests: Vec<_> = (0..2).map(|_| cluster.connect("log", Duration::from_secs(30))).collect();
-        let (stop, acks) =
-            (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new((Instant::now(), Duration::ZERO))));
+        let (flags, acks) =
+            (Arc::new(Flags::default()), Arc::new(Mutex::new((Instant::now(), Duration::ZERO))));
         let start_subscriber = |n: usize| {
             let id = n as u64 % COLLECTIONS;
             (id, subscribe(&ingests[n / 2], collection(id.into())))
         };
         let subscribers = (0..4).map(start_subscriber).collect();
         let writers = (0..WRITERS).map(|writer| {
-            let (ingest, stop, acks) =
-                (ingests[writer as usize % 2].clone(), Arc::clone(&stop), Arc::clone(&acks));
-            thread::spawn(move || write(&ingest, writer, &stop, &acks))
+            let (ingest, flags, acks) =
+                (ingests[writer as usize % 2].clone(), Arc::clone(&flags), Arc::clone(&acks));
+            thread::spawn(move || write(&ingest, writer, &flags, &acks))
         });
         let writers = writers.collect();
-        Workload { ingests, stop, writers, subscribers, acks }
+        Workload { ingests, flags, writers, subscribers, acks }
     }
 
     /// Returns the longest gap between acknowledgements since the previous call.
@@ -57,6 +63,13 @@ impl Workload {
         let longest = acks.1.max(acks.0.elapsed());
         acks.1 = Duration::ZERO;
         longest
+    }
+
+    /// Runs `task` under a light load.
+    pub(super) fn throttled(&self, task: impl FnOnce()) {
+        self.flags.is_throttled.store(true, Ordering::SeqCst);
+        task();
+        self.flags.is_throttled.store(false, Ordering::SeqCst);
     }
 
     /// Waits for the next acknowledgement.
@@ -71,7 +84,7 @@ impl Workload {
     /// Stops the writers and verifies that the acknowledged, stored and delivered records agree. Returns the
     /// number of acknowledged batches.
     pub(super) fn check(self) -> usize {
-        self.stop.store(true, Ordering::SeqCst);
+        self.flags.is_stopped.store(true, Ordering::SeqCst);
         let acked: Vec<Ack> = self.writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect();
         let stored: Vec<Vec<String>> = (0..COLLECTIONS).map(|n| read_ids(&self.ingests[0], n)).collect();
         for (writer, sequence, first) in &acked {
@@ -100,7 +113,7 @@ impl Workload {
 }
 
 /// Writes batches until stopped, retrying each one until it is acknowledged.
-fn write(ingest: &Ingest, writer: u64, stop: &AtomicBool, acks: &Mutex<(Instant, Duration)>) -> Vec<Ack> {
+fn write(ingest: &Ingest, writer: u64, flags: &Flags, acks: &Mutex<(Instant, Duration)>) -> Vec<Ack> {
     let mut acked = Vec::new();
     for sequence in 0.. {
         let batch: Vec<_> = (0..BATCH_SIZE).map(|k| record(format!("{writer} {sequence} {k}"))).collect();
@@ -116,10 +129,10 @@ fn write(ingest: &Ingest, writer: u64, stop: &AtomicBool, acks: &Mutex<(Instant,
         acks.1 = acks.1.max(acks.0.elapsed());
         acks.0 = Instant::now();
         drop(acks);
-        if stop.load(Ordering::SeqCst) {
+        if flags.is_stopped.load(Ordering::SeqCst) {
             break;
         }
-        thread::sleep(Duration::from_millis(2));
+        thread::sleep(Duration::from_millis(if flags.is_throttled.load(Ordering::SeqCst) { 200 } else { 2 }));
     }
     acked
 }
