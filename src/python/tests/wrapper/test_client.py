@@ -58,6 +58,17 @@ def test_ignored_update_does_not_affect_later_add(stock, log):
             assert collection.peek(1)["embeddings"].tolist() == [[2, 2]]
 
 
+def test_original_client_can_share_settings_and_close_first(tmp_path, log):
+    settings = chromadb.Settings()
+    first, second = (chromadb.PersistentClient(tmp_path / name, settings) for name in "ab")
+    with second, wrap(first, log) as client, wrap(second, tmp_path / "other"):
+        first.close()
+        client.create_collection("main").add("a", [1, 2])
+        assert not second.list_collections()
+    with chromadb.PersistentClient(tmp_path / "a") as reopened:
+        assert reopened.get_collection("main").count() == 1
+
+
 def test_databases_are_separate(stock, log):
     stock._admin_client.create_database("other")
     with wrap(stock, log) as client:

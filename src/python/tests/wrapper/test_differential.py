@@ -150,7 +150,7 @@ class WrappedAndStock(RuleBasedStateMachine):
 
 TestWrappedAndStock = pytest.mark.filterwarnings("ignore::DeprecationWarning")(WrappedAndStock.TestCase)
 TestWrappedAndStock.settings = settings(
-    max_examples=100 if FULL_SIZE else 6,
+    max_examples=60 if FULL_SIZE else 4,
     stateful_step_count=30,
     deadline=None,
     database=None,

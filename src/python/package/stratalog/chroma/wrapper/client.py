@@ -6,10 +6,12 @@ import atexit
 import logging
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from typing import cast
+from functools import cached_property, wraps
+from typing import Any, TypeVar, cast
 
+from chromadb import Collection
 from chromadb.api import ClientAPI, ServerAPI
 from chromadb.api.client import Client
 from overrides import override
@@ -25,6 +27,9 @@ from .streams import LogSource, is_directory, open_log
 logger = logging.getLogger("stratalog")
 
 REQUEST_GRACE_SECONDS = 10.0
+"""How long ``close`` waits for a request in flight after it has given up on the backlog."""
+
+Method = TypeVar("Method", bound=Callable[..., Collection])
 
 
 def wrap(
@@ -72,14 +77,43 @@ def wrap(
     return WrappedClient(check_client(client), log, options)
 
 
+class _Collection(Collection):
+    """Parses its schema once. Chroma does so for every write, which takes longer than appending to a log."""
+
+    @cached_property
+    def _sparse_targets(self) -> dict[str, Any]:
+        return super()._get_sparse_embedding_targets()
+
+    def _get_sparse_embedding_targets(self) -> dict[str, Any]:
+        return self._sparse_targets
+
+
+def _caching_schema(method: Method) -> Method:
+    """Make a method of ``Client`` return a ``_Collection``."""
+
+    @wraps(method)
+    def wrapper(*args: Any, **kwargs: Any) -> Collection:
+        collection = method(*args, **kwargs)
+        collection.__class__ = _Collection
+        return collection
+
+    return cast(Method, wrapper)
+
+
 class WrappedClient(Client):
     """A Chroma client that writes through a log. It is thread-safe, and is closed at interpreter exit."""
 
+    create_collection = _caching_schema(Client.create_collection)
+    get_collection = _caching_schema(Client.get_collection)
+    get_or_create_collection = _caching_schema(Client.get_or_create_collection)
+
     def __init__(self, client: Client, log: LogSource, options: Options) -> None:
         with ExitStack() as resources:
-            super().__init__(client.tenant, client.database, client.get_settings())
-            resources.callback(super().close)
-            directory = directory_of(self.get_settings())
+            # Share the original's connection, and keep it open even if the original is closed first.
+            vars(self).update(vars(client))
+            self._increment_refcount(self._identifier)
+            resources.callback(self._release_system, self._identifier)
+            directory = directory_of(client)
             if (
                 directory
                 and not options.shared
@@ -88,7 +122,7 @@ class WrappedClient(Client):
                 raise InvalidArgumentError(f"the log needs its own directory, but {directory} is Chroma's")
             if directory and options.apply:
                 resources.enter_context(lock_directory(directory))
-            self._logged = LoggedServer(self._server, resources.enter_context(open_log(log)), options)
+            self._logged = LoggedServer(client, resources.enter_context(open_log(log)), options)
             self._server = cast(ServerAPI, self._logged)
             self._session()
             self._resources = resources.pop_all()

@@ -12,26 +12,21 @@ from typing import Any
 from uuid import UUID, uuid4
 
 from chromadb import Collection, errors
-from chromadb.api import ServerAPI
 from chromadb.api.client import Client
-from chromadb.config import Settings
+from chromadb.api.fastapi import FastAPI
+from chromadb.api.rust import RustBindingsAPI
 from chromadb.types import Collection as Model
 
 from ..._native import LogRecord
 from ...errors import InvalidArgumentError, LockedError
 from .streams import split_id
 
-_EMBEDDED = "chromadb.api.rust.RustBindingsAPI"
-_HTTP = "chromadb.api.fastapi.FastAPI"
-
 
 def check_client(client: object) -> Client:
-    """Return ``client`` if it is a stock client."""
-    if (
-        isinstance(client, Client)
-        and isinstance(client._server, ServerAPI)
-        and client.get_settings().chroma_api_impl in (_EMBEDDED, _HTTP)
-    ):
+    """Return ``client`` if it is an open, stock client."""
+    if isinstance(client, Client) and isinstance(client._server, RustBindingsAPI | FastAPI):
+        if client._closed:
+            raise InvalidArgumentError("client: expected an open Chroma client, found a closed one")
         return client
     raise InvalidArgumentError(
         "client: expected an unwrapped chromadb.PersistentClient or HttpClient with the default "
@@ -39,10 +34,11 @@ def check_client(client: object) -> Client:
     )
 
 
-def directory_of(settings: Settings) -> Path | None:
+def directory_of(client: Client) -> Path | None:
     """Return the directory of an embedded, persistent database."""
-    embedded = settings.chroma_api_impl == _EMBEDDED and settings.is_persistent
-    return Path(settings.persist_directory).absolute() if embedded else None
+    # The client's settings are unreliable: Chroma overwrites them if they are passed to a second client.
+    persistent = isinstance(client._server, RustBindingsAPI) and client._identifier != "ephemeral"
+    return Path(client._identifier).absolute() if persistent else None
 
 
 def is_rejection(error: Exception) -> bool:
@@ -69,12 +65,12 @@ def is_rejection(error: Exception) -> bool:
 class Database:
     """One database of a Chroma instance."""
 
-    def __init__(self, server: ServerAPI, tenant: str, name: str) -> None:
-        self.server = server
+    def __init__(self, client: Client, tenant: str, name: str) -> None:
+        self.server = server = client._server
         self.tenant = tenant
         self.name = name
-        self.remote = server.get_settings().chroma_api_impl == _HTTP
-        self.directory = directory_of(server.get_settings())
+        self.remote = isinstance(server, FastAPI)
+        self.directory = directory_of(client)
         self.max_batch_size = server.get_max_batch_size()
         self._synced: dict[str, tuple[int, int]] = {}
 

@@ -57,7 +57,7 @@ def rebuild(
         InvalidArgumentError: The database is not empty, or ``until`` is invalid.
     """
     stock = check_client(client)
-    database = Database(stock._server, stock.tenant, stock.database)
+    database = Database(stock, stock.tenant, stock.database)
     if is_directory(log) and not os.path.isdir(cast(str, log)):
         raise InvalidArgumentError("log: the directory does not exist")
     with ExitStack() as resources, ExitStack() as undo:

@@ -12,7 +12,7 @@ from typing import Any
 from uuid import UUID
 
 import httpx
-from chromadb.api import ServerAPI
+from chromadb.api.client import Client
 from chromadb.types import Collection as Model
 
 from ...errors import ClosedError
@@ -27,9 +27,10 @@ from .validation import to_records
 class LoggedServer:
     """Sends writes to the log, and everything else to Chroma."""
 
-    def __init__(self, server: ServerAPI, log: Ingest, options: Options) -> None:
+    def __init__(self, client: Client, log: Ingest, options: Options) -> None:
         self.closed = False
-        self._server = server
+        self._client = client
+        self._server = client._server
         self._log = log
         self._options = options
         self._lock = threading.Lock()
@@ -44,7 +45,7 @@ class LoggedServer:
         if (tenant, database) not in self._sessions:
             with self._lock:
                 if (tenant, database) not in self._sessions:
-                    target = Database(self._server, tenant, database)
+                    target = Database(self._client, tenant, database)
                     self._sessions[tenant, database] = Session(self._log, target, self._options)
         return self._sessions[tenant, database]
 
