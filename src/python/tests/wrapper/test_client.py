@@ -185,7 +185,8 @@ def anonymous_mib():
     return int(re.search(r"RssAnon:\s*(\d+)", Path("/proc/self/status").read_text())[1]) / 1024
 
 
-def test_memory_does_not_grow_with_backlog(server, log):
+def test_memory_does_not_grow_with_backlog(server, log, caplog):
+    caplog.set_level("ERROR", "stratalog")  # pytest would keep the batch of each logged retry alive.
     batches, dimension = (1000, 128) if FULL_SIZE else (40, 1024)
     client = wrap(server.client, log, max_backlog=2_000_000)
     collection, vectors, samples = client.create_collection("main"), np.ones((1000, dimension), "f"), []
@@ -197,4 +198,4 @@ def test_memory_does_not_grow_with_backlog(server, log):
     with pytest.raises(RetryError):
         client.close(0)
     print("MiB:", samples[batches // 10 - 1 :: batches // 10])
-    assert min(samples[-5:]) - max(samples[: batches // 4]) < 60
+    assert min(samples[-5:]) - max(samples[: batches // 4]) < (15 if FULL_SIZE else 60)

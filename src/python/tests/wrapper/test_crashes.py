@@ -30,8 +30,10 @@ def on_request(number, before=lambda: None, after=lambda: None):
         if next(numbers) != number:
             return write(*arguments)
         before()
-        write(*arguments)
-        after()
+        try:
+            write(*arguments)
+        finally:
+            after()
 
     Database.write = instrumented
 
