@@ -1,6 +1,8 @@
 //! Encodes Python records into batches.
 #![allow(unsafe_code, reason = "the buffer protocol exchanges raw pointers")]
 
+use std::sync::Arc;
+
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
@@ -12,7 +14,7 @@ use crate::{metadata, record};
 
 /// Encoded records that are committed atomically.
 #[pyclass(frozen, module = "stratalog._native")]
-pub(crate) struct Batch(pub(crate) stratalog::Batch);
+pub(crate) struct Batch(pub(crate) Arc<stratalog::Batch>);
 
 #[pymethods]
 impl Batch {
@@ -21,32 +23,42 @@ impl Batch {
     fn from_bytes(payloads: Vec<PyBackedBytes>) -> Batch {
         let mut batch = stratalog::Batch::new();
         payloads.iter().for_each(|payload| batch.push(payload));
-        Batch(batch)
+        Batch(batch.into())
     }
 
-    /// Builds a batch from `OperationRecord` dicts.
+    /// Builds a batch from `OperationRecord` dicts and `LogRecord`s.
     #[staticmethod]
     fn from_dicts(py: Python<'_>, records: &Bound<'_, PyAny>) -> PyResult<Batch> {
         let mut batch = stratalog::Batch::new();
         for (index, item) in records.try_iter()?.enumerate() {
-            let record = record::from_dict(&item?).map_err(|error| with_record_index(py, index, error))?;
+            let item = item?;
+            if let Ok(stored) = item.cast::<record::LogRecord>() {
+                batch.push(stored.get().0.record.payload());
+                continue;
+            }
+            let record = record::from_dict(&item).map_err(|error| with_record_index(py, index, error))?;
             push(&mut batch, index, &OperationRef::from(&record))?;
         }
-        Ok(Batch(batch))
+        Ok(Batch(batch.into()))
     }
 
-    /// Builds a batch from columns. `embeddings` must have `len(ids)` rows and is read without copying.
+    /// Builds a batch from columns.
+    ///
+    /// `embeddings` is a matrix in native byte order, which is read without copying, and the ascending
+    /// indices of the rows that have no embedding.
     #[staticmethod]
     fn from_columns(
         py: Python<'_>,
         operation: &Bound<'_, PyAny>,
         ids: Vec<PyBackedStr>,
-        embeddings: Option<PyBuffer<f32>>,
+        embeddings: Option<(PyBuffer<f32>, Vec<usize>)>,
         documents: Option<Vec<Option<PyBackedStr>>>,
         uris: Option<Vec<Option<PyBackedStr>>>,
         metadatas: Option<Vec<Bound<'_, PyAny>>>,
     ) -> PyResult<Batch> {
         let operation = record::operation(operation)?;
+        let (embeddings, missing) = embeddings.unzip();
+        let missing = missing.unwrap_or_default();
         let matrix = embeddings.as_ref().map(|array| Matrix::new(array, ids.len())).transpose()?;
         let check_len = |column: &str, len: Option<usize>| match len {
             Some(len) if len != ids.len() => {
@@ -69,7 +81,9 @@ impl Batch {
             let mut batch = stratalog::Batch::new();
             for (index, id) in ids.iter().enumerate() {
                 let mut record = OperationRef::new(operation, id);
-                if let Some(matrix) = &matrix {
+                if let Some(matrix) = &matrix
+                    && missing.binary_search(&index).is_err()
+                {
                     record = record.embedding(EmbeddingRef::F32(matrix.row(index)));
                 }
                 record.document = string_at(&documents, index);
@@ -77,7 +91,7 @@ impl Batch {
                 record.metadata = metadatas.get(index).and_then(Option::as_ref);
                 push(&mut batch, index, &record)?;
             }
-            Ok(Batch(batch))
+            Ok(Batch(batch.into()))
         })
     }
 

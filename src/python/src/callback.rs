@@ -1,68 +1,84 @@
 //! Runs Python functions as subscription callbacks.
 
 use std::cell::Cell;
+use std::sync::{Arc, Mutex, PoisonError};
 
-use pyo3::exceptions::PyKeyboardInterrupt;
+use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
-use stratalog::ingest::{Consume, LogRecord};
-use stratalog::{ConsumeError, PermanentError, Record};
+use pyo3::types::PyTuple;
+use stratalog::{ConsumeError, PermanentError};
 
-use crate::records::Records;
+use crate::interpreter;
 
 thread_local! {
-    /// Whether a callback on this thread has raised `KeyboardInterrupt`.
-    static INTERRUPTED: Cell<bool> = const { Cell::new(false) };
+    static IS_RUNNING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Wraps a Python function that takes `Records`.
+/// Returns whether the current thread is in a callback.
+pub(crate) fn is_running() -> bool {
+    IS_RUNNING.get()
+}
+
+/// A Python function that a subscription calls.
+pub(crate) struct Callback {
+    pub(crate) function: Py<PyAny>,
+    /// Set if the subscription is inline.
+    pub(crate) interrupt: Option<Arc<Interrupt>>,
+}
+
+impl Callback {
+    /// Calls the function. An exception is logged and returned, so that the subscription retries or stops.
+    pub(crate) fn call(
+        &self,
+        args: impl for<'py> IntoPyObject<'py, Target = PyTuple>,
+    ) -> Result<(), ConsumeError> {
+        let was_running = IS_RUNNING.replace(true);
+        let result = Python::try_attach(|py| {
+            let invoke = || -> PyResult<Option<(String, bool)>> {
+                let invoke = py.import("stratalog._callbacks")?.getattr("invoke")?;
+                interpreter::call(&invoke, (&self.function, args))?.extract()
+            };
+            match invoke() {
+                Ok(None) => Ok(()),
+                Ok(Some((message, true))) => Err(PermanentError::new(message).into()),
+                Ok(Some((message, false))) => Err(message.into()),
+                Err(error) => {
+                    let message = format!("the callback raised {}", error.get_type(py));
+                    if let Some(interrupt) = &self.interrupt
+                        && !error.is_instance_of::<PyException>(py)
+                    {
+                        interrupt.set(error);
+                    }
+                    Err(message.into())
+                }
+            }
+        });
+        IS_RUNNING.set(was_running);
+        result.unwrap_or_else(|| Err("the interpreter is exiting".into()))
+    }
+}
+
+/// Carries `SystemExit` or `KeyboardInterrupt` from a stream's inline callbacks to the call that awaits them.
 ///
-/// Exceptions are logged and the batch is retried, except that `PermanentError` stops the subscription.
-pub(crate) fn wrap(function: Py<PyAny>) -> Consume {
-    Box::new(move |records| attach_and_invoke(&function, Records(records.to_vec())))
+/// The callback may have run on any thread. An exception from the main thread may stem from a signal, so it
+/// is raised only there.
+#[derive(Default)]
+pub(crate) struct Interrupt {
+    main_thread: Mutex<Option<PyErr>>,
+    other_threads: Mutex<Option<PyErr>>,
 }
 
-/// Wraps a Python function that takes one tuple: `Records` with the rejected record, and the error message.
-pub(crate) fn dead_letter(function: Py<PyAny>) -> impl Fn(&Record, &str) -> Result<(), ConsumeError> {
-    move |record, message| {
-        let record = LogRecord::decode(record.clone()).map_err(PermanentError::new)?;
-        attach_and_invoke(&function, (Records(vec![record]), message.to_owned()))
+impl Interrupt {
+    fn set(&self, error: PyErr) {
+        let slot = if interpreter::is_main_thread() { &self.main_thread } else { &self.other_threads };
+        // Dropping an exception can run Python code, so it must outlive the lock.
+        let _previous = slot.lock().unwrap_or_else(PoisonError::into_inner).replace(error);
     }
-}
 
-fn attach_and_invoke(
-    function: &Py<PyAny>,
-    argument: impl for<'py> IntoPyObject<'py>,
-) -> Result<(), ConsumeError> {
-    Python::try_attach(|py| invoke(py, function, argument))
-        .unwrap_or_else(|| Err(PermanentError::new("the Python interpreter has shut down").into()))
-}
-
-/// Releases the GIL for a call that may run inline callbacks, and re-raises their `KeyboardInterrupt`.
-pub(crate) fn detach_interruptible<T: Send>(py: Python<'_>, call: impl FnOnce() -> T + Send) -> PyResult<T> {
-    INTERRUPTED.set(false);
-    let result = py.detach(call);
-    if INTERRUPTED.take() { Err(PyKeyboardInterrupt::new_err(())) } else { Ok(result) }
-}
-
-fn invoke<'py>(
-    py: Python<'py>,
-    function: &Py<PyAny>,
-    argument: impl IntoPyObject<'py>,
-) -> Result<(), ConsumeError> {
-    let Err(error) = function.call1(py, (argument,)) else { return Ok(()) };
-    let is_permanent = error.is_instance(py, &py.import("stratalog.errors")?.getattr("PermanentError")?);
-    log_exception(py, &error)?;
-    if error.is_instance_of::<PyKeyboardInterrupt>(py) {
-        INTERRUPTED.set(true);
+    /// Takes and returns the exception, if there is one.
+    pub(crate) fn check(&self) -> PyResult<()> {
+        let take = |slot: &Mutex<Option<PyErr>>| slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let own = interpreter::is_main_thread().then(|| take(&self.main_thread)).flatten();
+        own.or_else(|| take(&self.other_threads)).map_or(Ok(()), Err)
     }
-    Err(if is_permanent { PermanentError::new(error).into() } else { error.into() })
-}
-
-/// Logs the exception with its traceback, which the subscription's status omits.
-fn log_exception(py: Python<'_>, error: &PyErr) -> PyResult<()> {
-    let logger = py.import("logging")?.call_method1("getLogger", ("stratalog",))?;
-    let kwargs = PyDict::new(py);
-    kwargs.set_item("exc_info", error.value(py))?;
-    logger.call_method("warning", ("subscription callback failed",), Some(&kwargs)).map(drop)
 }

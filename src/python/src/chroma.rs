@@ -50,7 +50,7 @@ impl ChromaCodec {
             let record = record.map_err(|error| batch::with_record_index(records.py(), index, error))?;
             batch::push(&mut batch, index, &OperationRef::from(&record))?;
         }
-        Ok(Batch(batch))
+        Ok(Batch(batch.into()))
     }
 
     /// Converts records into Chroma `LogRecord`s.

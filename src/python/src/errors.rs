@@ -2,15 +2,22 @@
 
 use std::fmt::Display;
 
+use pyo3::exceptions::PySystemExit;
 use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyDict};
 use stratalog::ingest::{DecodeError, Error};
 use stratalog::{Error as LogError, ErrorKind, SeqId};
 
+use crate::interpreter;
+
 /// Converts an error into the matching exception, with the variant's fields as attributes.
 pub(crate) fn exception(error: impl Into<Error>) -> PyErr {
     let error = error.into();
-    Python::attach(|py| build(py, &error)).unwrap_or_else(|failure| failure)
+    if matches!(error, Error::Log(LogError::Closed)) && interpreter::is_thread_abandoned() {
+        // This ends a daemon thread silently. Printing a traceback during finalization can abort Python.
+        return PySystemExit::new_err(());
+    }
+    interpreter::attach(|py| build(py, &error)).unwrap_or_else(|failure| failure)
 }
 
 /// Returns the exception for an argument with the wrong type or value.
@@ -32,9 +39,9 @@ pub(crate) fn decode_error(seq_id: SeqId, error: &DecodeError) -> PyErr {
 pub(crate) fn new_exception(class: &str, message: String, fields: &[(&str, u64)]) -> PyErr {
     let instantiate = |py: Python<'_>| -> PyResult<PyErr> {
         let class = py.import("stratalog.errors")?.getattr(class)?;
-        Ok(PyErr::from_value(class.call1((message, fields.into_py_dict(py)?))?))
+        Ok(PyErr::from_value(interpreter::call(&class, (message, fields.into_py_dict(py)?))?))
     };
-    Python::attach(instantiate).unwrap_or_else(|failure| failure)
+    interpreter::attach(instantiate).unwrap_or_else(|failure| failure)
 }
 
 fn build(py: Python<'_>, error: &Error) -> PyResult<PyErr> {
@@ -44,7 +51,7 @@ fn build(py: Python<'_>, error: &Error) -> PyResult<PyErr> {
         other => ingest_class(other, &fields)?,
     };
     let class = py.import("stratalog.errors")?.getattr(name)?;
-    let exception = PyErr::from_value(class.call1((error.to_string(), fields))?);
+    let exception = PyErr::from_value(interpreter::call(&class, (error.to_string(), fields))?);
     if let Error::Log(LogError::Poisoned(cause)) = error {
         exception.set_cause(py, Some(build(py, &Error::Log(cause.as_ref().clone()))?));
     }

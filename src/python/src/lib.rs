@@ -7,10 +7,13 @@ mod batch;
 mod callback;
 mod chroma;
 mod errors;
+mod handle;
+mod interpreter;
 mod memory;
 mod metadata;
 mod options;
 mod pending;
+mod pool;
 mod process;
 mod pull;
 mod read;
@@ -27,6 +30,8 @@ mod native {
     #[pymodule_export]
     use super::chroma::ChromaCodec;
     #[pymodule_export]
+    use super::interpreter::{begin_exit, is_thread_abandoned, set_main_thread};
+    #[pymodule_export]
     use super::memory::Memory;
     #[pymodule_export]
     use super::pending::Pending;
@@ -41,7 +46,7 @@ mod native {
     #[pymodule_export]
     use super::records::Records;
     #[pymodule_export]
-    use super::reports::{compact, restore, snapshot, stat, subscription, verify};
+    use super::reports::{apply_retention, compact, restore, snapshot, stat, subscription, verify};
     #[pymodule_export]
     use super::store::{Store, check_path};
 

@@ -5,6 +5,7 @@ use pyo3::types::{PyBool, PyDict, PyFloat, PyInt, PyList, PyString};
 use stratalog::ingest::{Metadata, MetadataValue, SparseVector};
 
 use crate::errors::unexpected_value;
+use crate::interpreter;
 
 pub(crate) fn from_dict(dict: &Bound<'_, PyAny>) -> PyResult<Option<Metadata>> {
     if dict.is_none() {
@@ -47,12 +48,9 @@ fn from_value(key: &str, value: &Bound<'_, PyAny>) -> PyResult<MetadataValue> {
     if value.hasattr("indices")? && value.hasattr("values")? {
         return from_sparse(key, value);
     }
-    let dimensions = value.getattr_opt("ndim")?.map_or(Ok(0), |ndim| ndim.extract::<usize>());
-    if dimensions.is_ok_and(|ndim| ndim == 0) && value.hasattr("item")? {
-        let item = value.call_method0("item")?; // Converts a NumPy scalar to a built-in type.
-        if !item.get_type().is(value.get_type()) {
-            return from_value(key, &item);
-        }
+    let scalar = interpreter::call(&value.py().import("stratalog._arrays")?.getattr("scalar")?, (value,))?;
+    if !scalar.is_none() {
+        return from_value(key, &scalar);
     }
     let expected = "str, int, float, bool, None, a list of one of those types, or a SparseVector";
     Err(unexpected_value(&format!("metadata {key:?}"), expected, value.get_type()))
@@ -120,8 +118,8 @@ fn to_value<'py>(
             let parts =
                 (vector.indices().to_vec(), vector.values().to_vec(), vector.tokens().map(<[_]>::to_vec));
             match sparse_vector {
-                Some(class) => class.call1(parts)?,
-                None => py.import("stratalog.records")?.getattr("SparseVector")?.call1(parts)?,
+                Some(class) => interpreter::call(class, parts)?,
+                None => interpreter::call(&py.import("stratalog.records")?.getattr("SparseVector")?, parts)?,
             }
         }
         _ => py.None().into_bound(py),

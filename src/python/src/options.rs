@@ -4,79 +4,136 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDict};
-use stratalog::ingest::{Condition, ConsumerOptions, IngestOptions, SubmitOptions};
-use stratalog::{Delivery, Durability, LogOffset, Options, ProducerId, SeqId, Start, SubscribeOptions};
+use stratalog::ingest::{self, Condition, ConsumerOptions, IngestOptions, SubmitOptions};
+use stratalog::{
+    CompactOptions, Delivery, Durability, HubOptions, LogOffset, Options, PermanentError, ProducerId,
+    ReadMode, Record, Retention, SeqId, Start, SubscribeOptions,
+};
 use stratalog_client::ClientOptions;
 
-use crate::callback;
+use crate::callback::Callback;
 use crate::errors::{invalid_argument, unexpected_value};
+use crate::record::LogRecord;
 
-/// Parses the options of a local log.
-pub(crate) fn for_local(kwargs: &Bound<'_, PyDict>) -> PyResult<IngestOptions> {
-    let (mut log, mut ingest) = (Options::new(), IngestOptions::new());
-    for (key, value) in kwargs {
-        let name: String = key.extract()?;
-        match name.as_str() {
-            "durability" => log = log.durability(durability(&value)?),
-            "segment_bytes" => log = log.segment_bytes(value.extract()?),
-            "checkpoint_bytes" => log = log.checkpoint_bytes(value.extract()?),
-            "max_batch_records" => log = log.max_batch_records(value.extract()?),
-            "max_batch_bytes" => log = log.max_batch_bytes(value.extract()?),
-            "max_record_bytes" => log = log.max_record_bytes(value.extract()?),
-            "queue_bytes" => log = log.queue_bytes(value.extract()?),
-            "max_producers" => log = log.max_producers(value.extract()?),
-            "recycle" => log = log.recycle(value.extract()?),
-            "purge_on_advance" => {
-                ingest = ingest.consumers(ConsumerOptions::new().purge_on_advance(value.extract()?))
+const SECONDS: &str = "a non-negative number of seconds";
+
+/// Keyword arguments, which are applied one by one to a builder.
+struct Parser<'py, B> {
+    remaining: Bound<'py, PyDict>,
+    known: Vec<&'static str>,
+    builder: B,
+}
+
+impl<'py, B> Parser<'py, B> {
+    fn new(kwargs: &Bound<'py, PyAny>, builder: B) -> PyResult<Self> {
+        let kwargs =
+            kwargs.cast::<PyDict>().map_err(|_| unexpected_value("options", "a dict", kwargs.get_type()))?;
+        Ok(Parser { remaining: kwargs.copy()?, known: Vec::new(), builder })
+    }
+
+    /// Removes and parses the argument `name`, if it was given.
+    fn take<T>(
+        &mut self,
+        name: &'static str,
+        parse: fn(&Bound<'py, PyAny>) -> PyResult<T>,
+    ) -> PyResult<Option<T>> {
+        self.known.push(name);
+        let Some(value) = self.remaining.get_item(name)? else { return Ok(None) };
+        self.remaining.del_item(name)?;
+        parse(&value)
+            .map(Some)
+            .map_err(|error| invalid_argument(format!("{name}: {}", error.value(value.py()))))
+    }
+
+    fn set<T>(
+        mut self,
+        name: &'static str,
+        parse: fn(&Bound<'py, PyAny>) -> PyResult<T>,
+        set: impl FnOnce(B, T) -> B,
+    ) -> PyResult<Self> {
+        if let Some(value) = self.take(name, parse)? {
+            self.builder = set(self.builder, value);
+        }
+        Ok(self)
+    }
+
+    /// Parses the options that every backend has.
+    fn consumers(&mut self) -> PyResult<ConsumerOptions> {
+        let mut options = ConsumerOptions::new();
+        if let Some(purge) = self.take("purge_on_advance", plain)? {
+            options = options.purge_on_advance(purge);
+        }
+        if let Some(threads) = self.take("max_callback_threads", plain)? {
+            options = options.hub(HubOptions::new().max_threads(threads));
+        }
+        Ok(options)
+    }
+
+    /// Returns the builder, or an error if an argument is unknown.
+    fn finish(self) -> PyResult<B> {
+        match self.remaining.iter().next() {
+            Some((name, _)) => {
+                Err(unexpected_value("option", &format!("one of {}", self.known.join(", ")), name))
             }
-            _ => {
-                let expected = "durability, segment_bytes, checkpoint_bytes, max_batch_records, \
-                    max_batch_bytes, max_record_bytes, queue_bytes, max_producers, recycle or \
-                    purge_on_advance";
-                return Err(unexpected_value("option", expected, name));
-            }
+            None => Ok(self.builder),
         }
     }
-    Ok(ingest.log(log))
 }
 
-fn durability(value: &Bound<'_, PyAny>) -> PyResult<Durability> {
-    let expected = "\"sync\", \"buffered\", or a sync interval in seconds";
-    if value.is_instance_of::<PyBool>() {
-        return Err(unexpected_value("durability", expected, value));
+/// Parses the options of a local log.
+pub(crate) fn for_local(kwargs: &Bound<'_, PyDict>, read_only: bool) -> PyResult<(Options, IngestOptions)> {
+    let mut parser = Parser::new(kwargs, Options::new())?.set("read_mode", read_mode, Options::read_mode)?;
+    if !read_only {
+        parser = parser
+            .set("durability", durability, Options::durability)?
+            .set("segment_bytes", plain, Options::segment_bytes)?
+            .set("checkpoint_bytes", plain, Options::checkpoint_bytes)?
+            .set("max_batch_records", plain, Options::max_batch_records)?
+            .set("max_batch_bytes", plain, Options::max_batch_bytes)?
+            .set("max_record_bytes", plain, Options::max_record_bytes)?
+            .set("queue_bytes", plain, Options::queue_bytes)?
+            .set("max_producers", plain, Options::max_producers)?
+            .set("recycle", plain, Options::recycle)?
+            .set("idle_sync_delay", seconds, Options::idle_sync_delay)?
+            .set("retention_up_to_cursors", for_retention, Options::retention_up_to_cursors)?
+            .set("retention_past_cursors", for_retention, Options::retention_past_cursors)?
+            .set(
+                "compact_in_background",
+                |value| optional(value, for_compaction),
+                Options::compact_in_background,
+            )?;
     }
-    if let Ok(seconds) = value.extract::<f64>() {
-        return duration("durability", seconds).map(Durability::SyncEvery);
-    }
-    match value.extract::<String>().as_deref() {
-        Ok("sync") => Ok(Durability::Sync),
-        Ok("buffered") => Ok(Durability::Buffered),
-        _ => Err(unexpected_value("durability", expected, value)),
-    }
+    let ingest = IngestOptions::new().consumers(parser.consumers()?);
+    Ok((parser.finish()?, ingest))
 }
 
-pub(crate) fn duration(name: &str, seconds: f64) -> PyResult<Duration> {
-    Duration::try_from_secs_f64(seconds)
-        .map_err(|_| unexpected_value(name, "a non-negative number of seconds", seconds))
+/// Parses a retention policy.
+pub(crate) fn for_retention(kwargs: &Bound<'_, PyAny>) -> PyResult<Retention> {
+    Parser::new(kwargs, Retention::new())?
+        .set("max_age", |value| optional(value, seconds), Retention::max_age)?
+        .set("max_stream_bytes", plain::<Option<u64>>, Retention::max_stream_bytes)?
+        .set("max_log_bytes", plain::<Option<u64>>, Retention::max_log_bytes)?
+        .finish()
+}
+
+/// Parses the options of a compaction.
+pub(crate) fn for_compaction(kwargs: &Bound<'_, PyAny>) -> PyResult<CompactOptions> {
+    Parser::new(kwargs, CompactOptions::new())?
+        .set("min_garbage_ratio", plain, CompactOptions::min_garbage_ratio)?
+        .set("min_garbage_bytes", plain, CompactOptions::min_garbage_bytes)?
+        .set("remove_quarantined", plain, CompactOptions::remove_quarantined)?
+        .finish()
 }
 
 /// Parses the options of a service connection.
 pub(crate) fn for_service(kwargs: &Bound<'_, PyDict>) -> PyResult<ClientOptions> {
-    let (mut options, mut identity) = (ClientOptions::new(), (None, None));
-    for (key, value) in kwargs {
-        let name: String = key.extract()?;
-        match name.as_str() {
-            "deadline" => options = options.deadline(duration("deadline", value.extract()?)?),
-            "token" => options = options.token(value.extract::<String>()?),
-            "root_certificate" => options = options.root_certificate(value.extract::<Vec<u8>>()?),
-            "certificate" => identity.0 = Some(value.extract::<Vec<u8>>()?),
-            "key" => identity.1 = Some(value.extract::<Vec<u8>>()?),
-            _ => {
-                let expected = "deadline, token, root_certificate, certificate or key";
-                return Err(unexpected_value("option", expected, name));
-            }
-        }
-    }
+    let mut parser = Parser::new(kwargs, ClientOptions::new())?
+        .set("deadline", seconds, ClientOptions::deadline)?
+        .set("token", plain::<String>, ClientOptions::token)?
+        .set("root_certificate", plain::<Vec<u8>>, ClientOptions::root_certificate)?;
+    let identity = (parser.take("certificate", plain::<Vec<u8>>)?, parser.take("key", plain::<Vec<u8>>)?);
+    let consumers = parser.consumers()?;
+    let options = parser.finish()?.consumers(consumers);
     match identity {
         (Some(certificate), Some(key)) => Ok(options.identity(certificate, key)),
         (None, None) => Ok(options),
@@ -87,24 +144,16 @@ pub(crate) fn for_service(kwargs: &Bound<'_, PyDict>) -> PyResult<ClientOptions>
 /// Parses the options of a PostgreSQL connection.
 #[cfg(feature = "postgres")]
 pub(crate) fn for_postgres(kwargs: &Bound<'_, PyDict>) -> PyResult<stratalog_postgres::PostgresOptions> {
-    let mut options = stratalog_postgres::PostgresOptions::new();
-    for (key, value) in kwargs {
-        let name: String = key.extract()?;
-        options = match name.as_str() {
-            "deadline" => options.deadline(duration("deadline", value.extract()?)?),
-            "connections" => options.connections(value.extract()?),
-            "schema" => options.schema(value.extract::<String>()?),
-            "allow_single_node" => options.allow_single_node(value.extract()?),
-            _ => {
-                return Err(unexpected_value(
-                    "option",
-                    "deadline, connections, schema or allow_single_node",
-                    name,
-                ));
-            }
-        };
-    }
-    Ok(options)
+    use stratalog_postgres::PostgresOptions;
+
+    let mut parser = Parser::new(kwargs, PostgresOptions::new())?
+        .set("deadline", seconds, PostgresOptions::deadline)?
+        .set("connections", plain, PostgresOptions::connections)?
+        .set("schema", plain::<String>, PostgresOptions::schema)?
+        .set("max_batch_records", plain, PostgresOptions::max_batch_records)?
+        .set("allow_single_node", plain, PostgresOptions::allow_single_node)?;
+    let consumers = parser.consumers()?;
+    Ok(parser.finish()?.consumers(consumers))
 }
 
 /// Builds submit options from a `(producer ID, sequence)` pair and the first record's required log offset.
@@ -127,40 +176,76 @@ pub(crate) fn start(value: &Bound<'_, PyAny>) -> PyResult<Start> {
     if let Ok(seq_id) = value.extract::<u64>() {
         return Ok(Start::After(SeqId(seq_id)));
     }
-    let name: String = value
-        .extract()
-        .map_err(|_| unexpected_value("start", "a non-negative SeqId, a cursor name or None", value))?;
+    let name: String =
+        value.extract().map_err(|_| expected("a non-negative SeqId, a cursor name or None", value))?;
     Ok(Start::cursor(name))
 }
 
 /// Parses the options of a subscription.
-pub(crate) fn for_subscription(kwargs: &Bound<'_, PyDict>) -> PyResult<SubscribeOptions> {
-    let mut options = SubscribeOptions::new();
-    for (key, value) in kwargs {
-        let name: String = key.extract()?;
-        options = match name.as_str() {
-            "start" => options.start(start(&value)?),
-            "end" => options.end(value.extract::<Option<u64>>()?.map(SeqId)),
-            "id" => match value.extract::<Option<String>>()? {
-                Some(id) => options.id(id),
-                None => options,
-            },
-            "inline" if value.extract()? => options.delivery(Delivery::Inline),
-            "inline" => options.delivery(Delivery::Threaded),
-            "max_batch_records" => options.max_batch_records(value.extract()?),
-            "max_batch_bytes" => options.max_batch_bytes(value.extract()?),
-            "max_attempts" => options.max_attempts(value.extract::<Option<u32>>()?),
-            "initial_backoff" => options.initial_backoff(duration("initial_backoff", value.extract()?)?),
-            "max_backoff" => options.max_backoff(duration("max_backoff", value.extract()?)?),
-            "linger" => options.linger(duration("linger", value.extract()?)?),
-            "dead_letter" => options.dead_letter(callback::dead_letter(value.unbind())),
-            "advance_cursor" => options.advance_cursor(value.extract()?),
-            _ => {
-                let expected = "start, end, id, inline, max_batch_records, max_batch_bytes, max_attempts, \
-                    initial_backoff, max_backoff, linger, dead_letter or advance_cursor";
-                return Err(unexpected_value("option", expected, name));
-            }
-        };
+pub(crate) fn for_subscription(
+    kwargs: &Bound<'_, PyDict>,
+    callback: &dyn Fn(Py<PyAny>) -> Callback,
+) -> PyResult<SubscribeOptions> {
+    Parser::new(kwargs, SubscribeOptions::new())?
+        .set("start", start, SubscribeOptions::start)?
+        .set("end", plain::<Option<u64>>, |options, end| options.end(end.map(SeqId)))?
+        .set("id", plain::<Option<String>>, |options, id| id.into_iter().fold(options, SubscribeOptions::id))?
+        .set("inline", plain, |options, inline| {
+            options.delivery(if inline { Delivery::Inline } else { Delivery::Threaded })
+        })?
+        .set("max_batch_records", plain, SubscribeOptions::max_batch_records)?
+        .set("max_batch_bytes", plain, SubscribeOptions::max_batch_bytes)?
+        .set("max_attempts", plain::<Option<u32>>, SubscribeOptions::max_attempts)?
+        .set("initial_backoff", seconds, SubscribeOptions::initial_backoff)?
+        .set("max_backoff", seconds, SubscribeOptions::max_backoff)?
+        .set("linger", seconds, SubscribeOptions::linger)?
+        .set("advance_cursor", plain, SubscribeOptions::advance_cursor)?
+        .set("purge", plain, SubscribeOptions::purge)?
+        .set("dead_letter", plain, |options, function| {
+            let callback = callback(function);
+            options.dead_letter(move |record: &Record, message: &str| {
+                let record = ingest::LogRecord::decode(record.clone()).map_err(PermanentError::new)?;
+                callback.call((LogRecord(record), message.to_owned()))
+            })
+        })?
+        .finish()
+}
+
+pub(crate) fn duration(name: &str, seconds: f64) -> PyResult<Duration> {
+    Duration::try_from_secs_f64(seconds).map_err(|_| unexpected_value(name, SECONDS, seconds))
+}
+
+fn plain<'py, T: FromPyObjectOwned<'py>>(value: &Bound<'py, PyAny>) -> PyResult<T> {
+    value.extract::<T>().map_err(Into::into)
+}
+
+fn optional<T>(value: &Bound<'_, PyAny>, parse: fn(&Bound<'_, PyAny>) -> PyResult<T>) -> PyResult<Option<T>> {
+    (!value.is_none()).then(|| parse(value)).transpose()
+}
+
+fn seconds(value: &Bound<'_, PyAny>) -> PyResult<Duration> {
+    let number = value.extract().ok().filter(|_| !value.is_instance_of::<PyBool>());
+    number.and_then(|number| Duration::try_from_secs_f64(number).ok()).ok_or_else(|| expected(SECONDS, value))
+}
+
+fn durability(value: &Bound<'_, PyAny>) -> PyResult<Durability> {
+    match value.extract() {
+        Ok("sync") => Ok(Durability::Sync),
+        Ok("buffered") => Ok(Durability::Buffered),
+        _ => seconds(value)
+            .map(Durability::SyncEvery)
+            .map_err(|_| expected("\"sync\", \"buffered\", or a sync interval in seconds", value)),
     }
-    Ok(options)
+}
+
+fn read_mode(value: &Bound<'_, PyAny>) -> PyResult<ReadMode> {
+    match value.extract() {
+        Ok("mapped") => Ok(ReadMode::Mapped),
+        Ok("positioned") => Ok(ReadMode::Positioned),
+        _ => Err(expected("\"mapped\" or \"positioned\"", value)),
+    }
+}
+
+fn expected(description: &str, found: &Bound<'_, PyAny>) -> PyErr {
+    invalid_argument(format!("expected {description}, found {found}"))
 }

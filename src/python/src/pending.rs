@@ -1,26 +1,31 @@
 //! Lets an asyncio event loop poll Rust futures.
 
-use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread;
 
+use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 
-use crate::callback;
+use crate::interpreter;
+use crate::pool::{Pool, StaticPool};
 use crate::process::ProcessLocal;
 
 type BoxFuture = Pin<Box<dyn Future<Output = PyResult<Py<PyAny>>> + Send>>;
 
-/// A Rust future that resolves to a Python object.
+/// A Rust future that resolves to a Python object. Polling it must not block.
 #[pyclass(frozen, module = "stratalog._native")]
 pub(crate) struct Pending(ProcessLocal<Mutex<Option<BoxFuture>>>);
 
 impl Pending {
-    pub(crate) fn new(future: impl Future<Output = PyResult<Py<PyAny>>> + Send + 'static) -> Self {
-        Pending(ProcessLocal::new(Mutex::new(Some(Box::pin(future)))))
+    pub(crate) fn new<T: for<'py> IntoPyObject<'py>>(
+        future: impl Future<Output = PyResult<T>> + Send + 'static,
+    ) -> Self {
+        Pending(ProcessLocal::new(Mutex::new(Some(Box::pin(async move {
+            let output = future.await?;
+            interpreter::attach(|py| output.into_py_any(py))
+        })))))
     }
 }
 
@@ -28,56 +33,41 @@ impl Pending {
 impl Pending {
     /// Returns the result if it is ready. Otherwise returns `None`, and another thread later calls `wake`.
     fn poll(&self, py: Python<'_>, wake: Py<PyAny>) -> PyResult<Option<Py<PyAny>>> {
-        let future = self.0.get()?;
-        let waker = Waker::from(Arc::new(PythonWaker(Mutex::new(Some((wake, wake_sender(py)?))))));
-        let poll = callback::detach_interruptible(py, || {
-            let mut future = future.lock().unwrap_or_else(PoisonError::into_inner);
-            let poll = future.as_mut().map(|future| future.as_mut().poll(&mut Context::from_waker(&waker)));
-            if let Some(Poll::Ready(_)) = &poll {
-                *future = None;
+        static WAKEUPS: StaticPool = StaticPool::new(1);
+
+        let slot = self.0.get()?;
+        let waker = Waker::from(Arc::new(PythonWaker { function: wake, pool: WAKEUPS.get(py)? }));
+        py.detach(|| {
+            let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut future =
+                slot.take().ok_or_else(|| PyRuntimeError::new_err("the future has completed"))?;
+            if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                return result.map(Some);
             }
-            poll
-        })?;
-        match poll {
-            Some(Poll::Ready(result)) => result.map(Some),
-            Some(Poll::Pending) => Ok(None),
-            None => Err(PyRuntimeError::new_err("future polled after completion")),
-        }
+            *slot = Some(future);
+            Ok(None)
+        })
+    }
+
+    /// Drops the future, which cancels any work that has not started.
+    fn cancel(&self, py: Python<'_>) -> PyResult<()> {
+        let slot = self.0.get()?;
+        py.detach(|| *slot.lock().unwrap_or_else(PoisonError::into_inner) = None);
+        Ok(())
     }
 }
 
-type WakeSender = mpsc::Sender<Py<PyAny>>;
-
-/// A waker that calls a Python function at most once.
-struct PythonWaker(Mutex<Option<(Py<PyAny>, WakeSender)>>);
+/// A waker that calls a Python function on a pool, because a committing thread must not wait for the GIL.
+struct PythonWaker {
+    function: Py<PyAny>,
+    pool: Pool,
+}
 
 impl Wake for PythonWaker {
     fn wake(self: Arc<Self>) {
-        // The committing thread must not wait for the GIL, so the wake thread makes the call.
-        if let Some((function, tx)) = self.0.lock().unwrap_or_else(PoisonError::into_inner).take() {
-            let _ = tx.send(function);
-        }
+        self.pool.clone().spawn(move || {
+            // The call fails only if the event loop or the interpreter has stopped.
+            Python::try_attach(|py| drop(interpreter::call(self.function.bind(py), ())));
+        });
     }
-}
-
-/// Returns the channel to the wake thread, spawning the thread on first use in each process.
-///
-/// The mutex is locked only while the GIL is held. `os.fork` also holds the GIL, so a child never inherits
-/// the mutex in a locked state.
-fn wake_sender(_: Python<'_>) -> io::Result<WakeSender> {
-    static SENDER: Mutex<Option<ProcessLocal<WakeSender>>> = Mutex::new(None);
-    let mut cached = SENDER.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(tx) = cached.as_ref().and_then(ProcessLocal::try_get) {
-        return Ok(tx.clone());
-    }
-    let (tx, rx) = mpsc::channel::<Py<PyAny>>();
-    let run = move || {
-        for function in rx {
-            // Errors are ignored because the event loop may have been closed.
-            Python::try_attach(|py| function.call0(py).map(drop));
-        }
-    };
-    thread::Builder::new().name("stratalog-wake".to_owned()).spawn(run)?;
-    *cached = Some(ProcessLocal::new(tx.clone()));
-    Ok(tx)
 }

@@ -6,6 +6,7 @@ use pyo3::prelude::*;
 use stratalog::Error;
 
 use crate::errors::exception;
+use crate::interpreter;
 
 /// The cached process ID, or 0 before first use.
 static CURRENT_PID: AtomicU32 = AtomicU32::new(0);
@@ -46,7 +47,8 @@ impl<T: Send> ProcessLocal<T> {
 impl<T: Send> Drop for ProcessLocal<T> {
     fn drop(&mut self) {
         let value = self.value.take();
-        if self.is_owner() {
+        // During finalization, the threads that the value would wait for can no longer run.
+        if self.is_owner() && !interpreter::is_finalizing() {
             // Dropping the last handle closes the log and waits for callbacks, which need the GIL.
             Python::try_attach(|py| py.detach(|| drop(value)));
         } else {

@@ -1,24 +1,23 @@
 //! Pull-based reading of a collection.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::vec;
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
-use stratalog::{Record, ingest};
+use stratalog::{PullOptions, Record, SeqId, Start, StreamId, ingest};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::errors::{decode_error, exception};
+use crate::handle::Handle;
 use crate::pending::Pending;
 use crate::process::ProcessLocal;
 use crate::records::Records;
 
 /// Reads a collection in batches, first existing records and then new ones.
 #[pyclass(frozen, module = "stratalog._native")]
-pub(crate) struct Pull(ProcessLocal<Slot>);
-
-/// Holds the reader between calls. It is empty while a call is in progress.
-type Slot = Arc<Mutex<Option<ReaderState>>>;
+pub(crate) struct Pull(ProcessLocal<(Arc<Mutex<ReaderState>>, Arc<Handle>)>);
 
 struct ReaderState {
     pull: stratalog::Pull,
@@ -53,10 +52,49 @@ impl ReaderState {
     }
 }
 
+/// The records that a [`Pull`] reads.
+pub(crate) struct Range {
+    pub(crate) stream: StreamId,
+    pub(crate) start: Start,
+    pub(crate) end: Option<u64>,
+    pub(crate) max_records: usize,
+}
+
+impl Range {
+    pub(crate) fn open(self, handle: &Handle) -> ingest::Result<stratalog::Pull> {
+        let Range { stream, mut start, end, max_records } = self;
+        if start == Start::After(SeqId(0)) {
+            // Reading from the beginning skips purged records instead of failing.
+            let purged = handle.ingest.collection(stream)?.purged;
+            start = Start::After(purged.map_or(SeqId(0), |point| point.seq_id));
+        }
+        let options = PullOptions::new().start(start).end(end.map(SeqId)).max_batch_records(max_records);
+        handle.ingest.pull(stream, options)
+    }
+}
+
 impl Pull {
-    pub(crate) fn new(pull: stratalog::Pull) -> Self {
+    pub(crate) fn new(pull: stratalog::Pull, handle: Arc<Handle>) -> Self {
         let state = ReaderState { pull, buffer: Vec::new().into_iter(), deferred_error: None };
-        Pull(ProcessLocal::new(Arc::new(Mutex::new(Some(state)))))
+        Pull(ProcessLocal::new((Arc::new(Mutex::new(state)), handle)))
+    }
+
+    /// Opens a reader without blocking. If it reads only new records, it sees all later asynchronous appends.
+    pub(crate) fn open_async(py: Python<'_>, handle: Arc<Handle>, range: Range) -> Pending {
+        let is_now = range.start == Start::Now;
+        if is_now && handle.ingest.is_nonblocking() {
+            let pull = py.detach(|| range.open(&handle)).map_err(exception);
+            return Pending::new(async move { Ok(Pull::new(pull?, handle)) });
+        }
+        let (pool, opener) = (if is_now { &handle.queue } else { &handle.polls }, Arc::clone(&handle));
+        let job = pool.run(move || opener.refresh().and_then(|()| range.open(&opener)));
+        Pending::new(async move { Ok(Pull::new(job.await?.map_err(exception)?, handle)) })
+    }
+
+    fn lock(&self) -> PyResult<(OwnedMutexGuard<ReaderState>, &Arc<Handle>)> {
+        let (state, handle) = self.0.get()?;
+        let busy = |_| PyRuntimeError::new_err("the reader is in use by another call");
+        Ok((Arc::clone(state).try_lock_owned().map_err(busy)?, handle))
     }
 }
 
@@ -64,53 +102,25 @@ impl Pull {
 impl Pull {
     /// Returns the next batch without waiting. It is empty if no records are available.
     fn try_next(&self, py: Python<'_>) -> PyResult<Records> {
-        let slot = self.0.get()?;
-        py.detach(|| {
-            let mut guard = SlotGuard::new(slot);
-            let state = guard.state()?;
+        let (mut state, handle) = self.lock()?;
+        handle.run(py, move |_| {
             if !state.has_buffered() {
-                state.buffer = state.pull.next_batch(Some(Duration::ZERO)).map_err(exception)?.into_iter();
+                state.buffer = state.pull.next_batch(Some(Duration::ZERO))?.into_iter();
             }
-            state.decode()
-        })
+            Ok(state.decode())
+        })?
     }
 
-    /// Waits for the next batch. It is empty at the end of the range.
+    /// Waits for the next batch. It is empty at the end of the range. Cancelling the result may lose a batch.
     fn next(&self) -> PyResult<Pending> {
-        let slot = Arc::clone(self.0.get()?);
-        Ok(Pending::new(async move {
-            let mut guard = SlotGuard::new(&slot);
-            let state = guard.state()?;
+        let (mut state, handle) = self.lock()?;
+        let polls = handle.polls.clone();
+        let read = async move {
             if !state.has_buffered() {
                 state.buffer = state.pull.next_batch_async().await.map_err(exception)?.into_iter();
             }
-            let records = state.decode()?;
-            Python::attach(|py| Ok(Py::new(py, records)?.into_any()))
-        }))
-    }
-}
-
-/// Takes the reader out of its slot and puts it back on drop, so that cancelling a wait does not lose it.
-struct SlotGuard<'a> {
-    state: Option<ReaderState>,
-    slot: &'a Slot,
-}
-
-impl<'a> SlotGuard<'a> {
-    fn new(slot: &'a Slot) -> Self {
-        SlotGuard { state: slot.lock().unwrap_or_else(PoisonError::into_inner).take(), slot }
-    }
-
-    fn state(&mut self) -> PyResult<&mut ReaderState> {
-        let busy = || PyRuntimeError::new_err("the reader is in use by another call");
-        self.state.as_mut().ok_or_else(busy)
-    }
-}
-
-impl Drop for SlotGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(state) = self.state.take() {
-            *self.slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(state);
-        }
+            state.decode()
+        };
+        Ok(Pending::new(async move { polls.drive(read).await? }))
     }
 }

@@ -8,11 +8,9 @@ use pyo3::types::PyList;
 use stratalog::{SeqId, StreamId};
 
 use crate::errors::exception;
+use crate::pool::SIGNAL_CHECK_INTERVAL;
 use crate::process::ProcessLocal;
 use crate::record::Record;
-
-/// The longest time that a blocked read delays handling Ctrl-C.
-const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Reads committed records in order.
 #[pyclass(frozen, module = "stratalog._native")]
@@ -32,6 +30,7 @@ impl Reader {
         start: u64,
         end: Option<u64>,
     ) -> stratalog::Result<Reader> {
+        log.refresh()?;
         let range = SeqId(start).next()..=end.map_or(SeqId::MAX, SeqId);
         let reader = match stream {
             Some(stream) => log.stream_reader_by_seq_id(stream, range)?,

@@ -3,12 +3,14 @@
 use bytes::Bytes;
 use pyo3::buffer::PyBuffer;
 use pyo3::prelude::*;
-use pyo3::types::{PyByteArray, PyBytes, PyDict, PyList, PyString};
+use pyo3::sync::PyOnceLock;
+use pyo3::types::{PyDict, PyFloat, PyList, PyString, PyType};
 use stratalog::ingest::{self, Embedding, Encoding, Operation, OperationRecord};
+use stratalog::{LogOffset, SeqId, StreamId};
 
-use crate::errors::{invalid_argument, unexpected_value};
+use crate::errors::{decode_error, invalid_argument, unexpected_value};
 use crate::memory::Memory;
-use crate::metadata;
+use crate::{interpreter, metadata};
 
 /// A raw payload and its position in the log.
 #[pyclass(frozen, module = "stratalog")]
@@ -16,6 +18,17 @@ pub(crate) struct Record(pub(crate) stratalog::Record);
 
 #[pymethods]
 impl Record {
+    /// Restores a pickled record.
+    #[new]
+    fn new(seq_id: u64, log_offset: u64, unix_micros: i64, payload: &[u8], stream: u128) -> Self {
+        let (stream, payload) = (StreamId::from_u128(stream), Bytes::copy_from_slice(payload));
+        Record(stratalog::Record::new(SeqId(seq_id), stream, LogOffset(log_offset), unix_micros, payload))
+    }
+
+    fn __getnewargs__(&self) -> (u64, u64, i64, &[u8], u128) {
+        (self.seq_id(), self.log_offset(), self.unix_micros(), self.payload(), u128::from_be_bytes(*self.0.stream.as_bytes()))
+    }
+
     /// The record's position in the whole log.
     #[getter]
     fn seq_id(&self) -> u64 {
@@ -70,6 +83,17 @@ pub(crate) struct LogRecord(pub(crate) ingest::LogRecord);
 
 #[pymethods]
 impl LogRecord {
+    /// Restores a pickled record.
+    #[new]
+    fn new(seq_id: u64, log_offset: u64, unix_micros: i64, payload: &[u8]) -> PyResult<Self> {
+        let Record(record) = Record::new(seq_id, log_offset, unix_micros, payload, 0);
+        ingest::LogRecord::decode(record).map(LogRecord).map_err(|error| decode_error(SeqId(seq_id), &error))
+    }
+
+    fn __getnewargs__(&self) -> (u64, u64, i64, &[u8]) {
+        (self.seq_id(), self.log_offset(), self.unix_micros(), self.0.record.payload())
+    }
+
     /// The record's position in the whole log.
     #[getter]
     fn seq_id(&self) -> u64 {
@@ -213,49 +237,37 @@ fn encoding(value: &Bound<'_, PyAny>) -> PyResult<Option<Encoding>> {
 fn variant_name(value: &Bound<'_, PyAny>) -> PyResult<String> {
     let name: String = match value.cast::<PyString>() {
         Ok(name) => name.to_str()?.to_owned(),
-        Err(_) => value.getattr("value")?.extract()?,
+        Err(_) => value.getattr("_value_")?.extract()?,
     };
     Ok(name.to_uppercase())
 }
 
 /// Parses an array or sequence. Without an `encoding`, int32 arrays stay int32 and the rest become float32.
 fn parse_embedding(value: &Bound<'_, PyAny>, encoding: Option<Encoding>) -> PyResult<Embedding> {
+    static NDARRAY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+
     let py = value.py();
-    if value.is_instance_of::<PyBytes>() || value.is_instance_of::<PyByteArray>() {
-        return Err(unexpected_value("embedding", "numbers", value.get_type()));
-    }
-    let is_array = !value.is_instance_of::<PyList>();
-    if is_array && encoding != Some(Encoding::Int32) {
-        if let Ok(floats) = PyBuffer::<f32>::get(value) {
-            return Ok(Embedding::F32(require_1d(&floats)?.to_vec(py)?));
+    // The most common inputs avoid the call into Python.
+    if encoding != Some(Encoding::Int32) {
+        if let Ok(list) = value.cast_exact::<PyList>()
+            && let Some(floats) = list.iter().map(|item| Some(item.cast::<PyFloat>().ok()?.value())).collect()
+        {
+            return to_float32(floats);
         }
-        if let Ok(floats) = PyBuffer::<f64>::get(value) {
-            return to_float32(require_1d(&floats)?.to_vec(py)?);
+        // A subclass may have a mask, and PyO3 mistakes big-endian formats for native ones.
+        if value.is_exact_instance(NDARRAY.import(py, "numpy", "ndarray")?)
+            && let Ok(floats) = PyBuffer::<f32>::get(value)
+            && (floats.format(), floats.dimensions()) == (c"f", 1)
+        {
+            return floats.to_vec(py).map(Embedding::F32);
         }
     }
-    if is_array
-        && encoding != Some(Encoding::Float32)
-        && let Ok(ints) = PyBuffer::<i32>::get(value)
-    {
-        return Ok(Embedding::I32(require_1d(&ints)?.to_vec(py)?));
+    let convert = py.import("stratalog._arrays")?.getattr("vector")?;
+    let array = interpreter::call(&convert, (value, encoding.map(|encoding| encoding.name())))?;
+    match PyBuffer::<f32>::get(&array) {
+        Ok(floats) => floats.to_vec(py).map(Embedding::F32),
+        Err(_) => PyBuffer::<i32>::get(&array)?.to_vec(py).map(Embedding::I32),
     }
-    if is_array
-        && let Ok(dtype) = value.getattr("dtype")
-        && dtype.getattr("kind").and_then(|kind| kind.extract()).is_ok_and(|kind: char| !"fiu".contains(kind))
-    {
-        // NumPy would silently convert booleans and discard the imaginary part of complex numbers.
-        return Err(unexpected_value("embedding", "a real numeric dtype", dtype));
-    }
-    if encoding == Some(Encoding::Int32) {
-        let ints =
-            value.extract().map_err(|_| unexpected_value("embedding", "32-bit ints", value.get_type()))?;
-        return Ok(Embedding::I32(ints));
-    }
-    to_float32(
-        value
-            .extract()
-            .map_err(|_| unexpected_value("embedding", "a sequence of numbers", value.get_type()))?,
-    )
 }
 
 /// Converts to float32, rejecting finite values that would overflow.
@@ -269,11 +281,4 @@ fn to_float32(floats: Vec<f64>) -> PyResult<Embedding> {
         return Err(unexpected_value("embedding", "values in the float32 range", format!("{overflow:?}")));
     }
     Ok(Embedding::F32(values))
-}
-
-fn require_1d<T: pyo3::buffer::Element>(buffer: &PyBuffer<T>) -> PyResult<&PyBuffer<T>> {
-    match buffer.dimensions() {
-        1 => Ok(buffer),
-        other => Err(unexpected_value("embedding", "1 dimension", other)),
-    }
 }

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use pyo3::exceptions::PyIndexError;
 use pyo3::prelude::*;
-use pyo3::types::{PyList, PySlice, PyString};
+use pyo3::types::{PyIterator, PyList, PySlice, PyString};
 use stratalog::ingest::{self, Encoding};
 
 use crate::errors::invalid_argument;
-use crate::metadata;
 use crate::record::{LogRecord, numpy};
+use crate::{interpreter, metadata};
 
 /// A sequence of `LogRecord`s that also exposes each field as a column.
 #[pyclass(frozen, sequence, module = "stratalog")]
@@ -16,6 +16,35 @@ pub(crate) struct Records(pub(crate) Vec<ingest::LogRecord>);
 
 #[pymethods]
 impl Records {
+    /// Collects `LogRecord`s, for example from `Ingest.read`.
+    #[new]
+    fn new(py: Python<'_>, records: &Bound<'_, PyAny>) -> PyResult<Self> {
+        let records: Vec<Bound<'_, LogRecord>> =
+            interpreter::call(&py.get_type::<PyList>(), (records,))?.extract()?;
+        Ok(Records(records.iter().map(|record| record.get().0.clone()).collect()))
+    }
+
+    fn __getnewargs__(&self) -> (Vec<LogRecord>,) {
+        (self.0.iter().cloned().map(LogRecord).collect(),)
+    }
+
+    fn __iter__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyIterator>> {
+        PyList::new(py, self.0.iter().cloned().map(LogRecord))?.try_iter()
+    }
+
+    /// Returns a `pyarrow.Table` with one row per record, in which the metadata is JSON text.
+    fn to_arrow<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyAny>> {
+        interpreter::call(&slf.py().import("stratalog._arrays")?.getattr("to_arrow")?, (slf,))
+    }
+
+    #[pyo3(signature = (requested_schema=None))]
+    fn __arrow_c_stream__<'py>(
+        slf: &Bound<'py, Self>,
+        requested_schema: Option<Bound<'py, PyAny>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        interpreter::call(&Self::to_arrow(slf)?.getattr("__arrow_c_stream__")?, (requested_schema,))
+    }
+
     fn __len__(&self) -> usize {
         self.0.len()
     }

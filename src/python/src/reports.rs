@@ -4,13 +4,14 @@ use std::path::PathBuf;
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use stratalog::ingest::Error;
 use stratalog::stats::SnapshotReport;
 use stratalog::storage::DiskStorage;
-use stratalog::{CompactOptions, Error as LogError, Log, check};
+use stratalog::{Log, check};
 
 use crate::errors::exception;
-use crate::store::Store;
+use crate::options;
+use crate::pool::interruptible;
+use crate::store::{Store, Stream};
 
 /// Copies the listed fields of a struct into a new dict.
 macro_rules! dict {
@@ -26,26 +27,36 @@ macro_rules! dict {
 pub(crate) fn compact<'py>(
     py: Python<'py>,
     store: &Store,
-    min_garbage_ratio: f64,
+    kwargs: &Bound<'_, PyDict>,
 ) -> PyResult<Bound<'py, PyDict>> {
-    let options = CompactOptions::new().min_garbage_ratio(min_garbage_ratio);
-    let log = store.log()?;
-    let report = py.detach(|| log.compact(&options)).map_err(exception)?;
+    let options = options::for_compaction(kwargs)?;
+    let report = store.run_slow(py, move |ingest| ingest.compact(&options))?;
     Ok(dict!(py, report: bytes_before, bytes_after, rewritten, merged, freed, corrupt_segments, quarantined))
+}
+
+/// Applies a retention policy once, and returns the number of records purged.
+#[pyfunction]
+pub(crate) fn apply_retention(
+    store: &Store,
+    stream: Option<Stream>,
+    kwargs: &Bound<'_, PyDict>,
+) -> PyResult<u64> {
+    let (retention, stream) = (options::for_retention(kwargs)?, stream.map(|stream| stream.id));
+    store.run_slow(kwargs.py(), move |ingest| ingest.apply_retention(&retention, stream))
 }
 
 /// Writes a point-in-time copy of the log to `target`.
 #[pyfunction]
 pub(crate) fn snapshot<'py>(py: Python<'py>, store: &Store, target: PathBuf) -> PyResult<Bound<'py, PyDict>> {
-    let ingest = store.get()?;
-    let report = py.detach(|| ingest.snapshot(&target)).map_err(exception)?;
+    let report = store.run_slow(py, move |ingest| ingest.snapshot(&target))?;
     snapshot_dict(py, &report)
 }
 
-/// Returns the log's statistics without performing I/O.
+/// Returns the log's statistics.
 #[pyfunction]
 pub(crate) fn stat<'py>(py: Python<'py>, store: &Store) -> PyResult<Bound<'py, PyDict>> {
-    let stats = store.log()?.stats();
+    let log = store.log()?.clone();
+    let stats = store.run(py, move |_| Ok(log.stats()))?;
     let dict = dict!(py, stats: queued_bytes, segments, open_segments, bytes_since_checkpoint, producers,
         newest_unix_micros, background_error);
     dict.set_item("committed", stats.watermarks.committed.0)?;
@@ -63,11 +74,11 @@ pub(crate) fn subscription<'py>(
     store: &Store,
     id: &str,
 ) -> PyResult<Option<Bound<'py, PyDict>>> {
-    let ingest = store.get()?;
-    let status = py.detach(|| ingest.subscription(&id.into())).or_else(|error| match error {
-        Error::Log(LogError::Closed) => Ok(None),
-        other => Err(exception(other)),
-    })?;
+    let id = id.into();
+    let status = match store.run(py, move |ingest| ingest.subscription(&id)) {
+        Err(_) if store.is_closed()? => None,
+        result => result?,
+    };
     let Some(status) = status else { return Ok(None) };
     let dict = dict!(py, status: lag_records, delivered, failures, last_error);
     dict.set_item("state", format!("{:?}", status.state).to_lowercase())?;
@@ -84,15 +95,15 @@ fn snapshot_dict<'py>(py: Python<'py>, report: &SnapshotReport) -> PyResult<Boun
 /// Creates a log in `directory` from a snapshot, leaving the snapshot unchanged.
 #[pyfunction]
 pub(crate) fn restore(py: Python<'_>, snapshot: PathBuf, directory: PathBuf) -> PyResult<Bound<'_, PyDict>> {
-    let report = py.detach(|| Log::restore(snapshot, directory)).map_err(exception)?;
+    let report = interruptible(py, || Log::restore(snapshot, directory))?.map_err(exception)?;
     snapshot_dict(py, &report)
 }
 
 /// Checks every byte of a log. In the result, `clean` is the verdict and `findings` lists any problems.
 #[pyfunction]
 pub(crate) fn verify(py: Python<'_>, directory: PathBuf) -> PyResult<Bound<'_, PyDict>> {
-    let verify = || check::verify(&DiskStorage::existing(&directory)?, &mut |_| {});
-    let report = py.detach(verify).map_err(exception)?;
+    let verify = move || check::verify(&DiskStorage::existing(&directory)?, &mut |_| {});
+    let report = interruptible(py, verify)?.map_err(exception)?;
     let clean = report.is_clean();
     let findings: Vec<String> = report.findings.iter().map(ToString::to_string).collect();
     let dict = dict!(py, report: files, bytes, segments, records);

@@ -1,29 +1,37 @@
 //! The native handle to an open log.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use stratalog::ingest::{Consumer as _, Error, Ingest, Producer as _};
+use stratalog::ingest::Cancellation;
+use stratalog::ingest::{Consumer as _, Error, Ingest, LogRecord, Producer as _};
 use stratalog::storage::DiskStorage;
-use stratalog::{
-    Appended, Error as LogError, Log, LogOffset, PullOptions, SeqId, Start, StreamId, SubscriptionId,
-};
+use stratalog::{Error as LogError, Log, LogOffset, ProducerId, SeqId, StreamId, SubscriptionId};
 
 use crate::batch::Batch;
+use crate::callback::Callback;
 use crate::errors::{exception, invalid_argument, unexpected_value};
+use crate::handle::{AppendedTuple, Handle, appended_tuple};
 use crate::pending::Pending;
+use crate::pool::{interruptible, with_timeout};
 use crate::process::ProcessLocal;
-use crate::pull::Pull;
+use crate::pull::{Pull, Range};
 use crate::read::Reader;
-use crate::{callback, options};
+use crate::records::Records;
+use crate::{interpreter, options};
 
 /// An open log and its subscriptions. `stratalog.Log` and `stratalog.Ingest` both wrap this class.
-#[pyclass(frozen, module = "stratalog._native")]
-pub(crate) struct Store(ProcessLocal<Ingest>);
+#[pyclass(frozen, weakref, module = "stratalog._native")]
+pub(crate) struct Store(ProcessLocal<Arc<Handle>>);
 
 /// A cursor's name, SeqId and log offset.
 type CursorTuple = (String, u64, u64);
+
+/// A stream's ID, name, newest SeqId, and first and next log offsets.
+type StreamTuple = (String, Option<String>, u64, u64, u64);
 
 #[pymethods]
 impl Store {
@@ -35,28 +43,29 @@ impl Store {
         read_only: bool,
         kwargs: &Bound<'_, PyDict>,
     ) -> PyResult<Store> {
-        let options = options::for_local(kwargs)?;
-        let open = || match (directory, read_only) {
-            (Some(directory), false) => options.open(directory),
-            (Some(directory), true) => options.wrap(stratalog::Log::open_read_only(directory)?),
-            (None, _) => options.ephemeral(),
-        };
-        let ingest = py.detach(open).map_err(exception)?;
-        Ok(Store(ProcessLocal::new(ingest)))
+        if read_only && directory.is_none() {
+            return Err(invalid_argument("an in-memory log cannot be read-only"));
+        }
+        let (log, options) = options::for_local(kwargs, read_only)?;
+        Store::new(py, move || {
+            Ok(match directory {
+                Some(directory) if read_only => options.wrap(log.open_read_only(directory)?)?,
+                Some(directory) => options.log(log).open(directory)?,
+                None => options.log(log).ephemeral()?,
+            })
+        })
     }
 
     /// Connects to a log service, or to a log in PostgreSQL.
     #[staticmethod]
-    fn connect(py: Python<'_>, address: &str, kwargs: &Bound<'_, PyDict>) -> PyResult<Store> {
+    fn connect(py: Python<'_>, address: String, kwargs: &Bound<'_, PyDict>) -> PyResult<Store> {
         #[cfg(feature = "postgres")]
-        if stratalog_postgres::is_address(address) {
+        if let Ok(stratalog::Location::Postgres(_)) = stratalog::Location::parse(&address) {
             let options = options::for_postgres(kwargs)?;
-            let ingest = py.detach(|| options.connect(address)).map_err(exception)?;
-            return Ok(Store(ProcessLocal::new(ingest)));
+            return Store::new(py, move || options.connect(&address));
         }
         let options = options::for_service(kwargs)?;
-        let ingest = py.detach(|| options.connect(address)).map_err(exception)?;
-        Ok(Store(ProcessLocal::new(ingest)))
+        Store::new(py, move || options.connect(&address))
     }
 
     /// Returns the address of a log in PostgreSQL without credentials, or `None` for any other log.
@@ -70,49 +79,34 @@ impl Store {
     fn append(
         &self,
         py: Python<'_>,
-        stream: &Bound<'_, PyAny>,
+        stream: Stream,
         batch: &Bound<'_, Batch>,
         producer: Option<(u128, u64)>,
         next_offset: Option<u64>,
-    ) -> PyResult<(u64, u64, u64)> {
-        let ingest = self.get()?;
-        let options = options::for_submit(producer, next_offset);
-        let (stream, batch) = (self.register_stream(stream)?, &batch.get().0);
-        let submit = || ingest.submit_batch(stream, batch, &options);
-        Ok(appended_tuple(&callback::detach_interruptible(py, submit)?.map_err(exception)?))
+    ) -> PyResult<AppendedTuple> {
+        let (batch, options) = (Arc::clone(&batch.get().0), options::for_submit(producer, next_offset));
+        self.handle()?.run_delivering(py, stream.id, move |handle| {
+            handle.ingest.submit_batch(handle.register(&stream)?, &batch, &options).map(appended_tuple)
+        })
     }
 
-    /// Starts an append without waiting for it to commit. Fails if the write queue is full.
+    /// Starts an append without blocking. Batches are written in the order of the calls.
     #[pyo3(signature = (stream, batch, producer=None, next_offset=None))]
     fn submit(
         &self,
         py: Python<'_>,
-        stream: &Bound<'_, PyAny>,
+        stream: Stream,
         batch: &Bound<'_, Batch>,
         producer: Option<(u128, u64)>,
         next_offset: Option<u64>,
     ) -> PyResult<Pending> {
-        let ingest = self.get()?;
-        let options = options::for_submit(producer, next_offset).fail_if_full();
-        let (stream, batch) = (self.register_stream(stream)?, &batch.get().0);
-        let submit = || ingest.submit_batch_async(stream, batch, &options);
-        let pending = py.detach(submit).map_err(exception)?;
-        Ok(Pending::new(async move {
-            let appended = appended_tuple(&pending.await.map_err(exception)?);
-            Python::attach(|py| Ok(appended.into_pyobject(py)?.into_any().unbind()))
-        }))
+        Ok(self.handle()?.submit(py, stream, batch.get(), options::for_submit(producer, next_offset)))
     }
 
     /// Opens a reader for the raw records of one stream, or of all streams.
-    fn read(
-        &self,
-        py: Python<'_>,
-        stream: Option<&Bound<'_, PyAny>>,
-        start: u64,
-        end: Option<u64>,
-    ) -> PyResult<Reader> {
+    fn read(&self, py: Python<'_>, stream: Option<Stream>, start: u64, end: Option<u64>) -> PyResult<Reader> {
         let log = self.log()?;
-        let stream = stream.map(stream_id).transpose()?;
+        let stream = stream.map(|stream| stream.id);
         py.detach(|| Reader::open(log, stream, start, end)).map_err(exception)
     }
 
@@ -120,138 +114,162 @@ impl Store {
     fn pull(
         &self,
         py: Python<'_>,
-        stream: &Bound<'_, PyAny>,
+        stream: Stream,
         start: &Bound<'_, PyAny>,
         end: Option<u64>,
         max_records: usize,
     ) -> PyResult<Pull> {
-        let ingest = self.get()?;
-        let (stream, mut start) = (stream_id(stream)?, options::start(start)?);
-        let pull = || {
-            if start == Start::After(SeqId(0)) {
-                // Reading from the beginning skips purged records instead of failing.
-                let purged = ingest.collection(stream)?.purged;
-                start = Start::After(purged.map_or(SeqId(0), |point| point.seq_id));
-            }
-            let options = PullOptions::new().start(start).end(end.map(SeqId)).max_batch_records(max_records);
-            ingest.pull(stream, options)
-        };
-        py.detach(pull).map(Pull::new).map_err(exception)
+        let range = Range { stream: stream.id, start: options::start(start)?, end, max_records };
+        let handle = self.handle()?;
+        Ok(Pull::new(handle.run(py, |handle| range.open(handle))?, Arc::clone(handle)))
+    }
+
+    /// Like `pull`, without blocking.
+    fn pull_async(
+        &self,
+        py: Python<'_>,
+        stream: Stream,
+        start: &Bound<'_, PyAny>,
+        end: Option<u64>,
+        max_records: usize,
+    ) -> PyResult<Pending> {
+        let range = Range { stream: stream.id, start: options::start(start)?, end, max_records };
+        Ok(Pull::open_async(py, Arc::clone(self.handle()?), range))
     }
 
     /// Subscribes `function` to a collection and returns the subscription ID.
     fn subscribe(
         &self,
         py: Python<'_>,
-        stream: &Bound<'_, PyAny>,
+        stream: Stream,
         function: Py<PyAny>,
         kwargs: &Bound<'_, PyDict>,
     ) -> PyResult<String> {
-        let ingest = self.get()?;
-        let (stream, options) = (stream_id(stream)?, options::for_subscription(kwargs)?);
-        let consume = callback::wrap(function);
-        let id = callback::detach_interruptible(py, || ingest.subscribe(stream, options, consume))?
-            .map_err(exception)?;
-        Ok(id.to_string())
+        let handle = self.handle()?;
+        let is_inline = kwargs.get_item("inline")?.map_or(Ok(false), |inline| inline.extract())?;
+        let interrupt = is_inline.then(|| handle.add_inline(stream.id));
+        let callback = |function| Callback { function, interrupt: interrupt.clone() };
+        let (options, consume) = (options::for_subscription(kwargs, &callback)?, callback(function));
+        let consume = move |records: &[LogRecord]| consume.call((Records(records.to_vec()),));
+        let (id, interrupt) = (stream.id, interrupt.clone());
+        handle.run_delivering(py, id, move |handle| {
+            let id = handle.ingest.subscribe(id, options, Box::new(consume))?;
+            let result = interrupt.map_or(Ok(()), |interrupt| interrupt.check());
+            // An interrupted caller never receives the ID, so it could not end the subscription.
+            if result.is_err() || Cancellation::current().is_cancelled() {
+                handle.ingest.unsubscribe(&id)?;
+            }
+            Ok(result.map(|()| id.to_string()))
+        })?
     }
 
     /// Blocks until the stream's inline subscriptions have been called with every committed record.
-    fn deliver(&self, py: Python<'_>, stream: &Bound<'_, PyAny>) -> PyResult<()> {
-        let (ingest, stream) = (self.get()?, stream_id(stream)?);
-        callback::detach_interruptible(py, || ingest.deliver(stream))?.map_err(exception)
+    fn deliver(&self, py: Python<'_>, stream: Stream) -> PyResult<()> {
+        self.handle()?.run_delivering(py, stream.id, move |handle| handle.ingest.deliver(stream.id))
     }
 
     /// Returns whether the subscription consumed its records through `seq_id` within `seconds`.
     fn wait_for(&self, py: Python<'_>, id: &str, seq_id: u64, seconds: f64) -> PyResult<bool> {
-        let (ingest, timeout) = (self.get()?, options::duration("timeout", seconds)?);
-        py.detach(|| ingest.wait_for(&id.into(), SeqId(seq_id), Some(timeout))).map_err(exception)
+        let (id, timeout) = (SubscriptionId::from(id), options::duration("timeout", seconds)?);
+        self.run(py, move |ingest| ingest.wait_for(&id, SeqId(seq_id), Some(timeout)))
     }
 
     /// Returns the SeqIds of the stream's purge point and newest record, and its next log offset.
-    fn positions(&self, stream: &Bound<'_, PyAny>) -> PyResult<(u64, u64, u64)> {
-        let status = self.with_stream(stream, Ingest::collection)?;
+    fn positions(&self, py: Python<'_>, stream: Stream) -> PyResult<(u64, u64, u64)> {
+        let status = self.run(py, move |ingest| ingest.collection(stream.id))?;
         let purged = status.purged.map_or(0, |point| point.seq_id.0);
         Ok((purged, status.newest_seq_id.0, status.log_offsets.end.0))
     }
 
-    fn unsubscribe(&self, py: Python<'_>, id: &str) -> PyResult<()> {
-        let ingest = self.get()?;
-        py.detach(|| ingest.unsubscribe(&SubscriptionId::from(id))).map_err(exception)
+    /// Ends a subscription, and returns whether its callback returned within `timeout` seconds.
+    #[pyo3(signature = (id, timeout=None))]
+    fn unsubscribe(&self, py: Python<'_>, id: &str, timeout: Option<f64>) -> PyResult<bool> {
+        let (ingest, id) = (self.get()?.clone(), SubscriptionId::from(id));
+        let result = with_timeout(py, callback_timeout(timeout)?, move || ingest.unsubscribe(&id))?;
+        Ok(result.transpose().map_err(exception)?.is_some())
     }
 
     fn committed(&self, py: Python<'_>) -> PyResult<u64> {
-        let ingest = self.get()?;
-        match ingest.log() {
+        self.run(py, |ingest| match ingest.log() {
             Some(log) => Ok(log.committed().0),
-            None => Ok(py.detach(|| ingest.status()).map_err(exception)?.newest_seq_id.0),
-        }
+            None => Ok(ingest.status()?.newest_seq_id.0),
+        })
     }
 
     /// Returns the log's ID and, for a restored snapshot, the source log's ID and their last common SeqId.
     fn identity(&self, py: Python<'_>) -> PyResult<(String, Option<String>, u64)> {
-        let ingest = self.get()?;
-        let status = py.detach(|| ingest.status()).map_err(exception)?;
+        let status = self.run(py, Ingest::status)?;
         let (source_id, last_common) = status.copy_of.unzip();
         Ok((status.log_id, source_id, last_common.map_or(0, |seq_id| seq_id.0)))
     }
 
-    fn advance_cursor(&self, stream: &Bound<'_, PyAny>, name: &str, seq_id: u64) -> PyResult<CursorTuple> {
-        self.with_stream(stream, |ingest, id| ingest.advance_cursor(id, name, SeqId(seq_id)))
-            .map(cursor_tuple)
+    fn last_sequence(&self, py: Python<'_>, producer: u128) -> PyResult<Option<u64>> {
+        self.run(py, move |ingest| ingest.last_sequence(ProducerId::from_u128(producer)))
     }
 
-    fn rollback_cursor(&self, stream: &Bound<'_, PyAny>, name: &str, seq_id: u64) -> PyResult<CursorTuple> {
-        self.with_stream(stream, |ingest, id| ingest.rollback_cursor(id, name, SeqId(seq_id)))
-            .map(cursor_tuple)
+    fn forget_producers(&self, py: Python<'_>, upto: u64) -> PyResult<u64> {
+        self.run(py, move |ingest| ingest.forget_producers(SeqId(upto)))
     }
 
-    fn drop_cursor(&self, stream: &Bound<'_, PyAny>, name: &str) -> PyResult<bool> {
-        self.with_stream(stream, |ingest, id| ingest.drop_cursor(id, name))
+    fn advance_cursor(
+        &self,
+        py: Python<'_>,
+        stream: Stream,
+        name: String,
+        seq_id: u64,
+    ) -> PyResult<CursorTuple> {
+        self.run(py, move |ingest| ingest.advance_cursor(stream.id, &name, SeqId(seq_id))).map(cursor_tuple)
+    }
+
+    fn rollback_cursor(
+        &self,
+        py: Python<'_>,
+        stream: Stream,
+        name: String,
+        seq_id: u64,
+    ) -> PyResult<CursorTuple> {
+        self.run(py, move |ingest| ingest.rollback_cursor(stream.id, &name, SeqId(seq_id))).map(cursor_tuple)
+    }
+
+    fn drop_cursor(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<bool> {
+        self.run(py, move |ingest| ingest.drop_cursor(stream.id, &name))
     }
 
     /// Returns the named cursor, or raises `CursorNotFoundError`.
-    fn cursor(&self, stream: &Bound<'_, PyAny>, name: &str) -> PyResult<CursorTuple> {
-        let cursor = self.cursors(stream)?.into_iter().find(|cursor| cursor.0 == name);
-        let stream = stream_id(stream)?;
-        cursor.ok_or_else(|| exception(LogError::CursorNotFound { stream, name: name.to_owned() }))
+    fn cursor(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<CursorTuple> {
+        let id = stream.id;
+        let cursor = self.cursors(py, stream)?.into_iter().find(|cursor| cursor.0 == name);
+        cursor.ok_or_else(|| exception(LogError::CursorNotFound { stream: id, name }))
     }
 
-    fn cursors(&self, stream: &Bound<'_, PyAny>) -> PyResult<Vec<CursorTuple>> {
-        Ok(self.with_stream(stream, Ingest::cursors)?.into_iter().map(cursor_tuple).collect())
+    fn cursors(&self, py: Python<'_>, stream: Stream) -> PyResult<Vec<CursorTuple>> {
+        Ok(self.run(py, move |ingest| ingest.cursors(stream.id))?.into_iter().map(cursor_tuple).collect())
     }
 
-    fn backlog(&self, stream: &Bound<'_, PyAny>, name: &str) -> PyResult<u64> {
-        self.with_stream(stream, |ingest, id| ingest.backlog(id, name))
+    fn backlog(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<u64> {
+        self.run(py, move |ingest| ingest.backlog(stream.id, &name))
     }
 
     /// Purges through `upto`, or through the slowest cursor, and returns the SeqId of the purge point.
-    fn purge(&self, stream: &Bound<'_, PyAny>, upto: Option<u64>) -> PyResult<Option<u64>> {
-        let point = self.with_stream(stream, |ingest, id| match upto {
-            Some(upto) => ingest.purge_upto(id, SeqId(upto)).map(Some),
-            None => ingest.purge_log(id),
+    fn purge(&self, py: Python<'_>, stream: Stream, upto: Option<u64>) -> PyResult<Option<u64>> {
+        let point = self.run(py, move |ingest| match upto {
+            Some(upto) => ingest.purge_upto(stream.id, SeqId(upto)).map(Some),
+            None => ingest.purge_log(stream.id),
         })?;
         Ok(point.map(|point| point.seq_id.0))
     }
 
-    fn delete(&self, stream: &Bound<'_, PyAny>) -> PyResult<()> {
-        self.with_stream(stream, Ingest::delete_log)
+    fn delete(&self, py: Python<'_>, stream: Stream) -> PyResult<()> {
+        self.run(py, move |ingest| ingest.delete_log(stream.id))
     }
 
-    /// Returns the ID and record count of each stream.
-    fn streams(&self, py: Python<'_>) -> PyResult<Vec<(String, u64)>> {
-        let log = self.log()?;
-        let streams = py.detach(|| log.streams()).map_err(exception)?;
-        let count = |stream: &stratalog::stats::StreamStats| {
-            let purged = log.purge_point(stream.stream).map_or(LogOffset(0), |point| point.log_offset);
-            stream.last_log_offset.0.saturating_sub(purged.0)
-        };
-        Ok(streams.iter().map(|stats| (stats.stream.to_string(), count(stats))).collect())
-    }
-
-    /// Returns the ID and name of each named stream.
-    fn stream_names(&self) -> PyResult<Vec<(String, String)>> {
-        let names = self.log()?.stream_names();
-        Ok(names.into_iter().map(|(stream, name)| (stream.to_string(), name)).collect())
+    /// Lists the streams that have ever held a record.
+    fn streams(&self, py: Python<'_>) -> PyResult<Vec<StreamTuple>> {
+        let streams = self.run(py, Ingest::collections)?.into_iter().map(|info| {
+            let offsets = info.status.log_offsets;
+            (info.id.to_string(), info.name, info.status.newest_seq_id.0, offsets.start.0, offsets.end.0)
+        });
+        Ok(streams.collect())
     }
 
     /// Skips ahead so that the next record is assigned SeqId `next`.
@@ -261,10 +279,10 @@ impl Store {
     }
 
     /// Creates `target` with the records of `source`, without copying them.
-    fn fork(&self, py: Python<'_>, source: &Bound<'_, PyAny>, target: &Bound<'_, PyAny>) -> PyResult<()> {
-        let ingest = self.get()?;
-        let (source, target) = (stream_id(source)?, self.register_stream(target)?);
-        py.detach(|| ingest.fork_log(source, target, LogOffset(1))).map(drop).map_err(exception)
+    fn fork(&self, py: Python<'_>, source: Stream, target: Stream) -> PyResult<()> {
+        self.handle()?.run(py, move |handle| {
+            handle.ingest.fork_log(source.id, handle.register(&target)?, LogOffset(1)).map(drop)
+        })
     }
 
     fn sync(&self, py: Python<'_>) -> PyResult<()> {
@@ -273,23 +291,41 @@ impl Store {
     }
 
     fn reset(&self, py: Python<'_>) -> PyResult<()> {
-        let ingest = self.get()?;
-        py.detach(|| ingest.reset()).map_err(exception)
+        self.run_slow(py, Ingest::reset)
     }
 
-    fn close(&self, py: Python<'_>) -> PyResult<()> {
-        let ingest = self.get()?;
-        py.detach(|| ingest.close()).map_err(exception)
+    /// Closes the log, and returns whether its callbacks and requests finished within `timeout` seconds.
+    #[pyo3(signature = (timeout=None))]
+    fn close(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
+        let ingest = self.get()?.clone();
+        match with_timeout(py, callback_timeout(timeout)?, move || ingest.close()) {
+            Ok(Some(result)) => result.map(|()| true).map_err(exception),
+            unfinished => {
+                // A blocked callback must not prevent syncing the log and unlocking its directory.
+                let closed = self.get()?.log().map_or(Ok(()), |log| py.detach(|| log.close()));
+                unfinished?;
+                closed.map(|()| false).map_err(exception)
+            }
+        }
     }
 
-    fn is_closed(&self) -> PyResult<bool> {
+    pub(crate) fn is_closed(&self) -> PyResult<bool> {
         Ok(matches!(self.get()?.subscription(&"".into()), Err(Error::Log(LogError::Closed))))
     }
 }
 
 impl Store {
-    pub(crate) fn get(&self) -> PyResult<&Ingest> {
+    fn new(py: Python<'_>, open: impl FnOnce() -> Result<Ingest, Error> + Send + 'static) -> PyResult<Store> {
+        let ingest = interruptible(py, open)?.map_err(exception)?;
+        Ok(Store(ProcessLocal::new(Handle::new(ingest)?)))
+    }
+
+    fn handle(&self) -> PyResult<&Arc<Handle>> {
         self.0.get()
+    }
+
+    fn get(&self) -> PyResult<&Ingest> {
+        Ok(&self.handle()?.ingest)
     }
 
     /// Returns the underlying log, or an error if the backend is remote.
@@ -297,23 +333,31 @@ impl Store {
         self.get()?.log().ok_or_else(|| invalid_argument("this operation is available only on a local log"))
     }
 
-    /// Resolves `stream` and runs `operation` on it with the GIL released.
-    fn with_stream<T: Send>(
+    /// Runs an operation that is short unless the log is remote. See [`Handle::run`].
+    pub(crate) fn run<T: Send + 'static>(
         &self,
-        stream: &Bound<'_, PyAny>,
-        operation: impl FnOnce(&Ingest, StreamId) -> Result<T, Error> + Send,
+        py: Python<'_>,
+        operation: impl FnOnce(&Ingest) -> Result<T, Error> + Send + 'static,
     ) -> PyResult<T> {
-        let (ingest, id) = (self.get()?, stream_id(stream)?);
-        stream.py().detach(|| operation(ingest, id)).map_err(exception)
+        self.handle()?.run(py, |handle| operation(&handle.ingest))
     }
 
-    /// Resolves the target of a write. A local log also stores the stream's name so that it can be listed.
-    fn register_stream(&self, stream: &Bound<'_, PyAny>) -> PyResult<StreamId> {
-        match (self.get()?.log(), stream.extract::<&str>()) {
-            (Some(log), Ok(name)) => log.name_stream(name).map_err(exception),
-            _ => stream_id(stream),
-        }
+    /// Runs an operation that can take long on any backend, so that signals can interrupt it.
+    pub(crate) fn run_slow<T: Send + 'static>(
+        &self,
+        py: Python<'_>,
+        operation: impl FnOnce(&Ingest) -> Result<T, Error> + Send + 'static,
+    ) -> PyResult<T> {
+        let handle = Arc::clone(self.handle()?);
+        interruptible(py, move || handle.refresh().and_then(|()| operation(&handle.ingest)))?
+            .map_err(exception)
     }
+}
+
+/// Parses the time to wait for callbacks. During finalization, they can never return.
+fn callback_timeout(seconds: Option<f64>) -> PyResult<Option<Duration>> {
+    let seconds = if interpreter::is_finalizing() { Some(0.0) } else { seconds };
+    seconds.map(|seconds| options::duration("timeout", seconds)).transpose()
 }
 
 /// Raises `InvalidArgumentError` if `path` is a URL or connection string. Creates nothing.
@@ -326,17 +370,23 @@ pub(crate) fn check_path(py: Python<'_>, path: PathBuf) -> PyResult<()> {
     }
 }
 
-/// Converts a name, a UUID string or a `uuid.UUID` into a stream ID.
-fn stream_id(stream: &Bound<'_, PyAny>) -> PyResult<StreamId> {
-    if let Ok(name) = stream.extract::<&str>() {
-        return Ok(StreamId::named(name));
-    }
-    let number = stream.getattr("int").and_then(|number| number.extract());
-    number.map(StreamId::from_u128).map_err(|_| unexpected_value("stream", "a name or a UUID", stream))
+/// A stream, given as a name, a UUID string or a `uuid.UUID`.
+pub(crate) struct Stream {
+    pub(crate) id: StreamId,
+    pub(crate) name: Option<String>,
 }
 
-fn appended_tuple(appended: &Appended) -> (u64, u64, u64) {
-    (appended.first_seq_id.0, appended.first_log_offset.0, appended.count.into())
+impl FromPyObject<'_, '_> for Stream {
+    type Error = PyErr;
+
+    fn extract(stream: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        if let Ok(name) = stream.extract::<String>() {
+            return Ok(Stream { id: StreamId::named(&name), name: Some(name) });
+        }
+        let number = stream.getattr("int").and_then(|number| number.extract());
+        let number = number.map_err(|_| unexpected_value("stream", "a name or a UUID", &*stream))?;
+        Ok(Stream { id: StreamId::from_u128(number), name: None })
+    }
 }
 
 fn cursor_tuple(cursor: stratalog::Cursor) -> CursorTuple {

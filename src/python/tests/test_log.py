@@ -81,7 +81,7 @@ def test_dropping_log_during_callback_does_not_deadlock() -> None:
 
 def test_close_stores_continues_after_failure() -> None:
     class FailingStore:
-        def close(self) -> None:
+        def close(self, timeout: float) -> None:
             raise OSError
 
     with Log.ephemeral() as log:

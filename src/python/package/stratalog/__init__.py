@@ -11,7 +11,7 @@
 
 from ._native import VERSION as __version__
 from ._native import LogRecord, Record, Records, restore, verify
-from .base import Cursor
+from .base import Cursor, Retention, StreamInfo
 from .errors import Error, PermanentError
 from .ingest import Ingest, Subscription
 from .log import Log
@@ -32,7 +32,9 @@ __all__ = [
     "PermanentError",
     "Record",
     "Records",
+    "Retention",
     "SparseVector",
+    "StreamInfo",
     "Subscription",
     "__version__",
     "connect",

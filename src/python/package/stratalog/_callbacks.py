@@ -1,21 +1,40 @@
-"""Checks that a subscription's callback has handled its records by the time it returns."""
+"""Runs subscription callbacks, and checks that they handle their records before returning."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator, Callable, Generator
 from concurrent.futures import Future
 from functools import partial
 from inspect import isasyncgenfunction, isawaitable, iscoroutinefunction, isgeneratorfunction
-from typing import TypeVar
+from threading import get_ident, main_thread
+from typing import ParamSpec
 
+from ._native import is_thread_abandoned
 from .errors import InvalidArgumentError, PermanentError
 
-T = TypeVar("T")
+logger = logging.getLogger("stratalog")
+
+P = ParamSpec("P")
 
 _ADVICE = "a callback must handle its records before it returns; use Ingest.follow in asynchronous code"
 
 
-def synchronous(callback: Callable[[T], object]) -> Callable[[T], None]:
+def invoke(callback: Callable[..., object], args: tuple[object, ...]) -> tuple[str, bool] | None:
+    """Run a callback for the extension. If it fails, return the reason and whether it is permanent."""
+    try:
+        callback(*args)
+    except BaseException as error:
+        is_interrupt = isinstance(error, (SystemExit, KeyboardInterrupt))
+        if not is_thread_abandoned() and not (is_interrupt and get_ident() == main_thread().ident):
+            logger.warning("subscription callback failed", exc_info=True)
+        if is_interrupt:
+            raise
+        return f"{type(error).__name__}: {error}", isinstance(error, PermanentError)
+    return None
+
+
+def synchronous(callback: Callable[P, object]) -> Callable[P, None]:
     """Wrap ``callback`` so that deferred work stops the subscription instead of acknowledging records.
 
     Raises ``InvalidArgumentError`` if the callback's definition already shows that it defers its work.
@@ -29,8 +48,8 @@ def synchronous(callback: Callable[[T], object]) -> Callable[[T], None]:
         if iscoroutinefunction(function) or isgeneratorfunction(function) or isasyncgenfunction(function):
             raise InvalidArgumentError(f"{callback!r} is a coroutine or generator function: {_ADVICE}")
 
-    def wrapper(records: T) -> None:
-        result = callback(records)
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> None:
+        result = callback(*args, **kwargs)
         if isawaitable(result) or isinstance(result, (Generator, AsyncGenerator, Future, map, filter)):
             raise PermanentError(f"the callback returned {result!r}: {_ADVICE}")
 

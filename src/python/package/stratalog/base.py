@@ -6,6 +6,7 @@ import asyncio
 import atexit
 import logging
 import os
+import threading
 import weakref
 from collections.abc import Iterable
 from typing import Any, Literal, NamedTuple, TypedDict
@@ -15,7 +16,7 @@ from typing_extensions import Self, Unpack
 
 from . import _native
 from ._asyncio import resolve
-from .errors import ForkedError, QueueFullError
+from .errors import ForkedError
 
 logger = logging.getLogger("stratalog")
 
@@ -25,9 +26,49 @@ StreamName = str | UUID
 Producer = tuple[int | UUID, int]
 """A producer ID and the batch's sequence number, which together make a write idempotent."""
 
+_EXIT_TIMEOUT = 2.0
+"""Seconds that an exiting program waits for the callbacks of each log."""
 
-class Options(TypedDict, total=False):
-    """Options for opening a local log for writing."""
+
+class Retention(TypedDict, total=False):
+    """Limits beyond which the oldest records are purged. A size limit always keeps the newest batch."""
+
+    max_age: float | None
+    """The maximum age of a record, in seconds."""
+    max_stream_bytes: int | None
+    """The maximum size of each stream."""
+    max_log_bytes: int | None
+    """The maximum total size of all streams."""
+
+
+class Compaction(TypedDict, total=False):
+    """Options for compaction. By default, it rewrites every segment that contains a purged record."""
+
+    min_garbage_ratio: float
+    """The fraction of purged data, from 0 to 1, below which a segment is skipped."""
+    min_garbage_bytes: int
+    """The amount of purged data below which a segment is skipped."""
+    remove_quarantined: bool
+    """Whether ``compact`` also deletes the files that recovery and repair have quarantined."""
+
+
+class CommonOptions(TypedDict, total=False):
+    """Options for both local and remote logs."""
+
+    purge_on_advance: bool
+    """Whether advancing a cursor also purges the records that all cursors have consumed."""
+    max_callback_threads: int
+    """The maximum number of threads that run subscription callbacks."""
+    max_batch_records: int
+    """The maximum number of records in a batch. A service has its own setting."""
+    retention_up_to_cursors: Retention
+    """Limits for the records that every cursor has consumed. A service has its own setting."""
+    retention_past_cursors: Retention
+    """Limits that ignore cursors, so slow consumers get ``PurgedError``. A service has its own setting."""
+
+
+class Options(CommonOptions, total=False):
+    """Options for opening a local log. A read-only log rejects those that configure storage."""
 
     durability: Literal["sync", "buffered"] | float
     """With ``"sync"`` (the default), acknowledged records survive power loss. With ``"buffered"``, they
@@ -36,8 +77,6 @@ class Options(TypedDict, total=False):
     """The size of a segment file. Defaults to 64 MiB."""
     checkpoint_bytes: int
     """The amount of data between checkpoints, which bounds recovery time. Defaults to 32 MiB."""
-    max_batch_records: int
-    """The maximum number of records in a batch. Defaults to 1,048,576."""
     max_batch_bytes: int
     """The maximum encoded size of a batch. Defaults to 64 MiB."""
     max_record_bytes: int
@@ -47,9 +86,22 @@ class Options(TypedDict, total=False):
     max_producers: int
     """The maximum number of idempotent producers. Defaults to 1,048,576."""
     recycle: bool
-    """Whether to reuse the files of reclaimed segments."""
-    purge_on_advance: bool
-    """Whether advancing a cursor also purges the records that all cursors have consumed."""
+    """Whether to reuse the files of freed segments, which keep purged data until it is overwritten."""
+    idle_sync_delay: float
+    """The idle time in seconds after which all records are synced and marked durable. Defaults to 0.05."""
+    compact_in_background: Compaction | None
+    """The thresholds for background compaction, or ``None`` to disable it. Defaults to 0.5 and 1 MiB."""
+    read_mode: Literal["mapped", "positioned"]
+    """``"positioned"`` copies data instead of mapping it, so disk errors raise instead of causing SIGBUS."""
+
+
+class StreamInfo(NamedTuple):
+    """A stream or collection. ``log_offsets`` covers its unpurged records."""
+
+    id: UUID
+    name: str | None
+    newest_seq_id: int
+    log_offsets: range
 
 
 class Cursor(NamedTuple):
@@ -76,7 +128,7 @@ class BaseLog:
     def _attach(self, store: _native.Store, location: str) -> None:
         self._store = store
         self._location = location
-        _OPEN_LOGS.add(self)
+        close_at_exit(store)
 
     @classmethod
     def open(
@@ -101,8 +153,15 @@ class BaseLog:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *exc_info: object) -> None:
-        self.close()
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.close(timeout_after(error))
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        # The interpreter joins this thread at exit, so it must not wait for callbacks indefinitely.
+        await asyncio.to_thread(self.close, _EXIT_TIMEOUT)
 
     def __repr__(self) -> str:
         try:
@@ -111,10 +170,14 @@ class BaseLog:
             state = "owned by the parent process"
         return f"<{type(self).__name__} {self._location}, {state}>"
 
-    def close(self) -> None:
-        """End all subscriptions, commit pending writes and unlock the directory. This is idempotent."""
+    def close(self, timeout: float | None = None) -> None:
+        """End all subscriptions, commit pending writes and unlock the directory. This is idempotent.
+
+        If a callback is still running after ``timeout`` seconds, or a signal interrupts the wait, its batch
+        is left unacknowledged. A local log is synced and unlocked regardless.
+        """
         try:
-            self._store.close()
+            _close(self._store, timeout)
         finally:
             forget_subscriptions(self._store)
 
@@ -165,20 +228,42 @@ class BaseLog:
         """Create the stream ``target`` with the records of ``source``, without copying them."""
         self._store.fork(source, target)
 
+    def streams(self) -> list[StreamInfo]:
+        """List the streams or collections that have ever held a record, in order of ID."""
+        return [
+            StreamInfo(UUID(id), name, newest, range(first, end))
+            for id, name, newest, first, end in self._store.streams()
+        ]
+
     def stream_names(self) -> dict[UUID, str]:
         """Return the name of each named stream, keyed by stream ID."""
-        return {UUID(stream): name for stream, name in self._store.stream_names()}
+        return {stream.id: stream.name for stream in self.streams() if stream.name is not None}
 
-    def compact(self, *, min_garbage_ratio: float = 0.3) -> dict[str, Any]:
-        """Rewrite segments with at least the given fraction of purged data, and return statistics."""
-        return _native.compact(self._store, min_garbage_ratio)
+    def last_sequence(self, producer: int | UUID) -> int | None:
+        """Return the sequence number of a producer's last batch, or ``None`` if it is unknown or expired."""
+        return self._store.last_sequence(producer.int if isinstance(producer, UUID) else producer)
+
+    def forget_producers(self, upto: int) -> int:
+        """Forget the producers whose last batch starts at or before SeqId ``upto``, and return their number.
+
+        A retry of such a batch is written again. Remote logs expire producers themselves and return 0.
+        """
+        return self._store.forget_producers(upto)
+
+    def apply_retention(self, stream: StreamName | None = None, **limits: Unpack[Retention]) -> int:
+        """Purge one stream, or all, down to ``limits`` without passing a cursor. Return the record count."""
+        return _native.apply_retention(self._store, stream, dict(limits))
+
+    def compact(self, **options: Unpack[Compaction]) -> dict[str, Any]:
+        """Erase purged and deleted records from storage, and return statistics."""
+        return _native.compact(self._store, dict(options))
 
     def snapshot(self, target: str | os.PathLike[str]) -> dict[str, Any]:
         """Write a point-in-time copy of the log to the directory ``target`` while appends continue."""
         return _native.snapshot(self._store, os.fspath(target))
 
     def stat(self) -> dict[str, Any]:
-        """Return the log's statistics without performing I/O."""
+        """Return the statistics of a local log."""
         return _native.stat(self._store)
 
     def _append(
@@ -190,18 +275,16 @@ class BaseLog:
     async def _append_async(
         self, stream: StreamName, batch: _native.Batch, producer: Producer | None, next_offset: int | None
     ) -> range:
-        args = (stream, batch, _native_producer(producer), next_offset)
+        pending = self._store.submit(stream, batch, _native_producer(producer), next_offset)
         try:
-            first, _, count = await resolve(self._store.submit(*args))
-        except QueueFullError:
-            # Only the blocking call can wait for queue capacity.
-            first, _, count = await asyncio.get_running_loop().run_in_executor(
-                None, self._store.append, *args
-            )
+            first, _, count = await resolve(pending)
+        except asyncio.CancelledError:
+            pending.cancel()
+            raise
         return range(first, first + count)
 
 
-_OPEN_LOGS: weakref.WeakSet[BaseLog] = weakref.WeakSet()
+_OPEN_STORES: weakref.WeakValueDictionary[int, _native.Store] = weakref.WeakValueDictionary()
 _SUBSCRIPTIONS: set[tuple[_native.Store, str]] = set()
 """Active subscriptions. These keep their logs open even if the application holds no reference."""
 
@@ -211,17 +294,37 @@ def forget_subscriptions(store: _native.Store) -> None:
     _SUBSCRIPTIONS.difference_update([entry for entry in tuple(_SUBSCRIPTIONS) if entry[0] is store])
 
 
+def close_at_exit(store: _native.Store) -> None:
+    """Close ``store`` at interpreter exit, if it still exists."""
+    _OPEN_STORES[id(store)] = store
+
+
+def timeout_after(error: BaseException | None) -> float | None:
+    """Return how long the end of a ``with`` block waits for callbacks.
+
+    After an exception, the code that a blocked callback is waiting for may never run.
+    """
+    return None if error is None else _EXIT_TIMEOUT
+
+
+def _close(store: _native.Store, timeout: float | None) -> None:
+    if not store.close(timeout):
+        logger.warning("stopped waiting for the callbacks and requests of a log after %g s", timeout)
+    _OPEN_STORES.pop(id(store), None)
+
+
 @atexit.register
 def _close_all() -> None:
     """Close all logs while their threads can still call into the interpreter."""
-    close_stores([*(log._store for log in _OPEN_LOGS), *{store for store, _ in tuple(_SUBSCRIPTIONS)}])
+    _native.begin_exit()
+    close_stores(store for ref in _OPEN_STORES.valuerefs() if (store := ref()))
 
 
 def close_stores(stores: Iterable[_native.Store]) -> None:
     """Close every store, logging failures instead of raising them."""
     for store in stores:
         try:
-            store.close()
+            _close(store, _EXIT_TIMEOUT)
         except Exception:
             logger.exception("failed to close a log")
 
@@ -229,10 +332,12 @@ def close_stores(stores: Iterable[_native.Store]) -> None:
 def _after_fork() -> None:
     """Prevent a forked child from using or closing its parent's logs."""
     _native.refresh_pid()
-    _OPEN_LOGS.clear()
+    _native.set_main_thread(threading.get_ident())
+    _OPEN_STORES.clear()
     _SUBSCRIPTIONS.clear()
 
 
+_native.set_main_thread(threading.main_thread().ident or 0)
 os.register_at_fork(after_in_child=_after_fork)
 
 

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, TypedDict
+from functools import partial
+from typing import Any
 
-import numpy as np
 import numpy.typing as npt
 from typing_extensions import Self, Unpack
 
-from . import _native
-from ._asyncio import resolve
+from . import _arrays, _native
+from ._asyncio import Follower
 from ._callbacks import synchronous
-from .base import _SUBSCRIPTIONS, BaseLog, Producer, StreamName, forget_subscriptions
-from .errors import ClosedError, InvalidArgumentError
+from .base import _SUBSCRIPTIONS, BaseLog, CommonOptions, Producer, StreamName, forget_subscriptions, timeout_after
+from .errors import ClosedError
 from .records import Metadata, Operation, OperationRecord
 
 
-class ClientOptions(TypedDict, total=False):
+class ClientOptions(CommonOptions, total=False):
     """Options for connecting to a log service or PostgreSQL."""
 
     deadline: float
@@ -70,17 +70,22 @@ class Subscription:
                 return False
         return True
 
-    def unsubscribe(self) -> None:
-        """End the subscription and wait for a running callback to return."""
+    def unsubscribe(self, timeout: float | None = None) -> bool:
+        """End the subscription and wait for a running callback, for at most ``timeout`` seconds.
+
+        Returns ``False`` if the wait timed out.
+        """
         with suppress(ClosedError):  # Closing the log has already ended the subscription.
-            self._store.unsubscribe(self.id)
+            if not self._store.unsubscribe(self.id, timeout):
+                return False
         _SUBSCRIPTIONS.discard((self._store, self.id))
+        return True
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *exc_info: object) -> None:
-        self.unsubscribe()
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.unsubscribe(timeout_after(error))
 
     def __repr__(self) -> str:
         return f"<Subscription {self.id}, {self.status['state']}>"
@@ -100,8 +105,7 @@ class Ingest(BaseLog):
     def connect(cls, address: str, **options: Unpack[ClientOptions]) -> Self:
         """Connect to a log service (``http://host:port``) or PostgreSQL (``postgres://user@hosts/db``).
 
-        The guarantees are the same as for a local log, but ``sync``, ``compact``, ``stat`` and
-        ``stream_names`` are unavailable.
+        The guarantees are the same as for a local log, but ``sync`` and ``stat`` are unavailable.
 
         Raises:
             UnreachableError: The server could not be reached before the deadline.
@@ -115,7 +119,7 @@ class Ingest(BaseLog):
     def submit(
         self,
         collection: StreamName,
-        records: Iterable[OperationRecord],
+        records: Iterable[OperationRecord | _native.LogRecord],
         *,
         producer: Producer | None = None,
         next_offset: int | None = None,
@@ -127,7 +131,7 @@ class Ingest(BaseLog):
 
         Args:
             collection: The collection's name or UUID.
-            records: The operations to store.
+            records: The operations to store. Records that were read from a log are copied exactly.
             producer: A producer ID and sequence number, which make it safe to retry the call.
             next_offset: If set, the batch is written only if its first record gets this log offset.
 
@@ -136,18 +140,18 @@ class Ingest(BaseLog):
             OffsetConflictError: ``next_offset`` did not match. Nothing was written.
             OutcomeUnknownError: A remote log did not respond. Retry with the same ``producer``.
         """
-        batch = _native.Batch.from_dicts(records)
+        batch = _native.Batch.from_dicts(list(records))
         return self._append(collection, batch, producer, next_offset) if batch else range(0)
 
     def submit_columns(
         self,
         collection: StreamName,
-        ids: Sequence[str],
+        ids: Iterable[str],
         *,
         embeddings: npt.ArrayLike | None = None,
-        documents: Sequence[str | None] | None = None,
-        uris: Sequence[str | None] | None = None,
-        metadatas: Sequence[Metadata | None] | None = None,
+        documents: Iterable[str | None] | None = None,
+        uris: Iterable[str | None] | None = None,
+        metadatas: Iterable[Metadata | None] | None = None,
         operation: Operation = "upsert",
         producer: Producer | None = None,
         next_offset: int | None = None,
@@ -156,7 +160,8 @@ class Ingest(BaseLog):
 
         ``embeddings`` has shape ``(len(ids), dimensions)``, and the other columns have one item per ID. A
         C-contiguous float32 array is read without copying, so it must not be modified during the call.
-        Other numeric arrays are converted to float32.
+        Other numeric arrays are converted to float32. Columns may also come from pandas, polars or pyarrow,
+        and a null row means that the record has no such field.
         """
         batch = _column_batch(operation, ids, embeddings, documents, uris, metadatas)
         return self._append(collection, batch, producer, next_offset) if batch else range(0)
@@ -164,24 +169,28 @@ class Ingest(BaseLog):
     async def submit_async(
         self,
         collection: StreamName,
-        records: Iterable[OperationRecord],
+        records: Iterable[OperationRecord | _native.LogRecord],
         *,
         producer: Producer | None = None,
         next_offset: int | None = None,
     ) -> range:
-        """Submit records without blocking the event loop. Concurrent calls share a sync."""
-        batch = _native.Batch.from_dicts(records)
+        """Submit records without blocking the event loop.
+
+        Concurrent calls share a sync, and are written to a collection in the order in which they started. A
+        cancelled call writes its whole batch or nothing; use ``producer`` to retry it safely.
+        """
+        batch = _native.Batch.from_dicts(list(records))
         return await self._append_async(collection, batch, producer, next_offset) if batch else range(0)
 
     async def submit_columns_async(
         self,
         collection: StreamName,
-        ids: Sequence[str],
+        ids: Iterable[str],
         *,
         embeddings: npt.ArrayLike | None = None,
-        documents: Sequence[str | None] | None = None,
-        uris: Sequence[str | None] | None = None,
-        metadatas: Sequence[Metadata | None] | None = None,
+        documents: Iterable[str | None] | None = None,
+        uris: Iterable[str | None] | None = None,
+        metadatas: Iterable[Metadata | None] | None = None,
         operation: Operation = "upsert",
         producer: Producer | None = None,
         next_offset: int | None = None,
@@ -212,18 +221,20 @@ class Ingest(BaseLog):
         while batch := pull.try_next():
             yield batch
 
-    async def follow(
+    def follow(
         self,
         collection: StreamName,
         start: int | str | None = 0,
         end: int | None = None,
         *,
         max_batch_records: int = 1024,
-    ) -> AsyncIterator[_native.Records]:
-        """Yield batches of existing records, then wait for new ones. See ``subscribe`` for ``start``."""
-        pull = self._store.pull(collection, start, end, max_batch_records)
-        while batch := await resolve(pull.next()):
-            yield batch
+    ) -> Follower:
+        """Return an asynchronous iterator over batches of existing records and then new ones.
+
+        See ``subscribe`` for ``start``, which is resolved when the iteration begins. After a timeout, a
+        cancellation or a ``RetryError``, the same iterator continues without losing records.
+        """
+        return Follower(partial(self._store.pull_async, collection, start, end, max_batch_records))
 
     def subscribe(
         self,
@@ -249,7 +260,8 @@ class Ingest(BaseLog):
             dead_letter: If set, ``PermanentError`` splits the batch until a single record fails. This
                 function receives that record and the error message, and delivery continues after it.
             **options: ``inline=True`` runs the callback before ``submit`` returns. ``advance_cursor=True``
-                advances the ``start`` cursor after each successful call. The others are ``id``,
+                advances the ``start`` cursor after each successful call, and ``purge=True`` then purges
+                what all cursors have consumed. The others are ``id``,
                 ``max_batch_records``, ``max_batch_bytes``, ``max_attempts``, and ``initial_backoff`` and
                 ``max_backoff`` in seconds. ``linger`` is how many seconds a partial batch waits to fill.
 
@@ -258,13 +270,7 @@ class Ingest(BaseLog):
             PurgedError: Records after ``start`` have been purged.
         """
         if dead_letter is not None:
-            synchronous(dead_letter)  # type: ignore[arg-type]  # Rejects an unsuitable function early.
-
-            def divert(rejected: tuple[_native.Records, str]) -> object:
-                (record,), message = rejected
-                return dead_letter(record, message)
-
-            options["dead_letter"] = synchronous(divert)
+            options["dead_letter"] = synchronous(dead_letter)
         subscription = self._store.subscribe(
             collection, synchronous(consume), {"start": start, "end": end} | options
         )
@@ -279,23 +285,17 @@ class Ingest(BaseLog):
 
 def _column_batch(
     operation: Operation,
-    ids: Sequence[str],
+    ids: Iterable[str],
     embeddings: npt.ArrayLike | None,
-    documents: Sequence[str | None] | None,
-    uris: Sequence[str | None] | None,
-    metadatas: Sequence[Metadata | None] | None,
+    documents: Iterable[str | None] | None,
+    uris: Iterable[str | None] | None,
+    metadatas: Iterable[Metadata | None] | None,
 ) -> _native.Batch:
-    if isinstance(ids, str):
-        raise InvalidArgumentError(f"ids: expected a sequence of str, found {ids!r}")
-    array = None
-    if embeddings is not None:
-        source = np.atleast_1d(np.asarray(embeddings))
-        if source.dtype.kind not in "fiu":
-            raise InvalidArgumentError(f"embeddings: expected a real numeric dtype, found {source.dtype}")
-        with np.errstate(over="ignore"):
-            array = np.ascontiguousarray(source, dtype=np.float32)
-        if array.dtype != source.dtype and (overflow := np.isinf(array) & np.isfinite(source)).any():
-            raise InvalidArgumentError(
-                f"embeddings: expected values in the float32 range, found {source[overflow][0]}"
-            )
-    return _native.Batch.from_columns(operation, ids, array, documents, uris, metadatas)
+    return _native.Batch.from_columns(
+        operation,
+        _arrays.strings("ids", ids, nullable=False),
+        None if embeddings is None else _arrays.matrix(embeddings),
+        None if documents is None else _arrays.strings("documents", documents, nullable=True),
+        None if uris is None else _arrays.strings("uris", uris, nullable=True),
+        None if metadatas is None else _arrays.column("metadatas", metadatas, "dicts"),
+    )

@@ -43,7 +43,7 @@ class Log(BaseLog):
         producer: Producer | None = None,
         next_offset: int | None = None,
     ) -> range:
-        """Append records without blocking the event loop. Concurrent calls share a sync."""
+        """Append records without blocking the event loop. See ``Ingest.submit_async``."""
         return await self._append_async(stream, _batch(payloads), producer, next_offset)
 
     def read(

@@ -73,6 +73,8 @@ def client(
     systems = SharedSystemClient._identifier_to_system
     key = SharedSystemClient._get_identifier_from_settings(config)
     existing = systems.get(key)
+    if existing and any(isinstance(log, StrataLog) and log.is_removed() for log in existing.components()):
+        systems.pop(key).stop()
     try:
         return chromadb.PersistentClient(directory, config)
     except BaseException:

@@ -6,9 +6,11 @@ The reference for correct behaviour is the default ``PersistentClient`` of chrom
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Sequence
+from contextlib import suppress
 from threading import RLock
-from typing import Any
+from typing import Any, cast
 from uuid import UUID
 
 import numpy as np
@@ -34,13 +36,14 @@ from chromadb.execution.expression.plan import KNNPlan
 from chromadb.quota import Action
 from chromadb.segment import MetadataReader, VectorReader
 from chromadb.segment.impl.manager.local import LocalSegmentManager
-from chromadb.types import Collection, OperationRecord, RequestVersionContext
+from chromadb.types import Collection, OperationRecord, RequestVersionContext, SegmentScope
 from overrides import override
 
-from ...errors import InvalidArgumentError, RetryError
+from ...base import logger
+from ...errors import Error, InvalidArgumentError, PurgedError, RetryError
 from . import validation
 from .directory import CODEC
-from .segments import SegmentManager
+from .segments import PersistentVectorSegment, SegmentManager
 from .strata_log import StrataLog
 
 _MAX_GET_ATTEMPTS = 10
@@ -70,8 +73,8 @@ class CheckedAPI(SegmentAPI):
         validation.check_collection_metadata(metadata)
         configuration = validation.resolve_configuration(configuration or {}, metadata or {})
         with _CATALOG_LOCK:
-            return super().create_collection(
-                name, None, configuration, metadata, get_or_create, tenant, database
+            return self._with_index_parameters(
+                super().create_collection(name, None, configuration, metadata, get_or_create, tenant, database)
             )
 
     @override
@@ -80,7 +83,7 @@ class CheckedAPI(SegmentAPI):
     ) -> Collection:
         if not name:  # SegmentAPI matches an empty name with every collection.
             raise NotFoundError(f"Collection {name!r} does not exist.")
-        return super().get_collection(name, tenant, database)
+        return self._with_index_parameters(super().get_collection(name, tenant, database))
 
     @override
     def get_collection_by_id(
@@ -89,7 +92,7 @@ class CheckedAPI(SegmentAPI):
         collection = super().get_collection_by_id(UUID(str(collection_id)), tenant, database)
         if (collection.tenant, collection.database) != (tenant, database):
             raise NotFoundError(f"Collection {collection_id} does not exist.")
-        return collection
+        return self._with_index_parameters(collection)
 
     @override
     def list_collections(
@@ -100,14 +103,44 @@ class CheckedAPI(SegmentAPI):
         database: str = DEFAULT_DATABASE,
     ) -> Sequence[Collection]:
         validation.check_page(limit, offset)
-        return super().list_collections(limit, offset, tenant, database)
+        collections = super().list_collections(limit, offset, tenant, database)
+        return [self._with_index_parameters(collection) for collection in collections]
+
+    def _with_index_parameters(self, collection: Collection) -> Collection:
+        """Report the index's actual parameters, which Chroma's ``SegmentAPI`` omitted or stored incorrectly.
+
+        Frameworks such as LangChain need the distance function to compute relevance scores.
+        """
+        for segment in self._sysdb.get_segments(collection=collection.id, scope=SegmentScope.VECTOR):
+            collection.configuration_json.update(hnsw=validation.index_parameters(segment), spann=None)
+        return collection
 
     @override
     def delete_collection(
         self, name: str, tenant: str = DEFAULT_TENANT, database: str = DEFAULT_DATABASE
     ) -> None:
         with _CATALOG_LOCK:
-            super().delete_collection(self.get_collection(name, tenant, database).name, tenant, database)
+            collection = self.get_collection(name, tenant, database)
+            # Chroma leaves the documents in its database unless their segment is loaded.
+            with suppress(PurgedError):
+                self._manager.get_segment(collection.id, MetadataReader)  # type: ignore[type-abstract]
+            super().delete_collection(name, tenant, database)
+
+    @override
+    def stop(self) -> None:
+        if self._running and self._producer._running and not self._producer.is_removed():
+            self._purge_superseded()
+        super().stop()
+
+    def _purge_superseded(self) -> None:
+        """Purge deleted and overwritten records now, instead of waiting for ``sync_threshold`` more writes."""
+        for segment in list(self._manager._instances.values()):
+            if isinstance(segment, PersistentVectorSegment) and segment.has_superseded_records:
+                try:
+                    segment.save()
+                    self._producer.purge_log(cast(UUID, segment._collection))
+                except (OSError, sqlite3.Error, Error) as error:
+                    logger.warning("failed to purge collection %s: %s", segment._collection, error)
 
     @override
     def _modify(

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import shutil
 import sqlite3
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -144,13 +146,32 @@ def open_store(settings: Settings, db: SqliteDB, max_batch_records: int) -> _nat
     store = _native.Store.open(log_dir, False, options)
     try:
         _check_not_behind(directory, store, applied)
-        for stream, count in store.streams():
-            if count and stream not in collections:
+        for stream in record_counts(store):
+            if stream not in collections:
                 store.delete(stream)  # A crash interrupted the deletion of this collection.
+        _erase_queue(db)
     except BaseException:
         store.close()
         raise
     return store
+
+
+def record_counts(store: _native.Store) -> dict[str, int]:
+    """Return the number of unpurged records in each non-empty stream."""
+    return {stream: end - first for stream, _, _, first, end in store.streams() if end > first}
+
+
+def storage_paths(directory: str) -> list[str]:
+    """Return the paths of the database file and the local log."""
+    return [os.path.join(directory, name) for name in ("chroma.sqlite3", _LOG_DIR)]
+
+
+def _erase_queue(db: SqliteDB) -> None:
+    """Erase the imported rows, which would otherwise keep the text of deleted records forever."""
+    with db.tx() as cursor:
+        if cursor.execute("SELECT 1 FROM embeddings_queue LIMIT 1").fetchone():
+            cursor.execute("PRAGMA secure_delete = ON").fetchall()
+            cursor.execute("DELETE FROM embeddings_queue")
 
 
 def connect_store(settings: Settings, db: SqliteDB, address: str, options: dict[str, Any]) -> _native.Store:
@@ -226,7 +247,7 @@ def _quarantine_log(directory: str) -> None:
     if not os.path.isdir(log_dir):
         return
     with closing(_native.Store.open(log_dir, False, {})) as store:
-        total = sum(count for _, count in store.streams())
+        total = sum(record_counts(store).values())
     if total == 0:
         _remove_log(directory)
         return
@@ -369,7 +390,7 @@ def leave(path: str | os.PathLike[str]) -> int:
     with closing(store), closing(sqlite3.connect(file, isolation_level=None)) as db:
         db.execute("BEGIN IMMEDIATE")  # An implicit transaction would not include the DROP.
         owner = _read_guard(db)
-        counts = {stream: count for stream, count in store.streams() if count}
+        counts = record_counts(store)
         was_reset = owner is None and not counts  # A reset has already re-enabled Chroma's queue.
         if not was_reset and (owner is None or _SERVICE_OWNER in owner):
             raise RuntimeError(
@@ -391,7 +412,8 @@ def leave(path: str | os.PathLike[str]) -> int:
 
 def _to_row(topic: str, log_record: dict[str, Any]) -> Row:
     record = log_record["record"]
-    vector, metadata = record["embedding"], record["metadata"]
+    vector = record["embedding"]
+    metadata = {key: _finite(value) for key, value in (record["metadata"] or {}).items()}
     return Row(
         log_record["log_offset"],
         _OPERATIONS.index(record["operation"]),
@@ -401,3 +423,15 @@ def _to_row(topic: str, log_record: dict[str, Any]) -> Row:
         None if vector is None else record["encoding"].value,
         json.dumps(metadata) if metadata else None,
     )
+
+
+def _finite(value: Any) -> Any:
+    """Replace the numbers that JSON lacks, because the default client cannot read a queue that has them.
+
+    NaN becomes null, as it does in SQLite, and infinity becomes the nearest finite number.
+    """
+    if isinstance(value, list):
+        return [item for item in map(_finite, value) if item is not None]
+    if isinstance(value, float) and not math.isfinite(value):
+        return None if math.isnan(value) else math.copysign(sys.float_info.max, value)
+    return value

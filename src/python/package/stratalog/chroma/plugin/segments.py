@@ -182,6 +182,9 @@ class VectorSegment(LocalHnswSegment):
 class PersistentVectorSegment(VectorSegment, PersistentLocalHnswSegment):
     """Saves the index every ``sync_threshold`` records. A full disk leaves the previous save intact."""
 
+    has_superseded_records = False
+    """Whether a record since the last save may have deleted or overwritten an earlier one."""
+
     @override
     def _init_index(self, dimensionality: int) -> None:
         super()._init_index(dimensionality)
@@ -194,16 +197,23 @@ class PersistentVectorSegment(VectorSegment, PersistentLocalHnswSegment):
         pending = [record for record in records if record["log_offset"] > self._max_seq_id]
         while True:
             if self._num_log_records_since_last_persist >= self._sync_threshold:
-                if self._index is not None:
-                    with WriteRWLock(self._lock):
-                        self._persist()
-                self._num_log_records_since_last_persist = 0
+                self.save()
             if not pending:
                 return
             chunk = pending[: self._sync_threshold - self._num_log_records_since_last_persist]
             super()._write_records(chunk)
             self._num_log_records_since_last_persist += len(chunk)
+            if any(record["record"]["operation"] != Operation.ADD for record in chunk):
+                self.has_superseded_records = True
             del pending[: len(chunk)]
+
+    def save(self) -> None:
+        """Make the records that have been applied durable."""
+        with WriteRWLock(self._lock):
+            if self._index is not None:
+                self._persist()
+            self._num_log_records_since_last_persist = 0
+            self.has_superseded_records = False
 
     @override
     def _persist(self) -> None:

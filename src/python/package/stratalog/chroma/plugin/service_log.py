@@ -76,6 +76,11 @@ class ServiceLog(StrataLog):
                 store.purge(collection_id, None)
 
     @override
+    def delete_log(self, collection_id: UUID | str) -> None:
+        super().delete_log(collection_id)
+        self._collections.discard(UUID(str(collection_id)))  # Its cursor was deleted too.
+
+    @override
     def counts(self) -> dict[UUID, int]:
         counts = {collection: self._store().backlog(collection, "") for collection in self._collections}
         return {collection: count for collection, count in counts.items() if count > 0}

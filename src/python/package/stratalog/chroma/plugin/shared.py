@@ -5,17 +5,19 @@ Chroma allows several systems per directory, and all in-memory systems share a s
 
 from __future__ import annotations
 
-import atexit
 import os
+import sqlite3
 from collections.abc import Callable
+from contextlib import suppress
 from threading import RLock
 
 from chromadb.config import Settings
 from chromadb.db.impl.sqlite import SqliteDB
 
 from ... import _native
-from ...base import close_stores
-from .directory import restore_guard
+from ...base import close_at_exit, logger
+from ...errors import Error
+from .directory import restore_guard, storage_paths
 
 _LOCK = RLock()
 
@@ -23,13 +25,6 @@ Key = tuple[str | None, str | None]
 """The directory (``None`` if in memory) and the service address (``None`` if local)."""
 
 _OPEN_LOGS: dict[Key, SharedLog] = {}
-
-
-@atexit.register
-def _close_all() -> None:
-    """Close the logs of unclosed clients while their threads can still call into the interpreter."""
-    close_stores([shared.store for shared in _OPEN_LOGS.values()])
-
 
 os.register_at_fork(after_in_child=_OPEN_LOGS.clear)
 
@@ -42,6 +37,12 @@ class SharedLog:
         self.guarded = True
         self._key = key
         self._ref_count = 0
+        paths = [] if key[0] is None else storage_paths(key[0])
+        self._files = {path: os.stat(path) for path in paths if os.path.exists(path)}
+        # A new database could reuse the inode number unless the file stays open. Closing a plain descriptor
+        # would release SQLite's locks.
+        self._database = sqlite3.connect(paths[0] if paths else ":memory:", check_same_thread=False)
+        close_at_exit(store)
 
     @staticmethod
     def acquire(
@@ -51,11 +52,30 @@ class SharedLog:
         key = (os.path.realpath(settings.persist_directory) if settings.is_persistent else None, service)
         with _LOCK:
             shared = _OPEN_LOGS.get(key)
+            if shared is not None and shared.is_removed():
+                shared._close()
+                shared = None
             if shared is None:
                 shared = SharedLog(key, open_store())
                 _OPEN_LOGS[key] = shared
             shared._ref_count += 1
             return shared
+
+    def is_removed(self) -> bool:
+        """Return whether the database or its log was removed or replaced after it was opened."""
+        try:
+            return not all(os.path.samestat(os.stat(path), stat) for path, stat in self._files.items())
+        except FileNotFoundError:
+            return True
+
+    def erase_purged(self) -> None:
+        """Erase purged and deleted records from a local log's files. A service compacts its own log."""
+        directory, service = self._key
+        if directory is not None and service is None and not self.store.is_closed():
+            try:
+                _native.compact(self.store, {})
+            except Error as error:  # The deletion itself has succeeded.
+                logger.warning("failed to erase deleted records from the log in %s: %s", directory, error)
 
     def ensure_guard(self, db: SqliteDB) -> None:
         """Restore the guard trigger if a reset has dropped it. Call this before writing."""
@@ -68,6 +88,16 @@ class SharedLog:
         """Release a reference, closing the log if it was the last one."""
         with _LOCK:
             self._ref_count -= 1
-            if self._ref_count == 0:
-                del _OPEN_LOGS[self._key]
+            if self._ref_count == 0 and _OPEN_LOGS.get(self._key) is self:
+                self._close()
+
+    def _close(self) -> None:
+        del _OPEN_LOGS[self._key]
+        is_removed = self.is_removed()
+        self._database.close()
+        if is_removed:
+            with suppress(Error):  # The final checkpoint has no directory to go to.
                 self.store.close()
+        else:
+            self.erase_purged()
+            self.store.close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import sqlite3
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from threading import RLock
 from uuid import UUID, uuid4
@@ -14,13 +15,14 @@ from chromadb.config import System, get_class
 from chromadb.db.impl.sqlite import SqliteDB
 from chromadb.errors import BatchSizeExceededError
 from chromadb.ingest import Consumer, ConsumerCallbackFn, Producer
+from chromadb.segment import SegmentImplementation
 from chromadb.types import OperationRecord, SeqId
 from overrides import override
 
 from ... import _native
 from ..._callbacks import synchronous
-from ...errors import BatchSizeError, Error, InvalidArgumentError, RetryError
-from .directory import CODEC, check_directory, has_queue, open_store
+from ...errors import BatchSizeError, ClosedError, Error, InvalidArgumentError, PurgedError, ReopenError, RetryError
+from .directory import CODEC, check_directory, has_queue, open_store, record_counts
 from .shared import SharedLog
 from .validation import list_metadata_error
 from .watermarks import Watermarks
@@ -51,7 +53,8 @@ class _Subscription:
 
     def cancel(self) -> None:
         self.cancelled = True
-        self.store.unsubscribe(self.id)
+        with suppress(ClosedError):
+            self.store.unsubscribe(self.id)
 
     def catch_up(self, acknowledged: SeqId) -> None:
         with self.lock:
@@ -132,8 +135,7 @@ class StrataLog(Producer, Consumer):
         with self._lock:
             self._watermarks.close()
             if self._log is not None:
-                for subscription in list(self._subscriptions):
-                    self.unsubscribe(subscription)
+                self._unsubscribe_all()
                 self._log.release()
                 self._log = None
 
@@ -142,10 +144,12 @@ class StrataLog(Producer, Consumer):
         """Clear the log and leave it running, as Chroma's database does even if it was stopped."""
         super().reset_state()
         self.start()
+        self._unsubscribe_all()
         self._clear(self._store())
         self._acknowledged.clear()
         self._watermarks.close()
         if self._log is not None:
+            self._log.erase_purged()
             self._log.guarded = False  # The database drops the guard trigger along with its tables.
 
     @override
@@ -194,6 +198,8 @@ class StrataLog(Producer, Consumer):
     def delete_log(self, collection_id: UUID | str) -> None:  # Chroma's database passes a string.
         self._store().delete(collection_id)
         self._acknowledged.pop(UUID(str(collection_id)), None)
+        if self._log is not None:
+            self._log.erase_purged()
 
     @override
     def subscribe(
@@ -208,7 +214,17 @@ class StrataLog(Producer, Consumer):
         id = id or uuid4()
         position = None if start is None else max(start, 0)
         subscription = _Subscription(store, str(id), collection_id, synchronous(consume_fn), position, end)
-        subscription.start()
+        while True:
+            try:
+                subscription.start()
+                break
+            except PurgedError as error:
+                # min_seqid() means the oldest remaining record, but a segment is incomplete without them all.
+                if position != 0 or isinstance(getattr(consume_fn, "__self__", None), SegmentImplementation):
+                    raise
+                if end is not None and end <= error.seq_id:
+                    return id
+                subscription.position = error.seq_id
         self._subscriptions[id] = subscription
         store.deliver(collection_id)  # Backfill now, because Chroma queries the segment next.
         return id
@@ -238,7 +254,15 @@ class StrataLog(Producer, Consumer):
 
     def counts(self) -> dict[UUID, int]:
         """Return the number of unpurged records in each non-empty collection."""
-        return {UUID(stream): count for stream, count in self._store().streams() if count > 0}
+        return {UUID(stream): count for stream, count in record_counts(self._store()).items()}
+
+    def is_removed(self) -> bool:
+        """Return whether the database or its log was removed or replaced while this component was running."""
+        return self._log is not None and self._log.is_removed()
+
+    def _unsubscribe_all(self) -> None:
+        for subscription in list(self._subscriptions):
+            self.unsubscribe(subscription)
 
     def _has_segments(self, collection_id: UUID) -> bool:
         return bool(self.require(SqliteDB).get_segments(collection=collection_id))
@@ -272,6 +296,11 @@ class StrataLog(Producer, Consumer):
     def _store(self) -> _native.Store:
         if not self._running:
             raise RuntimeError("Component not running")
+        if self.is_removed():
+            raise ReopenError(
+                f"the database in {self._settings.persist_directory} was removed or replaced while it was "
+                "open; close this client and create a new one"
+            )
         if self._log is None or not self._log.guarded:
             with self._lock:
                 db = self.require(SqliteDB)

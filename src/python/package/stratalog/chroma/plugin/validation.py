@@ -97,6 +97,11 @@ def _check_hnsw_parameter(name: str, value: Any) -> None:
         raise InvalidArgumentError(f"HNSW {name} must be {kind} from {low} to {high}, not {value!r}")
 
 
+def index_parameters(segment: Segment) -> dict[str, Any]:
+    """Return the parameters of a vector segment in the form of ``configuration["hnsw"]``."""
+    return _HNSW_DEFAULTS | hnsw_from_metadata(segment["metadata"] or {})
+
+
 def check_index_space(collection: Collection, segment: Segment) -> None:
     """Reject an index that Chroma's ``SegmentAPI`` built without the configured distance function."""
     configuration = collection.configuration_json

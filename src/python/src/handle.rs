@@ -1,0 +1,166 @@
+//! Selects the thread on which each call to a log runs.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use pyo3::prelude::*;
+use stratalog::ingest::{self, Error, Ingest, SubmitOptions};
+use stratalog::{Appended, Error as LogError, StreamId};
+
+use crate::batch::Batch;
+use crate::callback::Interrupt;
+use crate::errors::exception;
+use crate::pending::Pending;
+use crate::pool::{self, Pool};
+use crate::store::Stream;
+
+const MAX_POLL_THREADS: usize = 16;
+const MAX_CACHED_NAMES: usize = 100_000;
+
+/// A batch's first SeqId, first log offset and record count.
+pub(crate) type AppendedTuple = (u64, u64, u64);
+
+/// An open log and the state that its calls share.
+pub(crate) struct Handle {
+    pub(crate) ingest: Ingest,
+    /// A single thread that submits the asynchronous appends that may block, in the order of the calls.
+    pub(crate) queue: Pool,
+    /// Has one additional reference for each append in `queue`.
+    queued: Arc<()>,
+    /// Polls the futures that may read from storage or run inline callbacks.
+    pub(crate) polls: Pool,
+    /// An entry is alive while its stream has an inline subscription.
+    inline: Mutex<HashMap<StreamId, Weak<Interrupt>>>,
+    /// The streams whose names are registered, which saves a request for each remote append.
+    named: Mutex<HashSet<StreamId>>,
+}
+
+impl Handle {
+    pub(crate) fn new(ingest: Ingest) -> PyResult<Arc<Self>> {
+        Ok(Arc::new(Handle {
+            ingest,
+            queue: Pool::new(1)?,
+            queued: Arc::default(),
+            polls: Pool::new(MAX_POLL_THREADS)?,
+            inline: Mutex::default(),
+            named: Mutex::default(),
+        }))
+    }
+
+    /// Stores the name of a stream that is about to be written, so that it can be listed.
+    pub(crate) fn register(&self, stream: &Stream) -> ingest::Result<StreamId> {
+        let named = || self.named.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(name) = &stream.name else { return Ok(stream.id) };
+        if self.ingest.log().is_some() {
+            return self.ingest.name_collection(name);
+        }
+        if !named().contains(&stream.id) {
+            self.ingest.name_collection(name)?;
+            let mut named = named();
+            if named.len() >= MAX_CACHED_NAMES {
+                named.clear();
+            }
+            named.insert(stream.id);
+        }
+        Ok(stream.id)
+    }
+
+    /// Marks `stream` as having an inline subscription for as long as the result is alive.
+    pub(crate) fn add_inline(&self, stream: StreamId) -> Arc<Interrupt> {
+        let mut inline = self.inline.lock().unwrap_or_else(PoisonError::into_inner);
+        if inline.len() == inline.capacity() {
+            inline.retain(|_, interrupt| interrupt.strong_count() > 0);
+        }
+        let interrupt = inline.get(&stream).and_then(Weak::upgrade).unwrap_or_default();
+        inline.insert(stream, Arc::downgrade(&interrupt));
+        interrupt
+    }
+
+    fn inline(&self, stream: StreamId) -> Option<Arc<Interrupt>> {
+        self.inline.lock().unwrap_or_else(PoisonError::into_inner).get(&stream)?.upgrade()
+    }
+
+    /// Runs `operation` with the GIL released. Signals can interrupt it if the log is remote.
+    pub(crate) fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        py: Python<'_>,
+        operation: impl FnOnce(&Handle) -> ingest::Result<T> + Send + 'static,
+    ) -> PyResult<T> {
+        let result = if self.ingest.log().is_some() {
+            py.detach(|| self.refresh().and_then(|()| operation(self)))
+        } else {
+            let this = Arc::clone(self);
+            pool::interruptible(py, move || operation(&this))?
+        };
+        result.map_err(exception)
+    }
+
+    /// Like [`run`](Self::run), for an operation that runs the inline callbacks of `stream` on this thread.
+    pub(crate) fn run_delivering<T: Send + 'static>(
+        self: &Arc<Self>,
+        py: Python<'_>,
+        stream: StreamId,
+        operation: impl FnOnce(&Handle) -> ingest::Result<T> + Send + 'static,
+    ) -> PyResult<T> {
+        let Some(interrupt) = self.inline(stream) else { return self.run(py, operation) };
+        let result = py.detach(|| self.refresh().and_then(|()| operation(self)));
+        interrupt.check()?;
+        result.map_err(exception)
+    }
+
+    /// Updates a read-only log with the writer's latest commits.
+    pub(crate) fn refresh(&self) -> ingest::Result<()> {
+        match self.ingest.log() {
+            Some(log) if !self.ingest.is_nonblocking() => Ok(log.refresh().map(drop)?),
+            _ => Ok(()),
+        }
+    }
+
+    /// Starts an append without blocking. It is written after those of all earlier calls.
+    pub(crate) fn submit(
+        self: &Arc<Self>,
+        py: Python<'_>,
+        stream: Stream,
+        batch: &Batch,
+        options: SubmitOptions,
+    ) -> Pending {
+        let (id, this, batch) = (stream.id, Arc::clone(self), Arc::clone(&batch.0));
+        let submit = move |options| this.ingest.submit_batch_async(this.register(&stream)?, &batch, &options);
+        let is_first = self.ingest.is_nonblocking() && Arc::strong_count(&self.queued) == 1;
+        match is_first.then(|| py.detach(|| submit(options.clone().fail_if_full()))) {
+            None | Some(Err(Error::Log(LogError::QueueFull { .. }))) => {
+                let queued = Arc::clone(&self.queued);
+                let job = self.queue.run(move || {
+                    let _queued = queued;
+                    submit(options)
+                });
+                self.complete(id, job)
+            }
+            Some(submitted) => self.complete(id, std::future::ready(Ok(submitted))),
+        }
+    }
+
+    fn complete(
+        self: &Arc<Self>,
+        stream: StreamId,
+        submitted: impl Future<Output = PyResult<ingest::Result<ingest::PendingSubmit>>> + Send + 'static,
+    ) -> Pending {
+        let (polls, interrupt) = (self.polls.clone(), self.inline(stream));
+        Pending::new(async move {
+            let pending = submitted.await?.map_err(exception)?;
+            let result = match interrupt {
+                Some(interrupt) => {
+                    let result = polls.drive(pending).await?;
+                    interrupt.check()?;
+                    result
+                }
+                None => pending.await,
+            };
+            result.map(appended_tuple).map_err(exception)
+        })
+    }
+}
+
+pub(crate) fn appended_tuple(appended: Appended) -> AppendedTuple {
+    (appended.first_seq_id.0, appended.first_log_offset.0, appended.count.into())
+}

@@ -1,0 +1,79 @@
+//! Safe use of the interpreter around signals and shutdown.
+//!
+//! Before version 3.14, Python calls `pthread_exit` in any thread that needs the GIL during finalization, and
+//! unwinding through Rust frames aborts the process. Any bytecode can release the GIL, so this crate runs
+//! Python code only through [`call`], and the package turns iterables into lists before passing them in.
+#![allow(unsafe_code, reason = "PyO3 declares these functions as unable to unwind, or not at all")]
+
+use std::ffi::c_ulong;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::{mem, thread};
+
+use pyo3::exceptions::PyRuntimeError;
+use pyo3::ffi::PyObject;
+use pyo3::prelude::*;
+use pyo3::types::PyTuple;
+
+unsafe extern "C-unwind" {
+    fn PyObject_CallObject(function: *mut PyObject, args: *mut PyObject) -> *mut PyObject;
+    safe fn PyThread_get_thread_ident() -> c_ulong;
+}
+
+static MAIN_THREAD: AtomicUsize = AtomicUsize::new(0);
+static EXITING: AtomicBool = AtomicBool::new(false);
+
+/// Records the identifier of the thread that handles signals and finalizes the interpreter.
+#[pyfunction]
+pub(crate) fn set_main_thread(ident: usize) {
+    MAIN_THREAD.store(ident, Ordering::Relaxed);
+}
+
+pub(crate) fn is_main_thread() -> bool {
+    PyThread_get_thread_ident() as usize == MAIN_THREAD.load(Ordering::Relaxed)
+}
+
+/// Records that the package's exit handler is about to close all logs.
+#[pyfunction]
+pub(crate) fn begin_exit() {
+    EXITING.store(true, Ordering::SeqCst);
+}
+
+/// Returns whether the interpreter is exiting without waiting for the current thread.
+#[pyfunction]
+pub(crate) fn is_thread_abandoned() -> bool {
+    EXITING.load(Ordering::SeqCst) && !is_main_thread()
+}
+
+pub(crate) fn is_finalizing() -> bool {
+    // SAFETY: This function may be called at any time, without the GIL.
+    unsafe { pyo3::ffi::Py_IsInitialized() == 0 }
+}
+
+/// Like `Python::attach`, but fails instead of panicking during finalization.
+pub(crate) fn attach<T>(run: impl FnOnce(Python<'_>) -> PyResult<T>) -> PyResult<T> {
+    Python::try_attach(run).unwrap_or_else(|| Err(PyRuntimeError::new_err("the interpreter is exiting")))
+}
+
+/// Calls a Python function. If finalization starts meanwhile, the thread sleeps until the process exits.
+pub(crate) fn call<'py>(
+    function: &Bound<'py, PyAny>,
+    args: impl IntoPyObject<'py, Output = Bound<'py, PyTuple>>,
+) -> PyResult<Bound<'py, PyAny>> {
+    let args = args.into_pyobject(function.py()).map_err(Into::<PyErr>::into)?;
+    let guard = ParkOnUnwind;
+    // SAFETY: The GIL is held, both objects are alive, and `args` is a tuple.
+    let result = unsafe { PyObject_CallObject(function.as_ptr(), args.as_ptr()) };
+    mem::forget(guard);
+    // SAFETY: The call returns a new reference, or null with an exception set.
+    unsafe { Bound::from_owned_ptr_or_err(function.py(), result) }
+}
+
+struct ParkOnUnwind;
+
+impl Drop for ParkOnUnwind {
+    fn drop(&mut self) {
+        loop {
+            thread::park();
+        }
+    }
+}

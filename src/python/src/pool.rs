@@ -1,0 +1,171 @@
+//! Background threads, which keep blocking calls off the event loop and let the main thread handle signals.
+
+use std::pin::Pin;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::{Duration, Instant};
+
+use pyo3::prelude::*;
+use stratalog::Error;
+use stratalog::ingest::Cancellation;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+
+use crate::errors::{exception, new_exception};
+use crate::process::ProcessLocal;
+use crate::{callback, interpreter};
+
+/// The longest time that a blocking call delays a signal handler.
+pub(crate) const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A pool that starts threads on demand and stops them when they are idle. Jobs start in order.
+#[derive(Clone)]
+pub(crate) struct Pool {
+    handle: Handle,
+    _owner: Arc<Owner>,
+}
+
+struct Owner(Option<Runtime>);
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl Pool {
+    pub(crate) fn new(max_threads: usize) -> PyResult<Pool> {
+        let mut builder = Builder::new_current_thread();
+        // The threads may run Python code, which expects the usual stack size of a POSIX thread.
+        builder.max_blocking_threads(max_threads).thread_name("stratalog-py").thread_stack_size(8 << 20);
+        let runtime = builder.build()?;
+        Ok(Pool { handle: runtime.handle().clone(), _owner: Arc::new(Owner(Some(runtime))) })
+    }
+
+    /// Queues a job whose result is not needed.
+    pub(crate) fn spawn(&self, job: impl FnOnce() + Send + 'static) {
+        // Boxing avoids instantiating tokio's task machinery for every closure.
+        drop(self.handle.spawn_blocking(Box::new(job) as Box<dyn FnOnce() + Send>));
+    }
+
+    /// Queues a job and returns a future for its result.
+    pub(crate) fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Job<T> {
+        Job(self.handle.spawn_blocking(job))
+    }
+
+    /// Awaits a future whose `poll` may block. It occupies a thread only while it is being polled.
+    pub(crate) async fn drive<T: Send + 'static>(
+        &self,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> PyResult<T> {
+        let (mut future, woken) = (Box::pin(future), Arc::new(Woken(Notify::new())));
+        loop {
+            let waker = Waker::from(Arc::clone(&woken));
+            let poll = move || (future.as_mut().poll(&mut Context::from_waker(&waker)), future);
+            match self.run(poll).await? {
+                (Poll::Ready(output), _) => return Ok(output),
+                (Poll::Pending, unfinished) => future = unfinished,
+            }
+            woken.0.notified().await;
+        }
+    }
+}
+
+struct Woken(Notify);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+/// The result of a job. Dropping it cancels the job, unless it has started.
+pub(crate) struct Job<T>(JoinHandle<T>);
+
+impl<T> Future for Job<T> {
+    type Output = PyResult<T>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<PyResult<T>> {
+        let poll = Pin::new(&mut self.0).poll(context);
+        poll.map_err(|error| if error.is_panic() { panicked() } else { exception(Error::Closed) })
+    }
+}
+
+impl<T> Drop for Job<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// A pool that is created on first use in each process.
+pub(crate) struct StaticPool {
+    max_threads: usize,
+    pool: Mutex<Option<ProcessLocal<Pool>>>,
+}
+
+impl StaticPool {
+    pub(crate) const fn new(max_threads: usize) -> Self {
+        StaticPool { max_threads, pool: Mutex::new(None) }
+    }
+
+    /// Returns the pool. `os.fork` also needs the GIL, so a child never inherits a locked mutex.
+    pub(crate) fn get(&self, _: Python<'_>) -> PyResult<Pool> {
+        let mut cached = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+        match cached.as_ref().and_then(ProcessLocal::try_get) {
+            Some(pool) => Ok(pool.clone()),
+            None => cached.insert(ProcessLocal::new(Pool::new(self.max_threads)?)).get().cloned(),
+        }
+    }
+}
+
+/// Runs a call that may block for a long time, with the GIL released.
+///
+/// If a signal handler raises an exception, this returns it and the call finishes in the background.
+pub(crate) fn interruptible<T: Send + 'static>(
+    py: Python<'_>,
+    call: impl FnOnce() -> T + Send + 'static,
+) -> PyResult<T> {
+    with_timeout(py, None, call)?.ok_or_else(panicked)
+}
+
+/// Like [`interruptible`], but returns `None` if the call is still running after `timeout`.
+pub(crate) fn with_timeout<T: Send + 'static>(
+    py: Python<'_>,
+    timeout: Option<Duration>,
+    call: impl FnOnce() -> T + Send + 'static,
+) -> PyResult<Option<T>> {
+    static CALLS: StaticPool = StaticPool::new(512);
+
+    // The hub avoids deadlocks by recognising the threads that are in a callback.
+    if callback::is_running() || (timeout.is_none() && !interpreter::is_main_thread()) {
+        return Ok(Some(py.detach(call)));
+    }
+    let (tx, rx) = mpsc::sync_channel(1);
+    let (cancellation, start) = (Cancellation::default(), Instant::now());
+    let token = cancellation.clone();
+    CALLS.get(py)?.spawn(move || drop(tx.send(token.scope(call))));
+    py.detach(move || {
+        loop {
+            match rx.recv_timeout(SIGNAL_CHECK_INTERVAL) {
+                Ok(output) => return Ok(Some(output)),
+                Err(RecvTimeoutError::Disconnected) => return Err(panicked()),
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+            if let Some(Err(error)) = Python::try_attach(|py| py.check_signals()) {
+                cancellation.cancel();
+                return Err(error);
+            }
+            if timeout.is_some_and(|timeout| start.elapsed() >= timeout) {
+                return Ok(None);
+            }
+        }
+    })
+}
+
+fn panicked() -> PyErr {
+    new_exception("InternalError", "a background thread panicked".to_owned(), &[])
+}
