@@ -3,12 +3,22 @@
 import os
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from uuid import uuid4
 
 import pytest
 import stratalog
+
+
+def files_containing(directory: Path, text: bytes) -> list[Path]:
+    """Return the files under ``directory`` that contain ``text``."""
+    found = []
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError, IsADirectoryError):  # An open log renames files in the background.
+            if text in path.read_bytes():
+                found.append(path)
+    return found
 
 
 @contextmanager

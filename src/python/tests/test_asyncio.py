@@ -6,8 +6,11 @@ import sys
 import threading
 from pathlib import Path
 
+import pytest
 import stratalog
 from stratalog import Ingest
+
+from .conftest import service
 
 
 def test_concurrent_submits_spawn_no_threads(tmp_path: Path) -> None:
@@ -84,3 +87,84 @@ def test_append_async(tmp_path: Path) -> None:
 
     with stratalog.Log.open(tmp_path) as log:
         assert asyncio.run(run(log)) == range(1, 3)
+
+
+def test_appends_keep_their_order_under_backpressure(tmp_path: Path) -> None:
+    async def run() -> list[range]:
+        async with stratalog.Log.open(tmp_path, queue_bytes=1 << 16) as log:
+            # A small batch could overtake a large one that is waiting for capacity.
+            appends = (log.append_async("events", bytes(k % 2 << 14), producer=(7, k)) for k in range(200))
+            return await asyncio.gather(*appends)
+
+    assert [seq_ids[0] for seq_ids in asyncio.run(run())] == list(range(1, 201))
+
+
+def test_cancelled_submits_do_not_reorder_others(ingest: Ingest) -> None:
+    async def run() -> None:
+        submits = (ingest.submit_async("notes", [{"id": str(k)}], producer=(7, k)) for k in range(100))
+        tasks = list(map(asyncio.create_task, submits))
+        await asyncio.sleep(0)
+        for task in tasks[::2]:
+            task.cancel()
+        await asyncio.gather(*tasks[1::2])
+
+    asyncio.run(run())
+    written = [int(record.id) for record in ingest.read("notes")]
+    assert written == sorted({*written, *range(1, 100, 2)})
+
+
+def test_follow_continues_after_timeouts(ingest: Ingest) -> None:
+    async def run() -> list[str]:
+        follow, seen = ingest.follow("notes", end=20, max_batch_records=1), []
+        while len(seen) < 20:
+            try:
+                async with asyncio.timeout(0):
+                    seen += (await anext(follow)).ids
+            except TimeoutError:
+                await asyncio.sleep(0.001)
+        assert await anext(follow, None) is None
+        return seen
+
+    ids = [str(k) for k in range(20)]
+    ingest.submit_columns("notes", ids)
+    assert asyncio.run(run()) == ids
+
+
+def test_follow_from_now_sees_the_next_submit(ingest: Ingest) -> None:
+    async def run() -> list[str]:
+        first = anext(ingest.follow("notes", None))
+        return (await asyncio.gather(first, ingest.submit_async("notes", [{"id": "new"}])))[0].ids
+
+    ingest.submit("notes", [{"id": "old"}])
+    assert asyncio.run(run()) == ["new"]
+
+
+def test_inline_callback_does_not_block_the_loop(ingest: Ingest) -> None:
+    async def run() -> None:
+        loop, seen = asyncio.get_running_loop(), []
+
+        def consume(records: stratalog.Records) -> None:
+            seen.extend(asyncio.run_coroutine_threadsafe(asyncio.sleep(0, records.ids), loop).result(60))
+
+        ingest.subscribe("notes", consume, inline=True)
+        await ingest.submit_async("notes", [{"id": "a"}])
+        assert seen == ["a"]
+
+    asyncio.run(run())
+
+
+def test_outage_does_not_block_the_loop(tmp_path: Path) -> None:
+    async def run() -> None:
+        with service(tmp_path) as address:
+            ingest = stratalog.connect(address, deadline=600)
+            started, new = ingest.follow("notes"), ingest.follow("notes", 1)
+            ingest.submit("notes", [{"id": "a"}])
+            await anext(started)
+            ingest.submit("notes", [{"id": "b"}])
+        for call in (anext(started), anext(new), ingest.submit_async("other", [{"id": "a"}])):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(call, 0.05)
+        with service(tmp_path, address.removeprefix("http://")), ingest:
+            assert (await anext(started)).ids == (await anext(new)).ids == ["b"]
+
+    asyncio.run(run())

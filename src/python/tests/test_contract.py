@@ -233,3 +233,14 @@ def test_calls_after_close_fail(ingest: Ingest) -> None:
     for call in (lambda: ingest.submit("notes", ids("a")), lambda: ingest.subscribe("notes", print)):
         with pytest.raises(errors.ClosedError):
             call()
+
+
+def test_names_producers_retention_and_compaction(ingest: Ingest) -> None:
+    for sequence in range(3):
+        ingest.submit("notes", ids("a"), producer=(7, sequence))
+    assert (ingest.last_sequence(7), ingest.last_sequence(8)) == (2, None)
+    ingest.advance_cursor("notes", "index", 1)
+    assert ingest.apply_retention("notes", max_stream_bytes=1) == 1
+    ingest.compact()
+    (notes,) = ingest.streams()
+    assert (notes.name, notes.newest_seq_id, notes.log_offsets) == ("notes", 3, range(2, 4))

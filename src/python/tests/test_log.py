@@ -5,13 +5,16 @@ import pickle
 import signal
 import subprocess
 import sys
-import threading
 from pathlib import Path
 
 import numpy as np
 import pytest
 import stratalog
 from stratalog import Log, errors
+
+from .conftest import files_containing
+from .test_contract import wait_until
+from .test_shutdown import interrupted
 
 
 def payloads(log: Log, *args: object, **options: object) -> list[bytes]:
@@ -119,14 +122,8 @@ def test_blocking_read_ends_on_timeout_or_sigint(tmp_path: Path) -> None:
     with Log.open(tmp_path / "log") as log:
         log.append("events", b"a")
         assert payloads(log, wait=0.01) == [b"a"]
-        # Python installs no SIGINT handler if its parent ignores the signal, as in a background job.
-        previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
-        try:
-            threading.Timer(0.05, signal.raise_signal, [signal.SIGINT]).start()
-            with pytest.raises(KeyboardInterrupt):
-                payloads(log, wait=True)
-        finally:
-            signal.signal(signal.SIGINT, previous_handler)
+        with interrupted():
+            payloads(log, wait=True)
 
 
 def test_memory_is_read_only_buffer() -> None:
@@ -145,7 +142,7 @@ def test_snapshot_restore_compact_and_verify(tmp_path: Path) -> None:
         log.delete("events")
         assert log.compact()["freed"] + log.compact()["rewritten"] > 0
         assert payloads(log) == [b"b"]
-        assert not any(b"a" * 1000 in file.read_bytes() for file in (tmp_path / "log").iterdir())
+        assert not files_containing(tmp_path / "log", b"a" * 1000)
     stratalog.restore(tmp_path / "copy", tmp_path / "restored")
     with Log.open(tmp_path / "restored") as restored:
         assert len(payloads(restored)) == 1001
@@ -181,7 +178,7 @@ def test_records_before_corruption_are_readable(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "options",
-    [{"durability": "often"}, {"durability": -1.0}, {"segment_bytes": 1}, {"segment_size": 1 << 20}],
+    [{"durability": "often"}, {"durability": -1.0}, {"segment_bytes": 1}, {"segment_size": 1 << 20}, {"retention_past_cursors": {"max_days": 1}}, {"retention_up_to_cursors": {"max_age": 0}}, {"compact_in_background": True}],
 )
 def test_invalid_option_is_rejected(options: dict[str, object]) -> None:
     with pytest.raises(errors.InvalidArgumentError, match="expected"):
@@ -200,3 +197,46 @@ def test_every_error_has_exactly_one_category() -> None:
         assert cls.__doc__
     error = errors.BlockedByCursorError("text", {"cursor": "slow"})
     assert pickle.loads(pickle.dumps(error)).cursor == "slow"
+
+
+def test_read_only_log_sees_new_commits(tmp_path: Path) -> None:
+    queries = [
+        lambda log: payloads(log),
+        lambda log: payloads(log, "events"),
+        lambda log: log.newest_seq_id,
+        lambda log: log.stat()["committed"],
+        lambda log: log.cursors("events"),
+        lambda log: log.backlog("events", "other"),
+        lambda log: log.streams(),
+    ]
+    with Log.open(tmp_path) as writer:
+        writer.append("other", b"a")
+    with Log.open(tmp_path, read_only=True, read_mode="positioned") as reader:
+        for query in queries:
+            with Log.open(tmp_path) as writer:
+                writer.advance_cursor("events", "index", writer.append("events", b"a")[0])
+                expected = query(writer)
+            assert query(reader) == expected
+    with pytest.raises(errors.InvalidArgumentError, match="found recycle"):
+        Log.open(tmp_path, read_only=True, recycle=True)
+
+
+@pytest.mark.parametrize("recycle", [False, True])
+def test_compact_erases_small_deletions(tmp_path: Path, recycle: bool) -> None:
+    with Log.open(tmp_path, recycle=recycle, compact_in_background=None) as log:
+        log.append("events", bytes(50_000))
+        log.append("private", b"confidential")
+        log.delete("private")
+        log.compact(min_garbage_ratio=0.5)
+        assert files_containing(tmp_path, b"confidential")
+        log.compact()
+        assert not files_containing(tmp_path, b"confidential")
+
+
+@pytest.mark.parametrize(("policy", "kept"), [("retention_up_to_cursors", 1), ("retention_past_cursors", 0)])
+def test_retention_options(tmp_path: Path, policy: str, kept: int) -> None:
+    with Log.open(tmp_path) as log:
+        log.advance_cursor("events", "index", log.append("events", b"a")[0])
+        log.append("events", b"b")
+    with Log.open(tmp_path, **{policy: {"max_age": 0.01}}) as log:  # type: ignore[arg-type]
+        wait_until(lambda: len(log.streams()[0].log_offsets) == kept)

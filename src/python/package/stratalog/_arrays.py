@@ -47,6 +47,7 @@ def matrix(value: Any) -> tuple[npt.NDArray[np.float32], list[int]]:
         value = column("embeddings", value, "vectors")
     missing = []
     if isinstance(value, (list, tuple)):
+        value = [row.as_py() if hasattr(row, "as_py") else row for row in value]
         missing = [index for index, row in enumerate(value) if row is None]
         value = [row for row in value if row is not None]
     elif _is(value, "pyarrow", "Array", "ChunkedArray") or _is(value, "polars", "Series"):

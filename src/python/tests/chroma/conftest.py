@@ -1,8 +1,10 @@
 """Fixtures and helpers for the Chroma plug-in tests."""
 
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from hashlib import sha256
 from pathlib import Path
+from unittest.mock import patch
 
 import chromadb
 import pytest
@@ -11,6 +13,7 @@ from chromadb.api.client import Client
 from chromadb.api.shared_system_client import SharedSystemClient
 from chromadb.config import Settings, System
 from chromadb.ingest import Producer
+from stratalog.chroma.plugin.api import CheckedAPI
 
 
 @pytest.fixture(params=["memory", "disk"])
@@ -39,10 +42,14 @@ def close_clients_after_test() -> Iterator[None]:
     close_all()
 
 
-def close_all() -> None:
-    """Stop and evict the systems that Chroma caches for each directory."""
-    for system in SharedSystemClient._identifier_to_system.values():
-        system.stop()
+def close_all(*, save: bool = False) -> None:
+    """Stop and evict the systems that Chroma caches for each directory.
+
+    Unless ``save`` is set, indexes are left unsaved as after a crash, so the next client replays the log.
+    """
+    with nullcontext() if save else patch.object(CheckedAPI, "_purge_superseded"):
+        for system in SharedSystemClient._identifier_to_system.values():
+            system.stop()
     SharedSystemClient.clear_system_cache()
 
 

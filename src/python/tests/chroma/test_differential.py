@@ -276,7 +276,7 @@ def test_small_collection_search_is_exact_after_deletes(tmp_path: Path) -> None:
 def test_random_writes_match_default_client_across_restarts(tmp_path: Path) -> None:
     rng = random.Random(7)
     options = {"hnsw:batch_size": 10, "hnsw:sync_threshold": 30}
-    for _ in range(4):
+    for restart in range(4):
         clients = open_with_settings(tmp_path / "ours"), chromadb.PersistentClient(tmp_path / "theirs")
         collections: Any = [client.get_or_create_collection("notes", metadata=options) for client in clients]
         for _ in range(25):
@@ -289,4 +289,4 @@ def test_random_writes_match_default_client_across_restarts(tmp_path: Path) -> N
                 normalize(collection.query([[0, 0]], include=["embeddings"])) for collection in collections
             )
             assert ours == theirs
-        close_all()
+        close_all(save=restart == 1)

@@ -1,12 +1,12 @@
 """Tests that no records are lost in crashes or in migrations between SQLite's queue and the log."""
 
+import multiprocessing
 import os
 import shutil
-import signal
 import sqlite3
-import subprocess
-import sys
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,12 +15,23 @@ import numpy as np
 import pytest
 import stratalog.chroma
 from chromadb.api.models.Collection import Collection
+from chromadb.api.shared_system_client import SharedSystemClient
 from chromadb.base_types import SparseVector
 
+from ..conftest import files_containing
 from .conftest import close_all
 
 ClientFactory = Callable[[Path], chromadb.ClientAPI]
 VECTORS = np.random.default_rng(7).random((3000, 8), dtype=np.float32)
+
+
+def spawn(script: str, **variables: object) -> Any:
+    """Run ``script`` in a process that is forked from a server, because importing Chroma takes seconds."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["pytest", "stratalog.chroma.plugin.api"])
+    process = context.Process(target=exec, args=(script, variables), daemon=True)
+    process.start()
+    return process
 
 
 def add(collection: Collection, indices: range) -> None:
@@ -108,16 +119,15 @@ def test_new_seq_ids_exceed_segment_positions(tmp_path: Path, open_stock: Client
 
 def test_interrupted_migration_is_retried(tmp_path: Path, open_stock: ClientFactory) -> None:
     populate_sqlite_queue(tmp_path / "template", open_stock)
-    program = "import sys, stratalog.chroma; stratalog.chroma.client(sys.argv[1]); print('done', flush=True)"
     for k in range(int(os.environ.get("KILLS", "4"))):
         path = tmp_path / str(k)
         shutil.copytree(tmp_path / "template", path)
-        child = subprocess.Popen([sys.executable, "-c", program, str(path)], stderr=subprocess.DEVNULL)
+        child = spawn("import stratalog.chroma; stratalog.chroma.client(path)", path=path)
         marker = path / ("stratalog.unfinished" if k % 2 else "stratalog")
-        while child.poll() is None and not marker.exists():
-            pass
-        child.send_signal(signal.SIGKILL)
-        child.wait()
+        while child.is_alive() and not marker.exists():
+            time.sleep(0.0005)
+        child.kill()
+        child.join()
         client = stratalog.chroma.client(path)
         assert_records(client, "large", range(2500))
         assert_records(client, "small", range(10))
@@ -259,17 +269,14 @@ def test_persisted_records_are_purged(tmp_path: Path) -> None:
 
 
 WRITER_SCRIPT = """if True:
-    import sys
-    import numpy as np
     import stratalog.chroma
-    collection = stratalog.chroma.client(sys.argv[1]).get_or_create_collection(
+    collection = stratalog.chroma.client(path).get_or_create_collection(
         "notes", embedding_function=None
     )
-    first = int(sys.argv[2])
     for k in range(first, first + 100_000, 7):
         ids = [str(n) for n in range(k, k + 7)]
         collection.add(ids=ids, embeddings=[[float(n), 1.0] for n in range(k, k + 7)])
-        print(k + 7, flush=True)
+        sender.send(k + 7)
 """
 
 
@@ -277,17 +284,16 @@ def test_acknowledged_records_survive_sigkill(tmp_path: Path) -> None:
     rng = np.random.default_rng(7)
     count = 0
     for _ in range(int(os.environ.get("KILLS", "4"))):
-        child = subprocess.Popen(
-            [sys.executable, "-c", WRITER_SCRIPT, str(tmp_path), str(count)],
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        assert child.stdout is not None
+        receiver, sender = multiprocessing.Pipe(duplex=False)
+        with sender:
+            child = spawn(WRITER_SCRIPT, path=tmp_path, first=count, sender=sender)
         for _ in range(int(rng.integers(1, 60))):
-            count = int(child.stdout.readline())
-        child.send_signal(signal.SIGKILL)
-        count = max([count, *map(int, child.stdout.read().split())])
-        child.wait()
+            count = receiver.recv()
+        child.kill()
+        with receiver, suppress(EOFError):
+            while True:
+                count = receiver.recv()
+        child.join()
         collection = stratalog.chroma.client(tmp_path).get_collection("notes", embedding_function=None)
         # The batch that was in flight must be atomic.
         assert collection.count() in (count, count + 7)
@@ -296,3 +302,73 @@ def test_acknowledged_records_survive_sigkill(tmp_path: Path) -> None:
             result = collection.query(query_embeddings=[[float(index), 1.0]], n_results=1)
             assert result["ids"] == [[str(index)]]
         close_all()
+
+
+@pytest.mark.parametrize("clear_cache", [False, True])
+def test_removed_directory_gets_a_new_log(tmp_path: Path, clear_cache: bool) -> None:
+    old = stratalog.chroma.client(tmp_path).create_collection("notes")
+    add(old, range(5))
+    shutil.rmtree(tmp_path)
+    with pytest.raises(stratalog.errors.ReopenError, match="removed or replaced"):
+        add(old, range(5, 6))
+    if clear_cache:
+        SharedSystemClient.clear_system_cache()
+    add(stratalog.chroma.client(tmp_path).create_collection("notes"), range(10, 20))
+    close_all()
+    assert_records(stratalog.chroma.client(tmp_path), "notes", range(10, 20))
+
+
+def test_segment_does_not_skip_removed_records(tmp_path: Path) -> None:
+    client: Any = stratalog.chroma.client(tmp_path)
+    add(notes := client.create_collection("notes"), range(5))
+    client._server._producer.delete_log(notes.id)
+    close_all()
+    with pytest.raises(stratalog.errors.PurgedError):
+        assert_records(stratalog.chroma.client(tmp_path), "notes", range(5))
+
+
+def test_leave_with_non_finite_metadata(tmp_path: Path, open_stock: ClientFactory) -> None:
+    add(notes := open_stock(tmp_path).create_collection("notes"), range(4))
+    notes.add("4", VECTORS[4], {"nan": np.nan, "high": np.inf, "low": -np.inf}, "document 4")
+    notes.update("0", metadatas={"k": np.nan})
+    close_all()
+    stratalog.chroma.client(tmp_path)
+    close_all()
+    stratalog.chroma.leave(tmp_path)
+    for open_client in (open_stock, chromadb.PersistentClient):
+        assert_records(open_client(tmp_path), "notes", range(5))
+        close_all()
+
+
+@pytest.mark.parametrize("removal", ["delete", "update", "delete_collection", "reset"])
+def test_removed_text_is_erased(tmp_path: Path, open_stock: ClientFactory, removal: str) -> None:
+    stock = open_stock(tmp_path)
+    add(stock.create_collection("other"), range(20))
+    stock.create_collection("notes").add("a", VECTORS[0], documents="confidential")
+    close_all()
+    client = stratalog.chroma.client(tmp_path, allow_reset=True)
+    assert files_containing(tmp_path / "stratalog", b"confidential")
+    {
+        "delete": lambda: (client.get_collection("notes").delete("a"), close_all(save=True)),
+        "update": lambda: (client.get_collection("notes").update("a", VECTORS[0], documents="x"), close_all(save=True)),
+        "delete_collection": lambda: client.delete_collection("notes"),
+        "reset": client.reset,
+    }[removal]()
+    assert not files_containing(tmp_path / "stratalog", b"confidential")
+    close_all()
+    assert not files_containing(tmp_path, b"confidential")
+    if removal != "reset":
+        assert_records(stratalog.chroma.client(tmp_path), "other", range(20))
+
+
+def test_migrated_collections_report_their_distance(tmp_path: Path, open_stock: ClientFactory) -> None:
+    stock = open_stock(tmp_path)
+    stock.create_collection("default", embedding_function=None)
+    stock.create_collection("cosine", metadata={"hnsw:space": "cosine"}, embedding_function=None)
+    close_all()
+    client: Any = stratalog.chroma.client(tmp_path)
+    for listed in client.list_collections():
+        name = listed.name
+        for collection in (listed, client.get_collection(name), client.get_or_create_collection(name)):
+            # LangChain selects its relevance function with this value.
+            assert collection.configuration["hnsw"]["space"] == {"default": "l2", "cosine": "cosine"}[name]

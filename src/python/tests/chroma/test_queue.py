@@ -189,3 +189,15 @@ def test_asynchronous_consumer_acknowledges_nothing(log: StrataLog) -> None:
         subscription = log.subscribe(collection, callback, start=0)
         with pytest.raises(RetryError, match="before it returns"):
             log.catch_up(subscription)
+
+
+@pytest.mark.parametrize("reset", [False, True])
+def test_min_seqid_starts_after_removed_records(log: StrataLog, reset: bool) -> None:
+    collection, early, late, ended = uuid4(), Recorder(), Recorder(), Recorder()
+    removed = log.submit_embedding(collection, record("removed"))
+    log.reset_state() if reset else log.delete_log(collection)
+    log.subscribe(collection, early, start=log.min_seqid())
+    log.subscribe(collection, ended, start=log.min_seqid(), end=removed)
+    log.submit_embedding(collection, record("a"))
+    log.subscribe(collection, late, start=log.min_seqid())
+    assert (early.ids, late.ids, ended.ids) == (["a"], ["a"], [])

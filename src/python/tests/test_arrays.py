@@ -1,0 +1,131 @@
+"""Tests that arrays and data frames are stored correctly or rejected."""
+
+import json
+import pickle
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pytest
+from stratalog import Ingest, Log, Records, SparseVector
+from stratalog.errors import InvalidArgumentError
+
+ROWS = [[1.0, 2.0, 3.0], [4.0, 5.0, 6.0]]
+VECTOR_COLUMNS = [
+    list,
+    lambda rows: pd.Series(rows, index=range(len(rows), 0, -1)),
+    lambda rows: pd.Series(rows, dtype=pd.ArrowDtype(pa.list_(pa.float32()))),
+    pl.Series,
+    lambda rows: pl.Series(rows, dtype=pl.Array(pl.Float32, 3)),
+    pa.array,
+    lambda rows: list(pa.array(rows)),
+    lambda rows: pa.array([[0, None, 0], *rows], pa.list_(pa.float32(), 3))[1:],
+    lambda rows: pa.chunked_array([rows[:1], rows[1:]], pa.large_list(pa.float64())),
+]
+TABLES = [
+    lambda rows: pd.DataFrame(rows, dtype="Float64"),
+    lambda rows: pl.DataFrame(rows, orient="row"),
+    lambda rows: pa.table(dict(zip("xyz", zip(*rows)))),
+]
+
+
+@pytest.fixture
+def ingest() -> Iterator[Ingest]:
+    with Ingest.ephemeral() as ingest:
+        yield ingest
+
+
+def stored(ingest: Ingest, seq_ids: range) -> list[Any]:
+    vectors = [record.embedding for record in ingest.read("notes", seq_ids[0] - 1)]
+    return [None if vector is None else vector.tolist() for vector in vectors]
+
+
+@pytest.mark.parametrize("code", "bBhHiIlLqQefdg")
+def test_every_numeric_dtype_and_layout_round_trips(ingest: Ingest, code: str) -> None:
+    for order in "=<>":
+        base = np.array(ROWS, np.dtype(code).newbyteorder(order))
+        unaligned = np.frombuffer(b"\0" + base.tobytes(), base.dtype, offset=1).reshape(base.shape)
+        views = [np.asfortranarray(base), base[::-1, ::-2], np.broadcast_to(base[:, :1], base.shape)]
+        for array in (base, unaligned, *views, np.ma.array(base), base.astype(object)):
+            rows: Any = [{"id": "a", "embedding": row} for row in array]
+            expected = array.astype(float).tolist()
+            assert stored(ingest, ingest.submit("notes", rows)) == expected
+            assert stored(ingest, ingest.submit_columns("notes", ["a", "b"], embeddings=array)) == expected
+
+
+def test_lossy_and_non_numeric_vectors_are_rejected(ingest: Any) -> None:
+    for vector in (
+        *(np.ones(2, dtype) for dtype in ("?", "c8", "m8[ns]", "M8[ns]", "S1", "U1", "f4,f4")),
+        *(np.array([value]) for value in (2**24 + 1, 2**60 + 1, 2**64 - 1, 2**70, None, np.longdouble(1e99))),
+        np.ma.array([1, 2], np.float32, mask=[False, True]),
+        *(make([1.0, None]) for make in (list, pa.array, pl.Series, pd.array)),
+        [np.complex64(1j)],
+        [True],
+        {1.0},
+    ):
+        with pytest.raises(InvalidArgumentError, match="embedding: expected"):
+            ingest.submit("notes", [{"id": "a", "embedding": vector}])
+        with pytest.raises(InvalidArgumentError, match="embeddings: expected"):
+            ingest.submit_columns("notes", ["a"], embeddings=[vector])
+    for vector in (np.array([2**31], np.uint32), [2**32], [0.5]):
+        with pytest.raises(InvalidArgumentError, match="embedding: expected"):
+            ingest.submit("notes", [{"id": "a", "embedding": vector, "encoding": "int32"}])
+    for value in (np.datetime64(1, "ns"), np.timedelta64(1, "ns"), np.ma.masked, pd.NA):
+        with pytest.raises(InvalidArgumentError, match="metadata"):
+            ingest.submit("notes", [{"id": "a", "metadata": {"k": value}}])
+    assert ingest.newest_seq_id == 0
+
+
+@pytest.mark.parametrize("make", VECTOR_COLUMNS + TABLES)
+def test_vector_columns(ingest: Ingest, make: Any) -> None:
+    with_nulls = [] if make in TABLES else [[None, ROWS[0], None, ROWS[1], None], [None]]
+    for rows in (ROWS, *with_nulls):
+        assert stored(ingest, ingest.submit_columns("notes", ["a"] * len(rows), embeddings=make(rows))) == rows
+    with pytest.raises(InvalidArgumentError, match="null"):
+        ingest.submit_columns("notes", ["a", "b"], embeddings=make([ROWS[0], [1.0, None, 3.0]]))
+
+
+@pytest.mark.parametrize(
+    "make", [np.array, pd.Series, pd.Index, pd.Categorical, pd.array, pl.Series, pa.array, iter]
+)
+def test_string_columns(ingest: Ingest, make: Any) -> None:
+    ingest.submit_columns("notes", make(["b", "a"]), documents=make(["é", None]), uris=make([None, "x"]))
+    (records,) = ingest.read_batches("notes")
+    assert (records.ids, records.documents, records.uris) == (["b", "a"], ["é", None], [None, "x"])
+    for ids in (["a", None], [1, 2]):
+        with pytest.raises(InvalidArgumentError, match=r"ids\[.\]: expected str"):
+            ingest.submit_columns("notes", make(ids))
+
+
+def test_records_can_be_pickled_resubmitted_and_exported(ingest: Ingest) -> None:
+    metadata: Any = {"k": None, "sparse": SparseVector([1], [0.5])}
+    ingest.submit(
+        "notes",
+        [
+            {"id": "a", "embedding": [0.5, 1.0], "document": "text", "uri": "x", "metadata": metadata},
+            {"id": "a", "operation": "delete"},
+            {"id": "b", "embedding": [2**31 - 1], "encoding": "int32"},
+        ],
+    )
+    (records,) = ingest.read_batches("notes")
+    table, copy = records.to_arrow(), pickle.loads(pickle.dumps(records))
+    assert table["embedding"].to_pylist() == [[0.5, 1.0], None, [2**31 - 1]]
+    assert json.loads(table["metadata"][0].as_py())["sparse"]["values"] == [0.5]
+    assert records[:1].to_arrow().schema == records[1:2].to_arrow().schema == records[:0].to_arrow().schema
+    assert pa.table(copy) == table
+    assert pl.from_arrow(table)["operation"].to_list() == ["upsert", "delete", "upsert"]
+
+    ingest.submit("copy", copy)
+    positions = ["seq_id", "time"]
+    assert Records(ingest.read("copy")).to_arrow().drop_columns(positions) == table.drop_columns(positions)
+
+
+def test_raw_record_can_be_pickled() -> None:
+    with Log.ephemeral() as log:
+        log.append("events", b"a")
+        (record,) = log.read()
+    copy = pickle.loads(pickle.dumps(record))
+    assert (repr(copy), copy.payload, copy.unix_micros) == (repr(record), b"a", record.unix_micros)

@@ -1,0 +1,171 @@
+"""Tests for interpreter exit and signals."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import stratalog
+from stratalog import Ingest
+
+from .conftest import service
+
+BUSY_DAEMONS = """if True:
+    import asyncio, os, sys, threading, time, numpy, stratalog
+
+    for _ in range(int(os.environ.get("EXITS", "3")) - 1):
+        if not os.fork():
+            break
+        assert os.wait()[1] == 0
+
+    class SlowFinalization:
+        def __del__(self, sleep=time.sleep):
+            sleep(0.1)  # Lets every daemon thread ask for the GIL.
+
+    class SlowVector:
+        def __array__(self, dtype=None, copy=None):
+            time.sleep(0.01)
+            return numpy.ones(2)
+
+    def slow_records():
+        time.sleep(0.01)
+        yield {"id": "a"}
+
+    async def follow():
+        async for _ in ingest.follow("notes"):
+            pass
+
+    async def gather(*coroutines):
+        await asyncio.gather(*coroutines)
+
+    def repeat(call, ignored):
+        started.release()
+        while True:
+            try:
+                call()
+            except ignored:
+                pass
+
+    sys.modules["slow"] = SlowFinalization()
+    ingest = stratalog.connect(sys.argv[1]) if sys.argv[1:] else stratalog.Ingest.ephemeral()
+    log, started = stratalog.Log.ephemeral(), threading.Semaphore(0)
+    ingest.subscribe("inline", lambda _: time.sleep(0.01), None, inline=True)
+    for call in (
+        lambda: ingest.submit("notes", slow_records()),
+        lambda: ingest.submit("inline", [{"id": "a"}]),
+        lambda: ingest.submit("notes", [{"id": "a", "embedding": SlowVector()}]),
+        lambda: ingest.submit_columns("notes", ["a"], embeddings=[SlowVector()]),
+        lambda: list(log.read(wait=True)),
+        lambda: asyncio.run(gather(follow(), follow())),
+        lambda: asyncio.run(ingest.submit_async("notes", slow_records())),
+    ):
+        for ignored in ((), BaseException):
+            threading.Thread(target=repeat, args=(call, ignored), daemon=True).start()
+            started.acquire()
+    time.sleep(0.03)
+"""
+
+BLOCKED_CALLBACKS = """if True:
+    import queue, sys, threading, time, stratalog
+
+    def poll(_):
+        polling.set()
+        while True:
+            time.sleep(0.001)
+
+    ingest = stratalog.Ingest.open(sys.argv[1], durability="buffered")
+    ingest.submit_columns("notes", ["a", "b", "c"])
+    bounded, polling = queue.Queue(1), threading.Event()
+    ingest.subscribe("notes", bounded.put, "queue", advance_cursor=True, max_batch_records=1).wait_for(1)
+    ingest.subscribe("notes", poll)
+    polling.wait()
+    sys.exit(7)
+"""
+
+
+def run(script: str, *args: object) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-W", "ignore", "-c", script, *map(str, args)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=600)
+
+
+@contextmanager
+def interrupted() -> Iterator[None]:
+    """Send SIGINT while the block is running, and expect it to raise ``KeyboardInterrupt``."""
+    # Python installs no SIGINT handler if its parent ignores the signal, as in a background job.
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    timer = threading.Timer(0.1, os.kill, [os.getpid(), signal.SIGINT])
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            timer.start()
+            yield
+    finally:
+        timer.cancel()
+        signal.signal(signal.SIGINT, previous)
+
+
+def test_daemon_threads_end_silently_at_exit(tmp_path: Path) -> None:
+    def check(*args: str) -> None:
+        result = run(BUSY_DAEMONS, *args)
+        # An overloaded machine may reach the exit timeout.
+        output = [line for line in result.stderr.splitlines() if "stopped waiting" not in line]
+        assert (result.returncode, output) == (0, []), result.stderr
+
+    check()
+    with service(tmp_path) as address:
+        check(address)
+
+
+def test_blocked_callbacks_do_not_prevent_exit(tmp_path: Path) -> None:
+    result = run(BLOCKED_CALLBACKS, tmp_path)
+    assert result.returncode == 7 and "stopped waiting" in result.stderr, result.stderr
+    with Ingest.open(tmp_path) as ingest:
+        assert [record.id for record in ingest.read("notes", "queue")][-2:] == ["b", "c"]
+
+
+@pytest.mark.parametrize("method", ["unsubscribe", "reset", "close"])
+def test_signal_interrupts_wait_for_callback(tmp_path: Path, method: str) -> None:
+    running, release = threading.Event(), threading.Event()
+    ingest = Ingest.open(tmp_path)
+    ingest.submit("notes", [{"id": "a"}])
+    subscription = ingest.subscribe("notes", lambda _: (running.set(), release.wait(600)))
+    assert running.wait(60)
+    with interrupted():
+        getattr(subscription if method == "unsubscribe" else ingest, method)()
+    ingest.close(timeout=0)
+    Ingest.open(tmp_path).close()
+    release.set()
+
+
+def test_signal_interrupts_remote_calls_during_outage(tmp_path: Path) -> None:
+    with service(tmp_path) as address:
+        ingest = stratalog.connect(address, deadline=3600)
+    for call in (
+        lambda: ingest.submit("notes", [{"id": "a"}]),
+        lambda: ingest.subscribe("notes", print),
+        lambda: ingest.cursors("notes"),
+        lambda: list(ingest.read("notes")),
+    ):
+        with interrupted():
+            call()
+    ingest.close(timeout=0)
+
+
+def test_system_exit_propagates_from_inline_callback(ingest: Ingest) -> None:
+    submits = {
+        "blocking": lambda: ingest.submit("blocking", [{"id": "a"}]),
+        "async": lambda: asyncio.run(ingest.submit_async("async", [{"id": "a"}])),
+    }
+    for name, submit in submits.items():
+        with ingest.subscribe(name, lambda _: sys.exit(3), "index", inline=True, advance_cursor=True):
+            with pytest.raises(SystemExit, match="3"):
+                submit()
+        assert ingest.backlog(name, "index") == 1
+    with pytest.raises(SystemExit, match="4"):
+        ingest.subscribe("blocking", lambda _: sys.exit(4), id="backfill", inline=True)
+    ingest.subscribe("blocking", len, id="backfill")  # The failed call left no subscription.
