@@ -26,7 +26,13 @@ impl Record {
     }
 
     fn __getnewargs__(&self) -> (u64, u64, i64, &[u8], u128) {
-        (self.seq_id(), self.log_offset(), self.unix_micros(), self.payload(), u128::from_be_bytes(*self.0.stream.as_bytes()))
+        (
+            self.seq_id(),
+            self.log_offset(),
+            self.unix_micros(),
+            self.payload(),
+            u128::from_be_bytes(*self.0.stream.as_bytes()),
+        )
     }
 
     /// The record's position in the whole log.

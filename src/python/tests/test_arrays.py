@@ -83,7 +83,9 @@ def test_lossy_and_non_numeric_vectors_are_rejected(ingest: Any) -> None:
 def test_vector_columns(ingest: Ingest, make: Any) -> None:
     with_nulls = [] if make in TABLES else [[None, ROWS[0], None, ROWS[1], None], [None]]
     for rows in (ROWS, *with_nulls):
-        assert stored(ingest, ingest.submit_columns("notes", ["a"] * len(rows), embeddings=make(rows))) == rows
+        assert (
+            stored(ingest, ingest.submit_columns("notes", ["a"] * len(rows), embeddings=make(rows))) == rows
+        )
     with pytest.raises(InvalidArgumentError, match="null"):
         ingest.submit_columns("notes", ["a", "b"], embeddings=make([ROWS[0], [1.0, None, 3.0]]))
 

@@ -178,7 +178,15 @@ def test_records_before_corruption_are_readable(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "options",
-    [{"durability": "often"}, {"durability": -1.0}, {"segment_bytes": 1}, {"segment_size": 1 << 20}, {"retention_past_cursors": {"max_days": 1}}, {"retention_up_to_cursors": {"max_age": 0}}, {"compact_in_background": True}],
+    [
+        {"durability": "often"},
+        {"durability": -1.0},
+        {"segment_bytes": 1},
+        {"segment_size": 1 << 20},
+        {"retention_past_cursors": {"max_days": 1}},
+        {"retention_up_to_cursors": {"max_age": 0}},
+        {"compact_in_background": True},
+    ],
 )
 def test_invalid_option_is_rejected(options: dict[str, object]) -> None:
     with pytest.raises(errors.InvalidArgumentError, match="expected"):

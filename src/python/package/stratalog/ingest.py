@@ -15,7 +15,15 @@ from typing_extensions import Self, Unpack
 from . import _arrays, _native
 from ._asyncio import Follower
 from ._callbacks import synchronous
-from .base import _SUBSCRIPTIONS, BaseLog, CommonOptions, Producer, StreamName, forget_subscriptions, timeout_after
+from .base import (
+    _SUBSCRIPTIONS,
+    BaseLog,
+    CommonOptions,
+    Producer,
+    StreamName,
+    forget_subscriptions,
+    timeout_after,
+)
 from .errors import ClosedError
 from .records import Metadata, Operation, OperationRecord
 

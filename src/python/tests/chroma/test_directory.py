@@ -350,7 +350,10 @@ def test_removed_text_is_erased(tmp_path: Path, open_stock: ClientFactory, remov
     assert files_containing(tmp_path / "stratalog", b"confidential")
     {
         "delete": lambda: (client.get_collection("notes").delete("a"), close_all(save=True)),
-        "update": lambda: (client.get_collection("notes").update("a", VECTORS[0], documents="x"), close_all(save=True)),
+        "update": lambda: (
+            client.get_collection("notes").update("a", VECTORS[0], documents="x"),
+            close_all(save=True),
+        ),
         "delete_collection": lambda: client.delete_collection("notes"),
         "reset": client.reset,
     }[removal]()

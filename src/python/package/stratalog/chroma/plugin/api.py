@@ -74,7 +74,9 @@ class CheckedAPI(SegmentAPI):
         configuration = validation.resolve_configuration(configuration or {}, metadata or {})
         with _CATALOG_LOCK:
             return self._with_index_parameters(
-                super().create_collection(name, None, configuration, metadata, get_or_create, tenant, database)
+                super().create_collection(
+                    name, None, configuration, metadata, get_or_create, tenant, database
+                )
             )
 
     @override

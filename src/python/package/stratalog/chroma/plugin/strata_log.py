@@ -21,7 +21,15 @@ from overrides import override
 
 from ... import _native
 from ..._callbacks import synchronous
-from ...errors import BatchSizeError, ClosedError, Error, InvalidArgumentError, PurgedError, ReopenError, RetryError
+from ...errors import (
+    BatchSizeError,
+    ClosedError,
+    Error,
+    InvalidArgumentError,
+    PurgedError,
+    ReopenError,
+    RetryError,
+)
 from .directory import CODEC, check_directory, has_queue, open_store, record_counts
 from .shared import SharedLog
 from .validation import list_metadata_error
