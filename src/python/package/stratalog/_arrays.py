@@ -130,7 +130,7 @@ def _numbers(name: str, value: Any) -> npt.NDArray[Any]:
 
 
 def _has_nulls(value: Any) -> bool:
-    """Return whether ``value`` has missing elements, which NumPy would convert to NaN or arbitrary numbers."""
+    """Return whether ``value`` has missing elements, which NumPy would turn into NaN or arbitrary numbers."""
     if isinstance(value, np.ndarray):
         return _is(value, "numpy.ma", "MaskedArray") and bool(np.ma.is_masked(value))
     if isinstance(value, (list, tuple)):
@@ -156,7 +156,7 @@ def _has_nulls(value: Any) -> bool:
 def _cast(name: str, source: npt.NDArray[Any], dtype: type[np.generic]) -> npt.NDArray[Any]:
     """Convert to an aligned, contiguous array. Floats may be rounded, but integers must not change."""
     with np.errstate(all="ignore"):
-        array = np.require(source, dtype, "CA").view(dtype)  # The view drops an explicit byte order.
+        array = np.require(source, dtype, ["C", "A"]).view(dtype)  # The view drops an explicit byte order.
         if source.dtype == dtype:
             return array
         if source.dtype.kind == "f":

@@ -135,7 +135,7 @@ class CheckedAPI(SegmentAPI):
         super().stop()
 
     def _purge_superseded(self) -> None:
-        """Purge deleted and overwritten records now, instead of waiting for ``sync_threshold`` more writes."""
+        """Purge deleted and overwritten records now, instead of after ``sync_threshold`` more writes."""
         for segment in list(self._manager._instances.values()):
             if isinstance(segment, PersistentVectorSegment) and segment.has_superseded_records:
                 try:
