@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [lint, test extended, postgres failover, python, model mutants, schedules miri, fuzz, counts]
+        stages: [lint, test extended, postgres failover, python wheel, model mutants, schedules miri, fuzz, counts]
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0

@@ -23,6 +23,7 @@ from .conftest import close_all
 
 ClientFactory = Callable[[Path], chromadb.ClientAPI]
 VECTORS = np.random.default_rng(7).random((3000, 8), dtype=np.float32)
+FREQUENT_SAVES = {"hnsw:batch_size": 100, "hnsw:sync_threshold": 200}
 
 
 def spawn(script: str, **variables: object) -> Any:
@@ -59,11 +60,11 @@ def populate_sqlite_queue(path: Path, open_stock: ClientFactory) -> None:
     client = open_stock(path)
     for name, indices in {
         "small": range(10),
-        "large": range(2500),
+        "large": range(500),
         "deleted": range(50),
         "late": range(100),
     }.items():
-        add(client.create_collection(name, embedding_function=None), indices)
+        add(client.create_collection(name, metadata=FREQUENT_SAVES, embedding_function=None), indices)
     client.delete_collection("deleted")
     close_all()
 
@@ -71,21 +72,21 @@ def populate_sqlite_queue(path: Path, open_stock: ClientFactory) -> None:
 def test_migration_round_trip(tmp_path: Path, open_stock: ClientFactory) -> None:
     populate_sqlite_queue(tmp_path, open_stock)
     client = stratalog.chroma.client(tmp_path)
-    for name, indices in {"small": range(10), "large": range(2500), "late": range(100)}.items():
+    for name, indices in {"small": range(10), "large": range(500), "late": range(100)}.items():
         assert_records(client, name, indices)
-    add(client.get_collection("large", embedding_function=None), range(2500, 2600))
+    add(client.get_collection("large", embedding_function=None), range(500, 560))
     add(client.get_collection("small", embedding_function=None), range(10, 20))
     close_all()
     assert stratalog.chroma.leave(tmp_path) > 0
     assert not (tmp_path / "stratalog").exists()
     client = open_stock(tmp_path)
     assert_records(client, "small", range(20))
-    assert_records(client, "large", range(2600))
+    assert_records(client, "large", range(560))
     add(client.get_collection("late", embedding_function=None), range(100, 200))
     close_all()
     client = stratalog.chroma.client(tmp_path)
     assert_records(client, "late", range(200))
-    assert_records(client, "large", range(2600))
+    assert_records(client, "large", range(560))
 
 
 def test_chroma_0_5_directory_is_migrated(tmp_path: Path, open_stock: ClientFactory) -> None:
@@ -129,7 +130,7 @@ def test_interrupted_migration_is_retried(tmp_path: Path, open_stock: ClientFact
         child.kill()
         child.join()
         client = stratalog.chroma.client(path)
-        assert_records(client, "large", range(2500))
+        assert_records(client, "large", range(500))
         assert_records(client, "small", range(10))
         close_all()
 
@@ -262,10 +263,10 @@ def test_leave_after_reset(tmp_path: Path, open_stock: ClientFactory) -> None:
 
 def test_persisted_records_are_purged(tmp_path: Path) -> None:
     client = stratalog.chroma.client(tmp_path)
-    add(client.create_collection("notes", embedding_function=None), range(2500))
+    add(client.create_collection("notes", metadata=FREQUENT_SAVES), range(500))
     log: Any = client._server._producer  # type: ignore[attr-defined]
     (count,) = log.counts().values()
-    assert 500 <= count <= 1100
+    assert 100 <= count <= 220
 
 
 WRITER_SCRIPT = """if True:
