@@ -12,7 +12,7 @@ from chromadb.api.shared_system_client import SharedSystemClient
 
 from ..conftest import service
 from .conftest import close_all
-from .test_directory import add, assert_records
+from .test_directory import FREQUENT_SAVES, add, assert_records
 
 
 def address(url: str) -> str:
@@ -28,15 +28,15 @@ def create_notes(client: ClientAPI) -> UUID:
 def test_records_survive_client_restart(tmp_path: Path) -> None:
     with service(tmp_path / "log") as url:
         client = stratalog.chroma.client(tmp_path / "data", service=address(url))
-        add(client.create_collection("notes", embedding_function=None), range(2500))
-        assert_records(client, "notes", range(2500))
+        add(client.create_collection("notes", metadata=FREQUENT_SAVES), range(500))
+        assert_records(client, "notes", range(500))
         id = client.get_collection("notes", embedding_function=None).id
         close_all()
         client = stratalog.chroma.client(tmp_path / "data", service=address(url))
-        add(client.get_collection("notes", embedding_function=None), range(2500, 2510))
-        assert_records(client, "notes", range(2510))
+        add(client.get_collection("notes", embedding_function=None), range(500, 510))
+        assert_records(client, "notes", range(510))
         with stratalog.connect(url) as ingest:
-            assert [record.id for record in ingest.read(id)][-1] == "2509"
+            assert [record.id for record in ingest.read(id)][-1] == "509"
         client.delete_collection("notes")
         with stratalog.connect(url) as ingest:
             assert list(ingest.read(id)) == []
@@ -59,7 +59,7 @@ def test_reset_deletes_only_own_collections(tmp_path: Path) -> None:
 def test_directory_rejects_different_log(tmp_path: Path) -> None:
     with service(tmp_path / "log") as url, service(tmp_path / "other") as other_url:
         client = stratalog.chroma.client(tmp_path / "data", service=address(url))
-        add(client.create_collection("notes", embedding_function=None), range(2500))
+        add(client.create_collection("notes", metadata=FREQUENT_SAVES), range(500))
         close_all()
         with stratalog.connect(other_url) as ingest:  # Put this log ahead, so that only its ID is wrong.
             ingest.submit("others", [{"id": str(k)} for k in range(9000)])
