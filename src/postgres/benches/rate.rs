@@ -15,7 +15,7 @@ use tokio_postgres::types::ToSql;
 use uuid::Uuid;
 
 const ROUNDS: usize = 5;
-const APPEND: &str = "select append($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
+const APPEND: &str = "select append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, '{}', $10, $11, 1)";
 
 /// Pairs of client count and batch size. Each batch must fit in one row.
 const WORKLOADS: [(usize, usize); 4] = [(1, 1), (64, 1), (1, 100), (16, 100)];
@@ -97,7 +97,7 @@ async fn measure_sql(address: &str, clients: usize, batch_size: i32, duration: D
         connections.push((client.prepare(APPEND).await.unwrap(), client));
     }
     // Reuse a batch that `measure_ingest` has encoded, so that both clients write identical bytes.
-    let sample = "select records from batches where count = $1 limit 1";
+    let sample = "select records from batches where record_count = $1 limit 1";
     let records: Vec<u8> = connections[0].1.query_one(sample, &[&batch_size]).await.unwrap().get(0);
     let start = Instant::now();
     let mut tasks = tokio::task::JoinSet::new();

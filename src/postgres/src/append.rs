@@ -24,14 +24,10 @@ use uuid::Uuid;
 use crate::failure::{decode_error, invalid};
 use crate::payload;
 use crate::query::{Outcome, Query, decode_sequence, encode_sequence, params, to_bigint, uuid};
+use crate::schema::versioned;
 use crate::store::{Collection, Store};
 
-/// Appends a group, unless the collection ends before the cached next log offset ($12). In that case the
-/// database has lost records, and appending would reuse their offsets.
-const APPEND: &str = "
-    select case when state.next < $12 then array[9, state.next, 0]
-        else append($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11) end
-    from locked($1) state";
+const APPEND: &str = versioned!("append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)");
 
 /// The throughput assumed when extending the timeout of a large group.
 const BYTES_PER_SECOND: u64 = 8 << 20;
@@ -39,9 +35,11 @@ const BYTES_PER_SECOND: u64 = 8 << 20;
 const MAX_DEADLINE_SPREAD: Duration = Duration::from_secs(2);
 const MAX_GROUP_BATCHES: usize = 256;
 /// A batch larger than this is committed in its own transaction.
-const MAX_GROUP_BYTES: usize = 1 << 20;
+const MAX_GROUP_BYTES: u64 = 1 << 20;
+/// Retention purges whole groups, so they must be small compared to its size limits.
+const GROUPS_PER_SIZE_LIMIT: u64 = 32;
 /// Rows are read whole, so groups are split into rows of about this size.
-const TARGET_ROW_BYTES: usize = 256 << 10;
+pub(crate) const TARGET_ROW_BYTES: usize = 256 << 10;
 
 /// An encoded batch waiting to be committed.
 pub(crate) struct QueuedBatch {
@@ -50,6 +48,8 @@ pub(crate) struct QueuedBatch {
     pub(crate) producer: Option<(ProducerId, u64)>,
     /// The log offset at which a conditional batch must start.
     pub(crate) required_offset: Option<LogOffset>,
+    /// If set, the batch is skipped if it equals the newest records and none of them predates this time.
+    pub(crate) repeat_since: Option<i64>,
     pub(crate) deadline: Instant,
     pub(crate) cancellation: Cancellation,
     pub(crate) tx: oneshot::Sender<BatchResult>,
@@ -62,6 +62,7 @@ pub(crate) type BatchResult = Result<Appended, Arc<Error>>;
 /// The batches waiting to be committed, by collection.
 pub(crate) struct AppendQueue {
     store: Arc<Store>,
+    max_group_bytes: usize,
     state: Mutex<QueueState>,
 }
 
@@ -81,8 +82,11 @@ impl QueueState {
 }
 
 impl AppendQueue {
-    pub(crate) fn new(store: Arc<Store>) -> Self {
-        AppendQueue { store, state: Mutex::default() }
+    /// Creates a queue. `size_limit` is the smallest size limit of any retention policy.
+    pub(crate) fn new(store: Arc<Store>, size_limit: Option<u64>) -> Self {
+        let max_group_bytes =
+            MAX_GROUP_BYTES.min(size_limit.unwrap_or(u64::MAX) / GROUPS_PER_SIZE_LIMIT) as usize;
+        AppendQueue { store, max_group_bytes, state: Mutex::default() }
     }
 
     /// Enqueues a batch, and starts a commit task if its collection has none.
@@ -130,7 +134,7 @@ impl AppendQueue {
                 group.first().is_some_and(|first| next.deadline > first.deadline + MAX_DEADLINE_SPREAD);
             if exceeds_spread
                 || group.len() == MAX_GROUP_BATCHES
-                || bytes > MAX_GROUP_BYTES && !group.is_empty()
+                || bytes > self.max_group_bytes && !group.is_empty()
             {
                 break;
             }
@@ -250,6 +254,7 @@ fn append_query(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, 
             cancellation: batch.cancellation.clone(),
         })
         .collect();
+    let repeat_since: Vec<_> = group.iter().map(|batch| batch.repeat_since).collect();
     let extra_timeout = Duration::from_secs(records.len() as u64 / BYTES_PER_SECOND);
     let (row_sizes, row_counts) = payload::split_rows(&records, TARGET_ROW_BYTES);
     let (id, cached_next) = (uuid(id), to_bigint(cached_next));
@@ -263,6 +268,7 @@ fn append_query(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, 
         producers,
         sequences,
         offsets,
+        repeat_since,
         row_sizes,
         row_counts,
         cached_next

@@ -1,31 +1,39 @@
 //! The [`Backend`] implementation, which maps each storage operation to SQL.
 
+use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
 
-use stratalog::backend::{Backend, BackendInfo, ConditionSupport, PAGE_BYTES, PAGE_RECORDS, ReadFrom};
+use stratalog::backend::{
+    Backend, BackendInfo, CollectionStart, ConditionSupport, PAGE_BYTES, PAGE_RECORDS, ProducerState,
+    ReadFrom,
+};
 use stratalog::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, Ingest, IngestStatus, PendingSubmit, Result,
     SubmitOptions,
 };
 use stratalog::{
-    Appended, Backlog, Batch, Cursor, Error as LogError, LogOffset, PurgePoint, Record, Resource, SeqId,
-    StreamId,
+    Appended, Backlog, Batch, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint, Record, Resource,
+    Retention, SeqId, StreamId,
 };
 use stratalog_runtime::{InFlightLimit, Runtime};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
-use tokio_postgres::Row;
+use uuid::Uuid;
 
 use crate::append::{AppendQueue, QueuedBatch};
+use crate::availability::on_available;
 use crate::failure::{decode_error, invalid};
 use crate::fork::Fork;
 use crate::pool::Pool;
 use crate::query::{
-    Outcome, Param, Query, Response, get_cursor_name, get_id, get_u64, params, to_bigint, uuid,
+    Outcome, Param, Query, Response, decode_sequence, get, get_cursor_name, get_id, get_u64, params,
+    to_bigint, uuid,
 };
+use crate::retention::Policy;
+use crate::schema::versioned;
 use crate::shard::Shard;
 use crate::store::{Collection, Store, purged_error};
-use crate::{PostgresOptions, address, payload, schema, watch};
+use crate::{PostgresOptions, address, import, open, payload, schema, status, watch};
 
 /// Matches the default of a local log.
 const MAX_BATCH_BYTES: u64 = 64 << 20;
@@ -33,67 +41,121 @@ const MAX_CURSOR_NAME_BYTES: u64 = 255;
 const MAX_IN_FLIGHT_BATCHES: u32 = 256 << 10;
 const MAX_IN_FLIGHT_BYTES: u32 = 256 << 20;
 
-const COLLECTIONS: &str = "select id from collections where next > 1";
-const NEWEST_SEQ_ID: &str = "select coalesce(max(next), 1) - 1 from collections";
-const DELETE: &str = "select delete_all($1, $2, $3)";
+const COLLECTIONS: &str = "
+    select next_offset, purged_offset, is_fork, id, name from collections
+    where next_offset > 1 and id >= $1 order by id limit $2";
+const LAST_SEQUENCE: &str = "select number from requests where caller = $1 and collection is not null";
+const DELETE: &str = versioned!("delete_collections($1, $2, $3)");
 const CURSOR_NAMES: &str = "select name from cursors where collection = $1 order by name";
 const BACKLOGS: &str = "
-    select id, next - 1 - consumed, consumed + 1,
-        (select micros from batches where collection = id and first <= consumed + 1
-         order by first desc limit 1)
+    select id, next_offset - 1 - consumed, consumed + 1,
+        (select unix_micros from batches where collection = id and first_offset <= consumed + 1
+         order by first_offset desc limit 1)
     from (
-        select id, next, greatest(purged, coalesce(applied, 0)) as consumed
-        from collections left join cursors on collection = id and name = $1
-        where filled
+        select id, next_offset, greatest(purged_offset, log_offset) as consumed
+        from collections left join cursors on collection = id and cursors.name = $1
+        where has_records
     ) positions
-    where next - 1 - consumed >= $2 order by id";
+    where next_offset - 1 - consumed >= $2 order by id";
 
 const BACKLOG: &str = "
-    select greatest(next - 1 - greatest(purged, coalesce(applied, 0)), 0)
-    from collections left join cursors on collection = id and name = $2 where id = $1";
+    select greatest(next_offset - 1 - greatest(purged_offset, log_offset), 0)
+    from collections left join cursors on collection = id and cursors.name = $2 where id = $1";
 
 struct PostgresBackend {
     info: BackendInfo,
     log_id: String,
     store: Arc<Store>,
     queue: Arc<AppendQueue>,
-    in_flight: InFlightLimit,
+    /// One limit per shard, so that batches for an unavailable shard cannot block the others.
+    in_flight: Vec<InFlightLimit>,
 }
 
-pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest> {
+/// Returns the shards in an address, not yet connected, and the address without credentials.
+fn parse_shards(address: &str, options: &PostgresOptions) -> Result<(Vec<Shard>, String)> {
     let (mut shards, mut addresses) = (Vec::new(), Vec::new());
     for address in address::parse(address)? {
         let name = address.name.clone();
         addresses.push(format!("{name}{}{}", if name.is_empty() { "" } else { "=" }, address.redacted));
-        shards.push(Shard::new(name, Pool::new(address, options)));
+        let pool = Pool::new(address, options);
+        schema::check_name(&pool.config.schema)?;
+        shards.push(Shard::new(name, pool));
     }
+    Ok((shards, addresses.join(" ")))
+}
+
+pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest> {
+    let policies = [(options.retention_up_to_cursors, false), (options.retention_past_cursors, true)]
+        .map(|(limits, past_cursors)| Policy { limits, past_cursors, collection: None });
+    policies.iter().try_for_each(|policy| policy.limits.validate())?;
+    let (shards, redacted) = parse_shards(address, options)?;
     let runtime = Runtime::new("stratalog-postgres")?;
-    let deadline = Instant::now() + options.deadline;
-    let (log_id, shards) = runtime.run(async move { (schema::open(&shards, deadline).await, shards) })?;
+    let (create, timeout) = (options.create, options.deadline);
+    let (log_id, mut shards) =
+        runtime.run(async move { (open::open(&shards, create, timeout).await, shards) })?;
+    let log_id = log_id?;
+    if !shards.iter().all(open::is_open) {
+        // Requests use new pools, which accept a database only once it has this log's ID and version.
+        let unverified = mem::replace(&mut shards, parse_shards(address, options)?.0);
+        for (shard, original) in shards.iter().zip(&unverified) {
+            shard.pool.config.log_id.get_or_init(|| log_id);
+            shard.availability.set(open::is_open(original));
+        }
+        runtime.spawn(open::open_remaining(unverified, timeout));
+    }
     let store = Arc::new(Store::new(runtime, shards, options.deadline));
     let info = BackendInfo {
-        address: addresses.join(" "),
+        address: redacted,
         max_batch_records: options.max_batch_records,
         max_batch_bytes: MAX_BATCH_BYTES,
         timeout: options.deadline,
         conditions: ConditionSupport::OffsetOnCommit,
     };
+    let size_limit = policies.iter().filter_map(|policy| policy.limits.max_bytes()).min();
+    let in_flight_limit = |_| InFlightLimit::new(&info, MAX_IN_FLIGHT_BATCHES, MAX_IN_FLIGHT_BYTES);
     let backend = PostgresBackend {
-        log_id: log_id?.to_string(),
+        log_id: log_id.to_string(),
         store: Arc::clone(&store),
-        queue: Arc::new(AppendQueue::new(Arc::clone(&store))),
-        in_flight: InFlightLimit::new(&info, MAX_IN_FLIGHT_BATCHES, MAX_IN_FLIGHT_BYTES),
+        queue: Arc::new(AppendQueue::new(Arc::clone(&store), size_limit)),
+        in_flight: store.shards.iter().map(in_flight_limit).collect(),
         info,
     };
     watch::spawn(&store);
+    for policy in policies {
+        store.runtime.spawn(policy.enforce_periodically(Arc::downgrade(&store)));
+    }
     Ingest::new(Arc::new(backend), Arc::clone(&store.cache), options.consumers.clone())
 }
 
 impl PostgresBackend {
-    /// Runs an idempotent statement. A read may return data that has not been replicated yet.
-    fn call(&self, shard: &Arc<Shard>, query: Query) -> Result<Response> {
-        let shard = Arc::clone(shard);
-        self.store.run(|store| async move { shard.call(&query, store.deadline()).await })
+    fn enqueue(
+        &self,
+        id: StreamId,
+        batch: &Batch,
+        options: &SubmitOptions,
+        repeat_since: Option<i64>,
+    ) -> Result<PendingSubmit> {
+        let (records, deadline) = (payload::encode(batch), self.store.deadline());
+        let (tx, rx) = oneshot::channel();
+        let in_flight = &self.in_flight[self.store.shard_index(id)];
+        let batch = QueuedBatch {
+            _permit: in_flight.acquire(&self.store.runtime, records.len(), options.fail_if_full)?,
+            records,
+            count: batch.len() as u32,
+            producer: options.producer,
+            required_offset: match options.condition {
+                Some(Condition::NextOffset(next)) => Some(next),
+                _ => None,
+            },
+            repeat_since,
+            deadline,
+            cancellation: Cancellation::current(),
+            tx,
+        };
+        self.queue.submit(id, batch);
+        Ok(PendingSubmit::new(tokio::task::unconstrained(async {
+            rx.await.map_err(|_| LogError::Closed)?.map_err(Arc::unwrap_or_clone)
+        })))
     }
 
     /// Calls a stored function at most once. Its second and third parameters, which identify the request, are
@@ -104,18 +166,13 @@ impl PostgresBackend {
         sql: &'static str,
         mut params: Vec<Param>,
     ) -> Result<Response> {
-        let shard = Arc::clone(shard);
+        let target = Arc::clone(shard);
         let query = move |caller, number| {
             params.splice(1..1, params![caller, number]);
             Query::write(sql, params)
         };
-        self.store.run(|store| async move { shard.call_idempotent(query, store.deadline()).await })
-    }
-
-    /// Runs a query on every shard and decodes the rows once they have been replicated.
-    fn read_all<T>(&self, query: Query, decode: impl Fn(&Row) -> Result<T>) -> Result<Vec<T>> {
-        let rows = self.store.run(|store| async move { store.read_durable(&store.shards, query).await })?;
-        rows.iter().map(decode).collect()
+        self.store
+            .run_on(shard, true, |store| async move { target.call_idempotent(query, store.deadline()).await })
     }
 
     fn move_cursor(
@@ -141,7 +198,7 @@ impl PostgresBackend {
             Outcome::NotCommitted(newest) => {
                 LogError::NotCommitted { seq_id: requested, committed: SeqId(newest) }
             }
-            Outcome::Purged(upto) => purged_error(stream, upto),
+            Outcome::Purged(upto) => purged_error(stream, upto, &self.cursors(stream)?),
             Outcome::CursorAt(offset) => {
                 LogError::CursorDirection { stream, cursor: name, current: SeqId(offset), requested }
             }
@@ -155,27 +212,19 @@ impl PostgresBackend {
         let _ = self.collection(id);
     }
 
-    /// Deletes purged rows in the background. The purge point must already be replicated.
-    fn spawn_reclaim(&self, id: StreamId) {
+    /// Deletes the purged rows of a collection, or of all collections, in the background. The purge point
+    /// must already be replicated.
+    fn spawn_reclaim(&self, id: Option<StreamId>) {
         let store = Arc::clone(&self.store);
-        self.store.runtime.spawn(async move { drop(store.reclaim(id).await) });
-    }
-
-    fn metrics(&self, shard: &Arc<Shard>) -> Result<Vec<(String, f64)>> {
-        let standbys = self.call(shard, Query::read(schema::STANDBYS, params![]))?.scalar()?;
-        let stats = shard.pool.stats();
-        let metrics = [
-            ("timeline", f64::from(stats.timeline)),
-            ("standbys", standbys as f64),
-            ("connections_in_use", stats.in_use as f64),
-            ("connections_opened", stats.opened as f64),
-            ("connections_lost", stats.lost as f64),
-        ];
-        // Values are numeric, so the primary's host is reported as part of a name.
-        let primary = stats.primary.map(|host| format!("primary_{}", shard.pool.config.address.hosts[host]));
-        let metrics = metrics.into_iter().chain(primary.as_deref().map(|name| (name, 1.0)));
-        let separator = if shard.name.is_empty() { "" } else { "_" };
-        Ok(metrics.map(|(name, value)| (format!("{}{separator}{name}", shard.name), value)).collect())
+        self.store.runtime.spawn(async move {
+            let result = match id {
+                Some(id) => store.reclaim(store.shard(id), vec![uuid(id)]).await,
+                None => store.reclaim_all().await,
+            };
+            if let Err(error) = result {
+                crate::report("reclaim", &error);
+            }
+        });
     }
 }
 
@@ -189,25 +238,11 @@ impl Backend for PostgresBackend {
     }
 
     fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
-        let (records, deadline) = (payload::encode(batch), self.store.deadline());
-        let (tx, rx) = oneshot::channel();
-        let batch = QueuedBatch {
-            _permit: self.in_flight.acquire(&self.store.runtime, records.len(), options.fail_if_full)?,
-            records,
-            count: batch.len() as u32,
-            producer: options.producer,
-            required_offset: match options.condition {
-                Some(Condition::NextOffset(next)) => Some(next),
-                _ => None,
-            },
-            deadline,
-            cancellation: Cancellation::current(),
-            tx,
-        };
-        self.queue.submit(id, batch);
-        Ok(PendingSubmit::new(tokio::task::unconstrained(async {
-            rx.await.map_err(|_| LogError::Closed)?.map_err(Arc::unwrap_or_clone)
-        })))
+        self.enqueue(id, batch, options, None)
+    }
+
+    fn submit_unless_repeated(&self, id: StreamId, batch: &Batch, since: i64) -> Result<PendingSubmit> {
+        self.enqueue(id, batch, &SubmitOptions::new().fail_if_full(), Some(since))
     }
 
     fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
@@ -215,17 +250,22 @@ impl Backend for PostgresBackend {
     }
 
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>> {
-        self.store
-            .run(|store| async move { store.read(id, first_offset(from), max_records, max_bytes).await })
+        self.store.run_on(self.store.shard(id), false, |store| async move {
+            store.read(id, first_offset(from), max_records, max_bytes).await
+        })
     }
 
     fn read_page(&self, id: StreamId, from: ReadFrom) -> Result<Vec<Record>> {
         let from = first_offset(from);
-        self.store.run(|store| async move { store.read_rows(id, from, PAGE_RECORDS, PAGE_BYTES).await })
+        self.store.run_on(self.store.shard(id), false, |store| async move {
+            store.read_rows(id, from, PAGE_RECORDS, PAGE_BYTES).await
+        })
     }
 
     fn collection(&self, id: StreamId) -> Result<CollectionStatus> {
-        self.store.run(|store| async move { Ok(store.collection(id).await?.status()) })
+        self.store.run_on(self.store.shard(id), false, |store| async move {
+            Ok(store.collection(id).await?.status())
+        })
     }
 
     fn check_history(&self, id: StreamId) -> Result<()> {
@@ -233,10 +273,29 @@ impl Backend for PostgresBackend {
     }
 
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
-        let mut ids = self.read_all(Query::read(COLLECTIONS, params![]), |row| get_id(row, 0))?;
-        ids.sort_unstable();
-        let page = ids.into_iter().filter(|id| Some(*id) > after).take(limit);
-        page.map(|id| Ok(CollectionInfo::new(id, None, self.collection(id)?))).collect()
+        let Some(first) = after.map_or(Some(0), |id| uuid(id).as_u128().checked_add(1)) else {
+            return Ok(Vec::new());
+        };
+        let query = Query::read(COLLECTIONS, params![Uuid::from_u128(first), to_bigint(limit as u64)]);
+        let mut page = self.store.read_all(query, |row| {
+            let name = get::<Option<&[u8]>>(row, 4)?.map(|name| String::from_utf8_lossy(name).into_owned());
+            Ok(CollectionInfo::new(get_id(row, 3)?, name, Collection::from_row(row)?.status()))
+        })?;
+        page.sort_by_key(|info| info.id);
+        page.truncate(limit);
+        Ok(page)
+    }
+
+    fn name_collection(&self, name: &str) -> Result<()> {
+        let id = StreamId::named(name);
+        let query =
+            Query::write(versioned!("name_collection($1, $2)"), params![uuid(id), name.as_bytes().to_vec()]);
+        self.store.call(self.store.shard(id), query).map(drop)
+    }
+
+    fn last_sequence(&self, producer: ProducerId) -> Result<Option<u64>> {
+        let query = Query::read(LAST_SEQUENCE, params![Uuid::from_bytes(*producer.as_bytes())]);
+        Ok(self.store.read_all(query, |row| get(row, 0).map(decode_sequence))?.into_iter().max())
     }
 
     fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset> {
@@ -253,45 +312,45 @@ impl Backend for PostgresBackend {
     }
 
     fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {
-        self.store.run(|store| async move { store.cursors(Some(id)).await })
+        self.store.run_on(self.store.shard(id), false, |store| async move { store.cursors(id).await })
     }
 
     fn cursor_names(&self, id: StreamId) -> Result<Vec<String>> {
-        let response = self.call(self.store.shard(id), Query::read(CURSOR_NAMES, params![uuid(id)]))?;
+        let response = self.store.call(self.store.shard(id), Query::read(CURSOR_NAMES, params![uuid(id)]))?;
         response.rows.iter().map(|row| get_cursor_name(row, 0)).collect()
     }
 
     fn advance_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        self.move_cursor("select advance($1, $2, $3, $4, $5)", id, name, seq_id)
+        self.move_cursor(versioned!("advance_cursor($1, $2, $3, $4, $5)"), id, name, seq_id)
     }
 
     fn rollback_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        self.move_cursor("select roll_back($1, $2, $3, $4, $5)", id, name, seq_id)
+        self.move_cursor(versioned!("rollback_cursor($1, $2, $3, $4, $5)"), id, name, seq_id)
     }
 
     fn drop_cursor(&self, id: StreamId, name: &str) -> Result<bool> {
         let params = params![uuid(id), name.as_bytes().to_vec()];
         let response =
-            self.call_idempotent(self.store.shard(id), "select drop_cursor($1, $2, $3, $4)", params)?;
+            self.call_idempotent(self.store.shard(id), versioned!("delete_cursor($1, $2, $3, $4)"), params)?;
         Ok(matches!(response.outcome()?, Outcome::Done(1, _)))
     }
 
     fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {
         // This runs before every push and exposes no records, so it skips the replication barrier.
         let query = Query::read(BACKLOG, params![uuid(id), name.as_bytes().to_vec()]);
-        self.call(self.store.shard(id), query)?.scalar()
+        self.store.call(self.store.shard(id), query)?.scalar()
     }
 
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
         let query = Query::read(BACKLOGS, params![name.as_bytes().to_vec(), to_bigint(min_records.max(1))]);
-        let mut backlogs = self.read_all(query, |row| {
-            let micros: Option<i64> = row.try_get(3).map_err(|_| decode_error("a timestamp"))?;
-            Ok(Backlog::new(
-                get_id(row, 0)?,
-                get_u64(row, 1)?,
-                LogOffset(get_u64(row, 2)?),
-                micros.unwrap_or(0),
-            ))
+        let mut backlogs = self.store.run(|store| async move {
+            let responses =
+                on_available(&store.shards, |shard| shard.read_durable(&query, store.deadline())).await?;
+            let decode = |row| {
+                let micros = get::<Option<i64>>(row, 3)?.unwrap_or(0);
+                Ok(Backlog::new(get_id(row, 0)?, get_u64(row, 1)?, LogOffset(get_u64(row, 2)?), micros))
+            };
+            responses.iter().flat_map(|(_, response)| &response.rows).map(decode).collect::<Result<Vec<_>>>()
         })?;
         backlogs.sort_by_key(|backlog| backlog.stream);
         Ok(backlogs)
@@ -300,14 +359,14 @@ impl Backend for PostgresBackend {
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {
         self.check_history(id)?;
         let params = params![uuid(id), upto.map(|upto| to_bigint(upto.0))];
-        let query = Query::write("select result, held_by from purge($1, $2)", params);
-        let response = self.call(self.store.shard(id), query)?;
+        let query = Query::write(versioned!("purge_collection($1, $2)"), params);
+        let response = self.store.call(self.store.shard(id), query)?;
         let requested = upto.unwrap_or_default();
         match (response.outcome()?, response.rows.first()) {
             (Outcome::Done(_, 0), _) if upto.is_none() => Ok(None),
             (Outcome::Done(purged, _), _) => {
                 self.store.publish(id, Collection { next: purged + 1, purged, is_fork: false });
-                self.spawn_reclaim(id);
+                self.spawn_reclaim(Some(id));
                 Ok(Some(PurgePoint::new(SeqId(purged), LogOffset(purged))))
             }
             (Outcome::NotCommitted(newest), _) => {
@@ -323,8 +382,11 @@ impl Backend for PostgresBackend {
     }
 
     fn reclaim(&self) -> Result<()> {
-        let store = Arc::clone(&self.store);
-        self.store.runtime.run(async move { store.reclaim_all().await })
+        self.store.run(|store| async move { store.reclaim_all().await })
+    }
+
+    fn apply_retention(&self, retention: &Retention, collection: Option<StreamId>) -> Result<u64> {
+        self.store.run(|store| Policy { limits: *retention, past_cursors: false, collection }.apply(store))
     }
 
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
@@ -337,8 +399,9 @@ impl Backend for PostgresBackend {
         if next > LogOffset::MAX_START && next != self.collection(id)?.log_offsets.end {
             return out_of_range(format!("a log offset up to {}", LogOffset::MAX_START));
         }
-        let query = Query::write("select continue_at($1, $2)", params![uuid(id), to_bigint(next.0)]);
-        match self.call(self.store.shard(id), query)?.outcome()? {
+        let query =
+            Query::write(versioned!("continue_collection($1, $2)"), params![uuid(id), to_bigint(next.0)]);
+        match self.store.call(self.store.shard(id), query)?.outcome()? {
             Outcome::Done(..) => {
                 self.refresh(id);
                 Ok(())
@@ -348,49 +411,51 @@ impl Backend for PostgresBackend {
         }
     }
 
+    fn continue_all(&self, starts: &BTreeMap<StreamId, CollectionStart>) -> Result<Vec<StreamId>> {
+        import::continue_all(&self.store, starts)
+    }
+
+    fn producers(&self) -> Result<Vec<ProducerState>> {
+        import::producers(&self.store)
+    }
+
+    fn restore_producers(&self, producers: &[ProducerState]) -> Result<()> {
+        import::restore_producers(&self.store, producers)
+    }
+
     fn delete(&self, id: StreamId) -> Result<()> {
         self.call_idempotent(self.store.shard(id), DELETE, params![uuid(id)])?;
         self.refresh(id);
-        self.spawn_reclaim(id);
+        self.spawn_reclaim(Some(id));
         Ok(())
     }
 
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {
         on_accept();
         for shard in &self.store.shards {
-            self.call_idempotent(shard, DELETE, params![None::<::uuid::Uuid>])?;
+            self.call_idempotent(shard, DELETE, params![None::<Uuid>])?;
         }
-        let store = Arc::clone(&self.store);
-        self.store.runtime.spawn(async move { store.reclaim_all().await });
+        self.spawn_reclaim(None);
         Ok(())
     }
 
     fn status(&self) -> Result<IngestStatus> {
-        let mut status = IngestStatus::default();
-        status.cursors = self.store.run(|store| async move { store.cursors(None).await })?;
-        let newest = self.read_all(Query::read(NEWEST_SEQ_ID, params![]), |row| get_u64(row, 0))?;
-        status.newest_seq_id = SeqId(newest.into_iter().max().unwrap_or(0));
+        let mut status = self.store.run(status::collect)?;
         status.log_id.clone_from(&self.log_id);
-        for shard in &self.store.shards {
-            status.metrics.extend(self.metrics(shard)?);
-        }
         Ok(status)
     }
 
     fn check_ready(&self) -> Result<()> {
         self.store.run(|store| async move {
-            for shard in &store.shards {
-                shard.barrier(store.deadline()).await?;
-            }
-            Ok(())
+            on_available(&store.shards, |shard| shard.barrier(store.deadline())).await.map(drop)
         })
     }
 
     fn close(&self) -> Result<()> {
-        let result = self.in_flight.close(&self.store.runtime);
+        let results: Vec<_> = self.in_flight.iter().map(|limit| limit.close(&self.store.runtime)).collect();
         self.store.runtime.close();
         self.store.shards.iter().for_each(|shard| shard.pool.close());
-        result
+        results.into_iter().collect()
     }
 }
 

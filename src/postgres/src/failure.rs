@@ -53,6 +53,8 @@ impl Failure {
             code if code.starts_with("08") || code.starts_with("57") || code == "40003" => {
                 Failure::Indeterminate(describe(error))
             }
+            // Raised by `check_version`. An upgraded process can serve the request.
+            "SL001" => remote(ErrorKind::Retry),
             // Corrupt data or index.
             "XX001" | "XX002" => remote(ErrorKind::Repair),
             // Insufficient resources (such as a full disk), I/O errors and internal errors.

@@ -8,22 +8,28 @@ use stratalog::ingest::{Error, Result};
 use stratalog::{Batch, Error as LogError, LogOffset, Record, StreamId};
 use tokio::time;
 
+use crate::append::TARGET_ROW_BYTES;
 use crate::failure::Failure;
 use crate::payload;
 use crate::query::{Outcome, Query, params, to_bigint, uuid};
+use crate::schema::versioned;
 use crate::session::Session;
 use crate::store::{Collection, Store};
 
-const INSERT_COLLECTION: &str = "
-    insert into collections values ($1, $2, $3, 0, $2::bigint - 1 > $3::bigint, true)
-    on conflict (id) do update
-    set next = excluded.next, purged = excluded.purged, micros = excluded.micros, filled = excluded.filled,
-        is_fork = true
-    where collections.next = 1 and not exists (select from cursors where collection = $1)
-    returning true";
-const SET_TIMESTAMP: &str = "update collections set micros = $2 where id = $1";
-const INSERT_BATCH: &str = "insert into batches values ($1, $2, $3, $4, $5)";
-const INSERT_CURSOR: &str = "insert into cursors values ($1, $2, $3)";
+/// Splits $2 into rows, which the remaining parameters describe.
+const INSERT_BATCHES: &str = "
+    with inserted as (
+        insert into batches
+        select $1, first_offset, count, unix_micros,
+            substr($2::bytea, (1 + sum(size) over (order by first_offset) - size)::int, size)
+        from unnest($3::bigint[], $4::int[], $5::int[], $6::bigint[])
+            chunk (first_offset, size, count, unix_micros)
+        returning unix_micros
+    )
+    update collections
+    set stored_bytes = stored_bytes + length($2), newest_unix_micros = (select max(unix_micros) from inserted)
+    where id = $1";
+const INSERT_CURSORS: &str = "insert into cursors select $1, * from unnest($2::bytea[], $3::bigint[])";
 
 /// Extra time allowed for copying the records.
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -45,7 +51,10 @@ impl Fork {
         }
         let query = |caller, number| {
             let params = params![uuid(source), uuid(target), caller, number, to_bigint(from.0.max(1))];
-            Query { extra_timeout: COPY_TIMEOUT, ..Query::write("select fork($1, $2, $3, $4, $5)", params) }
+            Query {
+                extra_timeout: COPY_TIMEOUT,
+                ..Query::write(versioned!("fork_collection($1, $2, $3, $4, $5)"), params)
+            }
         };
         match store.shard(target).call_idempotent(query, store.deadline() + COPY_TIMEOUT).await?.outcome()? {
             Outcome::Done(last, _) => {
@@ -100,40 +109,53 @@ impl Fork {
     async fn copy(&self, session: &mut Session, source: Collection) -> Result<(), Failure> {
         let target = uuid(self.target);
         let purged = source.purged.max(self.from.0.saturating_sub(1));
-        let mut records = self.next_row(purged + 1, source.next).await?;
         session.begin().await?;
-        let params = params![target, to_bigint(source.next), to_bigint(purged)];
-        if session.call(&Query::write(INSERT_COLLECTION, params)).await?.is_empty() {
+        let params = params![target, to_bigint(purged + 1), to_bigint(source.next)];
+        let rows = session.call(&Query::write(versioned!("begin_fork($1, $2, $3)"), params)).await?;
+        if !rows.first().is_some_and(|row| row.get(0)) {
             return Err(Failure::Fatal(LogError::StreamExists { stream: self.target }.into()));
         }
-        while let Some(&Record { log_offset: LogOffset(first), unix_micros, .. }) = records.first() {
-            let mut batch = Batch::new();
-            records.iter().for_each(|record| batch.push(&record.payload));
-            let params =
-                params![target, to_bigint(first), batch.len() as i32, unix_micros, payload::encode(&batch)];
-            session.call(&Query::write(INSERT_BATCH, params)).await?;
-            // Later appends must not get an earlier timestamp.
-            session.call(&Query::write(SET_TIMESTAMP, params![target, unix_micros])).await?;
-            records = self.next_row(first + batch.len() as u64, source.next).await?;
+        let mut next = purged + 1;
+        while next < source.next {
+            let count = PAGE_RECORDS.min((source.next - next) as usize);
+            let page =
+                self.store.read_rows(self.source, next, count, PAGE_BYTES).await.map_err(Failure::Fatal)?;
+            if page.is_empty() {
+                return Err(Failure::Fatal(self.store.record_loss(self.source, source.next, next)));
+            }
+            session.call(&self.insert_query(next, &page)).await?;
+            next += page.len() as u64;
         }
-        for cursor in self.store.cursors(Some(self.source)).await.map_err(Failure::Fatal)? {
-            let offset = to_bigint(cursor.log_offset.0.clamp(purged, source.next - 1));
-            session
-                .call(&Query::write(INSERT_CURSOR, params![target, cursor.name.into_bytes(), offset]))
-                .await?;
-        }
-        Ok(())
+        let cursors = self.store.cursors(self.source).await.map_err(Failure::Fatal)?;
+        let (names, offsets): (Vec<_>, Vec<_>) = cursors
+            .into_iter()
+            .map(|cursor| {
+                (cursor.name.into_bytes(), to_bigint(cursor.log_offset.0.clamp(purged, source.next - 1)))
+            })
+            .unzip();
+        session.call(&Query::write(INSERT_CURSORS, params![target, names, offsets])).await.map(drop)
     }
 
-    /// Reads the leading records of `from..end` that share a timestamp, since a row stores only one.
-    async fn next_row(&self, from: u64, end: u64) -> Result<Vec<Record>, Failure> {
-        let count = PAGE_RECORDS.min((end - from) as usize);
-        if count == 0 {
-            return Ok(Vec::new());
+    /// Returns the statement that inserts consecutive records, which start at log offset `next`.
+    fn insert_query(&self, mut next: u64, records: &[Record]) -> Query {
+        let (mut bytes, mut offsets, mut sizes, mut counts, mut times) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        // A row stores only one timestamp.
+        for run in records.chunk_by(|a, b| a.unix_micros == b.unix_micros) {
+            let mut batch = Batch::new();
+            run.iter().for_each(|record| batch.push(&record.payload));
+            let encoded = payload::encode(&batch);
+            let (row_sizes, row_counts) = payload::split_rows(&encoded, TARGET_ROW_BYTES);
+            for count in &row_counts {
+                offsets.push(to_bigint(next));
+                times.push(run[0].unix_micros);
+                next += *count as u64;
+            }
+            bytes.extend(encoded);
+            sizes.extend(row_sizes);
+            counts.extend(row_counts);
         }
-        let records = self.store.read(self.source, from, count, PAGE_BYTES).await.map_err(Failure::Fatal)?;
-        let micros = records.first().map(|record| record.unix_micros);
-        Ok(records.into_iter().take_while(|record| Some(record.unix_micros) == micros).collect())
+        Query::write(INSERT_BATCHES, params![uuid(self.target), bytes, offsets, sizes, counts, times])
     }
 
     fn out_of_range(&self, next: u64) -> Error {

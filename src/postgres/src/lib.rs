@@ -20,18 +20,23 @@
 
 mod address;
 mod append;
+mod availability;
 mod backend;
 mod connection;
 mod failure;
 mod fork;
+mod import;
+mod open;
 mod options;
 mod parameters;
 mod payload;
 mod pool;
 mod query;
+mod retention;
 mod schema;
 mod session;
 mod shard;
+mod status;
 mod store;
 mod tls;
 mod watch;
@@ -46,4 +51,8 @@ use stratalog::ingest::{Ingest, Result};
 /// See [`PostgresOptions::connect`].
 pub fn connect(address: &str) -> Result<Ingest> {
     PostgresOptions::new().connect(address)
+}
+
+fn report(task: &str, error: &stratalog::ingest::Error) {
+    eprintln!("{task} failed and will be retried: {error}");
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use stratalog::Retention;
 use stratalog::ingest::{ConsumerOptions, Ingest, Result};
 
 use crate::backend;
@@ -23,6 +24,9 @@ pub struct PostgresOptions {
     pub(crate) schema: String,
     pub(crate) allow_single_node: bool,
     pub(crate) max_batch_records: usize,
+    pub(crate) create: bool,
+    pub(crate) retention_up_to_cursors: Retention,
+    pub(crate) retention_past_cursors: Retention,
 }
 
 impl Default for PostgresOptions {
@@ -35,6 +39,9 @@ impl Default for PostgresOptions {
             schema: "stratalog".to_owned(),
             allow_single_node: false,
             max_batch_records: 1 << 20,
+            create: true,
+            retention_up_to_cursors: Retention::new(),
+            retention_past_cursors: Retention::new(),
         }
     }
 }
@@ -81,7 +88,7 @@ impl PostgresOptions {
 
     /// Sets the schema that holds the log, which is created if necessary. Defaults to `stratalog`.
     ///
-    /// A `?schema=` parameter in the address takes precedence.
+    /// A `?schema=` parameter in the address takes precedence. The name has 1 to 63 bytes.
     #[must_use]
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
         self.schema = schema.into();
@@ -95,6 +102,31 @@ impl PostgresOptions {
     #[must_use]
     pub fn allow_single_node(mut self, allow: bool) -> Self {
         self.allow_single_node = allow;
+        self
+    }
+
+    /// Sets whether to create the log if it does not exist. Defaults to `true`.
+    #[must_use]
+    pub fn create(mut self, create: bool) -> Self {
+        self.create = create;
+        self
+    }
+
+    /// Sets a retention policy that never passes a cursor. By default, all records are kept.
+    ///
+    /// The handle enforces it on the whole log while it is open. A record's size is its payload plus 8 bytes,
+    /// and each fork's copy counts separately. See [`stratalog::Options::retention_up_to_cursors`].
+    #[must_use]
+    pub fn retention_up_to_cursors(mut self, retention: Retention) -> Self {
+        self.retention_up_to_cursors = retention;
+        self
+    }
+
+    /// Sets a retention policy that ignores cursors, so slow consumers lose records. By default, there is
+    /// none. See [`stratalog::Options::retention_past_cursors`].
+    #[must_use]
+    pub fn retention_past_cursors(mut self, retention: Retention) -> Self {
+        self.retention_past_cursors = retention;
         self
     }
 

@@ -80,10 +80,19 @@ impl Response {
         self.outcomes()?.first().copied().ok_or_else(|| decode_error("a result"))
     }
 
+    /// Returns the row of a query that always has one.
+    pub(crate) fn row(&self) -> Result<&Row> {
+        self.rows.first().ok_or_else(|| decode_error("a row"))
+    }
+
     /// Decodes a single `bigint` result, or returns 0 if there are no rows.
     pub(crate) fn scalar(&self) -> Result<u64> {
         self.rows.first().map_or(Ok(0), |row| get_u64(row, 0))
     }
+}
+
+pub(crate) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(row: &'a Row, column: usize) -> Result<T> {
+    row.try_get(column).map_err(|_| decode_error("a column"))
 }
 
 pub(crate) fn get_u64(row: &Row, column: usize) -> Result<u64> {

@@ -1,239 +1,144 @@
-//! Schema creation, and validation of a log's shards.
-//!
-//! No transaction spans the shards, so creation has two phases. First every shard gets its tables and is
-//! marked as pending; then every shard is activated. Records are written only when all shards are active. An
-//! empty database next to pending shards is therefore an unfinished creation, and next to an active shard it
-//! is a wrong address.
-//!
-//! The log's ID is derived from the random IDs of its shards. Concurrent creators thus agree on it, and a
-//! pending shard left over from an attempt with other addresses cannot join the log.
+//! Creation and migration of one shard's tables and functions.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use stratalog::ingest::{Error, Result};
 use tokio::time::{self, Instant};
-use tokio_postgres::Row;
 use uuid::Uuid;
 
 use crate::failure::{Failure, decode_error, invalid};
 use crate::query::{Query, params};
+use crate::session::Session;
 use crate::shard::Shard;
 
-const SCHEMA: &str = include_str!("schema.sql");
-const VERSION: i32 = 1;
-/// The version of a shard that has not been activated.
-const PENDING: i32 = 0;
-
-const LOG_EXISTS: &str = "select to_regclass('log') is not null";
-const SHARD_INFO: &str = "select version, id, name, databases, (to_jsonb(log) ->> 'shard_id')::uuid from log";
-const INSERT: &str = "insert into log values ($1, $2, $3, $4, $2)";
-const ACTIVATE: &str = "update log set version = $1, id = $2 where version = $3 and shard_id = $4";
-const LOCK: &str = "select pg_advisory_xact_lock(hashtext('stratalog'), hashtext($1))";
-/// Identifies a schema regardless of the host name by which its server was reached.
-const LOCATION: &str =
-    "select row(extract(epoch from pg_postmaster_start_time()), current_database(), $1::text::name)::text";
-/// Counts the synchronous standbys, and the standbys whose state is hidden from the current role.
-pub(crate) const STANDBYS: &str = "
-    select count(*) filter (where state = 'streaming' and sync_state in ('quorum', 'sync')),
-        count(*) filter (where state is null)
-    from pg_stat_replication";
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-
-/// A shard's row in the `log` table.
-struct ShardInfo {
-    version: i32,
-    log_id: Uuid,
-    name: String,
-    all_names: String,
-    id: Option<Uuid>,
-}
-
-impl ShardInfo {
-    /// Reads the row and verifies its version and names. Returns `None` if the database holds no log.
-    async fn read(shard: &Shard, names: &str, deadline: Instant) -> Result<Option<ShardInfo>> {
-        let exists = shard.call(&Query::read(LOG_EXISTS, Vec::new()), deadline).await?;
-        if !exists.rows.first().is_some_and(|row| row.get(0)) {
-            return Ok(None);
-        }
-        let response = shard.call(&Query::read(SHARD_INFO, Vec::new()), deadline).await?;
-        let info = response
-            .rows
-            .first()
-            .and_then(ShardInfo::from_row)
-            .ok_or_else(|| decode_error("the log's metadata"))?;
-        let address = shard.address();
-        if info.is_active() && info.version != VERSION {
-            return Err(stratalog::Error::UnsupportedVersion {
-                file: format!("schema {} of {address}", shard.pool.config.schema),
-                found: info.version as u32,
-                supported: VERSION as u32,
-            }
-            .into());
-        }
-        let display = |name: &str| if name.is_empty() { "<unnamed>".to_owned() } else { name.to_owned() };
-        let mismatch = if info.all_names != names {
-            format!("the log's shards ({}), found {}", display(&info.all_names), display(names))
-        } else if info.name != shard.name {
-            format!("shard {}, found {}", display(&shard.name), display(&info.name))
-        } else {
-            return Ok(Some(info));
-        };
-        Err(invalid(format!(
-            "{address}: expected {mismatch}. Shard names determine where collections are stored; list the \
-             shards as they were named when the log was created"
-        )))
-    }
-
-    fn from_row(row: &Row) -> Option<ShardInfo> {
-        Some(ShardInfo {
-            version: row.try_get(0).ok()?,
-            log_id: row.try_get(1).ok()?,
-            name: row.try_get(2).ok()?,
-            all_names: row.try_get(3).ok()?,
-            id: row.try_get(4).ok()?,
-        })
-    }
-
-    fn is_active(&self) -> bool {
-        self.version != PENDING
-    }
-}
-
-/// Verifies that `shards` are exactly the shards of one log, creating it if it is new. Returns the log's ID.
-pub(crate) async fn open(shards: &[Shard], deadline: Instant) -> Result<Uuid> {
-    let names = shards.iter().map(|shard| shard.name.as_str()).collect::<Vec<_>>().join(" ");
-    let mut is_new = true;
-    for shard in shards {
-        if !shard.pool.config.allow_single_node {
-            wait_for_standby(shard, deadline).await?;
-        }
-        is_new &= ShardInfo::read(shard, &names, deadline).await?.is_none_or(|info| !info.is_active());
-    }
-    if is_new {
-        check_distinct(shards, deadline).await?;
-        for shard in shards {
-            create(shard, &names, deadline).await?;
-        }
-    }
-
-    // Read again even if the log is not new: another process may have created it during the first pass.
-    let mut infos = Vec::new();
-    for shard in shards {
-        let Some(info) = ShardInfo::read(shard, &names, deadline).await? else {
-            return Err(invalid(format!(
-                "{}: shard {} holds no log, but other shards do; correct its address or restore it",
-                shard.address(),
-                shard.name
-            )));
-        };
-        infos.push(info);
-    }
-    let log_id = match infos.first() {
-        Some(first) if infos.iter().all(ShardInfo::is_active) => first.log_id,
-        _ => Uuid::from_u128(infos.iter().filter_map(|info| info.id).fold(0, |xor, id| xor ^ id.as_u128())),
+/// Expands to the schema version, as a literal that `concat!` accepts.
+macro_rules! version {
+    () => {
+        2
     };
-    if infos.iter().any(|info| info.is_active() && info.log_id != log_id) {
-        return Err(different_logs_error(shards, &infos));
-    }
-
-    for (shard, info) in shards.iter().zip(&infos) {
-        if !info.is_active() {
-            let params = params![VERSION, log_id, PENDING, info.id];
-            shard.call(&Query::write(ACTIVATE, params), deadline).await?;
-        }
-        // The barrier makes the activation durable. It also verifies the ID, in case a concurrent creator
-        // with a different shard list activated this shard first.
-        shard.pool.config.log_id.get_or_init(|| log_id);
-        shard.barrier(deadline).await?;
-    }
-    Ok(log_id)
 }
 
-fn different_logs_error(shards: &[Shard], infos: &[ShardInfo]) -> Error {
-    let describe = |(shard, info): (&Shard, &ShardInfo)| format!("{} holds {}", shard.address(), info.log_id);
-    let details = shards.iter().zip(infos).map(describe).collect::<Vec<_>>().join(", ");
-    invalid(format!("the shards belong to different logs ({details}); correct their addresses"))
+/// Builds a statement that checks the schema version and then calls a stored function. Every transaction that
+/// changes data starts with one.
+macro_rules! versioned {
+    ($call:literal) => {
+        concat!("select * from ", $call, " where (select check_version(", $crate::schema::version!(), "))")
+    };
+}
+pub(crate) use {version, versioned};
+
+pub(crate) const VERSION: i32 = version!();
+const SCHEMA: &str = include_str!("schema.sql");
+const FUNCTIONS_HEADING: &str = "-- Functions";
+/// The scripts that lead to versions 2 and later. Each locks the tables, alters them and drops the functions.
+const MIGRATIONS: [&str; VERSION as usize - 1] = [include_str!("migrations/2.sql")];
+
+/// PostgreSQL silently truncates longer identifiers, which would make two logs share a schema.
+const MAX_IDENTIFIER_BYTES: usize = 63;
+/// A migration may scan every row, so the request timeout does not apply to it.
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+const LOCK: &str = "select pg_advisory_xact_lock(hashtext('stratalog'), hashtext($1))::text";
+/// Returns a row if schema $1 exists: whether the role may use it, and whether it holds a log.
+/// Unlike `to_regclass`, this sees tables that were committed while the transaction waited for [`LOCK`].
+pub(crate) const INSPECT: &str = "
+    select has_schema_privilege(n.oid, 'usage'),
+        exists (select from pg_class where relnamespace = n.oid and relname = 'log')
+    from pg_namespace n where nspname = $1::text";
+const STORED_VERSION: &str = "select greatest(version, 1) from log";
+const INSERT: &str = "insert into shard values ($1, null, $2, $3, $4)";
+
+/// Checks that PostgreSQL accepts `name` as a schema name without changing its meaning.
+pub(crate) fn check_name(name: &str) -> Result<()> {
+    let problem = if !(1..=MAX_IDENTIFIER_BYTES).contains(&name.len()) {
+        format!("expected 1 to {MAX_IDENTIFIER_BYTES} bytes, found {}", name.len())
+    } else if name.contains('\0') {
+        "it must not contain a NUL character".to_owned()
+    } else if name.starts_with("pg_") || ["information_schema", "$user"].contains(&name) {
+        "PostgreSQL reserves information_schema, $user and names that start with pg_".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(invalid(format!("invalid schema name: {problem}")))
 }
 
-async fn check_distinct(shards: &[Shard], deadline: Instant) -> Result<()> {
-    let mut locations = HashMap::<String, _>::new();
-    for shard in shards {
-        let query = Query::read(LOCATION, params![shard.pool.config.schema.clone()]);
-        let location = shard.call(&query, deadline).await?.rows.first().and_then(|row| row.try_get(0).ok());
-        if let Some(other) =
-            locations.insert(location.ok_or_else(|| decode_error("a location"))?, &shard.name)
-        {
-            return Err(invalid(format!(
-                "{}: shards {other} and {} are the same database and schema; give each shard its own",
-                shard.address(),
-                shard.name
-            )));
-        }
+/// Checks the version of a log that is already open.
+pub(crate) fn check_version(found: i32) -> Result<(), Failure> {
+    if found == VERSION {
+        return Ok(());
     }
-    Ok(())
-}
-
-/// Waits for a synchronous standby to connect, since there may be none during a failover.
-async fn wait_for_standby(shard: &Shard, deadline: Instant) -> Result<()> {
-    let query = Query::read(STANDBYS, Vec::new());
-    let mut response = shard.call(&query, deadline).await?;
-    loop {
-        let count = |column| response.rows.first().map_or(0, |row| row.get::<_, i64>(column));
-        let (synchronous, hidden) = (count(0), count(1));
-        if synchronous > 0 {
-            return Ok(());
-        }
-        if hidden > 0 || Instant::now() + RETRY_INTERVAL > deadline {
-            let reason = if hidden > 0 {
-                "this role cannot see the state of the standbys; grant pg_monitor to it"
-            } else {
-                "no synchronous standby is connected; start one, or clear synchronous_standby_names and set \
-                 allow_single_node"
-            };
-            return Err(invalid(format!("{}: {reason}", shard.address())));
-        }
-        time::sleep(RETRY_INTERVAL).await;
-        // If this poll runs into the deadline, the missing standby is the more useful error.
-        response = shard.call(&query, deadline).await.unwrap_or(response);
+    let message = format!("the log has schema version {found}, but this process uses version {VERSION}");
+    if found < VERSION {
+        // The shard was unavailable when the log was opened, and is about to be upgraded.
+        return Err(Failure::Transient(message));
     }
+    let message = format!("{message}; upgrade and restart it");
+    Err(Failure::Fatal(Error::Remote { kind: stratalog::ErrorKind::Retry, message }))
 }
 
-/// Creates a pending shard unless the database already holds one, and waits until it is durable.
-async fn create(shard: &Shard, names: &str, deadline: Instant) -> Result<()> {
-    let config = &shard.pool.config;
-    let ddl = format!("create schema if not exists {}; {SCHEMA}", config.quoted_schema());
-    let insert = Query::write(INSERT, params![PENDING, Uuid::new_v4(), shard.name.clone(), names.to_owned()]);
+/// Creates a pending shard or upgrades an existing one, and waits until the change is durable.
+pub(crate) async fn install(shard: &Shard, names: &str, timeout: Duration) -> Result<()> {
+    let deadline = Instant::now() + timeout;
+    let timed_out = |_| Failure::Indeterminate("timed out; the server may be waiting for a standby".into());
+    let context = format!("cannot install version {VERSION} of schema {}", shard.pool.config.schema);
     loop {
         let attempt = async {
-            let mut pooled = shard.pool.acquire().await?;
-            pooled.session.begin().await?;
-            pooled.session.call(&Query::read(LOCK, params![config.schema.clone()])).await?;
-            let exists =
-                "select exists (select from pg_tables where schemaname = $1::name and tablename = 'log')";
-            let exists = pooled.session.call(&Query::read(exists, params![config.schema.clone()])).await?;
-            if !exists.first().is_some_and(|row| row.get(0)) {
-                pooled.session.run(&ddl).await?;
-                pooled.session.call(&insert).await?;
+            let mut pooled = time::timeout_at(deadline, shard.pool.acquire()).await.map_err(timed_out)??;
+            let session = &mut pooled.session;
+            let migration = time::timeout_at(deadline, begin(session, shard, names));
+            if let Some(script) = migration.await.map_err(timed_out)?? {
+                time::timeout(MIGRATION_TIMEOUT, session.run(&script)).await.map_err(timed_out)??;
             }
-            pooled.session.commit(deadline).await?;
+            time::timeout(timeout, session.commit(Instant::now() + timeout)).await.map_err(timed_out)??;
             shard.pool.release(pooled);
             Ok(())
         };
-        let timed_out = "timed out creating the tables; the commit may be waiting for a synchronous standby";
-        match time::timeout_at(deadline, attempt)
-            .await
-            .unwrap_or_else(|_| Err(Failure::Indeterminate(timed_out.to_owned())))
-        {
-            Ok(()) => return shard.barrier(deadline).await.map(drop),
-            Err(Failure::Fatal(error)) => return Err(error),
+        match attempt.await {
+            Ok(()) => return shard.barrier(Instant::now() + timeout).await.map(drop),
+            Err(Failure::Fatal(error)) => {
+                let message = format!(
+                    "{}: {context}: {error}. The log needs a schema of its own, and is created or upgraded \
+                     by connecting once as that schema's owner",
+                    shard.address()
+                );
+                return Err(Error::Remote { kind: error.kind(), message });
+            }
             Err(Failure::Transient(reason) | Failure::Indeterminate(reason))
                 if Instant::now() + RETRY_INTERVAL > deadline =>
             {
                 let address = shard.address().to_owned();
-                return Err(Error::Unreachable { address, reason });
+                return Err(Error::Unreachable { address, reason: format!("{context}: {reason}") });
             }
             Err(_) => time::sleep(RETRY_INTERVAL).await,
         }
     }
+}
+
+/// Starts a transaction that excludes other installers, and creates the shard if it does not exist.
+/// Otherwise returns the script that upgrades it, if it needs one.
+async fn begin(session: &mut Session, shard: &Shard, names: &str) -> Result<Option<String>, Failure> {
+    let config = &shard.pool.config;
+    session.begin().await?;
+    session.call(&Query::read(LOCK, params![config.schema.clone()])).await?;
+    let schema = session.call(&Query::read(INSPECT, params![config.schema.clone()])).await?;
+    if schema.first().is_some_and(|row| row.get(1)) {
+        let rows = session.call(&Query::read(STORED_VERSION, params![])).await?;
+        let version = rows.first().and_then(|row| row.try_get(0).ok());
+        return version.map(migration_script).ok_or_else(|| Failure::Fatal(decode_error("the version")));
+    }
+    // `if not exists` would require the privilege to create schemas even if this one exists.
+    if schema.is_empty() {
+        session.run(&format!("create schema {}", config.quoted_schema())).await?;
+    }
+    session.run(SCHEMA).await?;
+    let params = params![VERSION, shard.name.clone(), names.to_owned(), Uuid::new_v4()];
+    session.call(&Query::write(INSERT, params)).await?;
+    Ok(None)
+}
+
+fn migration_script(from: i32) -> Option<String> {
+    let steps = MIGRATIONS.get(from as usize - 1..).filter(|steps| !steps.is_empty())?.concat();
+    let (_, functions) = SCHEMA.split_once(FUNCTIONS_HEADING)?;
+    Some(format!("set local statement_timeout = 0; {steps} {functions} update shard set version = {VERSION}"))
 }

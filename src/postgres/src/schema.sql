@@ -1,72 +1,87 @@
--- Schema version 1. Positions are log offsets, which start at 1 and also serve as SeqIds.
--- Existing databases depend on the names of all tables, columns and functions, so these must not change.
+-- Schema version 2. Positions are log offsets, which start at 1 and also serve as SeqIds.
+--
+-- A new log is created from this file. An older log is upgraded by the scripts in migrations/, followed by
+-- the "Functions" section below. Any change to this file requires a new version and a migration.
+
+-- Tables
 
 -- A single row that identifies the log and this shard.
-create table log (
-    -- 0 until every shard of a new log has its tables.
+create table shard (
     version int not null,
-    -- The log's ID, which is the same on every shard.
-    id uuid not null,
-    -- This shard's name.
+    -- The same on every shard. Null until every shard of a new log has its tables.
+    log_id uuid,
     name text not null,
     -- The names of all shards, sorted and separated by spaces.
-    databases text not null,
-    -- A random ID, used only during creation: `id` is the XOR of all shard IDs. Older logs lack this column.
+    shard_names text not null,
+    -- A random ID, used only during creation: `log_id` is the XOR of all shard IDs.
     shard_id uuid not null
 );
 
+-- Version 1 clients read this view. A starting client reports the unsupported version, and a running one
+-- fails its health check because the ID does not match.
+create view log as
+select version, '00000000-0000-0000-0000-000000000000'::uuid as id, name, shard_names as databases from shard;
+grant select on log to public;
+
 create table collections (
     id uuid primary key,
-    -- The next log offset to assign.
-    next bigint not null default 1,
+    next_offset bigint not null default 1,
     -- The last purged log offset.
-    purged bigint not null default 0,
-    -- The newest batch's timestamp, in microseconds since the Unix epoch. It never decreases.
-    micros bigint not null default 0,
-    -- Whether the collection has unpurged records.
-    filled boolean not null default false,
-    is_fork boolean not null default false
+    purged_offset bigint not null default 0,
+    -- The newest batch's timestamp, which never decreases.
+    newest_unix_micros bigint not null default 0,
+    -- Whether any record is unpurged. Indexing the offsets instead would update the index on every append.
+    has_records boolean not null default false,
+    is_fork boolean not null default false,
+    -- Names are UTF-8. They are stored as bytes so that the database's encoding does not matter.
+    name bytea,
+    -- The total size of the collection's `batches.records`, including purged rows that are not deleted yet.
+    stored_bytes bigint not null default 0
 ) with (fillfactor = 50);
-create index collections_filled on collections (id) where filled;
+create index collections_with_records on collections (id) where has_records;
 
--- Each row holds `count` consecutive records starting at log offset `first`, all with the timestamp `micros`.
--- payload.rs describes the encoding of `records`.
+-- Each row holds consecutive records. The rows that one transaction appends share a timestamp.
 create table batches (
     collection uuid,
-    first bigint,
-    count int not null,
-    micros bigint not null,
+    first_offset bigint,
+    record_count int not null,
+    unix_micros bigint not null,
+    -- payload.rs describes the encoding.
     records bytea not null,
-    primary key (collection, first)
+    -- Whether the rows with this timestamp may hold more than one batch.
+    is_group boolean not null default true,
+    primary key (collection, first_offset)
 ) with (autovacuum_vacuum_scale_factor = 0.05, toast.autovacuum_vacuum_scale_factor = 0.05);
 alter table batches alter records set storage external;
+create index batches_by_time on batches (unix_micros);
 
 create table cursors (
     collection uuid,
     name bytea,
-    -- The log offset of the last record that the consumer has processed.
-    applied bigint not null,
+    -- The last record that the consumer has processed.
+    log_offset bigint not null,
     primary key (collection, name)
 ) with (fillfactor = 50);
 
 -- The latest request of each caller and the latest batch of each producer, used to deduplicate retries.
-create table calls (
+create table requests (
     -- A caller ID or producer ID.
     caller uuid primary key,
     -- The request number or producer sequence number.
     number bigint not null,
     results bigint[] not null,
     -- The time of the request, used to expire the row.
-    micros bigint not null,
+    unix_micros bigint not null,
     -- The collection that a producer wrote to. Null for other callers.
     collection uuid
 ) with (fillfactor = 50);
 
--- The functions below share these parameters:
+-- Functions
+
+-- The functions share these parameters:
 --   target       the collection ID
 --   caller_id    the caller ID
 --   request      the caller's request number
---   cursor_name  the cursor name
 --
 -- Most return one triple per operation, consisting of a status code and up to two values:
 --   0  success (for an append: first log offset, record count)
@@ -78,13 +93,52 @@ create table calls (
 --   6  cursor not found
 --   7  collection not empty
 --   8  the original batch was written to another collection
---   9  acknowledged records were lost (next log offset); produced by the query in append.rs
+--   9  acknowledged records were lost (next log offset)
+
+-- Runs before every write, and must keep its signature in all versions. Reading `shard` locks the table until
+-- the transaction ends, so a write either commits before a migration starts or sees the new version.
+create function check_version(client_version int) returns boolean language plpgsql as $$
+declare
+    schema_version int := (select version from shard);
+begin
+    if schema_version is distinct from client_version then
+        raise 'the log has schema version %, but this process uses version %; upgrade and restart it',
+            schema_version, client_version using errcode = 'SL001';
+    end if;
+    return true;
+end $$;
+
+create function current_unix_micros() returns bigint language sql as $$
+    select (extract(epoch from clock_timestamp()) * 1000000)::bigint
+$$;
+
+-- Returns the size of the first `wanted` records in a row that holds `total` records.
+create function prefix_bytes(records bytea, total int, wanted bigint)
+returns int language plpgsql immutable as $$
+declare
+    size int := 0;
+begin
+    if wanted >= total then
+        return octet_length(records);
+    elsif wanted <= 0 then
+        return 0;
+    end if;
+    -- Fetch the value from TOAST storage once instead of on every access.
+    records := substr(records, 1);
+    for i in 1 .. wanted loop
+        exit when size + 8 > octet_length(records);
+        size := least(octet_length(records), size + 8 + get_byte(records, size)
+            + (get_byte(records, size + 1) << 8) + (get_byte(records, size + 2) << 16)
+            + (get_byte(records, size + 3)::bigint << 24));
+    end loop;
+    return size;
+end $$;
 
 -- Locks and returns a collection's row, creating it if necessary.
 --
 -- Locking a row writes WAL, which makes the commit wait for a standby. A retry must therefore call this even
 -- if it only returns stored results, because the first attempt may not have been replicated yet.
-create function locked(target uuid) returns collections language plpgsql as $$
+create function lock_collection(target uuid) returns collections language plpgsql as $$
 declare
     state collections;
 begin
@@ -97,61 +151,112 @@ begin
 end $$;
 
 -- Returns the stored results of a request, or null if it has not been executed.
-create function made(caller_id uuid, request bigint) returns bigint[] language plpgsql as $$
+create function load_results(caller_id uuid, request bigint) returns bigint[] language plpgsql as $$
 declare
-    previous calls;
+    previous requests;
 begin
-    select * into previous from calls where caller = caller_id;
+    select * into previous from requests where caller = caller_id;
     if previous.number > request then
-        raise 'request % was superseded by %', request, previous.number using errcode = 'serialization_failure';
+        raise 'request % was superseded by %', request, previous.number
+            using errcode = 'serialization_failure';
     end if;
     return case when previous.number = request then previous.results end;
 end $$;
 
--- Stores the results and timestamp of a request.
-create function note(
-    caller_id uuid, request bigint, new_results bigint[], request_micros bigint, target uuid default null
-) returns void language plpgsql as $$
+-- Stores and returns the results of a request.
+create function store_results(caller_id uuid, request bigint, new_results bigint[], target uuid default null)
+returns bigint[] language plpgsql as $$
 begin
-    insert into calls values (caller_id, request, new_results, request_micros, target)
+    insert into requests values (caller_id, request, new_results, current_unix_micros(), target)
     on conflict (caller) do update
-    set number = excluded.number, results = excluded.results, micros = excluded.micros,
+    set number = excluded.number, results = excluded.results, unix_micros = excluded.unix_micros,
         collection = excluded.collection
-    where calls.number < excluded.number;
+    where requests.number < excluded.number;
     if not found then
         raise 'request % was superseded', request using errcode = 'serialization_failure';
     end if;
+    return new_results;
 end $$;
 
-create function micros_now() returns bigint language sql as $$
-    select (extract(epoch from clock_timestamp()) * 1000000)::bigint
+-- Deletes stored results: after one day for requests, and after 30 days for producers whose ID does not
+-- encode a shorter time to live (see `ProducerId::time_to_live`).
+create function expire_requests() returns void language sql as $$
+    delete from requests where (current_unix_micros() - unix_micros) / 60000000 > case
+        when collection is null then 24 * 60
+        when caller::text like '9d5c7e31-____-80%'
+            then get_byte(uuid_send(caller), 4) * 256 + get_byte(uuid_send(caller), 5)
+        else 30 * 24 * 60
+    end
 $$;
+
+-- Concatenates the batches with the given indexes. `sizes` splits `records` into batches.
+create function select_batches(records bytea, sizes int[], indexes int[])
+returns bytea language plpgsql immutable as $$
+begin
+    return (
+        select coalesce(string_agg(substr(records, (1 + total - size)::int, size), '' order by i), '')
+        from (
+            select i, size, sum(size) over (order by i) as total
+            from unnest(sizes) with ordinality batch (size, i)
+        ) positions
+        where i = any(indexes));
+end $$;
+
+-- Returns whether `batch` equals all records from log offset `start` on. These are the stored records, which
+-- must be unpurged and written at `since` or later, followed by the `pending` ones.
+create function ends_with(
+    state collections, pending bytea, pending_count int, batch bytea, start bigint, since bigint
+) returns boolean language plpgsql as $$
+begin
+    if start >= state.next_offset then
+        return batch = substr(pending, 1 + prefix_bytes(pending, pending_count, start - state.next_offset));
+    end if;
+    return start > state.purged_offset and batch = (
+        select string_agg(
+            substr(records, 1 + prefix_bytes(records, record_count, start - first_offset)), ''
+            order by first_offset)
+        from batches
+        where collection = state.id and unix_micros >= since and first_offset >= (
+            select max(first_offset) from batches where collection = state.id and first_offset <= start)
+    ) || pending;
+end $$;
 
 -- Appends a group of batches, accepting or rejecting each one individually.
 --
--- `records` is the concatenation of the batches. The next five arrays have one element per batch.
--- `required_offsets` holds its required first log offset, or null. `row_sizes` and `row_counts` split
--- `records` into rows, so that a small read does not have to fetch a large group.
-create function append(
-    target uuid, caller_id uuid, request bigint,
-    records bytea, sizes int[], counts int[], producers uuid[], sequences bigint[], required_offsets bigint[],
-    row_sizes int[], row_counts int[]
+-- `payload` is the concatenation of the batches. The next six arrays have one element per batch.
+-- `required_offsets` holds its required first log offset, or null. A batch with an entry in `repeat_since` is
+-- skipped if it equals the newest records and none predates that time. `row_sizes` and `row_counts` split
+-- `payload` into rows, so that a small read does not have to fetch a large group. `known_next_offset` is the
+-- end of the collection that the client has already seen.
+create function append_batches(
+    target uuid, caller_id uuid, request bigint, payload bytea,
+    sizes int[], counts int[], producers uuid[], sequences bigint[], required_offsets bigint[],
+    repeat_since bigint[], row_sizes int[], row_counts int[], known_next_offset bigint
 ) returns bigint[] language plpgsql as $$
 declare
-    state collections := locked(target);
-    results bigint[] := made(caller_id, request);
-    batch_micros bigint := greatest(state.micros, micros_now());
-    next_offset bigint := state.next;
+    state collections := lock_collection(target);
+    results bigint[] := load_results(caller_id, request);
+    batch_micros bigint := greatest(state.newest_unix_micros + 1, current_unix_micros());
+    end_offset bigint := state.next_offset;
     accepted int[] := '{}';
-    previous calls;
+    previous requests;
+    batch bytea;
+    -- The byte positions in `payload` at which the current batch and the last accepted batch end.
+    batch_end int := 0;
+    accepted_end int;
+    overlap int;
+    suffix bytea;
 begin
-    if results is not null then
+    if state.next_offset < known_next_offset then
+        return array[9, state.next_offset, 0];
+    elsif results is not null then
         return results;
     end if;
     results := '{}';
     for i in 1 .. cardinality(counts) loop
+        batch_end := batch_end + sizes[i];
         if producers[i] is not null then
-            select * into previous from calls where caller = producers[i];
+            select * into previous from requests where caller = producers[i];
             if previous.number = sequences[i] and previous.collection is distinct from target then
                 results := results || array[8, 0, 0]::bigint[];
                 continue;
@@ -163,230 +268,377 @@ begin
                 continue;
             end if;
         end if;
-        if required_offsets[i] <> next_offset then
-            results := results || array[1, next_offset, 0];
+        if required_offsets[i] <> end_offset then
+            results := results || array[1, end_offset, 0];
             continue;
         end if;
-        if producers[i] is not null then
-            perform note(producers[i], sequences[i], array[0, next_offset, counts[i]], batch_micros, target);
+        if repeat_since[i] is not null then
+            -- Comparing with the end of the previous batch alone rules out nearly all new batches.
+            if accepted_end is null then
+                select substr(records, greatest(1, 1 + octet_length(records) - sizes[i])) into suffix
+                from batches where collection = target order by first_offset desc limit 1;
+            else
+                overlap := least(sizes[i], sizes[accepted[cardinality(accepted)]]);
+                suffix := substr(payload, 1 + accepted_end - overlap, overlap);
+            end if;
+            batch := substr(payload, 1 + batch_end - sizes[i], sizes[i]);
+            if suffix = substr(batch, 1 + sizes[i] - length(suffix)) and ends_with(
+                state, select_batches(payload, sizes, accepted), (end_offset - state.next_offset)::int,
+                batch, end_offset - counts[i], repeat_since[i]
+            ) then
+                results := results || array[0, end_offset - counts[i], counts[i]];
+                continue;
+            end if;
         end if;
-        results := results || array[0, next_offset, counts[i]];
+        if producers[i] is not null then
+            perform store_results(producers[i], sequences[i], array[0, end_offset, counts[i]], target);
+        end if;
+        results := results || array[0, end_offset, counts[i]];
         accepted := accepted || i;
-        next_offset := next_offset + counts[i];
+        accepted_end := batch_end;
+        end_offset := end_offset + counts[i];
     end loop;
     if cardinality(accepted) > 0 then
         if cardinality(accepted) < cardinality(counts) then
             -- Remove the rejected and duplicate batches, and store the rest as one row.
-            select string_agg(
-                substr(records, 1 + (select coalesce(sum(n), 0) from unnest(sizes[:i - 1]) n)::int, sizes[i]),
-                '' order by i)
-            into records from unnest(accepted) i;
-            row_sizes := array[length(records)];
-            row_counts := array[next_offset - state.next];
+            payload := select_batches(payload, sizes, accepted);
+            row_sizes := array[length(payload)];
+            row_counts := array[end_offset - state.next_offset];
         end if;
         insert into batches
-        select target, state.next + total_count - count, count, batch_micros,
-            substr(records, (1 + total_size - size)::int, size)
+        select target, state.next_offset + total_count - count, count, batch_micros,
+            substr(payload, (1 + total_size - size)::int, size), cardinality(accepted) > 1
         from (
             select size, count,
                 sum(size) over (order by i) as total_size, sum(count) over (order by i) as total_count
             from unnest(row_sizes, row_counts) with ordinality chunk (size, count, i)
         ) chunks;
-        update collections set next = next_offset, micros = batch_micros, filled = true where id = target;
+        update collections
+        set next_offset = end_offset, newest_unix_micros = batch_micros, has_records = true,
+            stored_bytes = stored_bytes + length(payload)
+        where id = target;
     end if;
-    if caller_id is not null then
-        perform note(caller_id, request, results, batch_micros);
-    end if;
-    return results;
+    return store_results(caller_id, request, results);
 end $$;
 
+-- Stores a collection's name. The row is rewritten even if it has one, so that a retry waits for a standby.
+create function name_collection(target uuid, new_name bytea) returns void language sql as $$
+    insert into collections (id, name) values (target, new_name)
+    on conflict (id) do update set name = new_name
+$$;
+
 -- Moves a cursor forward, creating it if necessary.
-create function advance(target uuid, caller_id uuid, request bigint, cursor_name bytea, upto bigint)
+create function advance_cursor(target uuid, caller_id uuid, request bigint, cursor_name bytea, upto bigint)
 returns bigint[] language plpgsql as $$
 declare
-    results bigint[] := made(caller_id, request);
+    results bigint[] := load_results(caller_id, request);
     state collections;
     cursor_offset bigint;
 begin
     if results is not null then
-        perform locked(target);
+        perform lock_collection(target);
         return results;
     end if;
     -- The fast path does not lock the collection, so it never blocks appends.
-    update cursors set applied = upto
-    where collection = target and name = cursor_name and applied <= upto
-        and upto < (select next from collections where id = target);
+    update cursors set log_offset = upto
+    where collection = target and name = cursor_name and log_offset <= upto
+        and (select upto >= purged_offset and upto < next_offset from collections where id = target);
     if found then
         results := array[0, upto, 0];
     else
-        state := locked(target);
+        state := lock_collection(target);
         -- Lock the cursor too, since a concurrent request may move it on the fast path.
-        select applied into cursor_offset from cursors
+        select log_offset into cursor_offset from cursors
         where collection = target and name = cursor_name for no key update;
         results := case
-            when upto >= state.next then array[3, state.next - 1, 0]
+            when upto >= state.next_offset then array[3, state.next_offset - 1, 0]
             when cursor_offset > upto then array[5, cursor_offset, 0]
-            when cursor_offset is null and upto < state.purged then array[4, state.purged, 0]
+            when cursor_offset is distinct from upto and upto < state.purged_offset
+                then array[4, state.purged_offset, 0]
             else array[0, upto, 0]
         end;
         if results[1] = 0 then
             insert into cursors values (target, cursor_name, upto)
-            on conflict (collection, name) do update set applied = upto;
+            on conflict (collection, name) do update set log_offset = upto;
         end if;
     end if;
-    perform note(caller_id, request, results, micros_now());
-    return results;
+    return store_results(caller_id, request, results);
 end $$;
 
 -- Moves an existing cursor back.
-create function roll_back(target uuid, caller_id uuid, request bigint, cursor_name bytea, upto bigint)
+create function rollback_cursor(target uuid, caller_id uuid, request bigint, cursor_name bytea, upto bigint)
 returns bigint[] language plpgsql as $$
 declare
-    state collections := locked(target);
-    results bigint[] := made(caller_id, request);
+    state collections := lock_collection(target);
+    results bigint[] := load_results(caller_id, request);
     cursor_offset bigint;
 begin
     if results is not null then
         return results;
     end if;
-    select applied into cursor_offset from cursors where collection = target and name = cursor_name;
+    select log_offset into cursor_offset from cursors where collection = target and name = cursor_name;
     results := case
         when cursor_offset is null then array[6, 0, 0]
         when upto > cursor_offset then array[5, cursor_offset, 0]
-        when upto < state.purged then array[4, state.purged, 0]
+        when upto < state.purged_offset then array[4, state.purged_offset, 0]
         else array[0, upto, 0]
     end;
     if results[1] = 0 then
-        update cursors set applied = upto where collection = target and name = cursor_name;
+        update cursors set log_offset = upto where collection = target and name = cursor_name;
     end if;
-    perform note(caller_id, request, results, micros_now());
-    return results;
+    return store_results(caller_id, request, results);
 end $$;
 
 -- Deletes a cursor. The first result value is 1 if it existed.
-create function drop_cursor(target uuid, caller_id uuid, request bigint, cursor_name bytea)
+create function delete_cursor(target uuid, caller_id uuid, request bigint, cursor_name bytea)
 returns bigint[] language plpgsql as $$
 declare
-    state collections := locked(target);
-    results bigint[] := made(caller_id, request);
-begin
-    if results is null then
-        delete from cursors where collection = target and name = cursor_name;
-        results := array[0, case when found then 1 else 0 end, 0];
-        perform note(caller_id, request, results, micros_now());
-    end if;
-    return results;
-end $$;
-
--- Moves the purge point to `upto`, or to the slowest cursor if `upto` is null. `free` deletes the rows later.
--- Returns the purge point and whether any cursor exists. `held_by` names a cursor that blocks the purge.
-create function purge(target uuid, upto bigint, out result bigint[], out held_by bytea) language plpgsql as $$
-declare
-    state collections := locked(target);
-    slowest cursors;
-begin
-    select * into slowest from cursors where collection = target order by applied, name limit 1;
-    upto := coalesce(upto, slowest.applied, state.purged);
-    if upto >= state.next then
-        result := array[3, state.next - 1, 0];
-    elsif slowest.applied < upto then
-        result := array[5, slowest.applied, 0];
-        held_by := slowest.name;
-    else
-        upto := greatest(upto, state.purged);
-        update collections set purged = upto, filled = upto < next - 1 where id = target;
-        result := array[0, upto, (slowest.name is not null)::int];
-    end if;
-end $$;
-
--- Deletes up to `max_rows` fully purged rows, and returns the number deleted.
-create function free(target uuid, max_rows int) returns bigint language sql as $$
-    with deleted as (
-        delete from batches where collection = target and first in (
-            select first from batches
-            where collection = target
-                and first <= (select purged from collections where id = target)
-                and first + count - 1 <= (select purged from collections where id = target)
-            order by first limit max_rows
-        ) returning 1
-    )
-    select count(*) from deleted
-$$;
-
--- Purges all records and deletes all cursors of a collection, or of every collection if `target` is null.
-create function delete_all(target uuid, caller_id uuid, request bigint) returns bigint[] language plpgsql as $$
-declare
-    results bigint[];
-begin
-    perform 1 from collections where target is null or id = target order by id for no key update;
-    results := made(caller_id, request);
-    if results is null then
-        delete from cursors where target is null or collection = target;
-        update collections set purged = next - 1, filled = false
-        where (target is null or id = target) and purged < next - 1;
-        results := array[0, 0, 0];
-        perform note(caller_id, request, results, micros_now());
-    end if;
-    return results;
-end $$;
-
--- Copies the cursors of `source`, and its records from log offset `start`, to `target`. The copy is a single
--- statement, so it sees a consistent snapshot without blocking appends to the source.
-create function fork(source uuid, target uuid, caller_id uuid, request bigint, start bigint)
-returns bigint[] language plpgsql as $$
-declare
-    state collections := locked(target);
-    results bigint[] := made(caller_id, request);
-    source_next bigint;
+    state collections := lock_collection(target);
+    results bigint[] := load_results(caller_id, request);
 begin
     if results is not null then
         return results;
     end if;
-    select next into source_next from collections where id = source;
-    if state.next > 1 or exists (select from cursors where collection = target) then
+    delete from cursors where collection = target and name = cursor_name;
+    return store_results(caller_id, request, array[0, found::int, 0]);
+end $$;
+
+-- Moves the purge point to `upto`, or to the slowest cursor if `upto` is null. Returns the purge point and
+-- whether any cursor exists.
+create function purge_collection(target uuid, upto bigint, out result bigint[], out blocking_cursor bytea)
+language plpgsql as $$
+declare
+    state collections := lock_collection(target);
+    slowest cursors;
+begin
+    select * into slowest from cursors where collection = target order by log_offset, name limit 1;
+    upto := coalesce(upto, slowest.log_offset, state.purged_offset);
+    if upto >= state.next_offset then
+        result := array[3, state.next_offset - 1, 0];
+    elsif slowest.log_offset < upto then
+        result := array[5, slowest.log_offset, 0];
+        blocking_cursor := slowest.name;
+    else
+        upto := greatest(upto, state.purged_offset);
+        update collections set purged_offset = upto, has_records = upto < next_offset - 1 where id = target;
+        result := array[0, upto, (slowest.name is not null)::int];
+    end if;
+end $$;
+
+-- Purges each of `targets` up to its entry in `offsets`. Returns the number of records purged.
+create function purge_expired(
+    targets uuid[], caller_id uuid, request bigint, offsets bigint[], past_cursors boolean
+) returns bigint[] language plpgsql as $$
+declare
+    results bigint[];
+begin
+    perform from collections where id = any(targets) order by id for no key update;
+    results := load_results(caller_id, request);
+    if results is not null then
+        return results;
+    end if;
+    with points as (
+        select id, purged_offset as previous, least(requested, next_offset - 1,
+            (select min(log_offset) from cursors where collection = id and not past_cursors)) as upto
+        from unnest(targets, offsets) expired (id, requested) join collections using (id)
+    ), purged as (
+        update collections set purged_offset = upto, has_records = upto < next_offset - 1
+        from points where collections.id = points.id and upto > previous
+        returning upto - previous as records
+    )
+    select array[0, coalesce(sum(records), 0), 0] into results from purged;
+    return store_results(caller_id, request, results);
+end $$;
+
+-- Samples the shard's oldest unpurged rows, up to the first one after `max_bytes`. Each sample includes the
+-- size of the unpurged records from that row on. The function is stable, so it reads a single snapshot.
+create function sample_oldest_batches(max_bytes bigint, max_samples int)
+returns table (batch_micros bigint, remaining_bytes bigint, batch_is_group boolean)
+language plpgsql stable as $$
+declare
+    total bigint := (
+        select sum(stored_bytes - (
+            select coalesce(sum(prefix_bytes(records, record_count, purged_offset + 1 - first_offset)), 0)
+            from batches where collection = id and first_offset <= purged_offset))
+        from collections where has_records);
+    -- An explicit cursor is planned to return its first rows quickly, which avoids sorting the table.
+    oldest cursor for
+        select unix_micros, is_group,
+            octet_length(records) - prefix_bytes(records, record_count, 1 - first_offset
+                + (select purged_offset from collections where id = collection)) as size
+        from batches order by unix_micros;
+    scanned bigint := 0;
+    sampled bigint := 0;
+begin
+    for batch in oldest loop
+        continue when batch.size = 0;
+        if scanned + batch.size >= least(max_bytes, sampled + max_bytes / max_samples) then
+            batch_micros := batch.unix_micros;
+            remaining_bytes := total - scanned;
+            batch_is_group := batch.is_group;
+            sampled := scanned + batch.size;
+            return next;
+        end if;
+        exit when scanned >= max_bytes;
+        scanned := scanned + batch.size;
+    end loop;
+end $$;
+
+-- Deletes up to `max_rows` fully purged rows of `targets`, and returns the number found. A concurrent call
+-- may delete some of them first.
+create function delete_purged_batches(targets uuid[], max_rows int) returns bigint language plpgsql as $$
+declare
+    ids uuid[];
+    sizes bigint[];
+    purged_rows tid[] := array(
+        select row_id from collections, lateral (
+            select ctid as row_id from batches
+            where collection = id and first_offset <= purged_offset
+                and first_offset + record_count - 1 <= purged_offset
+            order by first_offset limit max_rows
+        ) purged
+        where id = any(targets) limit max_rows);
+begin
+    -- The calling statement's snapshot keeps vacuum from reusing the row IDs.
+    with deleted as (
+        delete from batches where ctid = any(purged_rows) returning collection, octet_length(records) as size
+    )
+    select array_agg(collection), array_agg(bytes) into ids, sizes
+    from (select collection, sum(size) as bytes from deleted group by collection) sums;
+    -- The collections are locked last, so that appends do not wait for the deletion.
+    perform from collections where id = any(ids) order by id for no key update;
+    update collections set stored_bytes = stored_bytes - size
+    from unnest(ids, sizes) deleted (collection, size) where id = collection;
+    return cardinality(purged_rows);
+end $$;
+
+-- Purges all records and deletes all cursors of a collection, or of every collection if `target` is null.
+create function delete_collections(target uuid, caller_id uuid, request bigint)
+returns bigint[] language plpgsql as $$
+declare
+    results bigint[];
+begin
+    perform from collections where target is null or id = target order by id for no key update;
+    results := load_results(caller_id, request);
+    if results is not null then
+        return results;
+    end if;
+    delete from cursors where target is null or collection = target;
+    update collections set purged_offset = next_offset - 1, has_records = false
+    where (target is null or id = target) and purged_offset < next_offset - 1;
+    return store_results(caller_id, request, array[0, 0, 0]);
+end $$;
+
+-- Copies the cursors of `source`, and its records from log offset `start`, to `target`. The copy is a single
+-- statement, so it sees a consistent snapshot without blocking appends to the source.
+create function fork_collection(source uuid, target uuid, caller_id uuid, request bigint, start bigint)
+returns bigint[] language plpgsql as $$
+declare
+    state collections := lock_collection(target);
+    results bigint[] := load_results(caller_id, request);
+    source_next bigint := coalesce((select next_offset from collections where id = source), 1);
+begin
+    if results is not null then
+        return results;
+    elsif state.next_offset > 1 or exists (select from cursors where collection = target) then
         results := array[7, 0, 0];
-    elsif start > coalesce(source_next, 1) then
-        results := array[1, coalesce(source_next, 1), 0];
-    elsif source_next is null then
+    elsif start > source_next then
+        results := array[1, source_next, 0];
+    elsif source_next = 1 and not exists (select from cursors where collection = source) then
         results := array[0, 0, 0];
     else
-        with forked as (
-            update collections
-            set next = origin.next, purged = greatest(origin.purged, start - 1), micros = origin.micros,
-                filled = greatest(origin.purged, start - 1) < origin.next - 1, is_fork = true
-            from collections origin where collections.id = target and origin.id = source
-            returning collections.next, collections.purged
+        with origin as (
+            select next_offset, greatest(purged_offset, start - 1) as purged_offset, newest_unix_micros
+            from collections where id = source
         ), copied_batches as (
             insert into batches
-            select target, first, count, batches.micros, records from batches, forked
-            where collection = source and first + count - 1 > forked.purged
-                and first >= coalesce(
-                    (select max(first) from batches where collection = source and first <= forked.purged + 1),
-                    1)
+            select target, first_offset, record_count, unix_micros, records, is_group from batches, origin
+            where collection = source and first_offset + record_count - 1 > purged_offset
+                and first_offset >= (
+                    select coalesce(max(first_offset), 1) from batches
+                    where collection = source and first_offset <= (select purged_offset + 1 from origin))
+            returning octet_length(records) as size
         ), copied_cursors as (
             insert into cursors
-            select target, name, greatest(applied, forked.purged)
-            from cursors, forked where collection = source
+            select target, name, greatest(log_offset, purged_offset)
+            from cursors, origin where collection = source
         )
-        select array[0, next - 1, 0] into results from forked;
+        update collections
+        set next_offset = origin.next_offset, purged_offset = origin.purged_offset, is_fork = true,
+            newest_unix_micros = origin.newest_unix_micros,
+            has_records = origin.purged_offset < origin.next_offset - 1,
+            stored_bytes = (select coalesce(sum(size), 0) from copied_batches)
+        from origin where id = target
+        returning array[0, origin.next_offset - 1, 0] into results;
     end if;
-    perform note(caller_id, request, results, micros_now());
-    return results;
+    return store_results(caller_id, request, results);
+end $$;
+
+-- Starts a fork of a collection on another shard, whose rows the client inserts in the same transaction.
+-- Returns false if `target` is in use.
+create function begin_fork(target uuid, start bigint, end_offset bigint)
+returns boolean language plpgsql as $$
+begin
+    perform lock_collection(target);
+    update collections
+    set next_offset = end_offset, purged_offset = start - 1, has_records = start < end_offset, is_fork = true
+    where id = target and next_offset = 1 and not exists (select from cursors where collection = target);
+    return found;
 end $$;
 
 -- Sets the next log offset of an empty collection to `start`.
-create function continue_at(target uuid, start bigint) returns bigint[] language plpgsql as $$
+create function continue_collection(target uuid, start bigint) returns bigint[] language plpgsql as $$
 declare
-    state collections := locked(target);
+    state collections := lock_collection(target);
 begin
-    if start < state.next then
-        return array[1, state.next, 0];
-    elsif start > state.next and state.purged < state.next - 1 then
+    if start < state.next_offset then
+        return array[1, state.next_offset, 0];
+    elsif start > state.next_offset and state.has_records then
         return array[7, 0, 0];
     end if;
-    if start > state.next then
-        update collections set next = start, purged = start - 1 where id = target;
-        update cursors set applied = start - 1 where collection = target;
-    end if;
+    perform continue_collections(array[target], array[start], array[null::bytea]);
     return array[0, start, 0];
 end $$;
+
+-- Raises the next log offset of each empty collection to its entry in `starts`, and creates the cursor in
+-- `cursor_names`, if any, at its end. Returns the collections that are not empty.
+create function continue_collections(targets uuid[], starts bigint[], cursor_names bytea[])
+returns setof uuid language plpgsql as $$
+declare
+    moved_ids uuid[];
+begin
+    -- A conflict locks the row even if it is not updated.
+    with moved as (
+        insert into collections (id, next_offset, purged_offset)
+        select id, start, start - 1 from unnest(targets, starts) positions (id, start) order by id
+        on conflict (id) do update
+        set next_offset = excluded.next_offset, purged_offset = excluded.purged_offset
+        where not collections.has_records and collections.next_offset < excluded.next_offset
+        returning id
+    )
+    select array_agg(id) into moved_ids from moved;
+    update cursors set log_offset = (select purged_offset from collections where id = collection)
+    where collection = any(moved_ids);
+    insert into cursors
+    select id, cursor_name, purged_offset
+    from unnest(targets, cursor_names) positions (id, cursor_name) join collections using (id)
+    where cursor_name is not null and not has_records
+    on conflict do nothing;
+    return query select id from collections where id = any(targets) and has_records;
+end $$;
+
+-- Stores the last batch of each producer, unless a later one is known.
+create function restore_producers(
+    producers uuid[], sequences bigint[], targets uuid[], first_offsets bigint[], counts bigint[]
+) returns void language sql as $$
+    insert into requests
+    select distinct on (producer)
+        producer, number, array[0, first_offset, count], current_unix_micros(), target
+    from unnest(producers, sequences, targets, first_offsets, counts)
+        batch (producer, number, target, first_offset, count)
+    order by producer, number desc
+    on conflict (caller) do update
+    set number = excluded.number, results = excluded.results, unix_micros = excluded.unix_micros,
+        collection = excluded.collection
+    where requests.number < excluded.number
+$$;

@@ -79,19 +79,22 @@ impl ConnectConfig {
     /// Returns the query that identifies the log. It does not depend on any of the settings.
     fn identity_query(&self) -> String {
         format!(
-            "select id, name, clock_timestamp() as clock,
+            "select log_id, name, version, clock_timestamp() as clock,
                 current_setting('synchronous_standby_names') <> '' as has_standby
-            from {}.log",
+            from {}.shard",
             self.quoted_schema()
         )
     }
 
-    /// Verifies the log ID and shard name in the result of the identity query.
+    /// Verifies the schema version, log ID and shard name in the result of the identity query.
     fn check_identity(&self, result: QueryResult) -> Result<Row, Failure> {
         let rows = match result {
             Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Vec::new(),
             result => result?,
         };
+        if let Some(row) = rows.first() {
+            crate::schema::check_version(row.try_get("version")?)?;
+        }
         let matches = |row: &Row| {
             row.try_get(0).ok() == self.log_id.get().copied()
                 && row.try_get(1).ok() == Some(self.address.name.as_str())

@@ -15,6 +15,7 @@ use stratalog::ingest::{Cancellation, Error, Result};
 use tokio::time::{self, Instant};
 use uuid::Uuid;
 
+use crate::availability::Availability;
 use crate::failure::Failure;
 use crate::pool::Pool;
 use crate::query::{Query, Response};
@@ -39,6 +40,7 @@ tokio::task_local! {
 pub(crate) struct Shard {
     pub(crate) name: String,
     pub(crate) pool: Arc<Pool>,
+    pub(crate) availability: Availability,
     barriers_started: AtomicU64,
     /// The number and timeline of the last completed barrier. Locked while a barrier is in flight.
     last_barrier: tokio::sync::Mutex<(u64, u32)>,
@@ -53,6 +55,7 @@ impl Shard {
         Shard {
             name,
             pool,
+            availability: Availability::new(),
             barriers_started: AtomicU64::new(0),
             last_barrier: tokio::sync::Mutex::default(),
             callers: Mutex::default(),

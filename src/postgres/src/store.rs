@@ -3,10 +3,12 @@
 //! The status cache holds only replicated state, so a failover never invalidates it.
 
 use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use stratalog::backend::StatusCache;
 use stratalog::ingest::{Cancellation, CollectionStatus, Error, Result};
@@ -14,39 +16,43 @@ use stratalog::{Cursor, Error as LogError, ErrorKind, LogOffset, PurgePoint, Rec
 use stratalog_runtime::Runtime;
 use tokio::time::Instant;
 use tokio_postgres::Row;
+use uuid::Uuid;
 
 use crate::failure::decode_error;
 use crate::payload;
-use crate::query::{Query, get_cursor_name, get_id, get_u64, params, to_bigint, uuid};
+use crate::query::{Query, Response, get, get_cursor_name, get_id, get_u64, params, to_bigint, uuid};
+use crate::schema::versioned;
 use crate::shard::{CANCELLATION, Shard, shard_index};
 
-const CURSORS: &str = "
-    select collection, name, applied from cursors where $1::uuid is null or collection = $1
-    order by collection, name";
-const COLLECTION: &str = "select next, purged, is_fork from collections where id = $1";
+/// `xmin` identifies the transaction that last wrote the row.
+const CURSORS: &str =
+    "select collection, name, log_offset, xmin::text from cursors where collection = $1 order by name";
+const COLLECTION: &str = "select next_offset, purged_offset, is_fork from collections where id = $1";
 
 /// Selects a collection and up to 1,000 of its rows from one snapshot. The rows start with the one that
 /// contains log offset $2, and end before log offset $3 or after $4 bytes.
 const RECORDS: &str = "
-    select next, purged, is_fork, first, count, page.micros, records
+    select next_offset, purged_offset, is_fork, first_offset, record_count, unix_micros, records
     from collections left join lateral (
         select * from (
-            select first, count, batches.micros, records,
-                sum(octet_length(records)) over (order by first) - octet_length(records) as preceding_bytes
+            select *, sum(octet_length(records)) over (order by first_offset) as total_bytes
             from batches
-            where collection = id and $2 < next and $2 > purged and first < $3
-                and first >= (select max(first) from batches where collection = id and first <= $2)
-            order by first limit 1000
-        ) candidates where preceding_bytes < $4
+            where collection = id and $2 < next_offset and $2 > purged_offset and first_offset < $3
+                and first_offset >=
+                    (select max(first_offset) from batches where collection = id and first_offset <= $2)
+            order by first_offset limit 1000
+        ) candidates where total_bytes - octet_length(records) < $4
     ) page on true
-    where id = $1 order by first";
+    where id = $1 order by first_offset";
 
 /// Finds fully purged rows that were left behind, for example because the purging process exited.
-const RECLAIMABLE: &str = "select id from collections where purged > 0 and exists (
-    select from batches where collection = id and first <= purged and first + count - 1 <= purged)";
-/// Expires deduplication entries: after one day for requests, and after 30 days for producers.
-const EXPIRE_CALLS: &str = "delete from calls
-    where micros < micros_now() - case when collection is null then 86400000000 else 2592000000000 end";
+const RECLAIMABLE: &str = "
+    select id from collections where purged_offset > 0 and exists (
+        select from batches
+        where collection = id and first_offset <= purged_offset
+            and first_offset + record_count - 1 <= purged_offset)";
+/// The number of collections for which the replicated state of the cursors is remembered.
+const MAX_CURSOR_DIGESTS: usize = 100_000;
 /// The maximum number of rows deleted in one transaction.
 const MAX_RECLAIM_ROWS: i32 = 1_000;
 
@@ -94,18 +100,31 @@ pub(crate) struct Store {
     pub(crate) cache: Arc<StatusCache>,
     /// The collections that have lost acknowledged records.
     losses: Mutex<HashMap<StreamId, Error>>,
+    /// A hash of each collection's cursors when they were last known to be replicated.
+    cursor_digests: Mutex<HashMap<StreamId, u64>>,
     timeout: Duration,
 }
 
 impl Store {
     pub(crate) fn new(runtime: Runtime, shards: Vec<Shard>, timeout: Duration) -> Self {
         let shards = shards.into_iter().map(Arc::new).collect();
-        Store { runtime, shards, cache: Arc::default(), losses: Mutex::default(), timeout }
+        Store {
+            runtime,
+            shards,
+            cache: Arc::default(),
+            losses: Mutex::default(),
+            cursor_digests: Mutex::default(),
+            timeout,
+        }
     }
 
     /// Returns the shard that stores a collection.
     pub(crate) fn shard(&self, id: StreamId) -> &Arc<Shard> {
-        &self.shards[shard_index(self.shards.iter().map(|shard| shard.name.as_str()), id)]
+        &self.shards[self.shard_index(id)]
+    }
+
+    pub(crate) fn shard_index(&self, id: StreamId) -> usize {
+        shard_index(self.shards.iter().map(|shard| shard.name.as_str()), id)
     }
 
     /// Returns the deadline of a request that starts now.
@@ -120,6 +139,53 @@ impl Store {
         F: Future<Output = Result<T>> + Send + 'static,
     {
         self.runtime.run(CANCELLATION.scope(Cancellation::current(), task(Arc::clone(self))))?
+    }
+
+    /// Like [`run`](Self::run), but gives up if `shard` is unavailable and many calls are waiting for it.
+    pub(crate) fn run_on<T, F>(
+        self: &Arc<Self>,
+        shard: &Arc<Shard>,
+        writes: bool,
+        task: impl FnOnce(Arc<Self>) -> F,
+    ) -> Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        let (shard, task) = (Arc::clone(shard), task(Arc::clone(self)));
+        self.run(|_| async move {
+            tokio::select! {
+                biased;
+                () = shard.availability.wait_for_overload() => {
+                    let address = shard.address().to_owned();
+                    let reason = format!("shard {} is unavailable and has too many waiting calls", shard.name);
+                    Err(if writes {
+                        Error::OutcomeUnknown { address, reason }
+                    } else {
+                        Error::Unreachable { address, reason }
+                    })
+                }
+                result = task => result,
+            }
+        })
+    }
+
+    /// Runs an idempotent statement. A read may return data that has not been replicated yet.
+    pub(crate) fn call(self: &Arc<Self>, shard: &Arc<Shard>, query: Query) -> Result<Response> {
+        let target = Arc::clone(shard);
+        self.run_on(shard, query.writes, |store| async move { target.call(&query, store.deadline()).await })
+    }
+
+    /// Runs a query on every shard and decodes the rows once they have been replicated.
+    pub(crate) fn read_all<T>(
+        self: &Arc<Self>,
+        query: Query,
+        decode: impl Fn(&Row) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        let responses = self.run(|store| async move {
+            try_join_all(store.shards.iter().map(|shard| shard.read_durable(&query, store.deadline()))).await
+        })?;
+        responses.iter().flat_map(|response| &response.rows).map(decode).collect()
     }
 
     /// Returns the cached state of a collection, treating an unknown one as empty.
@@ -226,7 +292,7 @@ impl Store {
         let params = params![uuid(id), to_bigint(from), to_bigint(end), to_bigint(max_bytes.max(1))];
         let (collection, rows) = self.query_collection(id, Query::read(RECORDS, params)).await?;
         if from <= collection.purged {
-            return Err(purged_error(id, collection.purged).into());
+            return Err(purged_error(id, collection.purged, &self.cursors(id).await?).into());
         }
         if from >= collection.next {
             return Ok(Vec::new());
@@ -259,51 +325,61 @@ impl Store {
         Ok(records)
     }
 
-    /// Runs a query on each of `shards` and returns the rows once they have been replicated.
-    pub(crate) async fn read_durable(&self, shards: &[Arc<Shard>], query: Query) -> Result<Vec<Row>> {
-        let mut rows = Vec::new();
-        for shard in shards {
-            rows.extend(shard.read_durable(&query, self.deadline()).await?.rows);
+    /// Returns the cursors of a collection once they have been replicated.
+    pub(crate) async fn cursors(&self, id: StreamId) -> Result<Vec<Cursor>> {
+        let (shard, deadline, query) =
+            (self.shard(id), self.deadline(), Query::read(CURSORS, params![uuid(id)]));
+        loop {
+            let response = shard.call(&query, deadline).await?;
+            let mut hasher = DefaultHasher::new();
+            for row in &response.rows {
+                (get::<&[u8]>(row, 1)?, get_u64(row, 2)?, get::<&str>(row, 3)?).hash(&mut hasher);
+            }
+            let is_unchanged = self.cursor_digests.lock().get(&id) == Some(&hasher.finish());
+            if is_unchanged && shard.is_recently_confirmed(&response)
+                || shard.barrier(deadline).await? == response.timeline
+            {
+                let mut digests = self.cursor_digests.lock();
+                if digests.len() >= MAX_CURSOR_DIGESTS {
+                    digests.clear();
+                }
+                digests.insert(id, hasher.finish());
+                return response.rows.iter().map(decode_cursor).collect();
+            }
         }
-        Ok(rows)
     }
 
-    /// Returns the cursors of one collection, or of all collections if `id` is `None`.
-    pub(crate) async fn cursors(&self, id: Option<StreamId>) -> Result<Vec<Cursor>> {
-        let shards = id.map_or(&self.shards[..], |id| std::slice::from_ref(self.shard(id)));
-        let rows = self.read_durable(shards, Query::read(CURSORS, params![id.map(uuid)])).await?;
-        let decode = |row| {
-            let offset = get_u64(row, 2)?;
-            Ok(Cursor::new(get_id(row, 0)?, get_cursor_name(row, 1)?, SeqId(offset), LogOffset(offset)))
-        };
-        rows.iter().map(decode).collect()
-    }
-
-    /// Deletes the rows of a collection whose records have all been purged.
-    pub(crate) async fn reclaim(&self, id: StreamId) -> Result<()> {
-        let query = Query::write("select free($1, $2)", params![uuid(id), MAX_RECLAIM_ROWS]);
-        while self.shard(id).call(&query, self.deadline()).await?.scalar()? >= MAX_RECLAIM_ROWS as u64 {}
+    /// Deletes the rows of the given collections whose records have all been purged.
+    pub(crate) async fn reclaim(&self, shard: &Shard, ids: Vec<Uuid>) -> Result<()> {
+        let query = Query::write(versioned!("delete_purged_batches($1, $2)"), params![ids, MAX_RECLAIM_ROWS]);
+        while shard.call(&query, self.deadline()).await?.scalar()? >= MAX_RECLAIM_ROWS as u64 {}
         Ok(())
     }
 
-    /// Deletes purged rows and expired deduplication entries on every shard.
-    pub(crate) async fn reclaim_all(&self) {
-        for shard in &self.shards {
-            // An unreachable shard is retried by the periodic cleanup.
-            let _ = self.reclaim_shard(shard).await;
-        }
+    /// Deletes purged rows and expired deduplication entries. A failure on one shard does not stop the others.
+    pub(crate) async fn reclaim_all(&self) -> Result<()> {
+        join_all(self.shards.iter().map(|shard| self.reclaim_shard(shard))).await.into_iter().collect()
     }
 
     async fn reclaim_shard(&self, shard: &Shard) -> Result<()> {
-        for row in shard.call(&Query::read(RECLAIMABLE, params![]), self.deadline()).await?.rows {
-            self.reclaim(get_id(&row, 0)?).await?;
+        let rows = shard.call(&Query::read(RECLAIMABLE, params![]), self.deadline()).await?.rows;
+        for rows in rows.chunks(MAX_RECLAIM_ROWS as usize) {
+            let ids = rows.iter().map(|row| get(row, 0)).collect::<Result<_>>()?;
+            self.reclaim(shard, ids).await?;
         }
-        shard.call(&Query::write(EXPIRE_CALLS, params![]), self.deadline()).await.map(drop)
+        shard.call(&Query::write(versioned!("expire_requests()"), params![]), self.deadline()).await.map(drop)
     }
 }
 
-pub(crate) fn purged_error(stream: StreamId, upto: u64) -> LogError {
-    LogError::Purged { stream, seq_id: SeqId(upto), log_offset: LogOffset(upto), past_cursor: false }
+pub(crate) fn purged_error(stream: StreamId, upto: u64, cursors: &[Cursor]) -> LogError {
+    let past_cursor = cursors.iter().any(|cursor| cursor.log_offset.0 < upto);
+    LogError::Purged { stream, seq_id: SeqId(upto), log_offset: LogOffset(upto), past_cursor }
+}
+
+/// Decodes a row that starts with the columns of the `cursors` table.
+pub(crate) fn decode_cursor(row: &Row) -> Result<Cursor> {
+    let offset = get_u64(row, 2)?;
+    Ok(Cursor::new(get_id(row, 0)?, get_cursor_name(row, 1)?, SeqId(offset), LogOffset(offset)))
 }
 
 /// Decodes the first log offset, record count, timestamp and payload from a row of [`RECORDS`].

@@ -7,6 +7,7 @@ use std::time::Duration;
 use stratalog::ingest::Result;
 use tokio::time::{self, Instant};
 
+use crate::availability;
 use crate::query::{Query, get_id, params, uuid};
 use crate::shard::Shard;
 use crate::store::{Collection, Store};
@@ -19,12 +20,16 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(600);
 /// The number of cached collections above which unused ones are evicted.
 const CACHE_CAPACITY: usize = 100_000;
 
-const COLLECTIONS: &str = "select next, purged, is_fork, id from collections where id = any($1)";
+const COLLECTIONS: &str =
+    "select next_offset, purged_offset, is_fork, id from collections where id = any($1)";
 
 /// Starts the tasks, which run until the store is closed or dropped.
 pub(crate) fn spawn(store: &Arc<Store>) {
     for shard in &store.shards {
         store.runtime.spawn(poll_periodically(Arc::downgrade(store), Arc::clone(shard)));
+        if store.shards.len() > 1 {
+            store.runtime.spawn(availability::monitor(Arc::clone(shard)));
+        }
     }
     store.runtime.spawn(reclaim_periodically(Arc::downgrade(store)));
 }
@@ -74,6 +79,8 @@ async fn reclaim_periodically(store: Weak<Store>) {
     loop {
         time::sleep(RECLAIM_INTERVAL).await;
         let Some(store) = store.upgrade() else { return };
-        store.reclaim_all().await;
+        if let Err(error) = store.reclaim_all().await {
+            crate::report("reclaim", &error);
+        }
     }
 }

@@ -169,9 +169,14 @@ pub(crate) fn is_chroma_cursor(name: &str) -> bool {
 
 /// Returns the offset of the last record that is compacted or purged.
 pub(crate) fn compacted(ingest: &Ingest, id: StreamId) -> Result<LogOffset> {
-    let cursor = ingest.cursors(id)?.into_iter().find(|cursor| cursor.name == COMPACTION_CURSOR);
-    let purged = ingest.log_offsets(id)?.start.previous();
-    Ok(cursor.map_or(purged, |cursor| cursor.log_offset.max(purged)))
+    Ok(compacted_in(&ingest.cursors(id)?, &ingest.log_offsets(id)?))
+}
+
+/// Like [`compacted`], for a collection whose cursors and offsets have already been read.
+pub(crate) fn compacted_in(cursors: &[stratalog::Cursor], offsets: &std::ops::Range<LogOffset>) -> LogOffset {
+    let cursor = cursors.iter().find(|cursor| cursor.name == COMPACTION_CURSOR);
+    let purged = offsets.start.previous();
+    cursor.map_or(purged, |cursor| cursor.log_offset.max(purged))
 }
 
 /// Like [`compacted`], but ignores progress that Chroma reported after the collection was fenced.

@@ -439,11 +439,23 @@ impl Retention {
     }
 
     /// Returns the smaller of the two size limits.
-    pub(crate) fn max_bytes(&self) -> Option<u64> {
+    #[must_use]
+    pub fn max_bytes(&self) -> Option<u64> {
         self.max_stream_bytes.into_iter().chain(self.max_log_bytes).min()
     }
 
-    pub(crate) fn validate(&self) -> Result<()> {
+    /// Returns how often the limits are checked, or `None` if there are none.
+    #[must_use]
+    pub fn check_interval(&self) -> Option<Duration> {
+        let for_sizes = self.max_bytes().map(|_| Duration::from_secs(1));
+        self.max_age.map(|age| age / 64).into_iter().chain(for_sizes).min()
+    }
+
+    /// Checks the limits.
+    ///
+    /// # Errors
+    /// Returns [`Error::OutOfRange`] if a limit is zero.
+    pub fn validate(&self) -> Result<()> {
         if self.max_age == Some(Duration::ZERO) {
             return Err(Error::out_of_range("max_age", "a non-zero duration", 0));
         }

@@ -212,3 +212,26 @@ fn delayed_attempt_of_cancelled_batch_writes_nothing() {
         assert_eq!(record_ids(&records), ["acknowledged"]);
     }
 }
+
+#[test]
+fn repeated_batches_are_detected_as_on_a_directory() {
+    let logs = [stratalog::ingest::Ingest::ephemeral().unwrap(), open(&schema())];
+    for (log, is_pipelined, n) in [(&logs[0], false, 1), (&logs[1], false, 1), (&logs[1], true, 2)] {
+        let submit = |ids: &str, since| {
+            log.submit_unless_repeated(collection(n), &ids.chars().map(record).collect::<Vec<_>>(), since)
+                .unwrap()
+        };
+        let wait = |pending: stratalog::ingest::PendingSubmit| pending.wait().unwrap().first_log_offset.0;
+        assert_eq!(wait(submit("abc", 0)), 1);
+        let batches = ["abc", "bc", "d", "cd", "abcd", "xd", "d", "ef", "f", "cdxdef", "e"];
+        let offsets = if is_pipelined {
+            batches.map(|ids| submit(ids, 0)).map(wait)
+        } else {
+            batches.map(|ids| wait(submit(ids, 0)))
+        };
+        assert_eq!(offsets, [1, 2, 4, 3, 1, 5, 6, 7, 8, 3, 9]);
+        assert_eq!(wait(submit("e", i64::MAX)), 10);
+        log.purge_upto(collection(n), stratalog::SeqId(9)).unwrap();
+        assert_eq!(wait(submit("ee", 0)), 11);
+    }
+}

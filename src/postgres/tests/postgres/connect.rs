@@ -50,8 +50,8 @@ fn rejects_renamed_shard() {
 fn rejects_newer_schema_version() {
     let schema = schema();
     open(&schema).close().unwrap();
-    sql(&address(), &format!("update {schema}.log set version = 2"));
-    assert_rejected(&options(&schema), &address(), &["version 1 or lower, found 2"]);
+    sql(&address(), &format!("update {schema}.shard set version = 3"));
+    assert_rejected(&options(&schema), &address(), &["version 2 or lower, found 3"]);
 }
 
 #[test]

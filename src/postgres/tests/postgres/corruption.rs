@@ -22,7 +22,7 @@ fn corrupt_and_read(corruption: &str) -> Vec<Result<Vec<String>, String>> {
             .submit_embeddings(collection(1), &[record(format!("{n} a")), record(format!("{n} b"))])
             .unwrap();
     }
-    sql(&address(), &format!("update {schema}.batches set {corruption} where first = 3"));
+    sql(&address(), &format!("update {schema}.batches set {corruption} where first_offset = 3"));
     let read = |from| {
         let result = ingest.read_log(collection(1), LogOffset(from), 100, 1 << 20);
         result.map(|records| record_ids(&records)).map_err(|error| {
@@ -40,10 +40,10 @@ fn corrupt_row_reports_log_offset() {
         "records = set_bit(records, 200, get_bit(records, 200) # 1)",
         "records = substr(records, 2)",
         "records = ''",
-        "count = 3",
-        "count = 1",
-        "first = 4",
-        "first = 2049",
+        "record_count = 3",
+        "record_count = 1",
+        "first_offset = 4",
+        "first_offset = 2049",
     ];
     for corruption in corruptions {
         for (from, result) in (1..).zip(corrupt_and_read(corruption)) {
@@ -75,7 +75,9 @@ fn open_handle_detects_restore_from_older_backup() {
     }
     sql(
         &address(),
-        &format!("delete from {schema}.batches where first > 1; update {schema}.collections set next = 2"),
+        &format!(
+            "delete from {schema}.batches where first_offset > 1; update {schema}.collections set next_offset = 2"
+        ),
     );
     let submit = ingest.submit_embeddings(collection(1), &[record("new")]).map(drop);
     let read = ingest.read_log(collection(1), LogOffset(1), 10, 1 << 20).map(drop);

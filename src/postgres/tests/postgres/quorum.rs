@@ -185,7 +185,7 @@ fn unreplicated_record_is_invisible() {
     let write_handle = writer.clone();
     let submit = thread::spawn(move || write_handle.submit_embedding(collection(1), &record("a")));
     cluster.cancel_commit("append");
-    let next_offset = format!("select max(next) from {schema}.collections");
+    let next_offset = format!("select max(next_offset) from {schema}.collections");
     wait_until("the record is visible on the primary", || cluster.primary.sql(&next_offset) == "3");
     let (read_tx, count_tx, read_handle, count_handle) = (tx.clone(), tx, reader.clone(), reader.clone());
     thread::spawn(move || {
@@ -241,15 +241,12 @@ fn rejects_unsafe_server_settings() {
 }
 
 #[test]
-fn database_owner_needs_only_pg_monitor() {
+fn database_owner_needs_no_other_privileges() {
     let (cluster, name) = (Cluster::start(), format!("user_{}", schema()));
     cluster.primary.sql(&format!("create role {name} login"));
     cluster.primary.sql(&format!("create database {name} owner {name}"));
     let (_, host) = cluster.primary.address.rsplit_once('@').unwrap();
     let url = format!("postgres://{name}@{}/{name}?schema=second", host.split('/').next().unwrap());
-    let error = PostgresOptions::new().connect(&url).map(drop).unwrap_err().to_string();
-    assert!(error.contains("grant pg_monitor"), "{error}");
-    cluster.primary.sql(&format!("grant pg_monitor to {name}"));
     let ingest = PostgresOptions::new().connect(&url).unwrap();
     assert_eq!(ingest.submit_embedding(collection(1), &record("a")).unwrap(), SeqId(1));
 }

@@ -1,14 +1,16 @@
-//! Cursors, and the deletion of purged rows.
+//! Cursors, retention limits, and the deletion of purged rows.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Stdio};
 use std::thread;
+use std::time::Duration;
 
-use stratalog::SeqId;
-use stratalog::ingest::Producer;
+use stratalog::ingest::{Error, Ingest, OperationRecord, Producer};
+use stratalog::{Error as LogError, LogOffset, PullOptions, Retention, SeqId};
 use testkit::wait_until;
 
-use crate::support::{address, collection, open, psql, record, schema, sql};
+use crate::shards::{NORTH, SOUTH};
+use crate::support::{address, collection, open, options, psql, record, schema, sql};
 
 /// A transaction that holds its locks until it is committed.
 struct Transaction {
@@ -42,16 +44,16 @@ fn concurrent_advance_never_moves_cursor_back() {
     let schema = schema();
     let ingest = open(&schema);
     ingest.submit_embeddings(collection(1), &vec![record("a"); 9]).unwrap();
-    let collection_lock = Transaction::begin(&format!("update {schema}.collections set micros = micros"));
+    let collection_lock = Transaction::begin(&format!("update {schema}.collections set name = name"));
     let advance = thread::spawn(move || ingest.advance_cursor(collection(1), "a", SeqId(7)));
     collection_lock.wait_until_blocking();
     sql(&address(), &format!("insert into {schema}.cursors select id, 'a', 5 from {schema}.collections"));
-    let cursor_lock = Transaction::begin(&format!("update {schema}.cursors set applied = 9"));
+    let cursor_lock = Transaction::begin(&format!("update {schema}.cursors set log_offset = 9"));
     collection_lock.commit();
     cursor_lock.wait_until_blocking();
     cursor_lock.commit();
     advance.join().unwrap().unwrap_err();
-    assert_eq!(sql(&address(), &format!("select applied from {schema}.cursors")), "9");
+    assert_eq!(sql(&address(), &format!("select log_offset from {schema}.cursors")), "9");
 }
 
 #[test]
@@ -73,4 +75,110 @@ fn only_fully_purged_rows_are_deleted() {
     ingest.submit_embedding(collection(1), &record("c")).unwrap();
     ingest.reset().unwrap();
     wait_until("the reset deletes all rows", || rows() == "0");
+}
+
+pub(crate) fn assert_sizes_are_exact(schema: &str) {
+    let wrong = format!(
+        "select id from {schema}.collections where stored_bytes <>
+            (select coalesce(sum(length(records)), 0) from {schema}.batches where collection = id)"
+    );
+    assert_eq!(sql(&address(), &wrong), "");
+}
+
+/// Returns a record of slightly more than 10,000 bytes, next to which each backend's overhead is negligible.
+fn large_record() -> OperationRecord {
+    OperationRecord::upsert("a").embedding(vec![0.5; 2_500])
+}
+
+fn two_shards([north, south]: &[String; 2]) -> String {
+    format!("north={0}?schema={north} south={0}?schema={south}", address())
+}
+
+#[test]
+fn size_limits_purge_the_same_records_as_a_directory() {
+    let schemas = [schema(), schema()];
+    let logs = [Ingest::ephemeral().unwrap(), options("unused").connect(&two_shards(&schemas)).unwrap()];
+    let mut seed = 1_u64;
+    for step in 0..400 {
+        let [action, id, n] = [16, 4, 30].map(|bound| {
+            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (seed >> 33) % bound
+        });
+        let (id, limit) = (collection(id.into()), n * 10_000 + 8_000);
+        let [expected, actual] = logs.each_ref().map(|log| {
+            let start = log.log_offsets(id).unwrap().start;
+            match (action, log.seq_id_at(id, start).unwrap()) {
+                (0, _) => log.apply_retention(&Retention::new().max_log_bytes(limit), None).ok(),
+                (1, _) => log.apply_retention(&Retention::new().max_stream_bytes(limit), None).ok(),
+                (2, _) => log.apply_retention(&Retention::new().max_stream_bytes(limit), Some(id)).ok(),
+                (3, Some(first)) => log.advance_cursor(id, "c", first).ok().map(|cursor| cursor.log_offset.0),
+                (4, Some(first)) => log.purge_upto(id, first).ok().map(|point| point.log_offset.0),
+                (5 | 6, _) => log.drop_cursor(id, "c").ok().map(u64::from),
+                _ => {
+                    log.submit_embeddings(id, &vec![large_record(); 1 + n as usize % 4]).ok().map(|_| start.0)
+                }
+            }
+        });
+        assert_eq!(actual, expected, "step {step}: action {action}, limit {limit}");
+    }
+    for target in 4..8 {
+        logs[1].fork_log(NORTH, collection(target), LogOffset(1)).unwrap();
+    }
+    schemas.iter().for_each(|schema| assert_sizes_are_exact(schema));
+}
+
+#[test]
+fn replicas_enforce_a_size_limit_without_purging_too_much() {
+    let (shards, limits) = (two_shards(&[schema(), schema()]), Retention::new().max_log_bytes(105_000));
+    let replicas =
+        [(); 3].map(|()| options("unused").retention_up_to_cursors(limits).connect(&shards).unwrap());
+    let submit =
+        |n: usize| replicas[0].submit_async([NORTH, SOUTH][n % 2], &[large_record()], &Default::default());
+    for pending in (0..60).map(submit).collect::<Vec<_>>() {
+        pending.unwrap().wait().unwrap();
+    }
+    thread::scope(|scope| {
+        for replica in &replicas {
+            scope.spawn(|| replica.apply_retention(&limits, None).unwrap());
+        }
+    });
+    let kept = || [NORTH, SOUTH].map(|id| replicas[0].backlog(id, "none").unwrap()).iter().sum::<u64>();
+    assert_eq!(kept(), 10);
+    submit(0).unwrap().wait().unwrap();
+    wait_until("the limit is enforced in the background", || kept() == 10);
+}
+
+#[test]
+fn age_limits_stop_at_cursors_or_overrun_them() {
+    let (schema, id) = (schema(), collection(1));
+    let ingest = open(&schema);
+    for _ in 0..5 {
+        ingest.submit_embedding(id, &record("a")).unwrap();
+    }
+    ingest.advance_cursor(id, "slow", SeqId(2)).unwrap();
+    sql(
+        &address(),
+        &format!("update {schema}.batches set unix_micros = unix_micros - 7.2e9 where first_offset < 5"),
+    );
+    let limits = Retention::new().max_age(Duration::from_secs(3_600));
+    let rows = || sql(&address(), &format!("select count(*) from {schema}.batches"));
+    let _enforcer = options(&schema).retention_up_to_cursors(limits).connect(&address()).unwrap();
+    wait_until("consumed records expire", || rows() == "3");
+    let _enforcer = options(&schema).retention_past_cursors(limits).connect(&address()).unwrap();
+    wait_until("unconsumed records expire", || rows() == "1");
+
+    assert_eq!(ingest.cursors(id).unwrap()[0].seq_id, SeqId(2));
+    for result in [
+        ingest.read_log(id, LogOffset(3), 1, 1).map(drop),
+        ingest.advance_cursor(id, "slow", SeqId(3)).map(drop),
+        ingest.pull(id, PullOptions::new().start(SeqId(2))).map(drop),
+    ] {
+        assert!(matches!(result, Err(Error::Log(LogError::Purged { past_cursor: true, .. }))), "{result:?}");
+    }
+    ingest.purge_upto(id, SeqId(5)).unwrap_err();
+    ingest.advance_cursor(id, "slow", SeqId(4)).unwrap();
+    options(&schema)
+        .retention_past_cursors(Retention::new().max_log_bytes(0))
+        .connect(&address())
+        .unwrap_err();
 }

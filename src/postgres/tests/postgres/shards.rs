@@ -4,9 +4,17 @@ use std::thread;
 use std::time::Duration;
 
 use stratalog::ingest::{Ingest, Producer, Result};
-use stratalog::{LogOffset, SeqId};
+use stratalog::{LogOffset, SeqId, StreamId};
+use testkit::wait_until;
 
+use crate::daemon::Daemon;
+use crate::servers::PrivateServer;
 use crate::support::{address, collection, create_database, open, options, record, schema, sql};
+use crate::upgrade::create_version_1;
+
+/// Collections that are placed on the shards `north` and `south`.
+pub(crate) const NORTH: StreamId = StreamId::from_u128(1);
+pub(crate) const SOUTH: StreamId = StreamId::from_u128(2);
 
 fn schemas<const N: usize>() -> [String; N] {
     std::array::from_fn(|_| schema())
@@ -74,24 +82,15 @@ fn concurrent_creators_agree_on_one_log() {
 fn interrupted_creation_resumes_without_stale_shards() {
     let [a, leftover, b, c] = &schemas();
     // A conflicting table makes creation fail at the last shard.
-    sql(&address(), &format!("create schema {c}; create table {c}.calls ()"));
+    sql(&address(), &format!("create schema {c}; create table {c}.requests ()"));
     assert_rejected(&shard_list(&[a, leftover, c]), "already exists");
-    sql(&address(), &format!("drop table {c}.calls"));
+    sql(&address(), &format!("drop table {c}.requests"));
     let id = connect(&shard_list(&[a, b, c])).unwrap().status().unwrap().log_id;
     assert_rejected(&shard_list(&[a, leftover, c]), "different logs");
 
     // The state after a crash just before the last shard is activated.
-    sql(&address(), &format!("update {c}.log set version = 0, id = shard_id"));
+    sql(&address(), &format!("update {c}.shard set log_id = null"));
     assert_eq!(connect(&shard_list(&[a, b, c])).unwrap().status().unwrap().log_id, id);
-}
-
-#[test]
-fn opens_log_without_shard_ids() {
-    let [a, b, empty] = &schemas();
-    let id = connect(&shard_list(&[a, b])).unwrap().status().unwrap().log_id;
-    sql(&address(), &format!("alter table {a}.log drop shard_id; alter table {b}.log drop shard_id"));
-    assert_eq!(connect(&shard_list(&[a, b])).unwrap().status().unwrap().log_id, id);
-    assert_rejected(&shard_list(&[a, empty]), "holds no log");
 }
 
 #[test]
@@ -172,4 +171,61 @@ fn fork_across_shards_preserves_records_and_timestamps() {
         |url: &str| sql(url, &format!("select count(*) from {schema}.collections where is_fork"));
     assert_ne!(count_forks(&north), "0");
     assert_ne!(count_forks(&south), "0");
+}
+
+#[test]
+fn service_starts_and_runs_while_a_shard_is_down() {
+    let (schema, south) = (schema(), PrivateServer::start());
+    for (name, address) in [("north", &address()), ("south", &south.address)] {
+        create_version_1(
+            address,
+            &schema,
+            &format!("1, '{0}', '{name}', 'north south', '{0}'", collection(9)),
+        );
+    }
+    south.control("stop", 1);
+    let shards = format!("north={} south={}", address(), south.address);
+    let ingest = options(&schema).deadline(Duration::from_secs(3_600)).connect(&shards).unwrap();
+    let daemon = Daemon::start(&ingest);
+    let check_outage = |record_id| {
+        daemon.push(NORTH, record_id);
+        ingest.check_ready().unwrap();
+        assert_eq!(daemon.collections_to_compact(), [NORTH]);
+        assert_eq!(ingest.status().unwrap().unavailable_shards, ["south"]);
+    };
+    let check_recovery = |record_id| {
+        daemon.push(SOUTH, record_id);
+        wait_until("both shards are listed", || daemon.collections_to_compact() == [NORTH, SOUTH]);
+    };
+    check_outage("a");
+
+    // Only some calls wait for the shard. They succeed once it has started and been upgraded.
+    let results = thread::scope(|scope| {
+        let calls = [(); 40].map(|()| scope.spawn(|| daemon.scout(SOUTH).map(drop)));
+        wait_until("calls are rejected", || calls.iter().filter(|call| call.is_finished()).count() >= 8);
+        south.control("start", 1);
+        calls.map(|call| call.join().unwrap())
+    });
+    assert!(results.contains(&Ok(())) && results.contains(&Err(tonic::Code::Unavailable)), "{results:?}");
+    check_recovery("a");
+
+    // The server now responds, but cannot commit.
+    south.set("synchronous_standby_names", "missing");
+    check_outage("b");
+    south.set("synchronous_standby_names", "");
+    check_recovery("b");
+}
+
+#[test]
+fn late_shard_of_another_log_is_never_written() {
+    let ([ours, theirs], south) = (&schemas(), PrivateServer::start());
+    let shards =
+        |north, schema| format!("north={}?schema={north} south={}?schema={schema}", address(), south.address);
+    connect(&shards(ours, ours)).unwrap();
+    connect(&shards(theirs, theirs)).unwrap();
+    south.control("stop", 1);
+    let ingest = options("unused").deadline(Duration::from_secs(5)).connect(&shards(ours, theirs)).unwrap();
+    south.control("start", 1);
+    ingest.submit_embedding(SOUTH, &record("a")).unwrap_err();
+    assert_eq!(south.sql(&format!("select count(*) from {theirs}.collections")), "0");
 }

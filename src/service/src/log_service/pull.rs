@@ -19,10 +19,12 @@ pub(super) fn scout(state: &State, request: &ScoutLogsRequest) -> RpcResult<Scou
     let id = parse_collection(&request.collection_id)?;
     check_database(&request.database_name)?;
     state.purger.touch(id);
-    // Reading the start first guarantees `start <= end` despite concurrent pushes and compactions.
-    let start = markers::compacted(&state.ingest, id)?.next();
-    let end = state.ingest.log_offsets(id)?.end;
-    if start < end && Markers::read(&state.ingest, id)?.ownership() == Ownership::Unmarked {
+    // Reading the cursors first guarantees `start <= end` despite concurrent pushes and compactions.
+    let cursors = state.ingest.cursors(id)?;
+    let offsets = state.ingest.log_offsets(id)?;
+    let (start, end) = (markers::compacted_in(&cursors, &offsets).next(), offsets.end);
+    let markers = Markers::new(id, cursors.into_iter().map(|cursor| cursor.name).collect());
+    if start < end && markers.ownership() == Ownership::Unmarked {
         state.scouted.lock().insert(id);
     }
     Ok(ScoutLogsResponse {

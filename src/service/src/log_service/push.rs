@@ -16,14 +16,6 @@ use crate::error::{RpcError, RpcResult, invalid_argument, invalid_record};
 use crate::markers::{self, COMPACTION_CURSOR, Markers, Ownership};
 use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
 
-/// A push that the backend has accepted.
-pub(super) enum Submission {
-    /// The records are waiting to be committed.
-    Pending(PendingSubmit),
-    /// The records are committed, starting at this offset.
-    Committed(LogOffset),
-}
-
 pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcResult<PushLogsResponse> {
     let id = parse_collection(&request.collection_id)?;
     let count = request.records.len();
@@ -36,18 +28,13 @@ pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcRes
         && count <= MAX_INLINE_RECORDS
         && state.ingest.is_nonblocking()
         && Markers::read(&state.ingest, id)?.ownership() == Ownership::Chroma;
-    let submission = if can_run_inline {
+    let pending = if can_run_inline {
         submit(state, id, request)?
     } else {
         state.blocking_with(guard.token(), move |state| submit(state, id, request)).await?
     };
     drop(lock);
-    let first = match submission {
-        Submission::Pending(pending) => {
-            pending.await.map_err(|error| push_error(state, &error))?.first_log_offset
-        }
-        Submission::Committed(first) => first,
-    };
+    let first = pending.await.map_err(|error| push_error(state, &error))?.first_log_offset;
     Ok(PushLogsResponse {
         record_count: i32::try_from(count).unwrap_or(i32::MAX),
         log_is_sealed: false,
@@ -55,7 +42,7 @@ pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcRes
     })
 }
 
-fn submit(state: &State, id: StreamId, request: PushLogsRequest) -> RpcResult<Submission> {
+fn submit(state: &State, id: StreamId, request: PushLogsRequest) -> RpcResult<PendingSubmit> {
     check_database(&request.database_name)?;
     check_no_cmek(request.cmek.as_ref())?;
     let (count, max) = (request.records.len(), state.ingest.max_batch_size().min(i32::MAX as usize));
@@ -76,11 +63,12 @@ fn submit(state: &State, id: StreamId, request: PushLogsRequest) -> RpcResult<Su
         records.push(from_wire(record).map_err(|error| invalid_record(index, error))?);
     }
     markers.claim(&state.ingest).map_err(|error| push_error(state, &error))?;
-    if is_legacy && dedup::is_idempotent(&records) {
-        return dedup::submit(state, id, &records);
-    }
-    let pending = state.ingest.submit_async(id, &records, &options);
-    pending.map(Submission::Pending).map_err(|error| push_error(state, &error))
+    let pending = if is_legacy && dedup::is_idempotent(&records) {
+        state.ingest.submit_unless_repeated(id, &records, dedup::window_start())
+    } else {
+        state.ingest.submit_async(id, &records, &options)
+    };
+    pending.map_err(|error| push_error(state, &error))
 }
 
 /// Creates a collection that starts with the uncompacted records of another.
@@ -118,7 +106,7 @@ fn admit(state: &State, id: StreamId) -> RpcResult<Markers> {
 }
 
 /// Converts a write error into a status, and starts a shutdown if the log must be reopened.
-pub(super) fn push_error(state: &State, error: &Error) -> RpcError {
+fn push_error(state: &State, error: &Error) -> RpcError {
     state.shut_down_if_fatal(error);
     status::from_push_error(error).into()
 }

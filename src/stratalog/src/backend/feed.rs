@@ -74,6 +74,16 @@ impl Feed for CachedFeed {
         Ok(self.backend.collection(stream)?.purged)
     }
 
+    fn check_not_purged(&self, stream: StreamId, position: SeqId) -> Result<()> {
+        match self.purge_point(stream)? {
+            Some(PurgePoint { seq_id, log_offset }) if position < seq_id => {
+                let past_cursor = self.backend.cursors(stream)?.iter().any(|cursor| cursor.seq_id < seq_id);
+                Err(crate::Error::Purged { stream, seq_id, log_offset, past_cursor })
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn cursor(&self, stream: StreamId, name: &str) -> Result<Option<Cursor>> {
         Ok(self.backend.cursors(stream)?.into_iter().find(|cursor| cursor.name == name))
     }

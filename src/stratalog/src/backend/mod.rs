@@ -9,6 +9,7 @@ mod cache;
 mod failed_batches;
 mod feed;
 mod local;
+mod repeats;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -96,6 +97,12 @@ pub trait Backend: Send + Sync {
     ///
     /// The [`StatusCache`] must include the batch by the time the returned future succeeds.
     fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit>;
+
+    /// Submits a batch unless it equals the newest records and none of them predates `since`, in microseconds
+    /// since the Unix epoch. The default reads those records and submits conditionally.
+    fn submit_unless_repeated(&self, id: StreamId, batch: &Batch, since: i64) -> Result<PendingSubmit> {
+        repeats::submit(self, id, batch, since)
+    }
 
     /// Submits a batch and blocks until it is committed.
     fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended>;

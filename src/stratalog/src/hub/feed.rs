@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Bound;
 use std::sync::Weak;
 
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::{CommitObserver, Cursor, Log, PurgePoint, Reader, Record};
 
@@ -33,15 +33,8 @@ pub(crate) trait Feed: Send + Sync + fmt::Debug {
 
     fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>>;
 
-    /// Fails with [`Error::Purged`] if `seq_id` is before the stream's purge point.
-    fn check_not_purged(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
-        match self.purge_point(stream)? {
-            Some(PurgePoint { seq_id: purged, log_offset, .. }) if seq_id < purged => {
-                Err(Error::Purged { stream, seq_id: purged, log_offset, past_cursor: false })
-            }
-            _ => Ok(()),
-        }
-    }
+    /// Fails with [`crate::Error::Purged`] if `seq_id` is before the stream's purge point.
+    fn check_not_purged(&self, stream: StreamId, seq_id: SeqId) -> Result<()>;
 
     fn cursor(&self, stream: StreamId, name: &str) -> Result<Option<Cursor>>;
 

@@ -214,14 +214,40 @@ impl Ingest {
                 backend.submit(collection, batch, options)
             }
         })?;
-        let (ingest, count) = (self.clone(), batch.len());
-        Ok(PendingSubmit::new(async move {
+        Ok(self.deliver_on_commit(collection, pending, batch.len()))
+    }
+
+    /// Submits a batch unless it equals the collection's newest records, in which case it returns their
+    /// position. Records from before `since`, in microseconds since the Unix epoch, do not count.
+    ///
+    /// This detects the retries of clients that have no producer ID. It may block to read the records.
+    ///
+    /// # Errors
+    /// Returns the errors of [`submit_async`](Self::submit_async) with [`SubmitOptions::fail_if_full()`].
+    pub fn submit_unless_repeated(
+        &self,
+        collection: StreamId,
+        records: &[OperationRecord],
+        since: i64,
+    ) -> Result<PendingSubmit> {
+        let batch = self.encode(records)?;
+        if batch.is_empty() {
+            return self.submit_batch_async(collection, &batch, &SubmitOptions::new());
+        }
+        self.check_limits(&batch)?;
+        let pending = self.backend()?.submit_unless_repeated(collection, &batch, since)?;
+        Ok(self.deliver_on_commit(collection, pending, batch.len()))
+    }
+
+    fn deliver_on_commit(&self, collection: StreamId, pending: PendingSubmit, count: usize) -> PendingSubmit {
+        let ingest = self.clone();
+        PendingSubmit::new(async move {
             let appended = pending.await?;
             if let Some(last) = appended.last_seq_id() {
                 ingest.0.subscriptions.deliver(collection, last);
             }
             check_retry(appended, count)
-        }))
+        })
     }
 
     /// Reads up to `max_records` committed records with up to `max_bytes` of payload, starting at `from`.
@@ -396,6 +422,8 @@ impl Ingest {
     }
 
     /// Lists the collections whose [backlog](Self::backlog) is non-zero and at least `min_records`.
+    ///
+    /// Collections on [unavailable shards](IngestStatus::unavailable_shards) are omitted.
     pub fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
         self.backend()?.backlogs(name, min_records)
     }
@@ -518,7 +546,7 @@ impl Ingest {
         if producers.is_empty() { Ok(()) } else { backend.restore_producers(producers) }
     }
 
-    /// Checks, without writing a record, that the backend can currently commit.
+    /// Checks, without writing a record, that the backend, or at least one of its shards, can commit.
     pub fn check_ready(&self) -> Result<()> {
         self.0.backend.check_ready()
     }

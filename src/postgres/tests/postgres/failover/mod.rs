@@ -117,7 +117,7 @@ fn rolled_back_record_is_never_read() {
     // Cancelling the wait for a standby makes the record visible on the primary.
     let cancel = "select count(pg_cancel_backend(pid)) from pg_stat_activity \
                   where wait_event = 'SyncRep' and query like '%append%'";
-    let next_offset = format!("select max(next) from {schema}.collections");
+    let next_offset = format!("select max(next_offset) from {schema}.collections");
     wait_until("the record is visible on the primary", || {
         cluster.query(primary, cancel);
         cluster.query(primary, &next_offset).as_deref() == Some("4")

@@ -28,11 +28,6 @@ const ROUND_TIME_BUDGET: Duration = Duration::from_millis(20);
 /// The minimum interval between rounds, as a multiple of the previous round's duration.
 const PAUSE_FACTOR: u32 = 20;
 
-/// The interval at which size limits are checked.
-const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// An age limit is checked at intervals of `max_age` divided by this number.
-const CHECKS_PER_MAX_AGE: u32 = 64;
-
 /// The maximum number of purges that share a sync. Cursors cannot be created during such a commit.
 const PURGES_PER_COMMIT: usize = 256;
 /// The granularity of [`StreamSizes`], in chunks per `max_stream_bytes`.
@@ -145,10 +140,7 @@ impl RetentionEnforcer {
 /// Returns the interval between rounds, or `None` if no limits are configured.
 fn check_interval(options: &Options) -> Option<Duration> {
     let policies = [options.retention_up_to_cursors, options.retention_past_cursors];
-    let age_intervals =
-        policies.iter().filter_map(|policy| policy.max_age).map(|age| age / CHECKS_PER_MAX_AGE);
-    let size_intervals = policies.iter().filter_map(|policy| policy.max_bytes()).map(|_| SIZE_CHECK_INTERVAL);
-    age_intervals.chain(size_intervals).min()
+    policies.iter().filter_map(Retention::check_interval).min()
 }
 
 /// A cursor whose unconsumed records were purged by retention. See [`Log::overrun_cursors`].

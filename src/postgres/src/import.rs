@@ -1,0 +1,81 @@
+//! Bulk transfer of collection positions and producer state from and to other logs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use stratalog::backend::{CollectionStart, ProducerState};
+use stratalog::ingest::Result;
+use stratalog::{LogOffset, ProducerId, StreamId};
+use uuid::Uuid;
+
+use crate::query::{Query, decode_sequence, encode_sequence, get, get_id, get_u64, params, to_bigint, uuid};
+use crate::schema::versioned;
+use crate::shard::Shard;
+use crate::store::Store;
+
+const ROWS_PER_STATEMENT: usize = 5_000;
+const PRODUCERS: &str =
+    "select caller, number, collection, results[2], results[3] from requests where collection is not null";
+
+/// Continues the empty collections in `starts`, and returns the others.
+pub(crate) fn continue_all(
+    store: &Arc<Store>,
+    starts: &BTreeMap<StreamId, CollectionStart>,
+) -> Result<Vec<StreamId>> {
+    let mut skipped = Vec::new();
+    for (shard, chunk) in chunks(store, starts.iter().map(|(id, start)| (*id, start))) {
+        let params = params![
+            column(&chunk, |(id, _)| uuid(*id)),
+            column(&chunk, |(_, start)| to_bigint(start.next.0.max(1))),
+            column(&chunk, |(_, start)| start.cursor.clone().map(String::into_bytes))
+        ];
+        for row in
+            store.call(shard, Query::write(versioned!("continue_collections($1, $2, $3)"), params))?.rows
+        {
+            skipped.push(get_id(&row, 0)?);
+        }
+    }
+    Ok(skipped)
+}
+
+pub(crate) fn producers(store: &Arc<Store>) -> Result<Vec<ProducerState>> {
+    store.read_all(Query::read(PRODUCERS, params![]), |row| {
+        Ok(ProducerState {
+            producer: ProducerId::from_u128(get::<Uuid>(row, 0)?.as_u128()),
+            sequence: decode_sequence(get(row, 1)?),
+            collection: get_id(row, 2)?,
+            first_log_offset: LogOffset(get_u64(row, 3)?),
+            count: get_u64(row, 4)? as u32,
+        })
+    })
+}
+
+pub(crate) fn restore_producers(store: &Arc<Store>, producers: &[ProducerState]) -> Result<()> {
+    for (shard, chunk) in chunks(store, producers.iter().map(|state| (state.collection, state))) {
+        let params = params![
+            column(&chunk, |(_, state)| Uuid::from_bytes(*state.producer.as_bytes())),
+            column(&chunk, |(_, state)| encode_sequence(state.sequence)),
+            column(&chunk, |(id, _)| uuid(*id)),
+            column(&chunk, |(_, state)| to_bigint(state.first_log_offset.0)),
+            column(&chunk, |(_, state)| i64::from(state.count))
+        ];
+        store.call(shard, Query::write(versioned!("restore_producers($1, $2, $3, $4, $5)"), params))?;
+    }
+    Ok(())
+}
+
+type Chunk<'a, T> = (&'a Arc<Shard>, Vec<(StreamId, T)>);
+
+/// Splits items into chunks that each belong to one shard and fit in one statement.
+fn chunks<T: Clone>(store: &Store, items: impl Iterator<Item = (StreamId, T)>) -> Vec<Chunk<'_, T>> {
+    let mut by_shard = vec![Vec::new(); store.shards.len()];
+    items.for_each(|item| by_shard[store.shard_index(item.0)].push(item));
+    let shards = store.shards.iter().zip(&by_shard);
+    shards
+        .flat_map(|(shard, items)| items.chunks(ROWS_PER_STATEMENT).map(move |chunk| (shard, chunk.to_vec())))
+        .collect()
+}
+
+fn column<T, V>(rows: &[T], value: impl Fn(&T) -> V) -> Vec<V> {
+    rows.iter().map(value).collect()
+}

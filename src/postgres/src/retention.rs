@@ -1,0 +1,211 @@
+//! Purges records that exceed the age or size limits of a [`Retention`] policy.
+//!
+//! Read-only queries find the expired records, so a round that finds none commits nothing. Each query
+//! measures the records to keep within one snapshot. Any number of processes can therefore enforce a policy
+//! at once without purging too much.
+//!
+//! Batches that were committed as a group cannot be told apart. A group that straddles a size limit is kept,
+//! because some of its batches may be within the limit.
+
+use std::cmp::Reverse;
+use std::slice;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use stratalog::ingest::Result;
+use stratalog::{Retention, StreamId};
+use tokio::time::{self, Instant};
+
+use crate::availability::on_available;
+use crate::failure::{decode_error, invalid};
+use crate::query::{Outcome, Query, get, get_u64, params, to_bigint, uuid};
+use crate::schema::versioned;
+use crate::shard::Shard;
+use crate::store::Store;
+
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+/// The minimum pause after a round, as a multiple of its duration, which limits the load on the server.
+const PAUSE_FACTOR: u32 = 4;
+const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// Extra time for queries whose cost depends on the number of expired rows.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
+const PURGES_PER_COMMIT: usize = 256;
+
+/// Completes a query for `(id, upto)` pairs by removing those that are purged or blocked by a cursor. $1 is
+/// whether to ignore cursors.
+macro_rules! purgeable {
+    ($expired:literal) => {
+        concat!(
+            "select id, upto from (",
+            $expired,
+            ") expired (id, upto) join collections using (id)
+            where upto > purged_offset and ($1 or not exists (
+                select from cursors where collection = id and log_offset <= purged_offset))"
+        )
+    };
+}
+
+/// Finds the records of collection $2 (or all) from before the time $3, or else older than $4 microseconds.
+const EXPIRED_BY_TIME: &str = purgeable!(
+    "select collection, max(first_offset + record_count - 1) from batches
+    where ($2::uuid is null or collection = $2) and unix_micros >= 0
+        and unix_micros < (select coalesce($3::bigint, current_unix_micros() - $4::bigint))
+    group by collection"
+);
+
+/// Finds the records of collection $2 (or all) before the newest $3 bytes. The row `boundary` straddles that
+/// limit.
+const EXPIRED_BY_SIZE: &str = purgeable!(
+    "select id, (
+        select first_offset - 1 from batches
+        where collection = id
+            and unix_micros >= least(boundary.unix_micros + (not boundary.is_group)::int, newest_unix_micros)
+        order by first_offset limit 1)
+    from collections, lateral (
+        select * from (
+            select *, stored_bytes - sum(octet_length(records))
+                over (order by first_offset rows unbounded preceding) as newer_bytes
+            from batches where collection = id
+        ) sizes where newer_bytes <= $3::bigint order by first_offset limit 1
+    ) boundary
+    where has_records and stored_bytes > $3 and ($2::uuid is null or id = $2)
+        and newer_bytes + octet_length(records)
+            - prefix_bytes(records, record_count, purged_offset + 1 - first_offset) > $3"
+);
+
+const TOTALS: &str = "
+    select coalesce(sum(stored_bytes), 0)::bigint, coalesce(max(newest_unix_micros), 0)
+    from collections where has_records";
+const SAMPLES: &str = "select * from sample_oldest_batches($1, 10000)";
+
+/// A retention policy and its scope.
+#[derive(Clone, Copy)]
+pub(crate) struct Policy {
+    pub(crate) limits: Retention,
+    pub(crate) past_cursors: bool,
+    /// Restricts the policy to one collection.
+    pub(crate) collection: Option<StreamId>,
+}
+
+impl Policy {
+    /// Enforces the policy once, and returns the number of records purged. Fails if a shard is unavailable.
+    pub(crate) async fn apply(self, store: Arc<Store>) -> Result<u64> {
+        if self.collection.is_some() && self.limits.max_log_bytes.is_some() {
+            let message = "max_log_bytes cannot be applied to a single stream; use max_stream_bytes";
+            return Err(invalid(message.to_owned()));
+        }
+        let shards = self.collection.map_or(&store.shards[..], |id| slice::from_ref(store.shard(id)));
+        let mut counts =
+            try_join_all(shards.iter().map(|shard| self.purge_collections(&store, shard))).await?;
+        if let Some(cutoff) = self.log_cutoff(&store).await? {
+            counts.extend(
+                try_join_all(shards.iter().map(|shard| self.purge_before(&store, shard, cutoff))).await?,
+            );
+        }
+        Ok(counts.iter().sum())
+    }
+
+    /// Enforces the policy on the available shards until the store is dropped.
+    pub(crate) async fn enforce_periodically(self, store: Weak<Store>) {
+        let Some(interval) = self.limits.check_interval() else { return };
+        while let Some(store) = store.upgrade() {
+            let start = Instant::now();
+            if let Err(error) = self.enforce(&store).await {
+                crate::report("retention", &error);
+            }
+            drop(store);
+            time::sleep(interval.max((start.elapsed() * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_PAUSE))).await;
+        }
+    }
+
+    async fn enforce(&self, store: &Arc<Store>) -> Result<()> {
+        on_available(&store.shards, |shard| self.purge_collections(store, shard)).await?;
+        if let Some(cutoff) = self.log_cutoff(store).await? {
+            on_available(&store.shards, |shard| self.purge_before(store, shard, cutoff)).await?;
+        }
+        Ok(())
+    }
+
+    /// Enforces the limits that apply to each collection separately.
+    async fn purge_collections(&self, store: &Store, shard: &Shard) -> Result<u64> {
+        let (id, mut count) = (self.collection.map(uuid), 0);
+        if let Some(age) = self.limits.max_age {
+            let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
+            let query = Query::read(EXPIRED_BY_TIME, params![self.past_cursors, id, None::<i64>, Some(age)]);
+            count += self.purge(store, shard, query).await?;
+        }
+        if let Some(limit) = self.limits.max_stream_bytes {
+            let query = Query::read(EXPIRED_BY_SIZE, params![self.past_cursors, id, to_bigint(limit)]);
+            count += self.purge(store, shard, query).await?;
+        }
+        Ok(count)
+    }
+
+    async fn purge_before(&self, store: &Store, shard: &Shard, unix_micros: i64) -> Result<u64> {
+        let params = params![self.past_cursors, self.collection.map(uuid), Some(unix_micros), None::<i64>];
+        self.purge(store, shard, Query::read(EXPIRED_BY_TIME, params)).await
+    }
+
+    /// Returns the time before which records exceed `max_log_bytes`, if any do.
+    ///
+    /// An unavailable shard counts as empty, which can only cause more records to be kept.
+    async fn log_cutoff(&self, store: &Store) -> Result<Option<i64>> {
+        let Some(limit) = self.limits.max_log_bytes else { return Ok(None) };
+        let (query, mut total, mut newest) = (Query::read(TOTALS, params![]), 0, 0);
+        for (_, response) in on_available(&store.shards, |shard| shard.call(&query, store.deadline())).await?
+        {
+            total += response.scalar()?;
+            newest = get::<i64>(response.row()?, 1)?.max(newest);
+        }
+        if total <= limit {
+            return Ok(None);
+        }
+        let query =
+            Query { extra_timeout: SCAN_TIMEOUT, ..Query::read(SAMPLES, params![to_bigint(total - limit)]) };
+        let deadline = store.deadline() + SCAN_TIMEOUT;
+        let responses = on_available(&store.shards, |shard| shard.call(&query, deadline)).await?;
+        let mut samples = Vec::new();
+        for (shard, (_, response)) in responses.iter().enumerate() {
+            for row in &response.rows {
+                samples.push((Reverse(get::<i64>(row, 0)?), get_u64(row, 1)?, get::<bool>(row, 2)?, shard));
+            }
+        }
+        // Go back in time until the shards together hold more than the limit.
+        samples.sort_unstable();
+        let mut sizes = vec![0; responses.len()];
+        Ok(samples.into_iter().find_map(|(Reverse(unix_micros), size, is_group, shard)| {
+            sizes[shard] = size;
+            (sizes.iter().sum::<u64>() > limit).then(|| newest.min(unix_micros + i64::from(!is_group)))
+        }))
+    }
+
+    /// Purges the records that `query` finds and deletes their rows. Returns the number of records.
+    async fn purge(&self, store: &Store, shard: &Shard, query: Query) -> Result<u64> {
+        let query = Query { extra_timeout: SCAN_TIMEOUT, ..query };
+        let rows = loop {
+            let response = shard.call(&query, store.deadline()).await?;
+            // After a failover, unreplicated offsets are assigned to new records.
+            if response.rows.is_empty() || shard.barrier(store.deadline()).await? == response.timeline {
+                break response.rows;
+            }
+        };
+        let mut count = 0;
+        for rows in rows.chunks(PURGES_PER_COMMIT) {
+            let points = rows.iter().map(|row| Ok((get::<::uuid::Uuid>(row, 0)?, get::<i64>(row, 1)?)));
+            let (ids, offsets): (Vec<_>, Vec<_>) = points.collect::<Result<_>>()?;
+            let purge = |caller, number| {
+                let params = params![ids.clone(), caller, number, offsets, self.past_cursors];
+                Query::write(versioned!("purge_expired($1, $2, $3, $4, $5)"), params)
+            };
+            let Outcome::Done(records, _) =
+                shard.call_idempotent(purge, store.deadline()).await?.outcome()?
+            else {
+                return Err(decode_error("a record count"));
+            };
+            count += records;
+            store.reclaim(shard, ids).await?;
+        }
+        Ok(count)
+    }
+}
