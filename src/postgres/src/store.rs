@@ -158,7 +158,7 @@ impl Store {
                 biased;
                 () = shard.availability.wait_for_overload() => {
                     let address = shard.address().to_owned();
-                    let reason = format!("shard {} is unavailable and has too many waiting calls", shard.name);
+                    let reason = format!("shard {} is down and has too many waiting calls", shard.name);
                     Err(if writes {
                         Error::OutcomeUnknown { address, reason }
                     } else {
@@ -356,7 +356,7 @@ impl Store {
         Ok(())
     }
 
-    /// Deletes purged rows and expired deduplication entries. A failure on one shard does not stop the others.
+    /// Deletes purged rows and expired deduplication entries. A failed shard does not stop the others.
     pub(crate) async fn reclaim_all(&self) -> Result<()> {
         join_all(self.shards.iter().map(|shard| self.reclaim_shard(shard))).await.into_iter().collect()
     }

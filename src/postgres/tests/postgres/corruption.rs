@@ -76,7 +76,8 @@ fn open_handle_detects_restore_from_older_backup() {
     sql(
         &address(),
         &format!(
-            "delete from {schema}.batches where first_offset > 1; update {schema}.collections set next_offset = 2"
+            "delete from {schema}.batches where first_offset > 1;
+            update {schema}.collections set next_offset = 2"
         ),
     );
     let submit = ingest.submit_embeddings(collection(1), &[record("new")]).map(drop);
