@@ -91,6 +91,7 @@ def test_rejected_writes_are_kept_and_reported_once(stock, ingest):
         with pytest.raises(RejectedError, match="dimension") as raised:
             client.flush()
         assert raised.value.count == 2
+        assert raised.value.dead_letters[1].error.startswith("NotFoundError")
         assert good.get()["ids"] == ["a", "c", "e"]
     with wrap(stock, ingest) as client:
         found = [(d.collection, d.record["id"], d.record["metadata"]) for d in client.dead_letters()]

@@ -9,6 +9,7 @@ from random import Random
 
 import chromadb
 import pytest
+import stratalog
 from stratalog.chroma.wrapper import progress
 from stratalog.chroma.wrapper.database import Database
 from stratalog.errors import InvalidArgumentError, LockedError, RetryError
@@ -134,6 +135,21 @@ def test_backlog_is_bounded_and_survives_close_during_outage(server, log):
     server.start()
     wrap(server.client, log).close()
     assert server.client.get_collection("main").get()["ids"] == ["first", *"abcde"]
+
+
+def test_close_returns_while_server_hangs(server, log, monkeypatch):
+    monkeypatch.setattr("stratalog.chroma.wrapper.client.REQUEST_GRACE_SECONDS", 0.1)
+    with stratalog.Ingest.open(log) as ingest:
+        client = wrap(server.client, ingest)
+        collection = client.create_collection("main")
+        os.kill(server.process.pid, signal.SIGSTOP)
+        wait_until(lambda: is_stopped(server.process))
+        collection.add("a", [1, 2])
+        with pytest.raises(RetryError):
+            client.close(0.5)
+        os.kill(server.process.pid, signal.SIGCONT)
+        with wrap(server.client, ingest) as client:
+            assert client.get_collection("main").count() == 1
 
 
 def work(port, url, seed, apply):
