@@ -130,8 +130,9 @@ impl AppendQueue {
         let (mut group, mut bytes) = (Vec::<QueuedBatch>::new(), 0);
         while let Some(next) = queue.front() {
             bytes += next.records.len();
-            let exceeds_spread =
-                group.first().is_some_and(|first| next.deadline > first.deadline + MAX_DEADLINE_SPREAD);
+            let exceeds_spread = group.first().is_some_and(|first| {
+                next.deadline.max(first.deadline) - next.deadline.min(first.deadline) > MAX_DEADLINE_SPREAD
+            });
             if exceeds_spread
                 || group.len() == MAX_GROUP_BATCHES
                 || bytes > self.max_group_bytes && !group.is_empty()
@@ -273,7 +274,8 @@ fn append_query(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, 
         row_counts,
         cached_next
     ];
-    Query { extra_timeout, ..Query::write(APPEND, params) }
+    let tokens = group.iter().map(|batch| batch.cancellation.clone()).collect();
+    Query { extra_timeout, tokens, ..Query::write(APPEND, params) }
 }
 
 fn batch_result(id: StreamId, batch: &QueuedBatch, outcome: Outcome) -> Result<Appended> {

@@ -188,7 +188,7 @@ impl PostgresBackend {
         } else if size > limit {
             return Err(LogError::Limit { resource: Resource::CursorNameBytes, size, limit }.into());
         }
-        self.check_history(stream)?;
+        self.store.check_history(stream)?;
         let params = params![uuid(stream), name.as_bytes().to_vec(), to_bigint(requested.0)];
         let name = name.to_owned();
         let error = match self.call_idempotent(self.store.shard(stream), sql, params)?.outcome()? {
@@ -269,7 +269,8 @@ impl Backend for PostgresBackend {
     }
 
     fn check_history(&self, id: StreamId) -> Result<()> {
-        self.store.check_history(id)
+        self.store.check_history(id)?;
+        self.store.shard(id).poll_error.lock().clone().map_or(Ok(()), Err)
     }
 
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
@@ -357,7 +358,7 @@ impl Backend for PostgresBackend {
     }
 
     fn purge(&self, id: StreamId, upto: Option<SeqId>) -> Result<Option<PurgePoint>> {
-        self.check_history(id)?;
+        self.store.check_history(id)?;
         let params = params![uuid(id), upto.map(|upto| to_bigint(upto.0))];
         let query = Query::write(versioned!("purge_collection($1, $2)"), params);
         let response = self.store.call(self.store.shard(id), query)?;

@@ -38,7 +38,10 @@ impl Failure {
             "22P02" if describe(error).contains(DEADLINE_EXPIRED) => {
                 Failure::Transient(DEADLINE_EXPIRED.to_owned())
             }
-            "42501" => Failure::Fatal(invalid(format!("{}; {PRIVILEGE_HINT}", describe(error)))),
+            "42501" => Failure::Fatal(Error::Remote {
+                kind: ErrorKind::InvalidArgument,
+                message: format!("{}; {PRIVILEGE_HINT}", describe(error)),
+            }),
             "08P01" if describe(error).contains("statement pooling") => Failure::Fatal(invalid(
                 "the connection pooler does not allow transactions, which are needed to verify that commits \
                  are replicated; set pool_mode to transaction or session"
@@ -74,7 +77,7 @@ impl Failure {
     }
 
     pub(crate) fn is_permission_denied(&self) -> bool {
-        matches!(self, Failure::Fatal(error) if error.to_string().ends_with(PRIVILEGE_HINT))
+        matches!(self, Failure::Fatal(Error::Remote { message, .. }) if message.ends_with(PRIVILEGE_HINT))
     }
 }
 

@@ -14,6 +14,7 @@ use crate::payload;
 use crate::query::{Outcome, Query, params, to_bigint, uuid};
 use crate::schema::versioned;
 use crate::session::Session;
+use crate::shard::commit_deadline;
 use crate::store::{Collection, Store};
 
 /// Splits $2 into rows, which the remaining parameters describe.
@@ -88,7 +89,11 @@ impl Fork {
                 return Err(Error::Unreachable { address, reason });
             }
         };
-        match time::timeout_at(deadline, pooled.session.commit(deadline)).await.map_err(timed_out).flatten() {
+        match time::timeout_at(deadline, pooled.session.commit(commit_deadline(&[], deadline)))
+            .await
+            .map_err(timed_out)
+            .flatten()
+        {
             Ok(()) => shard.pool.release(pooled),
             Err(Failure::Fatal(error)) => return Err(error),
             Err(Failure::Transient(reason) | Failure::Indeterminate(reason)) => {

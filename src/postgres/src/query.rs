@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use stratalog::StreamId;
-use stratalog::ingest::Result;
+use stratalog::ingest::{Cancellation, Result};
 use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 use uuid::Uuid;
@@ -47,15 +47,17 @@ pub(crate) struct Query {
     pub(crate) writes: bool,
     /// Time added to the timeout of each attempt.
     pub(crate) extra_timeout: Duration,
+    /// The tokens of the batches in a group commit, which skips the cancelled ones.
+    pub(crate) tokens: Vec<Cancellation>,
 }
 
 impl Query {
     pub(crate) fn read(sql: &'static str, params: Vec<Param>) -> Self {
-        Query { sql, params, writes: false, extra_timeout: Duration::ZERO }
+        Query { sql, params, writes: false, extra_timeout: Duration::ZERO, tokens: Vec::new() }
     }
 
     pub(crate) fn write(sql: &'static str, params: Vec<Param>) -> Self {
-        Query { sql, params, writes: true, extra_timeout: Duration::ZERO }
+        Query { writes: true, ..Query::read(sql, params) }
     }
 }
 

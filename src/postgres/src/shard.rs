@@ -48,6 +48,8 @@ pub(crate) struct Shard {
     callers: Mutex<Vec<(Uuid, i64)>>,
     /// The time at which a barrier last confirmed the primary, and that primary's timeline.
     last_confirmation: Mutex<Option<(Instant, u32)>>,
+    /// The error with which the server refused the latest poll for new records. It stops the consumers.
+    pub(crate) poll_error: Mutex<Option<Error>>,
 }
 
 impl Shard {
@@ -60,6 +62,7 @@ impl Shard {
             last_barrier: tokio::sync::Mutex::default(),
             callers: Mutex::default(),
             last_confirmation: Mutex::default(),
+            poll_error: Mutex::default(),
         }
     }
 
@@ -129,6 +132,7 @@ impl Shard {
             return None;
         }
         let timeout = ATTEMPT_TIMEOUT * (retries + 1) + query.extra_timeout;
+        let deadline = commit_deadline(&query.tokens, deadline);
         let Ok(response) =
             time::timeout(timeout.min(remaining), pooled.session.execute(query, deadline)).await
         else {
@@ -213,6 +217,13 @@ impl Shard {
         self.callers.lock().push((caller, number + 1));
         Ok(response)
     }
+}
+
+/// Returns the time after which a write must not commit, because one of its callers will have given up.
+pub(crate) fn commit_deadline(batches: &[Cancellation], deadline: Instant) -> Instant {
+    let batches = batches.iter().filter(|token| !token.is_cancelled()).map(Cancellation::expiry);
+    let expiries = batches.chain(CANCELLATION.try_with(Cancellation::expiry)).flatten();
+    expiries.map(Instant::from_std).fold(deadline, Instant::min)
 }
 
 /// Returns the index in `names` of the shard that stores a collection, using rendezvous hashing.

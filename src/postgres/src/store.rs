@@ -129,7 +129,10 @@ impl Store {
 
     /// Returns the deadline of a request that starts now.
     pub(crate) fn deadline(&self) -> Instant {
-        Instant::now() + self.timeout
+        let shared = CANCELLATION
+            .try_with(Cancellation::deadline)
+            .unwrap_or_else(|_| Cancellation::current().deadline());
+        shared.map_or_else(|| Instant::now() + self.timeout, Instant::from_std)
     }
 
     /// Runs a task under the calling thread's cancellation token and blocks until it completes.
@@ -243,6 +246,7 @@ impl Store {
             // A barrier on a newer primary proves nothing about rows read from the old one.
             if is_replicated || shard.barrier(deadline).await? == response.timeline {
                 self.publish(id, current);
+                *shard.poll_error.lock() = None;
                 return Ok((current, response.rows));
             }
         }

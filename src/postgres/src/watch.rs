@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use stratalog::ErrorKind;
 use stratalog::ingest::Result;
 use tokio::time::{self, Instant};
 
@@ -40,8 +41,13 @@ async fn poll_periodically(store: Weak<Store>, shard: Arc<Shard>) {
         time::sleep(interval).await;
         let Some(store) = store.upgrade() else { return };
         let start = Instant::now();
-        // The next poll picks up anything that a failed one missed.
-        let _ = poll(&store, &shard).await;
+        // After any other kind of failure, the next poll picks up what this one missed.
+        let refusal =
+            poll(&store, &shard).await.err().filter(|error| error.kind() == ErrorKind::InvalidArgument);
+        shard.poll_error.lock().clone_from(&refusal);
+        if refusal.is_some() {
+            store.cache.in_use().into_iter().for_each(|id| store.cache.notify(id));
+        }
         store.cache.evict(CACHE_CAPACITY);
         interval = (start.elapsed() * POLL_INTERVAL_FACTOR).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
     }

@@ -18,7 +18,7 @@ def test_tls_options_are_rejected_for_plaintext_address(options: dict[str, Any])
 
 @pytest.mark.parametrize(
     "address",
-    ["host=db password=hunter2", "http://log:hunter2@127.0.0.1:1", "postgres://log:x@hunter2@db/log"],
+    ["port=x password=hunter2", "http://log:hunter2@127.0.0.1:1", "postgres://log:x@hunter2@db/log"],
 )
 def test_exceptions_hide_password(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

@@ -108,8 +108,18 @@ impl State {
 
 /// Cancels its token when dropped. The server drops a request's future when the deadline expires, the client
 /// cancels the call, or the connection closes.
-#[derive(Default)]
 pub(crate) struct CancelOnDrop(Cancellation);
+
+tokio::task_local! {
+    /// The deadline that the client has set for the current call.
+    pub(crate) static CALL_DEADLINE: Option<std::time::Instant>;
+}
+
+impl Default for CancelOnDrop {
+    fn default() -> Self {
+        CancelOnDrop(Cancellation::default().expiring_at(CALL_DEADLINE.try_with(|time| *time).ok().flatten()))
+    }
+}
 
 impl CancelOnDrop {
     pub(crate) fn token(&self) -> Cancellation {

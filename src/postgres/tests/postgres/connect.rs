@@ -1,14 +1,17 @@
 //! Validation of servers, and the timeouts of connections.
 
 use std::net::TcpListener;
+use std::sync::mpsc::{self, TryRecvError};
 use std::time::{Duration, Instant};
 
-use stratalog::ingest::{Error, Producer};
+use stratalog::ingest::{Consumer, LogRecord, Producer};
+use stratalog::{Start, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
-use testkit::wait_until;
+use testkit::{TIMEOUT, wait_until};
 
-use crate::servers::signal;
-use crate::support::{address, collection, direct_address, open, options, record, schema, sql};
+use crate::support::{
+    address, collection, direct_address, open, options, record, schema, sql, subscribe, traced_address,
+};
 
 #[track_caller]
 fn assert_rejected(options: &PostgresOptions, address: &str, fragments: &[&str]) {
@@ -85,13 +88,6 @@ fn hung_host_does_not_hide_the_primary() {
     options(&schema()).connect(&format!("{url}?connect_timeout=0")).unwrap();
 }
 
-/// Returns an address, and a function that lists the IDs of the server processes that use it.
-fn traced_address() -> (String, impl Fn() -> String) {
-    let name = schema();
-    let query = format!("select pid from pg_stat_activity where application_name = '{name}'");
-    (format!("{}?application_name={name}", direct_address()), move || sql(&address(), &query))
-}
-
 #[test]
 fn idle_connections_are_closed() {
     let (url, processes) = traced_address();
@@ -101,18 +97,30 @@ fn idle_connections_are_closed() {
 }
 
 #[test]
-fn frozen_server_does_not_commit_after_deadline() {
-    let (schema, (url, processes)) = (schema(), traced_address());
-    let reader = open(&schema);
-    // The deadline leaves no time for a second attempt, which would use a new process.
-    let ingest = options(&schema).deadline(Duration::from_secs(4)).connect(&url).unwrap();
-    ingest.submit_embedding(collection(1), &record("in time")).unwrap();
-    let frozen = processes();
-    frozen.lines().for_each(|pid| signal("-STOP", pid));
-    let result = ingest.submit_embedding(collection(1), &record("late"));
-    frozen.lines().for_each(|pid| signal("-CONT", pid));
-    assert!(matches!(result, Err(Error::OutcomeUnknown { .. })), "{result:?}");
-    ingest.close().unwrap();
-    wait_until("the server has processed the request", || processes().is_empty());
-    assert_eq!(reader.log_offsets(collection(1)).unwrap().end.0, 2);
+fn subscription_stops_when_privileges_are_revoked() {
+    for privilege in [
+        "all on all tables in schema NAME",
+        "usage on schema NAME",
+        "select on NAME.batches",
+        "insert, update on NAME.cursors",
+    ] {
+        let name = schema();
+        let run = |statement: &str| sql(&address(), &statement.replace("NAME", &name));
+        let owner = open(&name);
+        run(
+            "create user NAME; grant usage on schema NAME to NAME; grant all on all tables in schema NAME to NAME",
+        );
+        let reader = options(&name).connect(&format!("{}?user={name}", direct_address())).unwrap();
+        let (tx, rx) = mpsc::channel();
+        let consume = move |_: &[LogRecord]| Ok(tx.send(())?);
+        let durable = SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true);
+        reader.subscribe(collection(1), durable, Box::new(consume)).unwrap();
+        run(&format!("revoke {privilege} from NAME"));
+        owner.submit_embedding(collection(1), &record("a")).unwrap();
+        wait_until(privilege, || rx.try_recv() == Err(TryRecvError::Disconnected));
+
+        run(&format!("grant {privilege} to NAME"));
+        assert!(reader.status().unwrap().subscriptions[0].last_error.is_some());
+        assert_eq!(subscribe(&reader, collection(1)).recv_timeout(TIMEOUT).unwrap().0, 1);
+    }
 }

@@ -10,6 +10,7 @@ mod connect;
 mod corruption;
 mod costs;
 mod daemon;
+mod deadlines;
 mod failover;
 mod libpq;
 mod migrate;

@@ -33,7 +33,8 @@ impl Cluster {
     fn start() -> Cluster {
         let (primary, directory) = (PrivateServer::start(), tempfile::tempdir().unwrap());
         primary.set("synchronous_standby_names", STANDBY_NAMES);
-        let url = format!("{}?application_name=receiver", primary.address);
+        // The standby does not reconnect, so the primary must not drop it while it is frozen.
+        let url = format!("{}?application_name=receiver&options=-cwal_sender_timeout%3D0", primary.address);
         let standby = Command::new(format!("{}/pg_receivewal", primary.bin))
             .args(["--synchronous", "--no-loop", "-d", &url, "-D"])
             .arg(directory.path())

@@ -18,6 +18,13 @@ pub(crate) fn direct_address() -> String {
     std::env::var("TEST_POSTGRES_DIRECT").unwrap_or_else(|_| address())
 }
 
+/// Returns an address, and a function that lists the IDs of the server processes that use it.
+pub(crate) fn traced_address() -> (String, impl Fn() -> String) {
+    let name = schema();
+    let query = format!("select pid from pg_stat_activity where application_name = '{name}'");
+    (format!("{}?application_name={name}", direct_address()), move || sql(&address(), &query))
+}
+
 /// Creates a database on the shared server and returns its address.
 pub(crate) fn create_database() -> String {
     let (address, name) = (address(), schema());

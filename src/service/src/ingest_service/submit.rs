@@ -35,7 +35,8 @@ struct InFlight {
 
 pub(super) async fn submit(state: &Arc<State>, request: SubmitRequest) -> RpcResult<SubmitResponse> {
     let guard = CancelOnDrop::default();
-    let (token, deadline) = (guard.token(), deadline(&request)?);
+    let deadline = deadline(&request)?;
+    let token = guard.token().expiring_at(deadline.map(Instant::into_std));
     let commit = async { Ok(to_response(&enqueue(state, request, &token).await?.await?)) };
     with_deadline(deadline, &token, commit).await?
 }
@@ -89,6 +90,7 @@ async fn enqueue_all(
         };
         let Some(request) = request else { return Ok(()) };
         let deadline = deadline(&request)?;
+        let token = token.expiring_at(deadline.map(Instant::into_std));
         let pending = with_deadline(deadline, &token, enqueue(&state, request, &token)).await?;
         if tx.send(InFlight { pending, deadline }).await.is_err() {
             return Ok(());

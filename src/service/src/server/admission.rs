@@ -2,7 +2,7 @@
 
 use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::extract::{self, Request};
 use axum::http::HeaderValue;
@@ -21,7 +21,7 @@ use super::response_body::ResponseBody;
 use crate::auth::{Credentials, Right};
 use crate::error::internal;
 use crate::limits::{Budget, CallResources, Reservation};
-use crate::state::State;
+use crate::state::{CALL_DEADLINE, State};
 use crate::throttle::Throttle;
 
 /// Health checks on anonymous connections must work when memory is short, so they are limited by number.
@@ -45,7 +45,25 @@ pub(super) async fn handle(
     request: Request,
     next: Next,
 ) -> Response {
-    admission.0.run(request, next).await.unwrap_or_else(Status::into_http)
+    CALL_DEADLINE
+        .scope(deadline(&request), admission.0.run(request, next))
+        .await
+        .unwrap_or_else(Status::into_http)
+}
+
+/// Parses the `grpc-timeout` header, which tonic enforces but does not expose.
+fn deadline(request: &Request) -> Option<Instant> {
+    let mut timeout = request.headers().get("grpc-timeout")?.to_str().ok()?.chars();
+    let unit = match timeout.next_back()? {
+        'H' => Duration::from_secs(3600),
+        'M' => Duration::from_secs(60),
+        'S' => Duration::from_secs(1),
+        'm' => Duration::from_millis(1),
+        'u' => Duration::from_micros(1),
+        'n' => Duration::from_nanos(1),
+        _ => return None,
+    };
+    Instant::now().checked_add(unit.checked_mul(timeout.as_str().parse().ok()?)?)
 }
 
 impl Admission {

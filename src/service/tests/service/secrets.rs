@@ -13,8 +13,8 @@ use crate::support::*;
 const SECRET: &str = "hunter2";
 
 const MALFORMED: [&str; 17] = [
-    "host=db password=hunter2",
-    "password = 'x hunter2' host = db",
+    "host=db port=x password=hunter2",
+    "password = 'x hunter2' host = db port = x",
     "Server=db;Password=hunter2",
     "log:hunter2@db/log",
     "postgres:/log:hunter2@db/log",
@@ -23,7 +23,7 @@ const MALFORMED: [&str; 17] = [
     "postgres://log:x@y?hunter2=z@db/log",
     "postgres://log:x hunter2@db/log",
     "postgres://log:hunter2/log",
-    "postgres://db:5432/log?password=x@hunter2",
+    "postgres://db:5432?password=x@hunter2",
     "postgres://db/log?password=x&hunter2=y",
     "postgres://db/log&password=hunter2",
     "postgres://db/log?schema=a?password=hunter2",

@@ -25,6 +25,7 @@ impl CachedFeed {
         match request() {
             Err(error) if error.kind() == ErrorKind::InvalidArgument => {
                 self.backend.check_open()?;
+                self.backend.check_history(id)?;
                 self.backend.collection(id).map_err(|error| ingest::Error::Unreachable {
                     address: self.backend.info().address.clone(),
                     reason: error.to_string(),

@@ -129,7 +129,8 @@ pub trait Backend: Send + Sync {
         self.collection(id).map(drop)
     }
 
-    /// Fails if the collection is known to have lost records, for example in a restore. Must not block.
+    /// Fails if consumers must stop, because the collection has lost records (for example in a restore) or
+    /// access to it has been revoked. Must not block.
     fn check_history(&self, _id: StreamId) -> Result<()> {
         Ok(())
     }

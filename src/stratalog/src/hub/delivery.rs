@@ -224,6 +224,11 @@ fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task
         Err(error) if error.is_unavailable() => {
             return Err(Outcome::Unreachable(describe(error)));
         }
+        // The server has refused the update, for example because of a missing privilege.
+        Err(error @ Error::Backend { kind: ErrorKind::InvalidArgument, .. }) => {
+            subscription.record_failed_attempt(describe(error));
+            return Err(Outcome::Terminated(Termination::Stopped));
+        }
         Err(error) => return Err(Outcome::Failed(describe(error))),
     }
     task.pending_cursor = None;

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use super::{Error, RecordView, Result, SubmitOptions};
+use super::{Cancellation, Error, RecordView, Result, SubmitOptions};
 use crate::backend::{Backend, ConditionSupport, ReadFrom};
 use crate::sync::Instant;
 use crate::{Error as LogError, LogOffset, StreamId};
@@ -15,8 +15,8 @@ pub enum Condition {
     /// None of `ids` may have been written after `since`. Otherwise the submit fails with
     /// [`Error::IdConflict`].
     ///
-    /// If other writers keep overtaking the batch until the backend's timeout (30 seconds by default), it
-    /// fails with [`LogError::Conflict`].
+    /// If the check cannot catch up with the end of the collection within the backend's timeout (30 seconds
+    /// by default), the submit fails with [`LogError::Conflict`].
     NoneWritten {
         /// The record IDs that the batch depends on.
         ids: Vec<String>,
@@ -38,13 +38,26 @@ pub(super) fn enforce<T>(
     if backend.info().conditions == ConditionSupport::All {
         return write(options);
     }
+    let token = Cancellation::current().sharing_timeout(backend.info().timeout);
+    token.scope(|| scan_and_write(backend, id, options, ids, *since, write))
+}
+
+fn scan_and_write<T>(
+    backend: &dyn Backend,
+    id: StreamId,
+    options: &SubmitOptions,
+    ids: &[String],
+    since: LogOffset,
+    write: impl Fn(&SubmitOptions) -> Result<T>,
+) -> Result<T> {
     let write_at =
         |offset| write(&SubmitOptions { condition: Some(Condition::NextOffset(offset)), ..*options });
-    let deadline = Instant::now() + backend.info().timeout;
+    // The rest of the timeout is left for the last write, whose outcome would be unknown if it timed out.
+    let deadline = Instant::now() + backend.info().timeout / 10 * 9;
     let newest = backend.collection(id)?.log_offsets.end.previous();
     let ids = ids.iter().map(String::as_str).collect();
-    let mut scan_result = if *since <= newest {
-        scan(backend, id, &ids, since.next())
+    let mut scan_result = if since <= newest {
+        scan(backend, id, &ids, since.next(), deadline)
     } else {
         let expected = format_args!("a log offset up to {newest}, the newest in collection {id}");
         Err(LogError::out_of_range("since", expected, since).into())
@@ -58,7 +71,8 @@ pub(super) fn enforce<T>(
             Err(Error::Log(LogError::Conflict { .. })) if Instant::now() < deadline => {}
             result => return result,
         }
-        scan_result = backend.wait_for_commit(id, next).and_then(|()| scan(backend, id, &ids, next));
+        scan_result =
+            backend.wait_for_commit(id, next).and_then(|()| scan(backend, id, &ids, next, deadline));
     };
     if options.producer.is_none() || matches!(error, Error::Unreachable { .. }) {
         return Err(error);
@@ -77,6 +91,7 @@ fn scan(
     stream: StreamId,
     ids: &HashSet<&str>,
     mut next: LogOffset,
+    deadline: Instant,
 ) -> Result<LogOffset> {
     let mut conflict = None;
     loop {
@@ -84,6 +99,7 @@ fn scan(
         if page.is_empty() {
             return conflict.map_or(Ok(next), Err);
         }
+        let start = next;
         for record in page {
             let (log_offset, seq_id) = (record.log_offset, record.seq_id);
             let view = RecordView::decode(record.payload).map_err(|error| {
@@ -96,6 +112,9 @@ fn scan(
                 conflict = Some(Error::IdConflict { stream, id: view.id().to_owned(), log_offset, seq_id });
             }
             next = log_offset.next();
+        }
+        if Instant::now() >= deadline {
+            return Err(conflict.unwrap_or(LogError::Conflict { stream, expected: start, next }.into()));
         }
     }
 }

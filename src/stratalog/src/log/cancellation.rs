@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use crate::error::{Error, Result};
 use crate::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +21,11 @@ thread_local! {
 /// The local and PostgreSQL backends check the token after waiting in a queue and before each retry. Clones
 /// share one state.
 #[derive(Debug, Clone, Default)]
-pub struct Cancellation(Arc<AtomicBool>);
+pub struct Cancellation {
+    is_cancelled: Arc<AtomicBool>,
+    expiry: Option<Instant>,
+    deadline: Option<Instant>,
+}
 
 impl Cancellation {
     /// Returns the token of the innermost [`scope`](Self::scope) on this thread, or a new token outside any
@@ -48,15 +53,44 @@ impl Cancellation {
         call()
     }
 
+    /// Returns a clone that cancels the token when it is checked after `expiry`.
+    ///
+    /// Unlike a call to [`cancel`](Self::cancel), an expiry is known in advance. The PostgreSQL backend sends
+    /// it with each write, so that a stalled server does not commit the write later.
+    #[must_use]
+    pub fn expiring_at(&self, expiry: Option<Instant>) -> Cancellation {
+        Cancellation { expiry: self.expiry.into_iter().chain(expiry).min(), ..self.clone() }
+    }
+
+    /// Returns the earliest time passed to [`expiring_at`](Self::expiring_at).
+    #[must_use]
+    pub fn expiry(&self) -> Option<Instant> {
+        self.expiry
+    }
+
+    /// Returns a clone under which several backend calls share one timeout.
+    pub(crate) fn sharing_timeout(&self, timeout: Duration) -> Cancellation {
+        Cancellation { deadline: Instant::now().checked_add(timeout), ..self.clone() }
+    }
+
+    /// Returns the time at which a backend call must time out, if it is one step of a longer operation.
+    #[must_use]
+    pub fn deadline(&self) -> Option<Instant> {
+        self.deadline
+    }
+
     /// Cancels the token and all its clones.
     pub fn cancel(&self) {
-        self.0.store(true, Ordering::SeqCst);
+        self.is_cancelled.store(true, Ordering::SeqCst);
     }
 
     /// Returns whether the token was cancelled.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
-        self.0.load(Ordering::SeqCst)
+        if self.expiry.is_some_and(|expiry| expiry <= Instant::now()) {
+            self.cancel();
+        }
+        self.is_cancelled.load(Ordering::SeqCst)
     }
 
     /// Checks that a write may still start.
