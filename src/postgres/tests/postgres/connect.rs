@@ -9,6 +9,7 @@ use stratalog::{Start, SubscribeOptions};
 use stratalog_postgres::PostgresOptions;
 use testkit::{TIMEOUT, wait_until};
 
+use crate::servers::PrivateServer;
 use crate::support::{
     address, collection, direct_address, open, options, record, schema, sql, subscribe, traced_address,
 };
@@ -75,7 +76,9 @@ fn is_address_accepts_only_postgres_urls() {
 
 #[test]
 fn slow_login_is_limited_only_by_connect_timeout() {
-    let url = format!("{}?options=-c%20post_auth_delay%3D3", direct_address());
+    // On the shared server, signals caused by other tests would interrupt the delay.
+    let server = PrivateServer::start();
+    let url = format!("{}?options=-c%20post_auth_delay%3D3", server.address);
     options(&schema()).connect(&url).unwrap();
     let options = options(&schema()).deadline(Duration::from_secs(4));
     assert_rejected(&options, &format!("{url}&connect_timeout=1"), &["connect_timeout expired"]);

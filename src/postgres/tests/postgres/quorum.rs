@@ -328,6 +328,12 @@ fn start_standby(primary: &PrivateServer, directory: &ServerDirectory) -> Proces
     Process::spawn(directory.command("postgres").args(arguments).arg(directory.0.path()))
 }
 
+fn promote(standby: &ServerDirectory) {
+    wait_until("the standby is promoted", || {
+        psql(&standby.address()).args(["-c", "select pg_promote()"]).output().unwrap().stdout == b"t\n"
+    });
+}
+
 #[test]
 fn single_node_mode_waits_for_standby_added_later() {
     let (primary, directory) = (PrivateServer::start(), ServerDirectory::new());
@@ -343,7 +349,7 @@ fn single_node_mode_waits_for_standby_added_later() {
     assert_eq!(submit.join().unwrap().unwrap(), SeqId(2));
 
     drop(primary);
-    assert_eq!(sql(&directory.address(), "select pg_promote()"), "t");
+    promote(&directory);
     let promoted = options("log").connect(&directory.address()).unwrap();
     assert_eq!(promoted.log_offsets(collection(1)).unwrap().end, LogOffset(3));
 }
@@ -378,9 +384,7 @@ fn pooled_connection_follows_promotion_and_never_returns() {
     let ingest = options("log").deadline(Duration::from_secs(8)).connect(&pooler.address).unwrap();
     let submit = |id| ingest.submit_embedding(collection(id), &record("a"));
     let _standby = start_standby(&old, &new);
-    wait_until("the standby is promoted", || {
-        psql(&new.address()).args(["-c", "select pg_promote()"]).output().unwrap().status.success()
-    });
+    promote(&new);
     pooler.redirect(&new.address());
     wait_until("the new primary accepts a write", || submit(1).is_ok());
 

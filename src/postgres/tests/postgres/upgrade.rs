@@ -43,7 +43,8 @@ fn version_1_with_data() -> String {
     let appends: String =
         ["a", "b", "c", "d"].iter().zip(1..).map(|(id, n)| version_1_append(id, n)).collect();
     let script = format!(
-        "set search_path = {schema}; {appends} select advance('{id}', gen_random_uuid(), 1, 'reader', 2);
+        "set local search_path = {schema}; {appends}
+        select advance('{id}', gen_random_uuid(), 1, 'reader', 2);
         select purge('{id}', 1); select fork('{id}', '{}', gen_random_uuid(), 1, 3)",
         collection(2)
     );
