@@ -21,11 +21,13 @@ use crate::connection::Connection;
 use crate::failure::{DEADLINE_EXPIRED, Failure, invalid};
 use crate::query::Query;
 
-const SETTINGS: [&str; 4] = [
+const SETTINGS: [&str; 5] = [
     // Waits for a synchronous standby whenever one is configured, and otherwise only for the local flush.
     "synchronous_commit = on",
     // A warning is the only sign that the wait for a standby was cancelled.
     "client_min_messages = warning",
+    // The planner overestimates retention queries, and compiling them takes longer than running them.
+    "jit = off",
     "lock_timeout = '3s'",
     "idle_in_transaction_session_timeout = '60s'",
 ];
