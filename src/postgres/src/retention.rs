@@ -55,7 +55,7 @@ const EXPIRED_BY_TIME: &str = purgeable!(
 );
 
 /// Finds the records of collection $2 (or all) before the newest $3 bytes. The row `boundary` straddles that
-/// limit.
+/// limit. No row is empty, so the `limit` in `oldest` only keeps the planner from sorting the collection.
 const EXPIRED_BY_SIZE: &str = purgeable!(
     "select id, (
         select first_offset - 1 from batches
@@ -66,7 +66,10 @@ const EXPIRED_BY_SIZE: &str = purgeable!(
         select * from (
             select *, stored_bytes - sum(octet_length(records))
                 over (order by first_offset rows unbounded preceding) as newer_bytes
-            from batches where collection = id
+            from (
+                select * from batches where collection = id
+                order by first_offset limit greatest(stored_bytes - $3::bigint, 0)
+            ) oldest
         ) sizes where newer_bytes <= $3::bigint order by first_offset limit 1
     ) boundary
     where has_records and stored_bytes > $3 and ($2::uuid is null or id = $2)
