@@ -1,0 +1,37 @@
+# Values for Chroma's distributed-chroma chart that replace its log service with stratalogd on a volume.
+# Apply volume.yaml first. See docs/guide/chroma-cluster.md.
+rustLogService:
+  image:
+    # Build the image from docs/deploy/Containerfile and push it to your own registry.
+    repository: registry.example.com/stratalogd
+    tag: "0.1.0"
+  # These settings apply only to Chroma's own log service.
+  command: null
+  configuration: null
+  # A directory has one writer. To run more replicas, use values-postgres.yaml.
+  replicaCount: 1
+  hpa:
+    enabled: false
+  resources:
+    requests: { cpu: 500m, memory: 1Gi }
+    limits: { cpu: 2, memory: 2Gi }
+  otherEnvConfig: |
+    - name: STRATALOG_DIRECTORY
+      value: /data/log
+    # Chroma's API, without authentication. The chart fixes this port.
+    - name: STRATALOG_CHROMA_LISTEN
+      value: 0.0.0.0:50051
+    # The full API, for `kubectl exec` and `kubectl port-forward`.
+    - name: STRATALOG_LISTEN
+      value: 127.0.0.1:50052
+    - name: STRATALOG_STATUS_LISTEN
+      value: 0.0.0.0:9464
+    - name: STRATALOG_LIMITS__MAX_MEMORY_BYTES
+      value: "536870912"
+  additionalVolumes:
+    - name: data
+      persistentVolumeClaim:
+        claimName: stratalog-data
+  additionalVolumeMounts:
+    - name: data
+      mountPath: /data

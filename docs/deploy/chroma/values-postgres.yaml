@@ -1,0 +1,34 @@
+# Values for Chroma's distributed-chroma chart that replace its log service with stratalogd on PostgreSQL.
+# Create the secret stratalog-backend first. See docs/guide/chroma-cluster.md.
+rustLogService:
+  image:
+    # Build the image from docs/deploy/Containerfile and push it to your own registry.
+    repository: registry.example.com/stratalogd
+    tag: "0.1.0"
+  # These settings apply only to Chroma's own log service.
+  command: null
+  configuration: null
+  # All replicas share one log, so any number of them can run.
+  replicaCount: 3
+  hpa:
+    enabled: false
+  resources:
+    requests: { cpu: 500m, memory: 1Gi }
+    limits: { cpu: 2, memory: 2Gi }
+  otherEnvConfig: |
+    - name: STRATALOG_BACKEND
+      valueFrom:
+        secretKeyRef: { name: stratalog-backend, key: url }
+    # Chroma's API, without authentication. The chart fixes this port.
+    - name: STRATALOG_CHROMA_LISTEN
+      value: 0.0.0.0:50051
+    # The full API, for `kubectl exec` and `kubectl port-forward`.
+    - name: STRATALOG_LISTEN
+      value: 127.0.0.1:50052
+    - name: STRATALOG_STATUS_LISTEN
+      value: 0.0.0.0:9464
+    - name: STRATALOG_LIMITS__MAX_MEMORY_BYTES
+      value: "536870912"
+    # Keep serving after SIGTERM, so that Chroma has time to remove the pod from its member list.
+    - name: STRATALOG_DRAIN_MS
+      value: "10000"

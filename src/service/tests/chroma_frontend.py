@@ -1,0 +1,400 @@
+"""Tests ``stratalogd`` behind Chroma's unmodified distributed frontend, which the ``chromadb`` wheel includes.
+
+    STRATALOGD=target/debug/stratalogd src/postgres/cluster --one pytest src/service/tests/chroma_frontend.py
+
+The daemons run with the environment from the Helm values in docs/deploy/chroma. Kubernetes and Chroma's system
+database, query nodes and compactor are simulated. Requires Linux, ``chromadb`` and ``grpcio-tools``.
+"""
+
+import copy
+import gzip
+import json
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import islice
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qs, urlsplit
+
+import chromadb
+import grpc
+import httpx
+import numpy as np
+import pytest
+import yaml
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from google.protobuf.descriptor_pool import DescriptorPool
+from google.protobuf.message_factory import GetMessageClass
+from grpc_tools import protoc
+
+ROOT = Path(__file__).resolve().parents[3]
+TIMEOUT = 120
+MAX_BACKLOG = 200
+ADD, UPDATE, UPSERT, DELETE = range(4)
+TENANT, DATABASE, DATABASE_ID = "default_tenant", "default_database", str(uuid.uuid4())
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline, "timed out"
+        time.sleep(0.1)
+
+
+class Kubernetes(ThreadingHTTPServer):
+    """Serves the member lists through which the frontend discovers other services."""
+
+    def __init__(self, members: dict[str, list[str]]) -> None:
+        super().__init__(("127.0.0.1", 0), MemberListHandler)
+        self.members = members
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+
+class MemberListHandler(BaseHTTPRequestHandler):
+    server: Kubernetes
+
+    def do_GET(self) -> None:
+        query = parse_qs(urlsplit(self.path).query)
+        name = query["fieldSelector"][0].removeprefix("metadata.name=")
+        self.send_response(200)
+        self.end_headers()
+        if "watch" in query:
+            # The lists never change, so a watch only has to stay open until the client leaves.
+            self.rfile.read()
+            return
+        keys = ["member_id", "member_ip", "member_node_name"]
+        resource = {
+            "apiVersion": "chroma.cluster/v1",
+            "kind": "MemberList",
+            "metadata": {"name": name, "namespace": "chroma", "resourceVersion": "1"},
+            "spec": {"members": [dict.fromkeys(keys, host) for host in self.server.members[name]]},
+        }
+        self.wfile.write(json.dumps({"metadata": {"resourceVersion": "1"}, "items": [resource]}).encode())
+
+
+class Workers:
+    """Simulates the system database, a query node and the compactor. All records come from the log."""
+
+    def __init__(self, directory: Path, log: grpc.Channel) -> None:
+        descriptors = directory / "descriptors"
+        includes = [f"-I{ROOT}/src/proto/proto", f"-I{ROOT}/src/service/tests/data", "--include_imports"]
+        files = ["chromadb/proto/logservice.proto", "chroma_cluster.proto"]
+        assert protoc.main(["protoc", *includes, f"--descriptor_set_out={descriptors}", *files]) == 0
+        self.pool, self.log = DescriptorPool(), log
+        for file in FileDescriptorSet.FromString(descriptors.read_bytes()).file:
+            self.pool.Add(file)
+        self.collections: dict[str, dict[str, Any]] = {}
+        self.compacted: dict[str, dict[str, Any]] = {}
+        self.server = grpc.server(ThreadPoolExecutor(4))
+        for name in ["chroma.SysDB", "chroma.QueryExecutor"]:
+            methods = {method.name: self.handler(method) for method in self.pool.FindServiceByName(name).methods}
+            self.server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(name, methods)])
+        self.port = self.server.add_insecure_port("127.0.0.1:0")
+        self.server.start()
+
+    def handler(self, method: Any) -> grpc.RpcMethodHandler:
+        return grpc.unary_unary_rpc_method_handler(
+            lambda request, _: getattr(self, method.name)(request),
+            GetMessageClass(method.input_type).FromString,
+            lambda fields: GetMessageClass(method.output_type)(**fields).SerializeToString(),
+        )
+
+    def call_log(self, name: str, **fields: Any) -> Any:
+        method = self.pool.FindMethodByName(f"chroma.LogService.{name}")
+        request = GetMessageClass(method.input_type)(**fields).SerializeToString()
+        call = self.log.unary_unary(f"/chroma.LogService/{name}")
+        return GetMessageClass(method.output_type).FromString(call(request, TIMEOUT, wait_for_ready=True))
+
+    def replay(self, id: str) -> tuple[dict[str, Any], int]:
+        """Apply the log to the compacted records. Return the result and the last offset."""
+        key = {"collection_id": id, "database_name": DATABASE}
+        start = self.collections[id]["collection"]["log_position"] + 1
+        end = self.call_log("ScoutLogs", **key).first_uninserted_record_offset
+        entries = self.call_log("PullLogs", start_from_offset=start, batch_size=end - start, **key).records
+        assert [entry.log_offset for entry in entries] == list(range(start, end))
+        records = copy.deepcopy(self.compacted[id])
+        for record in (entry.record for entry in entries):
+            if record.operation == DELETE:
+                del records[record.id]
+            elif record.id in records:
+                assert record.operation in (UPDATE, UPSERT)
+                records[record.id].MergeFrom(record)
+            else:
+                assert record.operation in (ADD, UPSERT)
+                records[record.id] = record
+        return records, end - 1
+
+    def compact(self) -> None:
+        for info in self.call_log("GetAllCollectionInfoToCompact", min_compaction_size=1).all_collection_info:
+            id = info.collection_id
+            self.compacted[id], position = self.replay(id)
+            self.collections[id]["collection"]["log_position"] = position
+            self.call_log("UpdateCollectionLogOffset", collection_id=id, log_offset=position)
+
+    def GetTenant(self, request: Any) -> dict[str, Any]:
+        return {"tenant": request}
+
+    def GetDatabase(self, _: Any) -> dict[str, Any]:
+        return {"database": {"id": DATABASE_ID, "name": DATABASE, "tenant": TENANT}}
+
+    def CreateCollection(self, request: Any) -> dict[str, Any]:
+        collection = {key: getattr(request, key) or None for key in ["id", "name", "configuration", "schema"]}
+        collection.update(tenant=TENANT, database=DATABASE, database_id=DATABASE_ID, log_position=0)
+        self.collections[request.id] = {"collection": collection, "segments": list(request.segments)}
+        self.compacted[request.id] = {}
+        return {"collection": collection}
+
+    def GetCollectionWithSegments(self, request: Any) -> dict[str, Any]:
+        return self.collections[request.value]
+
+    def UpdateCollection(self, request: Any) -> dict[str, Any]:
+        self.collections[request.id]["collection"]["dimension"] = request.dimension
+        return {}
+
+    def ForkCollection(self, request: Any) -> dict[str, Any]:
+        fork = self.collections[request.target] = copy.deepcopy(self.collections[request.source])
+        assert request.compaction_offset <= fork["collection"]["log_position"] <= request.enumeration_offset
+        fork["collection"].update(id=request.target, name=request.name)
+        self.compacted[request.target] = self.compacted[request.source]
+        return fork
+
+    def Count(self, plan: Any) -> dict[str, Any]:
+        return {"count": len(self.replay(plan.scan.collection.id)[0])}
+
+    def Get(self, plan: Any) -> dict[str, Any]:
+        rows, where = [], plan.filter.where.comparison
+        for id, record in self.replay(plan.scan.collection.id)[0].items():
+            # A value without a type deletes its key.
+            values = {key: value for key, value in record.metadata.metadata.items() if value.ListFields()}
+            row = {"id": id, "embedding": record.vector, "document": values.pop("chroma:document").string_value}
+            if not where.key or values[where.key].string_value == where.string_operand.value:
+                rows.append(row | {"metadata": {"metadata": values}})
+        return {"rows": rows}
+
+
+class Cluster:
+    """The frontend, and one daemon on a directory or two on PostgreSQL."""
+
+    def __init__(self, backend: str, directory: Path, stack: ExitStack) -> None:
+        self.backend, self.directory, self.stack = backend, directory, stack
+        self.hosts = ["127.0.0.1", "127.0.0.2"] if backend == "postgres" else ["127.0.0.1"]
+        self.log_port = self.reserve_port()
+        self.use_new_log()
+        self.start_daemons()
+        options = [("grpc.max_reconnect_backoff_ms", 100), ("grpc.enable_http_proxy", 0)]
+        channel = stack.enter_context(grpc.insecure_channel(f"{self.hosts[-1]}:{self.log_port}", options))
+        self.workers = Workers(directory, channel)
+        stack.callback(self.workers.server.stop, None)
+        port = self.reserve_port()
+        self.api = f"http://127.0.0.1:{port}/api/v2"
+        self.http = stack.enter_context(httpx.Client(timeout=TIMEOUT, trust_env=False))
+        self.frontend = self.start_frontend(port)
+        wait_until(self.is_healthy)
+        settings = chromadb.Settings(anonymized_telemetry=False)
+        self.client = chromadb.HttpClient("127.0.0.1", port, settings=settings)
+
+    def reserve_port(self) -> int:
+        """Bind a port without listening, so that a server can use it but the kernel does not reassign it."""
+        placeholder = self.stack.enter_context(socket.socket())
+        placeholder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        placeholder.bind(("127.0.0.1", 0))
+        return int(placeholder.getsockname()[1])
+
+    def spawn(self, command: list[Any], env: dict[str, str], **options: Any) -> subprocess.Popen[str]:
+        process = subprocess.Popen(command, env=os.environ | env, text=True, **options)
+        self.stack.enter_context(process)
+        self.stack.callback(process.kill)
+        return process
+
+    def use_new_log(self) -> None:
+        prefix = f"{os.environ['TEST_POSTGRES']}?schema=" if self.backend == "postgres" else f"{self.directory}/"
+        self.location = f"{prefix}test_{uuid.uuid4().hex}"
+
+    def start_daemons(self) -> None:
+        values = yaml.safe_load((ROOT / f"docs/deploy/chroma/values-{self.backend}.yaml").read_text())
+        variables = yaml.safe_load(values["rustLogService"]["otherEnvConfig"])
+        self.daemons = []
+        for host in self.hosts:
+            local = {
+                "STRATALOG_BACKEND": self.location,
+                "STRATALOG_DIRECTORY": self.location,
+                "STRATALOG_CHROMA_LISTEN": f"{host}:{self.log_port}",
+                "STRATALOG_LISTEN": "127.0.0.1:0",
+                "STRATALOG_STATUS_LISTEN": "127.0.0.1:0",
+            }
+            env = {entry["name"]: local.get(entry["name"]) or entry["value"] for entry in variables}
+            env["STRATALOG_LIMITS__MAX_UNCOMPACTED_RECORDS"] = str(MAX_BACKLOG)
+            env["STRATALOG_RETENTION__COMPACTED_SECONDS"] = "0"
+            flags = ["--allow-single-node"] if self.backend == "postgres" else []
+            daemon = self.spawn([os.environ["STRATALOGD"], *flags], env, stdout=subprocess.PIPE)
+            assert any("listening on" in line for line in daemon.stdout or [])
+            self.daemons.append(daemon)
+
+    def kill_daemons(self) -> None:
+        for daemon in self.daemons:
+            daemon.kill()
+            daemon.wait()
+
+    def start_frontend(self, port: int) -> subprocess.Popen[str]:
+        kubernetes = Kubernetes({"rust-log-service-memberlist": self.hosts, "query": ["127.0.0.1"]})
+        self.stack.enter_context(kubernetes)
+        self.stack.callback(kubernetes.shutdown)
+        kubeconfig = {
+            "current-context": "test",
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+            "clusters": [{"name": "test", "cluster": {"server": f"http://127.0.0.1:{kubernetes.server_port}"}}],
+            "users": [{"name": "test", "user": {}}],
+        }
+        timeouts = {"connect_timeout_ms": TIMEOUT * 1000, "request_timeout_ms": TIMEOUT * 1000}
+        executor = {
+            "port": self.workers.port,
+            "connections_per_node": 1,
+            "replication_factor": 1,
+            "assignment": {"rendezvous_hashing": {"hasher": "Murmur3"}},
+            "memberlist_provider": {"custom_resource": {"memberlist_name": "query"}},
+        }
+        config = {
+            "listen_address": "127.0.0.1",
+            "port": port,
+            "persist_path": str(self.directory / "frontend"),
+            "enable_log_scouting": True,
+            "log": {"grpc": {"port": self.log_port} | timeouts},
+            "sysdb": {"grpc": {"host": "127.0.0.1", "port": self.workers.port} | timeouts},
+            "executor": {"distributed": executor | timeouts},
+        }
+        (self.directory / "kube.yaml").write_text(yaml.safe_dump(kubeconfig))
+        (self.directory / "frontend.yaml").write_text(yaml.safe_dump(config))
+        command = [Path(sys.executable).with_name("chroma"), "run", "frontend.yaml"]
+        return self.spawn(command, {"KUBECONFIG": "kube.yaml"}, cwd=self.directory)
+
+    def is_healthy(self) -> bool:
+        assert self.frontend.poll() is None, "the frontend exited"
+        with suppress(httpx.TransportError):
+            return self.http.get(f"{self.api}/healthcheck").is_success
+        return False
+
+
+class Checked:
+    """A collection and the records that it should contain."""
+
+    def __init__(self, cluster: Cluster, collection: Any = None) -> None:
+        self.cluster = cluster
+        self.collection = collection or cluster.client.create_collection("packages", embedding_function=None)
+        self.url = f"{cluster.api}/tenants/{TENANT}/databases/{DATABASE}/collections/{self.collection.id}"
+        self.expected: dict[str, Any] = {}
+        self.operations = 0
+
+    def write(self, method: str, records: list[Any]) -> None:
+        getattr(self.collection, method)(**columns(records))
+        self.expected.update({record["id"]: copy.deepcopy(record) for record in records})
+        self.operations += len(records)
+
+    def delete(self, expected_ids: list[str], **arguments: Any) -> None:
+        self.collection.delete(**arguments)
+        self.expected = {id: record for id, record in self.expected.items() if id not in expected_ids}
+        self.operations += len(expected_ids)
+
+    def fork(self) -> "Checked":
+        fork = Checked(self.cluster, self.collection.fork("fork"))
+        fork.expected, fork.operations = dict(self.expected), self.operations
+        return fork
+
+    def add_status(self, records: list[Any]) -> int:
+        return self.cluster.http.post(f"{self.url}/add", json=columns(records)).status_code
+
+    def check(self) -> None:
+        wait_until(lambda: self.cluster.http.get(f"{self.url}/indexing_status").is_success)
+        assert self.collection.get_indexing_status().total_ops == self.operations
+        assert self.collection.count() == len(self.expected)
+        expected = columns(list(self.expected.values()))
+        actual = self.collection.get(include=["embeddings", "documents", "metadatas"])
+        assert np.array_equal(np.float32(actual["embeddings"]), np.float32(expected.pop("embeddings")))
+        assert {key: actual[key] for key in expected} == expected
+
+
+def columns(records: list[Any]) -> dict[str, list[Any]]:
+    return {f"{key}s": [record[key] for record in records] for key in ["id", "embedding", "document", "metadata"]}
+
+
+@pytest.fixture(scope="module", params=["directory", "postgres"])
+def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    if request.param == "postgres" and "TEST_POSTGRES" not in os.environ:
+        pytest.skip("TEST_POSTGRES is not set; run the tests under src/postgres/cluster")
+    with ExitStack() as stack:
+        yield Cluster(request.param, tmp_path_factory.mktemp("cluster"), stack)
+
+
+@pytest.fixture(scope="module")
+def sample() -> list[Any]:
+    with gzip.open(ROOT / "tests/data/debian-packages-minilm-1000.jsonl.gz") as lines:
+        records = (record for record in map(json.loads, lines) if record["operation"] == "ADD")
+        return list(islice(records, MAX_BACKLOG + 1))
+
+
+def test_every_operation_reaches_the_log(cluster: Cluster, sample: list[Any]) -> None:
+    packages = Checked(cluster)
+    packages.write("add", sample[:100])
+    packages.write("update", [record | {"document": "naïve 文書"} for record in sample[:10]])
+    packages.write("upsert", [record | {"embedding": sample[0]["embedding"]} for record in sample[90:110]])
+    values = {"flag": False, "ratio": 0.25, "large": -(2**62), "tags": ["a", "b"], "sizes": [1, 2]}
+    packages.write("add", [sample[110] | {"metadata": values | {"section": ""}}])
+    packages.collection.update(sample[1]["id"], metadatas={"priority": None})
+    del packages.expected[sample[1]["id"]]["metadata"]["priority"]
+    packages.operations += 1
+    packages.check()
+
+    packages.delete([sample[2]["id"]], ids=[sample[2]["id"]])
+    section = sample[0]["metadata"]["section"]
+    matches = [id for id, record in packages.expected.items() if record["metadata"]["section"] == section]
+    packages.delete(matches, where={"section": section})
+    packages.check()
+
+
+def test_backpressure_lasts_until_compaction(cluster: Cluster, sample: list[Any]) -> None:
+    packages = Checked(cluster)
+    packages.write("add", sample[:MAX_BACKLOG])
+    assert packages.add_status(sample[MAX_BACKLOG:]) == 429
+    cluster.workers.compact()
+    packages.write("add", sample[MAX_BACKLOG:])
+    packages.check()
+
+
+def test_records_and_forks_survive_a_kill(cluster: Cluster, sample: list[Any]) -> None:
+    packages = Checked(cluster)
+    packages.write("add", sample[:10])
+    cluster.workers.compact()
+    packages.write("add", sample[10:20])
+    fork = packages.fork()
+    fork.write("add", sample[20:30])
+    cluster.kill_daemons()
+    assert packages.add_status(sample[30:40]) in (500, 503)
+    cluster.start_daemons()
+    for collection in (packages, fork):
+        collection.check()
+        collection.write("add", sample[40:50])
+        collection.check()
+
+
+def test_new_log_continues_at_imported_positions(cluster: Cluster, sample: list[Any]) -> None:
+    packages = Checked(cluster)
+    packages.write("add", sample[:10])
+    cluster.workers.compact()
+    cluster.kill_daemons()
+    cluster.use_new_log()
+    rows = (entry["collection"] for entry in cluster.workers.collections.values())
+    table = "".join(f"{row['id']},{row['log_position']}\n" for row in rows)
+    arguments = ["import-positions", "--allow-single-node", "--log", cluster.location, "-"]
+    subprocess.run([os.environ["STRATALOGD"], *arguments], input=table, text=True, check=True)
+    cluster.start_daemons()
+    packages.check()
+    packages.write("add", sample[10:20])
+    packages.check()
