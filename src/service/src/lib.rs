@@ -28,6 +28,7 @@ mod locks;
 mod log_service;
 mod markers;
 pub mod migrate;
+pub mod positions;
 mod purger;
 pub mod secret;
 mod server;

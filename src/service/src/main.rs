@@ -1,25 +1,27 @@
 //! The `stratalogd` daemon and its maintenance subcommands.
 
+mod commands;
 mod logging;
 
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Parser;
 use clap::error::{ContextKind, ContextValue};
-use clap::{Args, Parser, Subcommand};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use stratalog::ingest::{Ingest, IngestOptions};
-use stratalog::{Durability, LogOffset, Options, SeqId, StreamId};
-use stratalog_service::advance::{self, Replay};
+use stratalog::{Durability, Options, SeqId};
 use stratalog_service::config::{self, ConfigError, LogFormat};
-use stratalog_service::migrate;
+use stratalog_service::positions::Positions;
 use stratalog_service::secret::{REDACTED, SecretUrl, may_contain_password};
 use stratalog_service::{Config, Credentials, Server};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{error, info, warn};
+
+use crate::commands::{Command, import_positions, read_positions};
 
 type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
@@ -56,66 +58,12 @@ struct Cli {
     /// Allow a PostgreSQL primary without standbys; losing it loses acknowledged writes
     #[arg(long)]
     allow_single_node: bool,
-    /// Import positions from another log service; each line has a collection ID and its last compacted offset
+    /// Import Chroma's positions before serving; see the import-positions command
     #[arg(long, value_name = "FILE")]
     positions: Option<PathBuf>,
     /// Print the effective configuration, with passwords redacted, and exit
     #[arg(long)]
     print_config: bool,
-}
-
-#[derive(Debug, Subcommand)]
-enum Command {
-    /// Advance a collection to Chroma's position after a restore, so that it accepts pushes again
-    ///
-    /// Uncompacted records are saved in a separate collection. If the log is in a directory, stop the service
-    /// first. If the command is interrupted, run it again with the same arguments.
-    Advance(AdvanceArgs),
-    /// Move collections to another log, preserving their offsets and cursors
-    ///
-    /// If the command is interrupted, run it again to resume.
-    Migrate(MigrateArgs),
-}
-
-#[derive(Debug, Args)]
-struct AdvanceArgs {
-    /// Log directory or PostgreSQL URL
-    #[arg(long, value_name = "DIR_OR_URL")]
-    log: SecretUrl,
-    /// The collection's UUID
-    #[arg(long, value_name = "ID")]
-    collection: StreamId,
-    /// The collection's log_position in Chroma's system database
-    #[arg(long, value_name = "OFFSET")]
-    position: u64,
-    /// First offset written after the restore; records from there on are appended again after the position
-    #[arg(long, value_name = "OFFSET")]
-    replay_from: Option<u64>,
-    /// Save the uncompacted records without appending any of them again
-    #[arg(long, conflicts_with = "replay_from")]
-    no_replay: bool,
-    /// Allow a PostgreSQL primary without standbys
-    #[arg(long)]
-    allow_single_node: bool,
-}
-
-#[derive(Debug, Args)]
-struct MigrateArgs {
-    /// Source log directory or PostgreSQL URL
-    #[arg(long, value_name = "DIR_OR_URL")]
-    from: SecretUrl,
-    /// Target log directory or PostgreSQL URL
-    #[arg(long, value_name = "DIR_OR_URL")]
-    to: SecretUrl,
-    /// Name or UUID of a collection to migrate; may be repeated [default: all]
-    #[arg(long, value_name = "NAME")]
-    collection: Vec<String>,
-    /// Do not delete the migrated collections from the source
-    #[arg(long)]
-    keep_source: bool,
-    /// Allow a PostgreSQL primary without standbys
-    #[arg(long)]
-    allow_single_node: bool,
 }
 
 fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
@@ -135,8 +83,7 @@ fn redact(mut error: clap::Error) -> clap::Error {
 fn main() -> ExitCode {
     let cli = Cli::try_parse().unwrap_or_else(|error| redact(error).exit());
     let result = match &cli.command {
-        Some(Command::Advance(args)) => run_advance(args),
-        Some(Command::Migrate(args)) => run_migrate(args),
+        Some(command) => command.run(),
         None => run_daemon(&cli),
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
@@ -147,35 +94,6 @@ fn main() -> ExitCode {
     ExitCode::from(if error.is::<ConfigError>() { 2 } else { 1 })
 }
 
-fn run_advance(args: &AdvanceArgs) -> Result<()> {
-    logging::init(LogFormat::Text);
-    let AdvanceArgs { collection, position, .. } = *args;
-    let replay = args.replay_from.map(|first| Replay::From(LogOffset(first)));
-    let replay = replay.or(args.no_replay.then_some(Replay::Nothing));
-    let log = migrate::open_existing(args.log.expose_secret(), args.allow_single_node)?;
-    let report = advance::run(&log, collection, LogOffset(position), replay)?;
-    log.close()?;
-    info!("advanced collection {collection} to position {position} and replayed {} records", report.replayed);
-    if let Some(saved) = report.saved {
-        info!("saved the uncompacted records in collection {saved}");
-    }
-    Ok(())
-}
-
-fn run_migrate(args: &MigrateArgs) -> Result<()> {
-    logging::init(LogFormat::Text);
-    if args.from == args.to {
-        return Err(ConfigError("--from and --to must be different logs".to_owned()).into());
-    }
-    let from = migrate::open_existing(args.from.expose_secret(), args.allow_single_node)?;
-    let to = migrate::open(args.to.expose_secret(), args.allow_single_node)?;
-    let selected: Vec<_> = args.collection.iter().map(|name| StreamId::named(name)).collect();
-    let on_progress = |id, records| info!("migrated collection {id}: {records} records");
-    let stats = migrate::run(&from, &to, &selected, args.keep_source, on_progress)?;
-    info!("migrated and verified {} records in {} collections", stats.records, stats.collections);
-    Ok(())
-}
-
 fn run_daemon(cli: &Cli) -> Result<()> {
     let config = Config::load(cli.config.as_deref())?;
     logging::init(config.log_format);
@@ -183,11 +101,11 @@ fn run_daemon(cli: &Cli) -> Result<()> {
     if cli.print_config {
         return Ok(write!(io::stdout(), "{}", config.to_toml())?);
     }
-    let positions = cli.positions.as_deref().map(read_positions).transpose()?.unwrap_or_default();
     if config.token_file.is_none() && std::env::var_os("STRATALOG_TOKEN").is_some() {
         warn!("STRATALOG_TOKEN applies only to clients; set token_file to require a token");
     }
     raise_descriptor_limit();
+    let positions = cli.positions.as_deref().map(read_positions).transpose()?;
     let runtime = tokio::runtime::Runtime::new()?;
     let result = runtime.block_on(serve(config, positions));
     // Dropping the runtime would wait for tasks that are blocked on an unreachable database.
@@ -214,7 +132,7 @@ fn apply_flags(mut config: Config, cli: &Cli) -> Result<Config, ConfigError> {
     Err(ConfigError(problem.to_owned()))
 }
 
-async fn serve(config: Config, positions: Vec<(StreamId, LogOffset)>) -> Result<()> {
+async fn serve(config: Config, positions: Option<Positions>) -> Result<()> {
     // Install the handlers before logging anything, because a supervisor may react to the first line.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -227,15 +145,10 @@ async fn serve(config: Config, positions: Vec<(StreamId, LogOffset)>) -> Result<
         info!("shutting down");
     });
     let (ingest, location, newest) = tokio::select! {
-        result = open_in_background(config.clone()) => result?,
+        result = open_in_background(config.clone(), positions) => result?,
         () = &mut shutdown => return Ok(()),
     };
     let server = Server::bind(ingest, config).await?;
-    for (id, offset) in positions {
-        server
-            .continue_collection(id, offset)
-            .map_err(|error| format!("failed to import position {offset} of collection {id}: {error}"))?;
-    }
     tokio::spawn(reload_on_signal(hangup, server.credentials()));
     info!("listening on {}, {location}, newest SeqId {newest}", server.address());
     if let Some(address) = server.chroma_address() {
@@ -264,11 +177,15 @@ fn raise_descriptor_limit() {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
-/// Runs [`open`] on the blocking pool, since it may wait for a failover. Also returns the newest SeqId.
-async fn open_in_background(config: Config) -> Result<(Ingest, String, SeqId)> {
+/// Runs [`open`] and imports `positions` on the blocking pool, since both may wait for a failover. Also
+/// returns the newest SeqId.
+async fn open_in_background(config: Config, positions: Option<Positions>) -> Result<(Ingest, String, SeqId)> {
     let is_database = config.backend.is_some();
     let mut task = tokio::task::spawn_blocking(move || {
         let (ingest, location) = open(&config)?;
+        if let Some(positions) = positions {
+            import_positions(&ingest, &positions, false)?;
+        }
         let newest = ingest.status()?.newest_seq_id;
         Ok((ingest, location, newest))
     });
@@ -304,19 +221,4 @@ fn open(config: &Config) -> Result<(Ingest, String)> {
             Ok((ingest, format!("directory {}", config.directory.display())))
         }
     }
-}
-
-fn read_positions(file: &Path) -> Result<Vec<(StreamId, LogOffset)>, ConfigError> {
-    let invalid = |reason: String| ConfigError(format!("--positions {}: {reason}", file.display()));
-    let text = std::fs::read_to_string(file).map_err(|error| invalid(error.to_string()))?;
-    let parse_line = |(line, number): (&str, usize)| {
-        let position = line.split_once(char::is_whitespace).and_then(|(id, offset)| {
-            let offset = offset.trim().parse().ok().filter(|offset| *offset < 1 << 48)?;
-            Some((id.parse().ok()?, LogOffset(offset)))
-        });
-        position.ok_or_else(|| {
-            invalid(format!("line {number} must have a collection ID and an offset: {line:?}"))
-        })
-    };
-    text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty()).map(parse_line).collect()
 }

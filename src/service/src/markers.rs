@@ -37,7 +37,7 @@ impl Marker {
         }
     }
 
-    fn name(self) -> String {
+    pub(crate) fn name(self) -> String {
         match self {
             Marker::Owner(id) => format!("{OWNER}:{id}"),
             Marker::Fence(id, position) => format!("{FENCE}:{id}:{position}"),

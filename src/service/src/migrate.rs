@@ -1,12 +1,16 @@
 //! Migrates collections between logs, for example from a directory to PostgreSQL.
 //!
-//! Offsets and cursors are preserved. A migration can be interrupted and rerun: it resumes at the end of the
-//! target, and deletes a collection from the source only after verifying every record.
+//! Log offsets, cursors, names and producer sequence numbers are preserved. Nothing is deleted from the source
+//! until every collection has been copied and verified. Each step is idempotent, so an interrupted migration
+//! resumes when it is run again.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use stratalog::backend::CollectionStart;
 use stratalog::ingest::{Condition, Error, Ingest, LogRecord, Producer as _, Result, SubmitOptions};
-use stratalog::{Batch, Error as LogError, Log, LogOffset, StreamId};
-#[cfg(feature = "postgres")]
-use stratalog_postgres::is_address;
+use stratalog::{Batch, Cursor, Error as LogError, Location, Log, LogOffset, StreamId};
+use tracing::warn;
 
 use crate::markers;
 
@@ -27,77 +31,96 @@ pub struct MigrationStats {
     pub records: u64,
 }
 
-/// Opens or creates the log at `location`, which is a directory or a `postgres://` URL.
+/// Opens or creates the log at `location`, which is a directory or a PostgreSQL address.
 ///
 /// # Errors
-/// Fails if the log cannot be opened.
+/// Fails if `location` is anything else, or if the log cannot be opened.
 pub fn open(location: &str, allow_single_node: bool) -> Result<Ingest> {
-    #[cfg(feature = "postgres")]
-    if is_address(location) {
-        let options = stratalog_postgres::PostgresOptions::new().allow_single_node(allow_single_node);
-        return options.connect(location);
-    }
-    let _ = allow_single_node;
-    Ok(Ingest::open(location)?)
+    open_with(location, allow_single_node, true)
 }
 
-/// Like [`open`], but does not create a log directory.
+/// Like [`open`], but never creates a log.
 ///
 /// # Errors
-/// Fails if the directory contains no log or the log cannot be opened.
+/// Also fails if there is no log at `location`.
 pub fn open_existing(location: &str, allow_single_node: bool) -> Result<Ingest> {
-    if !is_address(location) && Log::open_read_only(location)?.id().is_none() {
-        return Err(LogError::Invalid(format!("no log found in {location}: the directory is empty")).into());
+    open_with(location, allow_single_node, false)
+}
+
+#[cfg_attr(not(feature = "postgres"), expect(unused_variables))]
+fn open_with(location: &str, allow_single_node: bool, create: bool) -> Result<Ingest> {
+    match Location::parse(location)? {
+        Location::Directory(path) => {
+            if !create && Log::open_read_only(path)?.id().is_none() {
+                return Err(invalid(format!("no log found in {}: the directory is empty", path.display())));
+            }
+            Ok(Ingest::open(path)?)
+        }
+        #[cfg(feature = "postgres")]
+        Location::Postgres(address) => {
+            let options = stratalog_postgres::PostgresOptions::new().allow_single_node(allow_single_node);
+            options.create(create).connect(address)
+        }
+        #[cfg(not(feature = "postgres"))]
+        Location::Postgres(_) => Err(invalid("stratalogd was built without the `postgres` feature")),
+        Location::Service(_) => Err(invalid(
+            "this command cannot use a service URL; pass the log's directory or PostgreSQL address",
+        )),
     }
-    open(location, allow_single_node)
-}
-
-/// Returns every collection that has a cursor or has ever had a record.
-fn collections(ingest: &Ingest) -> Result<Vec<StreamId>> {
-    let mut ids: Vec<_> = ingest.collections()?.iter().map(|collection| collection.id).collect();
-    ids.extend(ingest.status()?.cursors.into_iter().map(|cursor| cursor.stream));
-    ids.sort_unstable();
-    ids.dedup();
-    Ok(ids)
-}
-
-#[cfg(not(feature = "postgres"))]
-fn is_address(_: &str) -> bool {
-    false
 }
 
 /// Migrates the `selected` collections, or all collections if the slice is empty.
 ///
-/// `on_progress` is called with each migrated collection and its record count. The collections must not be
-/// written to during the migration. A directory is protected by its lock, but writers to a database must be
-/// stopped first.
+/// `on_progress` is called after each batch with the number of records verified so far and the total.
+///
+/// Stop the writers first. A record that is written to the source during the migration stays there.
 ///
 /// # Errors
-/// Fails if the source and target are the same log, a selected collection does not exist, or the target has
-/// conflicting records. Backend errors are also returned.
+/// Fails if the source and target are the same log, the source has no collections or lacks a selected one, the
+/// target has conflicting records, or the source changes. Backend errors are also returned.
 pub fn run(
     from: &Ingest,
     to: &Ingest,
     selected: &[StreamId],
     keep_source: bool,
-    mut on_progress: impl FnMut(StreamId, u64),
+    mut on_progress: impl FnMut(u64, u64),
 ) -> Result<MigrationStats> {
     check_distinct(from, to, keep_source)?;
-    for id in selected {
-        check_exists(from, *id)?;
+    let (collections, targets) = (Collection::select(from, selected)?, Collection::list(to)?);
+    if collections.is_empty() {
+        return Err(invalid("the source has no collections; check its location"));
     }
-    let ids = if selected.is_empty() { collections(from)? } else { selected.to_vec() };
-    let mut stats = MigrationStats::default();
-    for id in ids {
-        let records = migrate_collection(from, to, id, keep_source)?;
-        stats.collections += 1;
-        stats.records += records;
-        on_progress(id, records);
+    let mut starts = BTreeMap::new();
+    for (id, collection) in &collections {
+        targets.get(id).map_or(Ok(()), |target| collection.check_target(&target.offsets))?;
+        starts.insert(*id, CollectionStart { next: collection.offsets.start, cursor: None });
     }
+    to.continue_logs(starts)?;
+
+    let total =
+        collections.values().map(|collection| collection.offsets.end.0 - collection.offsets.start.0).sum();
+    let mut records = 0;
+    for collection in collections.values() {
+        let mut next = collection.offsets.start;
+        while next < collection.offsets.end {
+            let count = collection.copy_batch(from, to, next)?;
+            next.0 += count;
+            records += count;
+            on_progress(records, total);
+        }
+        collection.copy_metadata(to)?;
+    }
+    let mut producers = from.producers()?;
+    producers.retain(|producer| collections.contains_key(&producer.collection));
+    check_unchanged(from, selected, &collections)?;
+    to.restore_producers(&producers)?;
+
     if !keep_source {
+        collections.values().try_for_each(|collection| collection.delete(from))?;
         from.reclaim()?;
+        check_unchanged(from, selected, &collections)?;
     }
-    Ok(stats)
+    Ok(MigrationStats { collections: collections.len() as u64, records })
 }
 
 /// Rejects migrating a log to itself, which would pass verification and then delete the only copy.
@@ -106,110 +129,157 @@ fn check_distinct(from: &Ingest, to: &Ingest, keep_source: bool) -> Result<()> {
     if keep_source || from != to || from.is_empty() {
         return Ok(());
     }
-    let message = format!(
+    Err(invalid(format!(
         "the source and target are the same log ({from}); if one is a copy of the other, use --keep-source"
-    );
-    Err(LogError::Invalid(message).into())
+    )))
 }
 
-fn check_exists(from: &Ingest, id: StreamId) -> Result<()> {
-    if from.log_offsets(id)?.end <= LogOffset(1) && from.cursors(id)?.is_empty() {
-        let message = format!("collection {id} does not exist in the source");
-        return Err(LogError::Invalid(message).into());
+/// Fails if a record has been written to the source since `before` was listed.
+fn check_unchanged(from: &Ingest, selected: &[StreamId], before: &Collections) -> Result<()> {
+    for (id, collection) in Collection::list(from)? {
+        let is_changed =
+            before.get(&id).map_or(selected.is_empty(), |old| old.offsets.end != collection.offsets.end);
+        if is_changed {
+            return Err(collection.error(
+                "it was written to during the migration; stop its writers and run the command again",
+            ));
+        }
     }
     Ok(())
 }
 
-fn migrate_collection(from: &Ingest, to: &Ingest, id: StreamId, keep_source: bool) -> Result<u64> {
-    let source = from.log_offsets(id)?;
-    let target = to.log_offsets(id)?;
-    if target.end < source.start {
-        to.continue_log(id, source.start)?;
-    } else if target.end > source.end {
-        let (source_last, target_last) = (source.end.previous(), target.end.previous());
-        return Err(migration_error(
-            id,
-            format!("the target ends at offset {target_last}, past the source at {source_last}"),
-        ));
-    }
-    let target_start = to.log_offsets(id)?.start;
-    if target_start > source.start && !source.is_empty() {
-        return Err(migration_error(
-            id,
-            format!("the target has purged the offsets before {target_start}, and they cannot be reused"),
-        ));
-    }
-    copy(from, to, id, source.end)?;
-    for cursor in from.cursors(id)? {
-        // A cursor cannot be placed before the target's purge point.
-        let start = to.log_offsets(id)?.start.previous();
-        let seq_id = to.seq_id_at(id, cursor.log_offset.max(start))?.unwrap_or_default();
-        // An earlier run may have copied the cursor, and its consumer may have advanced it since.
-        markers::advance_cursor(to, id, &cursor.name, seq_id)?;
-    }
-    let records = compare(from, to, id, source.start, source.end)?;
-    if !keep_source {
-        let current_end = from.log_offsets(id)?.end;
-        if current_end != source.end {
-            return Err(migration_error(
-                id,
-                format!("a record was written at offset {} during the migration", source.end),
-            ));
-        }
-        from.delete_log(id)?;
-    }
-    Ok(records)
+type Collections = BTreeMap<StreamId, Collection>;
+
+/// The state of a collection at the time it was listed.
+#[derive(Clone)]
+struct Collection {
+    id: StreamId,
+    name: Option<String>,
+    offsets: Range<LogOffset>,
+    cursors: Vec<Cursor>,
 }
 
-/// Copies the records that the target does not have yet.
-fn copy(from: &Ingest, to: &Ingest, id: StreamId, end: LogOffset) -> Result<()> {
-    let mut failures = 0;
-    loop {
-        let next = to.log_offsets(id)?.end;
-        let records =
-            if next < end { from.read_log(id, next, BATCH_RECORDS, BATCH_BYTES)? } else { Vec::new() };
-        if records.is_empty() {
-            return Ok(());
+impl Collection {
+    /// Lists the collections that have a cursor or have ever had a record.
+    fn list(ingest: &Ingest) -> Result<Collections> {
+        // The cursors are read first, so that none of them is past the end of its collection.
+        let status = ingest.status()?;
+        if let Some(shard) = status.unavailable_shards.first() {
+            return Err(invalid(format!(
+                "cannot migrate while shard {shard:?} is unavailable; try again later"
+            )));
         }
+        let new = |id, name, offsets| Collection { id, name, offsets, cursors: Vec::new() };
+        let listed = ingest.collections()?.into_iter();
+        let mut all: Collections =
+            listed.map(|info| (info.id, new(info.id, info.name, info.status.log_offsets))).collect();
+        // The clock that expires producers consists of SeqIds, which mean nothing in another log.
+        for cursor in status.cursors.into_iter().filter(|cursor| !cursor.name.starts_with("producer-clock:"))
+        {
+            let id = cursor.stream;
+            all.entry(id).or_insert_with(|| new(id, None, LogOffset(1)..LogOffset(1))).cursors.push(cursor);
+        }
+        Ok(all)
+    }
+
+    /// Lists the `selected` collections, or all collections if the slice is empty.
+    fn select(ingest: &Ingest, selected: &[StreamId]) -> Result<Collections> {
+        let all = Collection::list(ingest)?;
+        if selected.is_empty() {
+            return Ok(all);
+        }
+        let missing = |id| invalid(format!("collection {id} does not exist in the source"));
+        selected.iter().map(|id| Ok((*id, all.get(id).ok_or_else(|| missing(id))?.clone()))).collect()
+    }
+
+    /// Checks that a collection with the offsets `target` can be extended to a copy of this one.
+    fn check_target(&self, target: &Range<LogOffset>) -> Result<()> {
+        let (source, last) = (&self.offsets, target.end.previous());
+        // Once a collection has been migrated, writers may add to it in the target.
+        let is_migrated = source.is_empty() && self.cursors.is_empty();
+        let problem = if target.end > source.end && !is_migrated {
+            format!("the target ends at offset {last}, past the source at {}", source.end.previous())
+        } else if target.start > source.start && !source.is_empty() {
+            format!("the target has purged the offsets before {}, and they cannot be reused", target.start)
+        } else if target.end < source.start && !target.is_empty() {
+            format!("the target has records up to offset {last}, but the source starts at {}", source.start)
+        } else {
+            return Ok(());
+        };
+        Err(self.error(&format!("{problem}; migrate to a new directory or schema")))
+    }
+
+    /// Copies one batch that starts at `first`, unless the target already has that offset, and compares the two
+    /// logs byte for byte. Returns the number of records that were verified.
+    fn copy_batch(&self, from: &Ingest, to: &Ingest, first: LogOffset) -> Result<u64> {
+        let limit = (self.offsets.end.0 - first.0).min(BATCH_RECORDS.min(to.max_batch_size()) as u64);
+        let records = from.read_log(self.id, first, limit as usize, BATCH_BYTES)?;
         let mut batch = Batch::new();
         records.iter().for_each(|record| batch.push(record.record.payload()));
         // The condition prevents duplicates if an attempt with an unknown outcome was applied.
-        let options = SubmitOptions::new().condition(Condition::NextOffset(next));
-        match to.submit_batch(id, &batch, &options) {
-            Ok(_) => failures = 0,
-            Err(Error::OutcomeUnknown { .. } | Error::Log(LogError::Conflict { .. }))
-                if failures < MAX_RETRIES =>
-            {
-                failures += 1;
+        let options = SubmitOptions::new().condition(Condition::NextOffset(first));
+        let mut retries = 0;
+        while to.log_offsets(self.id)?.end == first {
+            match to.submit_batch(self.id, &batch, &options) {
+                Ok(_) => break,
+                Err(Error::OutcomeUnknown { .. } | Error::Log(LogError::Conflict { .. }))
+                    if retries < MAX_RETRIES =>
+                {
+                    retries += 1;
+                }
+                Err(error) => return Err(error),
             }
-            Err(error) => return Err(error),
         }
-    }
-}
-
-/// Compares the source and target byte for byte, and returns the number of records.
-fn compare(from: &Ingest, to: &Ingest, id: StreamId, start: LogOffset, end: LogOffset) -> Result<u64> {
-    let mut next = start;
-    while next < end {
-        let expected = from.read_log(id, next, BATCH_RECORDS, BATCH_BYTES)?;
-        let actual = to.read_log(id, next, expected.len(), u64::MAX)?;
-        let is_equal = |(a, b): (&LogRecord, &LogRecord)| {
+        let copies = to.read_log(self.id, first, records.len(), BATCH_BYTES)?;
+        let is_equal = |(a, b): &(&LogRecord, &LogRecord)| {
             a.log_offset == b.log_offset && a.record.payload() == b.record.payload()
         };
-        let matching = expected.iter().zip(&actual).take_while(|pair| is_equal(*pair)).count();
-        if matching < expected.len() || matching == 0 {
-            let offset = LogOffset(next.0 + matching as u64);
-            return Err(migration_error(
-                id,
-                format!("the record at offset {offset} is missing or different in the target"),
-            ));
+        match records.iter().zip(&copies).take_while(is_equal).count() {
+            0 => {
+                Err(self
+                    .error(&format!("the record at offset {first} is missing or different in the target")))
+            }
+            count => Ok(count as u64),
         }
-        next = LogOffset(next.0 + matching as u64);
     }
-    Ok(next.0 - start.0)
+
+    /// Copies the name and the cursors.
+    fn copy_metadata(&self, to: &Ingest) -> Result<()> {
+        if let Some(name) = &self.name {
+            to.name_collection(name)?;
+        }
+        let (id, start) = (self.id, self.offsets.start);
+        for Cursor { name, log_offset, .. } in &self.cursors {
+            if log_offset.next() < start {
+                warn!(
+                    "cursor {name:?} of collection {id} is at offset {log_offset}, but retention has purged \
+                     past it; in the target, its consumer resumes at offset {start}"
+                );
+            }
+            // An earlier run may have copied the cursor, and its consumer may have advanced it since.
+            markers::advance_cursor(to, id, name, to.seq_id_at(id, *log_offset)?.unwrap_or_default())?;
+        }
+        Ok(())
+    }
+
+    /// Removes only the cursors and records that were listed, so that a concurrent write is not lost.
+    fn delete(&self, from: &Ingest) -> Result<()> {
+        for cursor in &self.cursors {
+            from.drop_cursor(self.id, &cursor.name)?;
+        }
+        if !self.offsets.is_empty() {
+            let last = from.seq_id_at(self.id, self.offsets.end.previous())?;
+            from.purge_upto(self.id, last.unwrap_or_default())?;
+        }
+        Ok(())
+    }
+
+    fn error(&self, reason: &str) -> Error {
+        let name = self.name.as_ref().map_or_else(|| self.id.to_string(), |name| format!("{name:?}"));
+        invalid(format!("cannot migrate collection {name}: {reason}"))
+    }
 }
 
-fn migration_error(id: StreamId, reason: String) -> Error {
-    LogError::Invalid(format!("cannot migrate collection {id}: {reason}; it was not deleted from the source"))
-        .into()
+fn invalid(message: impl Into<String>) -> Error {
+    LogError::Invalid(message.into()).into()
 }

@@ -19,7 +19,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use stratalog::ingest::Ingest;
-use stratalog::{LogOffset, StreamId};
 use tokio::task::JoinSet;
 use tokio::{task, time};
 use tonic::service::Routes;
@@ -35,11 +34,10 @@ use crate::chroma::log_service_server::{self, LogServiceServer};
 use crate::config::Config;
 use crate::ingest_service::{IngestService, snapshot};
 use crate::log_service::ChromaService;
-use crate::markers::{self, Markers};
 use crate::state::State;
+use crate::telemetry;
 use crate::telemetry::traces::TraceExporter;
 use crate::v1::ingest_server::{self, IngestServer};
-use crate::{advance, telemetry};
 
 const PURGE_INTERVAL: Duration = Duration::from_secs(10);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -111,27 +109,6 @@ impl Server {
     #[must_use]
     pub fn status_address(&self) -> Option<SocketAddr> {
         Some(self.status_listener.as_ref()?.address)
-    }
-
-    /// Marks a collection as owned by Chroma and compacted up to `log_offset`.
-    ///
-    /// An empty collection continues after that offset. One that is compacted further keeps its position.
-    ///
-    /// # Errors
-    /// Fails if the collection has records and is not compacted up to `log_offset`; use [`advance`] in that
-    /// case. Backend errors are also returned.
-    pub fn continue_collection(&self, id: StreamId, log_offset: LogOffset) -> Result<(), BoxError> {
-        let ingest = &self.state.ingest;
-        if log_offset > markers::compacted(ingest, id)? {
-            if !ingest.log_offsets(id)?.is_empty() {
-                let instructions = advance::instructions(id, log_offset);
-                return Err(format!("the collection has records before that position; {instructions}").into());
-            }
-            ingest.continue_log(id, log_offset.next())?;
-        }
-        Markers::read(ingest, id)?.claim(ingest)?;
-        markers::set_compacted(ingest, id, ingest.seq_id_at(id, log_offset)?.unwrap_or_default())?;
-        Ok(())
     }
 
     /// Serves requests until `signal` completes, then shuts down gracefully.

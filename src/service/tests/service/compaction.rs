@@ -6,7 +6,7 @@ use stratalog::ingest::{self, Ingest, Producer as _};
 use stratalog::{LogOffset, StreamId};
 use stratalog_service::chroma::*;
 use stratalog_service::v1;
-use stratalog_service::{COMPACTION_CURSOR, Config, Server, migrate};
+use stratalog_service::{COMPACTION_CURSOR, Config, migrate, positions};
 use testkit::TIMEOUT;
 use tonic::Code;
 
@@ -261,14 +261,9 @@ async fn unmarked_collections_are_still_compacted() {
     let [compacted, imported, queried, pushed] = &ids;
     let handle = log.open();
     ids.iter().for_each(|id| write(&handle, id, (id == compacted).then_some(2)));
-    let mut config = Config::default();
-    config.listen.set_port(0);
-    log.configure(&mut config);
-    let server = Server::bind(handle, config).await.unwrap();
-    server.continue_collection(StreamId::named(imported), LogOffset(0)).unwrap();
-    let error = server.continue_collection(StreamId::named(pushed), LogOffset(100)).unwrap_err();
-    assert!(error.to_string().contains("stratalogd advance"), "{error}");
-    drop(server);
+    let table = [(StreamId::named(imported), LogOffset(0)), (StreamId::named(pushed), LogOffset(100))];
+    assert_eq!(positions::import(&handle, &table.into()).unwrap(), [table[1]].into());
+    handle.close().unwrap();
 
     let mut service = TestServer::with_log(&log, purge_promptly).await;
     assert_eq!(dirty_ids(&mut service).await, ids[..2]);

@@ -10,12 +10,16 @@ mod cancellation;
 mod compaction;
 mod configuration;
 mod conformance;
+#[cfg(feature = "postgres")]
+mod differential;
 mod full_volume;
 mod hostile_input;
 mod ingest_service;
 mod legacy_clients;
 mod limits;
 mod log_service;
+mod migrate;
+mod positions;
 mod proxy;
 mod restores;
 mod retries;

@@ -1,0 +1,145 @@
+//! Imports the log positions of Chroma's system database, so that a log continues where Chroma expects it to.
+//!
+//! A collection's *position* is the offset of the last record that Chroma has compacted. Chroma reads only
+//! later offsets, so it never sees a record that is written at or before the position.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, Read as _};
+
+use stratalog::backend::CollectionStart;
+use stratalog::ingest::{Ingest, Result};
+use stratalog::{Cursor, LogOffset, StreamId};
+
+use crate::markers::{self, MAX_POSITION, Marker, Markers};
+
+/// The position of each collection.
+pub type Positions = BTreeMap<StreamId, LogOffset>;
+
+const MAX_LINE_BYTES: usize = 1_024;
+/// Each collection needs a cursor, and a log directory holds at most this many.
+const MAX_POSITIONS: usize = 4 << 20;
+
+/// Reads a table whose two columns are a collection ID and its position.
+///
+/// The table may be CSV, text separated by white space, or the aligned or unaligned output of `psql`. A header
+/// is optional. If `psql`'s row count is present, it must match.
+///
+/// # Errors
+/// Fails if the input is empty or unreadable, a line is invalid, or a collection has two different positions.
+pub fn parse(mut input: impl BufRead) -> io::Result<Positions> {
+    let (mut positions, mut rows, mut is_first) = (Positions::new(), 0, true);
+    let mut buffer = Vec::new();
+    for number in 1u64.. {
+        let invalid = |reason: String| Err(io::Error::other(format!("line {number} {reason}")));
+        buffer.clear();
+        match input.by_ref().take(MAX_LINE_BYTES as u64).read_until(b'\n', &mut buffer)? {
+            0 => break,
+            MAX_LINE_BYTES => return invalid(format!("must be shorter than {MAX_LINE_BYTES} bytes")),
+            _ => {}
+        }
+        match Line::parse(&String::from_utf8_lossy(&buffer)) {
+            Some(Line::Blank) => continue,
+            Some(Line::Header) if is_first => {}
+            Some(Line::RowCount(count)) if count == rows => {}
+            Some(Line::RowCount(count)) => {
+                return invalid(format!("reports {count} rows, but the input has {rows}; export it again"));
+            }
+            Some(Line::Row(..)) if positions.len() == MAX_POSITIONS => {
+                return invalid(format!("exceeds the limit of {MAX_POSITIONS} collections"));
+            }
+            Some(Line::Row(id, position)) => {
+                rows += 1;
+                if let Some(other) = positions.insert(id, position).filter(|other| *other != position) {
+                    return invalid(format!(
+                        "has position {position} for collection {id}, which already has {other}"
+                    ));
+                }
+            }
+            // The line is not quoted, because a file that was passed by mistake may hold secrets.
+            Some(Line::Header) | None => {
+                return invalid(format!(
+                    "must have a collection ID and an offset from 0 to {MAX_POSITION}, and nothing else"
+                ));
+            }
+        }
+        is_first = false;
+    }
+    if is_first {
+        return Err(io::Error::other("the input is empty; check that the export succeeded"));
+    }
+    Ok(positions)
+}
+
+enum Line {
+    /// An empty line or a table border.
+    Blank,
+    Header,
+    Row(StreamId, LogOffset),
+    /// A footer such as `(3 rows)`, in any language.
+    RowCount(u64),
+}
+
+impl Line {
+    fn parse(line: &str) -> Option<Line> {
+        // Neither column can contain a separator or a quote, so no CSV escaping is needed. The range covers
+        // the box-drawing characters, and U+FEFF is a byte order mark.
+        let is_separator = |c: char| {
+            c.is_whitespace() || matches!(c, ',' | ';' | '|' | '"' | '\u{feff}' | '\u{2500}'..='\u{257f}')
+        };
+        if line.chars().all(|c| is_separator(c) || matches!(c, '-' | '+')) {
+            return Some(Line::Blank);
+        }
+        let fields: Vec<_> = line.split(is_separator).filter(|field| !field.is_empty()).collect();
+        let [first, second] = fields[..] else { return None };
+        let is_column_name = |name: &str| name.chars().all(|c| c.is_ascii_alphabetic() || c == '_');
+        if let Ok(id) = uuid::Uuid::try_parse(first) {
+            let position = second.parse().ok().map(LogOffset).filter(|position| *position <= MAX_POSITION)?;
+            Some(Line::Row(StreamId::from_bytes(id.into_bytes()), position))
+        } else if let Some(count) = first.strip_prefix('(') {
+            count.parse().ok().map(Line::RowCount)
+        } else {
+            (is_column_name(first) && is_column_name(second)).then_some(Line::Header)
+        }
+    }
+}
+
+/// Marks each collection as owned by Chroma and compacted up to its position.
+///
+/// An empty collection continues after its position, and one that is compacted further stays where it is. The
+/// import is idempotent, so an interrupted call can be repeated.
+///
+/// Returns the collections that hold records and are not compacted up to their position, or that already
+/// reject pushes for that reason. They are left unchanged, and must be passed to
+/// [`advance::run`](crate::advance::run) before Chroma writes to them.
+///
+/// # Errors
+/// Returns backend errors.
+pub fn import(ingest: &Ingest, positions: &Positions) -> Result<Positions> {
+    let (mut pending, mut behind) = (positions.clone(), Positions::new());
+    for Cursor { stream: id, name, log_offset, .. } in ingest.status()?.cursors {
+        let Some(&position) = positions.get(&id) else { continue };
+        match Marker::parse(&name) {
+            Some(Marker::Owner(owner)) if owner == id && log_offset >= position => {
+                pending.remove(&id);
+            }
+            // Only `advance` may remove a fence, because it may have records to replay.
+            Some(Marker::Fence(fenced, fence)) if fenced == id && fence <= position => {
+                behind.insert(id, position);
+                pending.remove(&id);
+            }
+            _ => {}
+        }
+    }
+    let starts = pending.into_iter().map(|(id, position)| {
+        (id, CollectionStart { next: position.next(), cursor: Some(Marker::Owner(id).name()) })
+    });
+    let nonempty = ingest.continue_logs(starts.collect())?;
+    for (&id, &position) in nonempty.iter().filter_map(|id| positions.get_key_value(id)) {
+        if position > markers::compacted(ingest, id)? {
+            behind.insert(id, position);
+        } else {
+            Markers::read(ingest, id)?.claim(ingest)?;
+        }
+    }
+    Ok(behind)
+}

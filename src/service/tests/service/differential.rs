@@ -1,0 +1,474 @@
+//! Sends the same random calls to a service on a directory and to two replicas on PostgreSQL, and compares the
+//! responses. It runs only with `TEST_BACKEND=postgres`.
+//!
+//! `SEQUENCES` sets the number of sequences, and `SEED` the seed of the first. Odd seeds use two shards.
+//!
+//! SeqIds, timestamps and the wording of errors are not compared. Neither are `Snapshot`, which PostgreSQL
+//! does not support, the report of `Compact`, and size limits, which count each backend's own overhead.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+
+use fastrand::Rng;
+use stratalog::ingest::{Error, Ingest};
+use stratalog::{Error as LogError, LogOffset, StreamId};
+use stratalog_postgres::PostgresOptions;
+use stratalog_service::chroma::log_service_client::LogServiceClient;
+use stratalog_service::v1::ingest_client::IngestClient;
+use stratalog_service::{Config, chroma, v1};
+use tokio_stream::StreamExt as _;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use crate::support::*;
+
+const CALLS_PER_SEQUENCE: usize = 250;
+const CHROMA_PROTO: &str = include_str!("../../../proto/proto/chromadb/proto/logservice.proto");
+const INGEST_PROTO: &str = include_str!("../../../proto/proto/stratalog/v1/ingest.proto");
+
+/// Methods that are called more often, so that the others have state to work on.
+const FREQUENT: [&str; 6] =
+    ["PushLogs", "Submit", "AdvanceCursor", "UpdateCollectionLogOffset", "Fork", "Purge"];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn directory_and_postgres_respond_alike() {
+    if !is_postgres() {
+        return;
+    }
+    let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse::<u64>().unwrap());
+    let mut differences = Vec::new();
+    for seed in (setting("SEED", 0)..).take(setting("SEQUENCES", 4) as usize) {
+        differences.extend(find_difference(seed).await);
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n\n"));
+}
+
+fn methods(proto: &str) -> impl Iterator<Item = &str> {
+    proto.lines().filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next())
+}
+
+async fn find_difference(seed: u64) -> Option<String> {
+    let (log, is_sharded) = (TestLog::directory_only(), seed % 2 == 1);
+    let url = || TestLog::new().arguments().remove(1);
+    let address = if is_sharded { format!("a={} b={}", url(), url()) } else { url() };
+    let connect = || PostgresOptions::new().allow_single_node(true).connections(4).connect(&address).unwrap();
+    let local = log.open();
+    let deployments = [Deployment::start(|| local.clone()).await, Deployment::start(connect).await];
+
+    let (mut rng, mut deck, mut difference) = (Rng::with_seed(seed), Vec::new(), None);
+    for step in 0..CALLS_PER_SEQUENCE {
+        if deck.is_empty() {
+            deck.extend(methods(CHROMA_PROTO).chain(methods(INGEST_PROTO)).chain(FREQUENT.repeat(4)));
+            deck.retain(|method| {
+                *method != "Snapshot" && (*method != "Reset" || step > CALLS_PER_SEQUENCE / 2)
+            });
+            rng.shuffle(&mut deck);
+        }
+        let (method, rng) = (deck.pop().unwrap(), rng.fork());
+        let mut calls =
+            deployments.each_ref().map(|deployment| Call::new(deployment, rng.clone(), step, is_sharded));
+        let (expected, actual) = (calls[0].run(method).await, calls[1].run(method).await);
+        println!("seed {seed}, step {step}: {} -> {expected}", calls[1].request);
+        if expected != actual {
+            let request = &calls[1].request;
+            difference = Some(format!(
+                "SEED={seed}, step {step}: {request}\ndirectory:  {expected}\nPostgreSQL: {actual}"
+            ));
+            break;
+        }
+    }
+    for deployment in deployments {
+        for (server, _) in deployment.replicas {
+            server.shutdown().await;
+        }
+    }
+    difference
+}
+
+struct Deployment {
+    replicas: Vec<(TestServer, IngestClient<Channel>)>,
+    /// A separate handle, so that choosing arguments does not refresh a replica's cache.
+    observer: Ingest,
+}
+
+impl Deployment {
+    async fn start(open: impl Fn() -> Ingest) -> Deployment {
+        let configure = |config: &mut Config| {
+            config.allow_reset = true;
+            config.limits.max_uncompacted_records = 12;
+            config.limits.compact_after_seconds = 86_400;
+        };
+        let (observer, mut replicas) = (open(), Vec::new());
+        for _ in 0..if observer.log().is_some() { 1 } else { 2 } {
+            let server = TestServer::with_ingest(open(), configure).await;
+            let client = server.ingest_client().await;
+            replicas.push((server, client));
+        }
+        Deployment { replicas, observer }
+    }
+}
+
+/// One call to a random replica. Equal generators produce equivalent requests for both deployments.
+struct Call<'a> {
+    rng: Rng,
+    chroma: LogServiceClient<Channel>,
+    /// The other replica. Chroma's compactor reports to every replica and merges their lists.
+    peer: LogServiceClient<Channel>,
+    ingest: IngestClient<Channel>,
+    observer: &'a Ingest,
+    name: String,
+    id: StreamId,
+    /// The target of a fork.
+    target: StreamId,
+    step: usize,
+    is_sharded: bool,
+    /// The request that was sent, for diagnostics.
+    request: String,
+}
+
+/// Sends a request and returns the message of the response.
+macro_rules! send {
+    ($call:ident.$client:ident.$method:ident($request:expr)) => {{
+        let request = $request;
+        $call.request = format!("{} {request:?}", stringify!($method));
+        $call.$client.$method(request).await?.into_inner()
+    }};
+}
+
+/// Sends a request and describes the response.
+macro_rules! reply {
+    ($($call:tt)*) => { describe(send!($($call)*)) };
+}
+
+impl<'a> Call<'a> {
+    fn new(deployment: &'a Deployment, mut rng: Rng, step: usize, is_sharded: bool) -> Self {
+        let (replicas, index) = (&deployment.replicas, rng.usize(..2));
+        let [(server, ingest), (peer, _)] = [index, index + 1].map(|index| &replicas[index % replicas.len()]);
+        // The set of collections shifts over time, so that there are always unused ones to fork into.
+        let [name, target] = [3, 5].map(|count| format!("collection {}", step / 30 + rng.usize(..count)));
+        let (id, target) = (StreamId::named(&name), StreamId::named(&target));
+        let (chroma, ingest, observer) = (server.client.clone(), ingest.clone(), &deployment.observer);
+        Call {
+            rng,
+            chroma,
+            peer: peer.client.clone(),
+            ingest,
+            observer,
+            name,
+            id,
+            target,
+            step,
+            is_sharded,
+            request: String::new(),
+        }
+    }
+
+    /// Returns the response and the resulting state of the collection.
+    async fn run(&mut self, method: &str) -> String {
+        let is_chroma = methods(CHROMA_PROTO).any(|name| name == method);
+        let result = if is_chroma { self.call_chroma(method).await } else { self.call_ingest(method).await };
+        let response = result.unwrap_or_else(|status| describe_error(&status));
+        let id = if method.starts_with("Fork") { self.target } else { self.id };
+        let status = self.observer.collection(id).unwrap();
+        let cursors = self.observer.cursors(id).unwrap();
+        let cursors: Vec<_> = cursors.iter().map(|cursor| (&cursor.name, cursor.log_offset.0)).collect();
+        format!("{response}, leaving {}", describe((status.log_offsets, status.is_fork, cursors)))
+    }
+
+    /// Returns a log offset in or near the collection.
+    fn offset(&mut self) -> u64 {
+        let range = self.observer.log_offsets(self.id).unwrap();
+        match self.rng.u8(..20) {
+            0 => 0,
+            1 => u64::MAX,
+            2 => range.start.0.saturating_sub(2),
+            3..=5 => range.end.0 + self.rng.u64(..3),
+            _ => self.rng.u64(range.start.0 - 1..range.end.0),
+        }
+    }
+
+    /// Returns the SeqId that corresponds to a random log offset.
+    fn seq_id(&mut self) -> u64 {
+        let offset = LogOffset(self.offset());
+        let is_purged = offset < self.observer.log_offsets(self.id).unwrap().start.previous();
+        match self.observer.seq_id_at(self.id, offset).unwrap() {
+            Some(_) if offset.0 == 0 => 0,
+            Some(seq_id) => seq_id.0 - u64::from(is_purged),
+            None => offset.0.max(1 << 60),
+        }
+    }
+
+    fn cursor(&mut self) -> String {
+        match self.rng.u8(..30) {
+            0 => String::new(),
+            1 => "x".repeat(256),
+            n => ["index", "index", "compaction", "Zoë\0"][usize::from(n % 4)].to_owned(),
+        }
+    }
+
+    /// Returns up to four records out of six, so that conditions and deduplication often apply.
+    fn records(&mut self) -> Vec<chroma::OperationRecord> {
+        (0..self.rng.u8(..13).div_ceil(3)).map(|_| record(self.rng.u64(..6))).collect()
+    }
+
+    fn producer(&mut self) -> bytes::Bytes {
+        // Each shard tracks producers on its own, so there a producer keeps to one collection.
+        if self.is_sharded { self.id.as_bytes().to_vec().into() } else { vec![self.rng.u8(1..3); 16].into() }
+    }
+
+    fn submit_request(&mut self) -> v1::SubmitRequest {
+        use v1::submit_request::Condition;
+        let condition = match self.rng.u8(..5) {
+            0 => Some(Condition::NextLogOffset(self.offset().wrapping_add(1))),
+            1 => Some(Condition::NoneWritten(v1::NoneWritten {
+                ids: vec![record(0).id],
+                since: self.offset(),
+            })),
+            _ => None,
+        };
+        let producer =
+            v1::Producer { id: self.producer(), sequence: self.step as u64 / 30 + self.rng.u64(..2) };
+        let (producer, operations) = (self.rng.bool().then_some(producer), self.records());
+        v1::SubmitRequest {
+            collection: self.id.to_string(),
+            operations,
+            producer,
+            condition,
+            ..Default::default()
+        }
+    }
+
+    fn read_request(&mut self) -> v1::ReadRequest {
+        let start = match self.rng.u8(..3) {
+            0 => Some(v1::read_request::Start::FromLogOffset(self.offset())),
+            1 => Some(v1::read_request::Start::AfterSeqId(self.seq_id())),
+            _ => None,
+        };
+        let (max_records, max_bytes, operations) =
+            (self.rng.u32(..6), 30 * self.rng.u64(..6), self.rng.bool());
+        v1::ReadRequest { collection: self.id.to_string(), start, max_records, max_bytes, operations }
+    }
+
+    fn cursor_request(&mut self) -> v1::MoveCursorRequest {
+        v1::MoveCursorRequest { collection: self.id.to_string(), name: self.cursor(), seq_id: self.seq_id() }
+    }
+
+    async fn call_chroma(&mut self, method: &str) -> Result<String, Status> {
+        use chroma::*;
+        let (collection_id, offset, count) = (self.id.to_string(), self.offset() as i64, self.rng.u64(..5));
+        // Legacy clients send no database name.
+        let database_name = if self.rng.u8(..3) == 0 { "" } else { "default" }.to_owned();
+        Ok(match method {
+            "PushLogs" => {
+                let condition =
+                    PushLogsCondition { observed_log_offset: offset + 1, read_ids: vec![record(0).id] };
+                let (condition, records) = ((count == 0).then_some(condition), self.records());
+                let request =
+                    PushLogsRequest { collection_id, records, cmek: None, condition, database_name };
+                reply!(self.chroma.push_logs(request))
+            }
+            "ScoutLogs" => reply!(self.chroma.scout_logs(ScoutLogsRequest { collection_id, database_name })),
+            "PullLogs" => {
+                let request = PullLogsRequest {
+                    collection_id,
+                    start_from_offset: offset,
+                    batch_size: count as i32,
+                    end_timestamp: i64::MAX,
+                    database_name,
+                };
+                reply!(self.chroma.pull_logs(request))
+            }
+            "ScoutLogFragments" => {
+                let request = ScoutLogFragmentsRequest { collection_id, start_from_offset: 1, database_name };
+                reply!(self.chroma.scout_log_fragments(request))
+            }
+            "ForkLogs" => {
+                let request = ForkLogsRequest {
+                    source_collection_id: collection_id,
+                    target_collection_id: self.target.to_string(),
+                    database_name,
+                    cmek: None,
+                };
+                reply!(self.chroma.fork_logs(request))
+            }
+            "GetAllCollectionInfoToCompact" => {
+                let request = GetAllCollectionInfoToCompactRequest { min_compaction_size: count };
+                let first = send!(self.chroma.get_all_collection_info_to_compact(request));
+                let second = send!(self.peer.get_all_collection_info_to_compact(request));
+                describe_union([first.all_collection_info, second.all_collection_info])
+            }
+            "UpdateCollectionLogOffset" => {
+                let request = offset_request(&collection_id, offset);
+                send!(self.chroma.update_collection_log_offset(request.clone()));
+                reply!(self.peer.update_collection_log_offset(request))
+            }
+            "RollbackCollectionLogOffset" => {
+                reply!(self.chroma.rollback_collection_log_offset(offset_request(&collection_id, offset)))
+            }
+            "PurgeDirtyForCollection" => {
+                let request = PurgeDirtyForCollectionRequest {
+                    collection_ids: vec![collection_id],
+                    topology_name: None,
+                };
+                send!(self.chroma.purge_dirty_for_collection(request.clone()));
+                reply!(self.peer.purge_dirty_for_collection(request))
+            }
+            "InspectDirtyLog" => describe_union([
+                send!(self.chroma.inspect_dirty_log(InspectDirtyLogRequest {})).markers,
+                send!(self.peer.inspect_dirty_log(InspectDirtyLogRequest {})).markers,
+            ]),
+            "SealLog" => reply!(self.chroma.seal_log(SealLogRequest { collection_id })),
+            "MigrateLog" => reply!(self.chroma.migrate_log(MigrateLogRequest { collection_id })),
+            "InspectLogState" => {
+                reply!(self.chroma.inspect_log_state(InspectLogStateRequest { collection_id, database_name }))
+            }
+            "ScrubLog" => {
+                let log_to_scrub = Some(scrub_log_request::LogToScrub::CollectionId(collection_id));
+                let request =
+                    ScrubLogRequest { log_to_scrub, max_bytes_to_read: 50 * count, ..Default::default() };
+                reply!(self.chroma.scrub_log(request))
+            }
+            "GarbageCollectPhase2" => {
+                let log = garbage_collect_phase2_request::LogToCollect::CollectionId(collection_id);
+                let request = GarbageCollectPhase2Request { log_to_collect: Some(log), database_name };
+                reply!(self.chroma.garbage_collect_phase2(request))
+            }
+            "PurgeFromCache" => {
+                let entry = purge_from_cache_request::EntryToEvict::CursorForCollectionId(collection_id);
+                let request = PurgeFromCacheRequest { entry_to_evict: Some(entry), database_name };
+                reply!(self.chroma.purge_from_cache(request))
+            }
+            _ => panic!("add {method} to this test"),
+        })
+    }
+
+    async fn call_ingest(&mut self, method: &str) -> Result<String, Status> {
+        use v1::*;
+        let (collection, count) = (self.id.to_string(), self.rng.u64(..5));
+        let one_or_all = if self.rng.bool() { collection.clone() } else { String::new() };
+        Ok(match method {
+            "Submit" => reply!(self.ingest.submit(self.submit_request())),
+            "SubmitAll" => {
+                let requests: Vec<_> = (0..count).map(|_| self.submit_request()).collect();
+                let mut stream = send!(self.ingest.submit_all(tokio_stream::iter(requests)));
+                let mut outcomes = Vec::new();
+                while let Some(SubmitOutcome { outcome }) = stream.message().await? {
+                    outcomes.push(match outcome.unwrap() {
+                        submit_outcome::Outcome::Submitted(response) => describe(response),
+                        submit_outcome::Outcome::Error(error) => {
+                            describe_error(&Status::with_details(error.code.into(), "", error.details))
+                        }
+                    });
+                }
+                outcomes.join("; ")
+            }
+            "Read" => reply!(self.ingest.read(self.read_request())),
+            "Subscribe" => {
+                let request = self.read_request();
+                let page = self.ingest.read(request.clone()).await;
+                let would_wait = page.is_ok_and(|page| page.get_ref().records.is_empty());
+                let mut stream = send!(self.ingest.subscribe(request));
+                describe(if would_wait { None } else { stream.message().await? })
+            }
+            "Watch" => {
+                let request = tokio_stream::once(WatchRequest { add: vec![collection], remove: Vec::new() });
+                let stream = self.ingest.watch(request.chain(tokio_stream::pending())).await?.into_inner();
+                describe(stream.map(Result::unwrap).filter(|response| response.requests > 0).next().await)
+            }
+            "GetStatus" => {
+                let mut cursors = send!(self.ingest.get_status(GetStatusRequest {})).cursors;
+                // PostgreSQL expires producers without these cursors.
+                cursors.retain(|cursor| !cursor.name.starts_with("producer-clock:"));
+                describe(cursors)
+            }
+            "VerifyHistory" => {
+                let observation = Observation {
+                    collection,
+                    seq_id: self.seq_id(),
+                    log_offset: self.offset(),
+                    ..Default::default()
+                };
+                let log_id = self.observer.status().unwrap().log_id;
+                let request =
+                    VerifyHistoryRequest { log_id, observations: vec![observation], ..Default::default() };
+                describe(send!(self.ingest.verify_history(request)).instance.len())
+            }
+            "GetCollection" => reply!(
+                self.ingest.get_collection(GetCollectionRequest { collection, with_cursors: count > 0 })
+            ),
+            "ListCollections" => {
+                let request = ListCollectionsRequest { after: one_or_all, limit: count as u32 };
+                reply!(self.ingest.list_collections(request))
+            }
+            "NameCollection" => {
+                reply!(self.ingest.name_collection(NameCollectionRequest { name: self.name.clone() }))
+            }
+            "GetProducer" => reply!(self.ingest.get_producer(GetProducerRequest { id: self.producer() })),
+            "Locate" => {
+                let at = match count {
+                    0 => locate_request::At::UnixMicros(if self.rng.bool() { 0 } else { i64::MAX }),
+                    1 | 2 => locate_request::At::LogOffset(self.offset()),
+                    _ => locate_request::At::SeqId(self.seq_id()),
+                };
+                reply!(self.ingest.locate(LocateRequest { collection, at: Some(at) }))
+            }
+            "AdvanceCursor" => reply!(self.ingest.advance_cursor(self.cursor_request())),
+            "RollbackCursor" => reply!(self.ingest.rollback_cursor(self.cursor_request())),
+            "DropCursor" => {
+                reply!(self.ingest.drop_cursor(DropCursorRequest { collection, name: self.cursor() }))
+            }
+            "ListBacklogs" => {
+                let request =
+                    ListBacklogsRequest { cursor: self.cursor(), min_records: count, collection: one_or_all };
+                reply!(self.ingest.list_backlogs(request))
+            }
+            "Purge" => reply!(self.ingest.purge(PurgeRequest { collection, upto_seq_id: self.seq_id() })),
+            "ApplyRetention" => {
+                // Either every record is too old or none is.
+                let max_age_micros = Some(if count < 2 { 1 } else { 1 << 40 });
+                let request =
+                    ApplyRetentionRequest { collection: one_or_all, max_age_micros, ..Default::default() };
+                reply!(self.ingest.apply_retention(request))
+            }
+            "Compact" => describe(send!(self.ingest.compact(CompactRequest::default())).corrupt_segments),
+            "Fork" => {
+                let (target, from_log_offset) = (self.target.to_string(), self.offset());
+                reply!(self.ingest.fork(ForkRequest { source: collection, target, from_log_offset }))
+            }
+            "Continue" => {
+                let next_log_offset = self.offset().saturating_add(count);
+                reply!(self.ingest.r#continue(ContinueRequest { collection, next_log_offset }))
+            }
+            "Delete" => reply!(self.ingest.delete(DeleteRequest { collection })),
+            "Reset" => reply!(self.ingest.reset(ResetRequest {})),
+            _ => panic!("add {method} to this test"),
+        })
+    }
+}
+
+/// Formats a value without its SeqIds and timestamps.
+fn describe(value: impl Debug) -> String {
+    /// The number of digits in a Unix time in milliseconds. No part of a UUID is as long.
+    const TIMESTAMP_DIGITS: usize = 13;
+    let mut text = String::new();
+    for token in format!("{value:?}").as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
+        let is_seq_id = ["seq_id: ", "committed: ", "SeqId("].iter().any(|label| text.ends_with(label));
+        let is_hidden = token[0].is_ascii_digit() && (is_seq_id || token.len() >= TIMESTAMP_DIGITS);
+        text.push_str(if is_hidden { "_" } else { str::from_utf8(token).unwrap() });
+    }
+    text
+}
+
+fn describe_union(lists: [Vec<impl Debug>; 2]) -> String {
+    describe(lists.iter().flatten().map(describe).collect::<BTreeSet<_>>())
+}
+
+/// Formats a status code and the error's structured details.
+fn describe_error(status: &Status) -> String {
+    let details = match stratalog_proto::status::from_status(status) {
+        Some(Error::Log(LogError::OutOfRange { name, .. })) => format!("{name} is out of range"),
+        Some(error @ (Error::Log(LogError::Invalid(_)) | Error::Remote { .. })) => describe(error.kind()),
+        error => describe(error),
+    };
+    format!("{:?}: {details}", status.code())
+}

@@ -1,0 +1,120 @@
+//! `stratalogd migrate`, between a directory and the backend under test.
+
+use std::panic::{self, AssertUnwindSafe};
+use std::process::Command;
+
+use stratalog::ingest::{Error, Ingest, OperationRecord, Producer as _, Result, SubmitOptions};
+use stratalog::{Appended, Error as LogError, LogOffset, ProducerId, StreamId};
+use stratalog_service::migrate;
+
+use crate::support::*;
+
+const A: StreamId = StreamId::from_u128(1);
+const B: StreamId = StreamId::from_u128(2);
+
+/// Submits a batch of three records.
+fn submit(ingest: &Ingest, id: StreamId, producer: u128, sequence: u64) -> Result<Appended> {
+    let records = [0, 1, 2].map(|n| OperationRecord::delete(format!("{producer} {sequence} {n}")));
+    ingest.submit_with(
+        id,
+        &records,
+        &SubmitOptions::new().producer(ProducerId::from_u128(producer), sequence),
+    )
+}
+
+fn offsets(ingest: &Ingest, id: StreamId) -> (u64, u64) {
+    let range = ingest.log_offsets(id).unwrap();
+    (range.start.0, range.end.0)
+}
+
+#[test]
+fn names_cursors_and_producers_survive() {
+    let logs = [TestLog::directory_only(), TestLog::new(), TestLog::directory_only()];
+    let source = logs[0].open();
+    let id = source.name_collection("packages").unwrap();
+    // The purge removes the first producer's batch and a part of the second's.
+    let batches = [1, 2, 3].map(|producer| submit(&source, id, producer, 7).unwrap());
+    source.purge_upto(id, batches[1].first_seq_id).unwrap();
+    source.advance_cursor(id, "index", batches[2].first_seq_id).unwrap();
+    source.close().unwrap();
+    for pair in logs.windows(2) {
+        let [from, to] = [&pair[0], &pair[1]].map(|log| log.arguments().remove(1));
+        let arguments = ["migrate", "--allow-single-node", "--from", &from, "--to", &to];
+        let output = Command::new(STRATALOGD).args(arguments).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+
+        let target = pair[1].open();
+        for (producer, original) in (1..).zip(batches) {
+            assert_eq!(submit(&target, id, producer, 7).unwrap().first_log_offset, original.first_log_offset);
+            let stale = submit(&target, id, producer, 6);
+            assert!(matches!(stale, Err(Error::Log(LogError::StaleSequence { .. }))), "{stale:?}");
+        }
+        assert_eq!(
+            Some(submit(&target, id, 3, 7).unwrap().first_seq_id),
+            target.seq_id_at(id, LogOffset(7)).unwrap()
+        );
+        assert_eq!(offsets(&target, id), (5, 10));
+        assert_eq!(target.collections().unwrap()[0].name.as_deref(), Some("packages"));
+        assert_eq!(target.cursors(id).unwrap()[0].log_offset, LogOffset(7));
+        target.close().unwrap();
+    }
+}
+
+#[test]
+fn source_is_intact_until_everything_is_copied() {
+    let logs = [TestLog::new(), TestLog::new()];
+    let [from, to] = logs.each_ref().map(TestLog::open);
+    submit(&from, A, 1, 1).unwrap();
+    submit(&from, B, 2, 1).unwrap();
+    let interrupt = |done, total| assert!(done < total, "interrupted");
+    panic::catch_unwind(AssertUnwindSafe(|| migrate::run(&from, &to, &[], false, interrupt))).unwrap_err();
+    let write = |_, _| assert_eq!(submit(&from, A, 1, 2).unwrap().count, 3);
+    let error = migrate::run(&from, &to, &[], false, write).unwrap_err().to_string();
+    assert!(error.contains("stop its writers"), "{error}");
+    assert_eq!([A, B].map(|id| offsets(&from, id)), [(1, 7), (1, 4)]);
+
+    let mut progress = Vec::new();
+    migrate::run(&from, &to, &[], false, |done, total| progress.push((done, total))).unwrap();
+    assert_eq!(progress, [(3, 9), (6, 9), (9, 9)]);
+    assert_eq!([A, B].map(|id| offsets(&from, id)), [(7, 7), (4, 4)]);
+    // Another run must not roll back a producer that has moved to the target.
+    for _ in 0..2 {
+        submit(&to, A, 1, 3).unwrap();
+        migrate::run(&from, &to, &[], false, |_, _| ()).unwrap();
+    }
+    assert_eq!([A, B].map(|id| offsets(&to, id)), [(1, 10), (1, 4)]);
+}
+
+#[test]
+fn conflicting_target_is_not_extended() {
+    let (from, log) = (Ingest::ephemeral().unwrap(), TestLog::new());
+    let to = log.open();
+    submit(&from, A, 1, 1).unwrap();
+    to.submit_embedding(A, &OperationRecord::delete("unrelated")).unwrap();
+    migrate::run(&from, &to, &[], false, |_, _| ()).unwrap_err();
+    to.restore_producers(&from.producers().unwrap()).unwrap_err();
+    assert_eq!((offsets(&from, A), offsets(&to, A), to.producers().unwrap()), ((1, 4), (1, 2), vec![]));
+}
+
+#[test]
+fn mistyped_locations_create_nothing() {
+    let (log, missing, directory) = (TestLog::new(), TestLog::new(), tempfile::tempdir().unwrap());
+    let source = log.open();
+    submit(&source, A, 1, 1).unwrap();
+    source.close().unwrap();
+    let [from, absent] = [&log, &missing].map(|log| log.arguments().remove(1));
+    for (from, to) in [
+        (&from, "host=db port=none password=hunter2"),
+        (&from, "postgress://log:hunter2@db/log"),
+        (&from, "http://127.0.0.1:1"),
+        (&from, ""),
+        (&absent, "target"),
+    ] {
+        let arguments = ["migrate", "--allow-single-node", "--from", from, "--to", to];
+        let output = Command::new(STRATALOGD).args(arguments).current_dir(&directory).output().unwrap();
+        assert!(!output.status.success() && !format!("{output:?}").contains("hunter2"), "{output:?}");
+        assert_eq!(directory.path().read_dir().unwrap().count(), 0, "{to}");
+    }
+    migrate::open_existing(&absent, true).unwrap_err();
+    assert_eq!(offsets(&log.open(), A), (1, 4));
+}
