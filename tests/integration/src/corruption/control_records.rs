@@ -4,6 +4,7 @@
 use std::ops::Range;
 use std::sync::{Arc, mpsc};
 
+use stratalog::backend::CollectionStart;
 use stratalog::check::{self, FrameInfo, FrameKind, InspectItem, Severity};
 use stratalog::ingest::IngestOptions;
 use stratalog::storage::{MemoryStorage, Storage};
@@ -607,4 +608,23 @@ fn fork_survives_lost_checkpoints_and_fork_record() {
     assert_eq!(fork_records.last(), expected[1].last());
     let next = log.append(stream(FORK), &Batch::one(b"next")).unwrap().first_log_offset.0;
     assert!(next > expected[1].len() as u64, "{next} was reused");
+}
+
+#[test]
+fn corrupt_gap_record_does_not_discredit_checkpoints() {
+    let (storage, ids) = (MemoryStorage::new(), ["a", "b"].map(StreamId::named));
+    let ingest = IngestOptions::new().wrap(open(&storage).unwrap()).unwrap();
+    ingest
+        .continue_logs(ids.map(|id| (id, CollectionStart { next: LogOffset(50), cursor: None })).into())
+        .unwrap();
+    ingest.close().unwrap();
+    let name = segments(&storage).pop().unwrap();
+    let position =
+        read_file(&storage, &name).windows(16).position(|bytes| bytes == ids[0].as_bytes()).unwrap();
+    flip_bit(&storage, &name, 8 * position as u64);
+    let findings = verify(&storage).findings;
+    assert_eq!(findings.len(), 1, "{findings:?}");
+    repair(&storage).unwrap();
+    let streams = open(&storage).unwrap().streams().unwrap();
+    assert_eq!(streams.iter().map(|stats| stats.last_log_offset.0).collect::<Vec<_>>(), [49, 49]);
 }

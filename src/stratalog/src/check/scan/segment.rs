@@ -368,7 +368,10 @@ impl<'a> SegmentScan<'a> {
             let seq = header.first_seq + u64::from(index);
             let control = Control::decode_at(bytes, seq);
             after_gap |= declared_gap(header, control.as_ref().ok()).is_some();
-            if let (true, Ok(Control::Purge { stream, upto })) = (after_gap, &control) {
+            if after_gap
+                && !frame.is_record_corrupt(index)
+                && let Ok(Control::Purge { stream, upto }) = &control
+            {
                 self.result.streams.continue_at(stream, *upto);
             }
             if let Ok(Control::Fork(fork)) = &control {
