@@ -300,11 +300,11 @@ impl Backend for PostgresBackend {
     }
 
     fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset> {
-        let committed = self.collection(id)?.committed;
+        let CollectionStatus { committed, log_offsets, .. } = self.collection(id)?;
         if seq_id > committed {
             return Err(LogError::NotCommitted { seq_id, committed }.into());
         }
-        Ok(LogOffset(seq_id.0))
+        Ok(LogOffset(seq_id.0).max(log_offsets.start.previous()))
     }
 
     fn seq_id_at(&self, id: StreamId, offset: LogOffset) -> Result<Option<SeqId>> {

@@ -47,6 +47,9 @@ impl Fork {
     /// Creates the fork and returns the last log offset that it shares with the source.
     pub(crate) async fn run(self) -> Result<LogOffset> {
         let Fork { ref store, source, target, from } = self;
+        if source == target {
+            return Err(LogError::StreamExists { stream: target }.into());
+        }
         if !Arc::ptr_eq(store.shard(source), store.shard(target)) {
             return self.run_across_shards().await;
         }
@@ -72,9 +75,6 @@ impl Fork {
         let shard = self.store.shard(self.target);
         let address = shard.address().to_owned();
         let source = self.store.collection(self.source).await?;
-        if self.from.0 > source.next {
-            return Err(self.out_of_range(source.next));
-        }
         let deadline = self.store.deadline() + COPY_TIMEOUT;
         let timed_out = |_| Failure::Indeterminate("timed out".to_owned());
         let copy = async {
@@ -113,12 +113,15 @@ impl Fork {
     /// Writes the fork in a transaction that the caller must commit.
     async fn copy(&self, session: &mut Session, source: Collection) -> Result<(), Failure> {
         let target = uuid(self.target);
-        let purged = source.purged.max(self.from.0.saturating_sub(1));
+        let purged = source.purged.max(self.from.0.min(source.next).saturating_sub(1));
         session.begin().await?;
         let params = params![target, to_bigint(purged + 1), to_bigint(source.next)];
         let rows = session.call(&Query::write(versioned!("begin_fork($1, $2, $3)"), params)).await?;
         if !rows.first().is_some_and(|row| row.get(0)) {
             return Err(Failure::Fatal(LogError::StreamExists { stream: self.target }.into()));
+        }
+        if self.from.0 > source.next {
+            return Err(Failure::Fatal(self.out_of_range(source.next)));
         }
         let mut next = purged + 1;
         while next < source.next {
@@ -135,7 +138,9 @@ impl Fork {
         let (names, offsets): (Vec<_>, Vec<_>) = cursors
             .into_iter()
             .map(|cursor| {
-                (cursor.name.into_bytes(), to_bigint(cursor.log_offset.0.clamp(purged, source.next - 1)))
+                // As in `fork_collection`, an overrun cursor keeps its position.
+                let min = if cursor.log_offset.0 < source.purged { 0 } else { purged };
+                (cursor.name.into_bytes(), to_bigint(cursor.log_offset.0.clamp(min, source.next - 1)))
             })
             .unzip();
         session.call(&Query::write(INSERT_CURSORS, params![target, names, offsets])).await.map(drop)

@@ -378,6 +378,7 @@ begin
     end if;
     select log_offset into cursor_offset from cursors where collection = target and name = cursor_name;
     results := case
+        when upto >= state.next_offset then array[3, state.next_offset - 1, 0]
         when cursor_offset is null then array[6, 0, 0]
         when upto > cursor_offset then array[5, cursor_offset, 0]
         when upto < state.purged_offset then array[4, state.purged_offset, 0]
@@ -548,7 +549,8 @@ begin
         results := array[0, 0, 0];
     else
         with origin as (
-            select next_offset, greatest(purged_offset, start - 1) as purged_offset, newest_unix_micros
+            select next_offset, greatest(purged_offset, start - 1) as purged_offset, newest_unix_micros,
+                purged_offset as source_purged
             from collections where id = source
         ), copied_batches as (
             insert into batches
@@ -560,11 +562,15 @@ begin
             returning octet_length(records) as size
         ), copied_cursors as (
             insert into cursors
-            select target, name, greatest(log_offset, purged_offset)
+            -- An overrun cursor keeps its position, so that its consumer still learns that it lost records.
+            select target, name, case
+                when log_offset < source_purged then log_offset else greatest(log_offset, purged_offset)
+            end
             from cursors, origin where collection = source
         )
         update collections
-        set next_offset = origin.next_offset, purged_offset = origin.purged_offset, is_fork = true,
+        set next_offset = origin.next_offset, purged_offset = origin.purged_offset,
+            is_fork = origin.purged_offset < origin.next_offset - 1,
             newest_unix_micros = origin.newest_unix_micros,
             has_records = origin.purged_offset < origin.next_offset - 1,
             stored_bytes = (select coalesce(sum(size), 0) from copied_batches)
@@ -581,7 +587,8 @@ returns boolean language plpgsql as $$
 begin
     perform lock_collection(target);
     update collections
-    set next_offset = end_offset, purged_offset = start - 1, has_records = start < end_offset, is_fork = true
+    set next_offset = end_offset, purged_offset = start - 1, has_records = start < end_offset,
+        is_fork = start < end_offset
     where id = target and next_offset = 1 and not exists (select from cursors where collection = target);
     return found;
 end $$;

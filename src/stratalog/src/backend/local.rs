@@ -52,7 +52,8 @@ impl LocalBackend {
             committed,
             newest_seq_id: stats.map_or(SeqId(0), |stats| stats.last_seq_id),
             log_offsets: start..stats.map_or(start, |stats| stats.last_log_offset.next().max(start)),
-            purged,
+            // Deleting a collection that has only cursors leaves a purge point before the first record.
+            purged: purged.filter(|point| point.log_offset > LogOffset(0)),
             is_fork: self.log.is_fork(id),
         }
     }
@@ -135,7 +136,8 @@ impl Backend for LocalBackend {
     }
 
     fn log_offset_at(&self, id: StreamId, seq_id: SeqId) -> Result<LogOffset> {
-        Ok(self.log.log_offset_at(id, seq_id)?)
+        let purged = self.log.purge_point(id).map_or(LogOffset(0), |point| point.log_offset);
+        Ok(self.log.log_offset_at(id, seq_id)?.max(purged))
     }
 
     fn seq_id_at(&self, id: StreamId, offset: LogOffset) -> Result<Option<SeqId>> {

@@ -362,6 +362,8 @@ impl Ingest {
 
     /// Returns the log offset of the last record at or before `seq_id`, or 0 if there is none.
     ///
+    /// The result is never before the purge point.
+    ///
     /// # Errors
     /// Returns [`LogError::NotCommitted`] if `seq_id` is after the newest SeqId.
     pub fn log_offset_at(&self, collection: StreamId, seq_id: SeqId) -> Result<LogOffset> {
@@ -468,7 +470,7 @@ impl Ingest {
     /// The collections are independent afterwards. Returns the last log offset they share.
     ///
     /// # Errors
-    /// Returns [`LogError::StreamExists`] if `target` has ever had a record or a cursor, and
+    /// Returns [`LogError::StreamExists`] if `target` is `source`, has a cursor or has ever had a record, and
     /// [`LogError::OutOfRange`] if `from` is past the end of `source`.
     pub fn fork_log(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
         self.backend()?.fork(source, target, from)

@@ -17,6 +17,8 @@ pub struct CollectionStatus {
     /// The purge point, if the collection has ever been purged.
     pub purged: Option<PurgePoint>,
     /// Whether the collection is a fork. Inherited records keep SeqIds from before the fork was created.
+    ///
+    /// A log in a directory clears the flag once those records are purged.
     pub is_fork: bool,
 }
 

@@ -127,13 +127,6 @@ impl ControlState {
         self.purged.iter().map(|(stream, upto)| (*stream, *upto))
     }
 
-    /// Returns whether the stream has a cursor, a purge point or inherited records.
-    pub(crate) fn contains_stream(&self, stream: &StreamId) -> bool {
-        self.cursors.contains_key(stream)
-            || self.purged.contains_key(stream)
-            || !self.forks.parts(stream).is_empty()
-    }
-
     /// Returns the records appended to `stream` that the stream or its forks can still read.
     pub(crate) fn live_ranges(&self, stream: &StreamId) -> LiveRanges {
         self.live_ranges_after(stream, |_| Point::default())

@@ -9,6 +9,7 @@ use crate::ids::{LogOffset, StreamId};
 use crate::log::Log;
 use crate::log::inner::LogInner;
 use crate::log::metadata::cursors::check_cursor_count;
+use crate::log::metadata::purge::last_assigned_offset;
 use crate::log::write::staging::FrameStamp;
 
 /// The maximum number of cursors that a fork or gap can update, since all updates must fit in one frame.
@@ -24,7 +25,8 @@ pub(crate) fn fork(log: &Log, source: StreamId, target: StreamId, from: LogOffse
     let metadata = &inner.metadata;
     let _guards = (metadata.lock_cursors_shared(), metadata.lock_purges());
     let is_reserved = source == target || [source, target].contains(&StreamId::NAMES);
-    if is_reserved || metadata.read().contains_stream(&target) {
+    let has_cursors = metadata.read().slowest_cursor(&target).is_some();
+    if is_reserved || has_cursors || last_assigned_offset(inner, target) > 0 {
         return Err(Error::StreamExists { stream: target });
     }
     let start = fork_start(log, source, from)?;
