@@ -26,8 +26,8 @@ pub(crate) enum Command {
     Advance(AdvanceArgs),
     /// Make collections continue at the positions in Chroma's system database
     ///
-    /// Run this when migrating from Chroma's log service and after a restore, before the writers start. If the
-    /// log is in a directory, stop the service first. The command can safely be repeated.
+    /// Run this when migrating from Chroma's log service and after a restore, before the writers start. If
+    /// the log is in a directory, stop the service first. The command can safely be repeated.
     ImportPositions(ImportArgs),
     /// Move collections to another log, preserving their offsets, cursors, names and producers
     ///

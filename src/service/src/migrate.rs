@@ -1,8 +1,8 @@
 //! Migrates collections between logs, for example from a directory to PostgreSQL.
 //!
-//! Log offsets, cursors, names and producer sequence numbers are preserved. Nothing is deleted from the source
-//! until every collection has been copied and verified. Each step is idempotent, so an interrupted migration
-//! resumes when it is run again.
+//! Log offsets, cursors, names and producer sequence numbers are preserved. Nothing is deleted from the
+//! source until every collection has been copied and verified. Each step is idempotent, so an interrupted
+//! migration resumes when it is run again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -76,8 +76,8 @@ fn open_with(location: &str, allow_single_node: bool, create: bool) -> Result<In
 /// Stop the writers first. A record that is written to the source during the migration stays there.
 ///
 /// # Errors
-/// Fails if the source and target are the same log, the source has no collections or lacks a selected one, the
-/// target has conflicting records, or the source changes. Backend errors are also returned.
+/// Fails if the source and target are the same log, the source has no collections or lacks a selected one,
+/// the target has conflicting records, or the source changes. Backend errors are also returned.
 pub fn run(
     from: &Ingest,
     to: &Ingest,
@@ -209,8 +209,8 @@ impl Collection {
         Err(self.error(&format!("{problem}; migrate to a new directory or schema")))
     }
 
-    /// Copies one batch that starts at `first`, unless the target already has that offset, and compares the two
-    /// logs byte for byte. Returns the number of records that were verified.
+    /// Copies one batch that starts at `first`, unless the target already has that offset, and compares the
+    /// two logs byte for byte. Returns the number of records that were verified.
     fn copy_batch(&self, from: &Ingest, to: &Ingest, first: LogOffset) -> Result<u64> {
         let limit = (self.offsets.end.0 - first.0).min(BATCH_RECORDS.min(to.max_batch_size()) as u64);
         let records = from.read_log(self.id, first, limit as usize, BATCH_BYTES)?;

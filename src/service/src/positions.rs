@@ -21,8 +21,8 @@ const MAX_POSITIONS: usize = 4 << 20;
 
 /// Reads a table whose two columns are a collection ID and its position.
 ///
-/// The table may be CSV, text separated by white space, or the aligned or unaligned output of `psql`. A header
-/// is optional. If `psql`'s row count is present, it must match.
+/// The table may be CSV, text separated by white space, or the aligned or unaligned output of `psql`. A
+/// header is optional. If `psql`'s row count is present, it must match.
 ///
 /// # Errors
 /// Fails if the input is empty or unreadable, a line is invalid, or a collection has two different positions.

@@ -1,9 +1,9 @@
-"""Tests ``stratalogd`` behind Chroma's unmodified distributed frontend, which the ``chromadb`` wheel includes.
+"""Tests ``stratalogd`` behind Chroma's unmodified distributed frontend from the ``chromadb`` wheel.
 
     STRATALOGD=target/debug/stratalogd src/postgres/cluster --one pytest src/service/tests/chroma_frontend.py
 
-The daemons run with the environment from the Helm values in docs/deploy/chroma. Kubernetes and Chroma's system
-database, query nodes and compactor are simulated. Requires Linux, ``chromadb`` and ``grpcio-tools``.
+The daemons run with the environment from the Helm values in docs/deploy/chroma. Kubernetes and Chroma's
+system database, query nodes and compactor are simulated. Needs Linux, ``chromadb`` and ``grpcio-tools``.
 """
 
 import copy
@@ -96,7 +96,9 @@ class Workers:
         self.compacted: dict[str, dict[str, Any]] = {}
         self.server = grpc.server(ThreadPoolExecutor(4))
         for name in ["chroma.SysDB", "chroma.QueryExecutor"]:
-            methods = {method.name: self.handler(method) for method in self.pool.FindServiceByName(name).methods}
+            methods = {
+                method.name: self.handler(method) for method in self.pool.FindServiceByName(name).methods
+            }
             self.server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(name, methods)])
         self.port = self.server.add_insecure_port("127.0.0.1:0")
         self.server.start()
@@ -175,7 +177,11 @@ class Workers:
         for id, record in self.replay(plan.scan.collection.id)[0].items():
             # A value without a type deletes its key.
             values = {key: value for key, value in record.metadata.metadata.items() if value.ListFields()}
-            row = {"id": id, "embedding": record.vector, "document": values.pop("chroma:document").string_value}
+            row = {
+                "id": id,
+                "embedding": record.vector,
+                "document": values.pop("chroma:document").string_value,
+            }
             if not where.key or values[where.key].string_value == where.string_operand.value:
                 rows.append(row | {"metadata": {"metadata": values}})
         return {"rows": rows}
@@ -216,7 +222,9 @@ class Cluster:
         return process
 
     def use_new_log(self) -> None:
-        prefix = f"{os.environ['TEST_POSTGRES']}?schema=" if self.backend == "postgres" else f"{self.directory}/"
+        prefix = (
+            f"{os.environ['TEST_POSTGRES']}?schema=" if self.backend == "postgres" else f"{self.directory}/"
+        )
         self.location = f"{prefix}test_{uuid.uuid4().hex}"
 
     def start_daemons(self) -> None:
@@ -251,7 +259,9 @@ class Cluster:
         kubeconfig = {
             "current-context": "test",
             "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
-            "clusters": [{"name": "test", "cluster": {"server": f"http://127.0.0.1:{kubernetes.server_port}"}}],
+            "clusters": [
+                {"name": "test", "cluster": {"server": f"http://127.0.0.1:{kubernetes.server_port}"}}
+            ],
             "users": [{"name": "test", "user": {}}],
         }
         timeouts = {"connect_timeout_ms": TIMEOUT * 1000, "request_timeout_ms": TIMEOUT * 1000}
@@ -322,7 +332,9 @@ class Checked:
 
 
 def columns(records: list[Any]) -> dict[str, list[Any]]:
-    return {f"{key}s": [record[key] for record in records] for key in ["id", "embedding", "document", "metadata"]}
+    return {
+        f"{key}s": [record[key] for record in records] for key in ["id", "embedding", "document", "metadata"]
+    }
 
 
 @pytest.fixture(scope="module", params=["directory", "postgres"])

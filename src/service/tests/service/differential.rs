@@ -1,5 +1,5 @@
-//! Sends the same random calls to a service on a directory and to two replicas on PostgreSQL, and compares the
-//! responses. It runs only with `TEST_BACKEND=postgres`.
+//! Sends the same random calls to a service on a directory and to two replicas on PostgreSQL, and compares
+//! the responses. It runs only with `TEST_BACKEND=postgres`.
 //!
 //! `SEQUENCES` sets the number of sequences, and `SEED` the seed of the first. Odd seeds use two shards.
 //!
