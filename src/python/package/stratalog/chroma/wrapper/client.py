@@ -38,7 +38,7 @@ def wrap(
     *,
     history: bool | None = None,
     read_your_writes: bool = True,
-    linger: float = 0.2,
+    linger: float = 0.5,
     max_backlog: int = 100_000,
     timeout: float = 30.0,
     apply: bool = True,

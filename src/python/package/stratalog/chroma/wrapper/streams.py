@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, NamedTuple
 
-from ..._native import LogRecord, Records
+from ..._native import LogRecord, Records, check_path
 from ...errors import CursorDirectionError, InvalidArgumentError, PurgedError, RetryError
 from ...ingest import Ingest
 from ...records import OperationRecord
@@ -21,7 +20,11 @@ MARKER = "#"
 
 
 def is_directory(log: LogSource) -> bool:
-    return isinstance(log, os.PathLike) or (isinstance(log, str) and not re.match(r"\w+://", log))
+    if isinstance(log, str):
+        with suppress(InvalidArgumentError):
+            check_path(log)  # Rejects URLs and connection strings.
+            return True
+    return isinstance(log, os.PathLike)
 
 
 def open_log(log: LogSource) -> AbstractContextManager[Ingest]:
