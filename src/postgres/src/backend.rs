@@ -443,6 +443,8 @@ impl Backend for PostgresBackend {
     fn status(&self) -> Result<IngestStatus> {
         let mut status = self.store.run(status::collect)?;
         status.log_id.clone_from(&self.log_id);
+        // Each shard has already sorted the cursors of a collection by name.
+        status.cursors.sort_by_key(|cursor| cursor.stream);
         Ok(status)
     }
 

@@ -569,8 +569,7 @@ begin
             from cursors, origin where collection = source
         )
         update collections
-        set next_offset = origin.next_offset, purged_offset = origin.purged_offset,
-            is_fork = origin.purged_offset < origin.next_offset - 1,
+        set next_offset = origin.next_offset, purged_offset = origin.purged_offset, is_fork = true,
             newest_unix_micros = origin.newest_unix_micros,
             has_records = origin.purged_offset < origin.next_offset - 1,
             stored_bytes = (select coalesce(sum(size), 0) from copied_batches)
@@ -587,8 +586,7 @@ returns boolean language plpgsql as $$
 begin
     perform lock_collection(target);
     update collections
-    set next_offset = end_offset, purged_offset = start - 1, has_records = start < end_offset,
-        is_fork = start < end_offset
+    set next_offset = end_offset, purged_offset = start - 1, has_records = start < end_offset, is_fork = true
     where id = target and next_offset = 1 and not exists (select from cursors where collection = target);
     return found;
 end $$;

@@ -154,7 +154,11 @@ fn write_advance(log: &Arc<LogInner>, stream: StreamId, name: &str, seq_id: SeqI
 /// Returns the log offset of the stream's last record at or before a committed SeqId, or 0 if there is none.
 pub(crate) fn log_offset_at(log: &Arc<LogInner>, stream: StreamId, seq_id: SeqId) -> Result<u64> {
     let state = log.committed_stream(stream);
-    let Some(state) = state.filter(|state| seq_id.0 >= state.first_seq) else { return Ok(0) };
+    let Some(state) = state.filter(|state| seq_id.0 >= state.first_seq) else {
+        // Once a fork has purged its inherited records, `first_seq` no longer covers them.
+        let purged = log.metadata.purge_point(stream);
+        return Ok(if seq_id.0 >= purged.seq { purged.log_offset } else { 0 });
+    };
     if seq_id.0 >= state.last_seq {
         return Ok(state.next_log_offset - 1);
     }
