@@ -151,6 +151,10 @@ pub(crate) fn for_postgres(kwargs: &Bound<'_, PyDict>) -> PyResult<stratalog_pos
         .set("connections", plain, PostgresOptions::connections)?
         .set("schema", plain::<String>, PostgresOptions::schema)?
         .set("max_batch_records", plain, PostgresOptions::max_batch_records)?
+        .set("idle_timeout", seconds, PostgresOptions::idle_timeout)?
+        .set("create", plain, PostgresOptions::create)?
+        .set("retention_up_to_cursors", for_retention, PostgresOptions::retention_up_to_cursors)?
+        .set("retention_past_cursors", for_retention, PostgresOptions::retention_past_cursors)?
         .set("allow_single_node", plain, PostgresOptions::allow_single_node)?;
     let consumers = parser.consumers()?;
     Ok(parser.finish()?.consumers(consumers))

@@ -5,6 +5,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -38,6 +39,14 @@ def service(directory: Path, listen: str = "127.0.0.1:0") -> Iterator[str]:
             assert server.wait(20) == 0
 
 
+def postgres(**options: Any) -> stratalog.Ingest:
+    """Connect to a new schema in the test server."""
+    if "TEST_POSTGRES" not in os.environ:
+        pytest.skip("TEST_POSTGRES is not set; run the tests under src/postgres/cluster")
+    address, schema = os.environ["TEST_POSTGRES"], f"test_{uuid4().hex}"
+    return stratalog.connect(address, schema=schema, connections=4, allow_single_node=True, **options)
+
+
 @pytest.fixture(params=["memory", "disk", "service", "postgres"])
 def ingest(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[stratalog.Ingest]:
     """Yield an empty log on each backend."""
@@ -45,10 +54,7 @@ def ingest(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[stratalog
         with service(tmp_path / "log") as address, stratalog.connect(address) as ingest:
             yield ingest
     elif request.param == "postgres":
-        if "TEST_POSTGRES" not in os.environ:
-            pytest.skip("TEST_POSTGRES is not set; run the tests under src/postgres/cluster")
-        address, schema = os.environ["TEST_POSTGRES"], f"test_{uuid4().hex}"
-        with stratalog.connect(address, schema=schema, connections=4, allow_single_node=True) as ingest:
+        with postgres() as ingest:
             yield ingest
     else:
         with stratalog.Ingest(tmp_path / "log" if request.param == "disk" else None) as ingest:

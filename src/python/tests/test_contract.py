@@ -9,6 +9,8 @@ import pytest
 import stratalog
 from stratalog import PermanentError, Ingest, Records, errors
 
+from .conftest import postgres
+
 
 def wait_until(condition: Callable[[], bool]) -> None:
     deadline = time.monotonic() + 30
@@ -244,3 +246,12 @@ def test_names_producers_retention_and_compaction(ingest: Ingest) -> None:
     ingest.compact()
     (notes,) = ingest.streams()
     assert (notes.name, notes.newest_seq_id, notes.log_offsets) == ("notes", 3, range(2, 4))
+
+
+def test_postgres_options() -> None:
+    with pytest.raises(errors.InvalidArgumentError, match="no log"):
+        postgres(create=False)
+    with postgres(retention_past_cursors={"max_age": 0.01}, idle_timeout=5) as ingest:
+        ingest.advance_cursor("notes", "index", 0)
+        ingest.submit("notes", ids("a"))
+        wait_until(lambda: not ingest.streams()[0].log_offsets)

@@ -45,6 +45,10 @@ class ClientOptions(CommonOptions, total=False):
     """The maximum number of connections to each PostgreSQL database. Defaults to 32."""
     schema: str
     """The PostgreSQL schema that contains the log's tables. Defaults to ``"stratalog"``."""
+    idle_timeout: float
+    """The time in seconds after which an unused PostgreSQL connection is closed. Defaults to 30."""
+    create: bool
+    """Whether to create the log if the PostgreSQL schema has none. Defaults to ``True``."""
     allow_single_node: bool
     """Whether to accept a PostgreSQL server without standbys. Losing it loses acknowledged records."""
 
