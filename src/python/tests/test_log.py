@@ -215,7 +215,7 @@ def test_read_only_log_sees_new_commits(tmp_path: Path) -> None:
         lambda log: log.stat()["committed"],
         lambda log: log.cursors("events"),
         lambda log: log.backlog("events", "other"),
-        lambda log: log.streams(),
+        lambda log: [(stream.id, stream.log_offsets) for stream in log.streams()],
     ]
     with Log.open(tmp_path) as writer:
         writer.append("other", b"a")

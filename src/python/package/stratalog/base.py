@@ -229,7 +229,10 @@ class BaseLog:
         self._store.fork(source, target)
 
     def streams(self) -> list[StreamInfo]:
-        """List the streams or collections that have ever held a record, in order of ID."""
+        """List the streams or collections that have ever held a record, in order of ID.
+
+        A read-only log may lack the names that were first used after it was opened.
+        """
         return [
             StreamInfo(UUID(id), name, newest, range(first, end))
             for id, name, newest, first, end in self._store.streams()
