@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use stratalog::{Log, StreamId};
+use stratalog::ingest::{CollectionInfo, CollectionStatus, Ingest};
+use stratalog::{LogOffset, StreamId};
 
-use crate::error::CliError;
+use crate::error::{CliError, log_argument};
 use crate::output;
 
 /// The collection for records that do not specify one.
@@ -16,11 +17,23 @@ pub(crate) const DEFAULT: &str = "default";
 pub(crate) struct Names(BTreeMap<StreamId, String>);
 
 impl Names {
-    /// Loads the names stored in the log, plus the name given on the command line, if any.
-    pub(crate) fn load(log: &Log, requested: Option<&str>) -> Names {
-        let mut names = log.stream_names();
-        names.extend(requested.map(|name| (StreamId::named(name), name.to_owned())));
-        Names(names)
+    /// Loads the names of all collections, unless the command is restricted to the `requested` one.
+    pub(crate) fn load(log: &Ingest, requested: Option<&str>) -> Result<Names, CliError> {
+        Ok(match (requested, log.log()) {
+            (Some(name), _) => Names([(StreamId::named(name), name.to_owned())].into()),
+            // Listing the collections of a read-only log reads records, which may be corrupt.
+            (None, Some(local)) => Names(local.stream_names()),
+            (None, None) => Names::of(&log.collections()?),
+        })
+    }
+
+    pub(crate) fn of(collections: &[CollectionInfo]) -> Names {
+        let name = |entry: &CollectionInfo| entry.name.clone().unwrap_or_else(|| entry.id.to_string());
+        Names(collections.iter().map(|entry| (entry.id, name(entry))).collect())
+    }
+
+    pub(crate) fn contains(&self, stream: StreamId) -> bool {
+        self.0.contains_key(&stream)
     }
 
     /// Returns the name of a stream, or its UUID if it has no name.
@@ -29,33 +42,37 @@ impl Names {
     }
 }
 
-/// Returns the last log offset of a stream, or 0 if it has never had a record.
-pub(crate) fn last_log_offset(log: &Log, stream: StreamId) -> Result<u64, CliError> {
-    Ok(log.stream(stream)?.map_or(0, |stats| stats.last_log_offset.0))
+/// Returns the number of records that have not been purged.
+pub(crate) fn live_records(status: &CollectionStatus) -> u64 {
+    status.log_offsets.end.0.saturating_sub(status.log_offsets.start.0)
 }
 
-/// Returns the log offset up to which a stream is purged, or 0 if it has never been purged.
-pub(crate) fn purged_log_offset(log: &Log, stream: StreamId) -> u64 {
-    log.purge_point(stream).map_or(0, |point| point.log_offset.0)
+/// Returns whether the collection has ever had a record. A fully purged collection still exists.
+pub(crate) fn exists(status: &CollectionStatus) -> bool {
+    status.log_offsets.end > LogOffset(1)
 }
 
-/// Fails if the collection has never had a record. A fully purged collection still exists.
-pub(crate) fn check_exists(log: &Log, name: &str) -> Result<(), CliError> {
-    if log.stream(StreamId::named(name))?.is_some() {
-        return Ok(());
-    }
-    let message = format!("there is no collection {name:?} in this log");
-    Err(CliError::failed(message).suggest("stat --streams", "lists the collections"))
+/// Returns the status of a collection, or fails if it does not exist.
+pub(crate) fn check_exists(log: &Ingest, name: &str) -> Result<CollectionStatus, CliError> {
+    Some(log.collection(StreamId::named(name))?).filter(exists).ok_or_else(|| {
+        let message = format!("there is no collection {name:?} in this log");
+        CliError::failed(message).suggest("stat --streams", "lists the collections")
+    })
 }
 
-/// Prints a note if the collection has never had a record.
-pub(crate) fn note_if_unknown(log: &Log, name: &str, dir: &Path) -> Result<(), CliError> {
-    if log.stream(StreamId::named(name))?.is_none() {
+/// Returns the status of a collection, and prints a note if it does not exist.
+pub(crate) fn note_if_unknown(
+    log: &Ingest,
+    name: &str,
+    location: &Path,
+) -> Result<CollectionStatus, CliError> {
+    let status = log.collection(StreamId::named(name))?;
+    if !exists(&status) {
         output::note(format_args!(
-            "there is no collection {name:?} in this log; `stratalog stat --streams --dir {}` lists the \
+            "there is no collection {name:?} in this log; `stratalog stat --streams {}` lists the \
              collections",
-            dir.display()
+            log_argument(location)
         ));
     }
-    Ok(())
+    Ok(status)
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 
-use stratalog::{Error, StreamId};
+use stratalog::{Error, ErrorKind, Location, StreamId, ingest};
 
 /// The process exit codes listed by `--help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +73,7 @@ impl CliError {
         self.map_failure(|failure| failure.help.push(Help::Text(help.into())))
     }
 
-    /// Suggests a subcommand. [`Self::in_directory`] adds its `--dir` argument.
+    /// Suggests a subcommand. [`Self::in_log`] adds the log to it.
     pub(crate) fn suggest(self, command: impl Into<String>, description: &'static str) -> Self {
         self.map_failure(|failure| failure.help.push(Help::Run(command.into(), description)))
     }
@@ -83,18 +83,18 @@ impl CliError {
         self.map_failure(|failure| failure.message = format!("{context}: {}", failure.message))
     }
 
-    /// Adds the log directory to the message and to suggested commands.
-    pub(crate) fn in_directory(self, dir: &Path) -> Self {
+    /// Adds the location of the log to the message and to suggested commands.
+    pub(crate) fn in_log(self, dir: &Path) -> Self {
         self.map_failure(|failure| {
-            if std::mem::take(&mut failure.needs_directory) {
+            if std::mem::take(&mut failure.needs_directory) && dir.exists() {
                 failure.message = format!("{} (in {})", failure.message, dir.display());
             }
-            // Omit suggested commands for a missing directory, whose name may contain a database password.
-            failure.help.retain(|help| matches!(help, Help::Text(_)) || dir.exists());
+            let is_directory = matches!(Location::parse(dir), Ok(Location::Directory(_)));
+            // No command would work on a missing directory.
+            failure.help.retain(|help| matches!(help, Help::Text(_)) || !is_directory || dir.exists());
             for help in &mut failure.help {
                 if let Help::Run(command, description) = help {
-                    *help =
-                        Help::Text(format!("`stratalog {command} --dir {}` {description}", dir.display()));
+                    *help = Help::Text(format!("`stratalog {command} {}` {description}", log_argument(dir)));
                 }
             }
         })
@@ -147,6 +147,7 @@ impl From<Error> for CliError {
                 };
                 CliError::new(Exit::Locked, format!("{directory} is open for writing in {holder}"))
                     .help("stop that process, or use a read-only command (cat, tail, stat)")
+                    .help("if it is stratalogd, give its URL instead of the directory")
             }
             Error::NotALog { directory, found } => {
                 CliError::new(Exit::NotALog, format!("{directory} is not a log: found {found}"))
@@ -199,8 +200,32 @@ impl From<Error> for CliError {
             Error::Purged { seq_id, .. } => {
                 with_exit(Exit::Failed).help(format!("start at SeqId {} or later", seq_id.next()))
             }
+            Error::Backend { unavailable: true, .. } => with_exit(Exit::Failed)
+                .help("check that the server is running; --timeout sets how long to retry"),
+            Error::Backend { kind: ErrorKind::Repair, .. } => with_exit(Exit::Failed)
+                .help("unless the log was restored or replaced, check the server's storage for corruption"),
+            Error::Backend { .. } => with_exit(Exit::Failed).help("fix the cause and run the command again"),
             _ => with_exit(Exit::Failed),
         }
+    }
+}
+
+impl From<ingest::Error> for CliError {
+    fn from(error: ingest::Error) -> Self {
+        match error {
+            ingest::Error::BatchSize { .. } => {
+                CliError::new(Exit::BadInput, error.to_string()).help("use a smaller --batch")
+            }
+            error => Error::from(error).into(),
+        }
+    }
+}
+
+/// Formats a location for a suggested command. An address is left out, because it may contain a password.
+pub(crate) fn log_argument(location: &Path) -> String {
+    match Location::parse(location) {
+        Ok(Location::Directory(dir)) => format!("--dir {}", dir.display()),
+        _ => "--log URL".to_owned(),
     }
 }
 

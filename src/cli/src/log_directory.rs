@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use stratalog::{Log, LogId, Options, SeqId};
+use stratalog::ingest::{Ingest, IngestOptions, IngestStatus};
+use stratalog::{Location, Log, Options, SeqId};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, quantity};
@@ -29,7 +30,7 @@ pub(crate) struct DirectoryArg {
     #[arg(value_name = "DIR")]
     positional: Option<PathBuf>,
     /// Alternative to the positional DIR
-    #[arg(long = "dir", value_name = "DIR")]
+    #[arg(long = "dir", alias = "log", value_name = "DIR")]
     flag: Option<PathBuf>,
 }
 
@@ -42,7 +43,7 @@ impl Deref for DirectoryArg {
     }
 }
 
-/// Arguments shared by most commands.
+/// Arguments shared by the commands that work only on a directory.
 #[derive(Debug, clap::Args)]
 pub(crate) struct LogArgs {
     #[command(flatten)]
@@ -52,19 +53,27 @@ pub(crate) struct LogArgs {
     pub(crate) json: bool,
 }
 
+/// Rejects an address where a path is required, without revealing a password in it.
+pub(crate) fn check_is_path(path: &Path) -> Result<(), CliError> {
+    match Location::parse(path) {
+        Ok(Location::Directory(_)) => Ok(()),
+        _ => Err(CliError::new(Exit::Usage, "expected a path, found a URL or connection string")
+            .help("this argument must be local; if it is a path, prefix it with ./")),
+    }
+}
+
 /// Checks that `dir` exists and is not empty, so that a mistyped path does not create a new log.
 pub(crate) fn check_exists(dir: &Path) -> Result<(), CliError> {
+    check_is_path(dir)?;
     match fs::read_dir(dir) {
         // A freshly formatted volume contains only `lost+found`.
         Ok(entries) => match entries.flatten().find(|entry| entry.file_name() != "lost+found") {
             Some(_) => Ok(()),
             None => Err(no_log(format!("no log found: {} is empty", dir.display()))),
         },
-        Err(error) if error.kind() == ErrorKind::NotFound => match Log::open_read_only(dir) {
-            // The library rejects connection strings without revealing the password.
-            Err(error @ stratalog::Error::Invalid(_)) => Err(error.into()),
-            _ => Err(no_log(format!("directory {} does not exist", dir.display()))),
-        },
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            Err(no_log(format!("directory {} does not exist", dir.display())))
+        }
         Err(error) if error.kind() == ErrorKind::NotADirectory => Err(not_a_directory(dir)),
         Err(error) => Err(CliError::io("open directory", dir)(error)),
     }
@@ -113,13 +122,13 @@ pub(crate) fn check_not_file(dir: &Path) -> Result<(), CliError> {
 }
 
 /// Returns whether `log` is the log with this `id`, or a copy of it that includes SeqId `upto`.
-pub(crate) fn shares_history(log: &Log, id: &str, upto: SeqId) -> bool {
-    let matches_id = |candidate: LogId| candidate.to_string() == id;
-    log.id().is_some_and(matches_id)
-        || log.origin().is_some_and(|origin| matches_id(origin.log_id) && upto <= origin.seq_id)
+pub(crate) fn shares_history(log: &IngestStatus, id: &str, upto: SeqId) -> bool {
+    log.log_id == id || log.copy_of.as_ref().is_some_and(|(origin, last)| origin == id && upto <= *last)
 }
 
 /// Detects that a followed log was replaced, which would otherwise leave the follower waiting forever.
+///
+/// Remote backends detect this themselves.
 #[derive(Debug)]
 pub(crate) struct ReplacementCheck {
     last_check: Instant,
@@ -135,7 +144,7 @@ impl ReplacementCheck {
     /// Fails if the directory now holds a different log or an older copy.
     ///
     /// Call this while idle. It reopens the log at most once per [`Self::INTERVAL`].
-    pub(crate) fn check(&mut self, log: &Log, dir: &Path) -> Result<(), CliError> {
+    pub(crate) fn check(&mut self, log: &Ingest, dir: &Path) -> Result<(), CliError> {
         if self.last_check.elapsed() < Self::INTERVAL {
             return Ok(());
         }
@@ -144,27 +153,27 @@ impl ReplacementCheck {
     }
 
     /// Reports a replaced log as the root cause of `error`, if applicable.
-    pub(crate) fn explain(error: CliError, log: &Log, dir: &Path) -> CliError {
+    pub(crate) fn explain(error: CliError, log: &Ingest, dir: &Path) -> CliError {
         match error {
             CliError::OutputClosed => error,
             CliError::Failed(_) => Self::check_now(log, dir).err().unwrap_or(error),
         }
     }
 
-    fn check_now(log: &Log, dir: &Path) -> Result<(), CliError> {
+    fn check_now(log: &Ingest, dir: &Path) -> Result<(), CliError> {
+        let Some(log) = log.log() else { return Ok(()) };
         let committed = log.committed();
         let context = format!("the log in {} was removed or replaced", dir.display());
         let current = open_read_only(dir).map_err(|error| error.context(context))?;
-        let is_same_log = |id: LogId| shares_history(&current, &id.to_string(), committed);
-        if !log.id().is_none_or(is_same_log) {
-            let id = |log: &Log| log.id().map_or_else(|| "none".to_owned(), |id| id.to_string());
-            let message =
-                format!("expected log {} in {}, found log {}", id(log), dir.display(), id(&current));
+        let current = IngestOptions::new().wrap(current)?.status()?;
+        if let Some(id) = log.id().filter(|id| !shares_history(&current, &id.to_string(), committed)) {
+            let found = if current.log_id.is_empty() { "none" } else { &current.log_id };
+            let message = format!("expected log {id} in {}, found log {found}", dir.display());
             return Err(CliError::failed(message)
                 .help("the log was replaced; run the command again to follow the new one"));
         }
-        if current.committed() < committed {
-            let (dir, end) = (dir.display(), current.committed());
+        if current.newest_seq_id < committed {
+            let (dir, end) = (dir.display(), current.newest_seq_id);
             let message = format!(
                 "expected a log up to SeqId {committed} in {dir}, found one that ends at SeqId {end}"
             );
@@ -176,7 +185,8 @@ impl ReplacementCheck {
 }
 
 /// Gives the writer time to confirm its last commit. Returns whether more records became readable.
-pub(crate) fn wait_for_witness(log: &Log) -> Result<bool, CliError> {
+pub(crate) fn wait_for_witness(log: &Ingest) -> Result<bool, CliError> {
+    let Some(log) = log.log() else { return Ok(false) };
     if log.unconfirmed_records()? == 0 {
         return Ok(false);
     }
@@ -185,7 +195,8 @@ pub(crate) fn wait_for_witness(log: &Log) -> Result<bool, CliError> {
 }
 
 /// Prints a note if a read-only log is hiding unconfirmed records.
-pub(crate) fn note_unconfirmed(log: &Log, dir: &Path) -> Result<(), CliError> {
+pub(crate) fn note_unconfirmed(log: &Ingest, dir: &Path) -> Result<(), CliError> {
+    let Some(log) = log.log() else { return Ok(()) };
     let hidden = log.unconfirmed_records()?;
     if hidden > 0 {
         output::note(format_args!(
@@ -267,8 +278,13 @@ impl FreedSpace {
 
     /// Describes the change in disk usage.
     pub(crate) fn usage_change(&self) -> String {
-        format!("disk usage went from {} to {}", bytes(self.bytes_before), bytes(self.bytes_after))
+        usage_change(self.bytes_before, self.bytes_after)
     }
+}
+
+/// Describes a change in disk usage.
+pub(crate) fn usage_change(before: u64, after: u64) -> String {
+    format!("disk usage went from {} to {}", bytes(before), bytes(after))
 }
 
 impl std::fmt::Display for FreedSpace {

@@ -4,7 +4,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use jiff::{Span, SpanRelativeTo, Timestamp};
+use jiff::civil::date;
+use jiff::fmt::temporal::Pieces;
+use jiff::{SignedDuration, Span, SpanRelativeTo, Timestamp};
 
 use crate::formatting::count;
 
@@ -72,8 +74,16 @@ pub(crate) fn duration(text: &str) -> Result<Duration, ParseError> {
 pub(crate) fn timestamp(text: &str) -> Result<i64, ParseError> {
     match duration(text).ok().and_then(|age| i64::try_from(age.as_micros()).ok()) {
         Some(age) => Ok(Timestamp::now().as_microsecond().saturating_sub(age)),
-        None => text.parse().map(Timestamp::as_microsecond).map_err(|_| ParseError::Timestamp),
+        None => rfc3339_micros(text).ok_or(ParseError::Timestamp),
     }
+}
+
+/// This avoids [`Timestamp`], whose range ends a day before the end of the year 9999.
+fn rfc3339_micros(text: &str) -> Option<i64> {
+    let pieces = Pieces::parse(text).ok()?;
+    let local = pieces.date().to_datetime(pieces.time()?).duration_since(date(1970, 1, 1).at(0, 0, 0, 0));
+    let offset = SignedDuration::from_secs(pieces.to_numeric_offset()?.seconds().into());
+    (local - offset).as_micros().try_into().ok()
 }
 
 /// Parses a positive size, such as `10GB` or `1.5 GiB`, into bytes.
@@ -176,6 +186,9 @@ mod tests {
             ("2026-11-30T13:30:00+01:30", 0),
             ("2026-11-29T23:00:01-13:00", 1_000_000),
             ("2026-12-01T00:00:00+12:00", 0),
+            ("9999-12-31T00:00:00Z", 253_402_214_400_000_000 - noon),
+            ("9999-12-31T23:59:59-01:00", 253_402_304_399_000_000 - noon),
+            ("0000-01-01T00:00:00Z", -62_167_219_200_000_000 - noon),
         ] {
             assert_eq!(timestamp(text), Ok(noon + offset), "{text}");
         }

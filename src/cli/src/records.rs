@@ -3,15 +3,16 @@
 use std::collections::HashMap;
 
 use serde_json::value::{RawValue, to_raw_value};
-use stratalog::ingest::{Envelope, RecordView, write_line};
-use stratalog::{Error, Log, Reader, Record, SeqId, StreamId, WithForks};
+use stratalog::ingest::{Envelope, Ingest, RecordView, write_line};
+use stratalog::{Error, Record, SeqId, StreamId};
 
 use crate::collection::{self, Names};
 use crate::error::CliError;
 use crate::formatting::{hex, utc};
-use crate::log_directory::DirectoryArg;
 use crate::output::{self, Output};
 use crate::parse;
+use crate::reader::{self, RecordReader, Start};
+use crate::target::LogOperand;
 
 /// The human-readable form of the `unix_micros` field. `ingest` does not read it.
 const TIME: &str = "time";
@@ -106,7 +107,7 @@ const FIELDS: [&str; 12] = [
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReadArgs {
     #[command(flatten)]
-    pub(crate) dir: DirectoryArg,
+    pub(crate) log: LogOperand,
     /// Only this collection, by name or UUID
     #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
     pub(crate) collection: Option<String>,
@@ -132,7 +133,7 @@ pub(crate) struct ReadArgs {
 }
 
 impl ReadArgs {
-    fn formatter(&self, log: &Log) -> RecordFormatter {
+    fn formatter(&self, names: Names) -> RecordFormatter {
         let fields = match self.no_embedding {
             true => {
                 let visible = FIELDS.iter().filter(|field| !["embedding", "unix_micros"].contains(field));
@@ -140,30 +141,17 @@ impl ReadArgs {
             }
             false => self.fields.clone(),
         };
-        RecordFormatter {
-            fields,
-            ..RecordFormatter::new(self.raw, Names::load(log, self.collection.as_deref()))
-        }
-    }
-
-    pub(crate) fn stream(&self) -> Option<StreamId> {
-        self.collection.as_deref().map(StreamId::named)
-    }
-
-    /// Returns the first SeqId selected by `--since`.
-    pub(crate) fn first_seq_id(&self, log: &Log) -> stratalog::Result<Option<SeqId>> {
-        self.since.map(|since| log.first_seq_id_since(since)).transpose()
+        RecordFormatter { fields, ..RecordFormatter::new(self.raw, names) }
     }
 }
 
 /// Prints the records of a reader.
 pub(crate) struct RecordPrinter<'a> {
     args: &'a ReadArgs,
-    pub(crate) reader: WithForks,
+    log: &'a Ingest,
+    pub(crate) reader: RecordReader,
     formatter: RecordFormatter,
     printed: u64,
-    /// The number of leading records to omit.
-    pub(crate) omit: u64,
     /// Whether a record at or after `--until` has been read.
     reached_until: bool,
     /// Whether the user chose the first record, in which case it must not have been purged.
@@ -175,19 +163,25 @@ pub(crate) struct RecordPrinter<'a> {
 }
 
 impl<'a> RecordPrinter<'a> {
-    pub(crate) fn new(args: &'a ReadArgs, log: &Log, reader: Reader) -> Self {
-        RecordPrinter {
+    pub(crate) fn new(
+        args: &'a ReadArgs,
+        log: &'a Ingest,
+        start: Start,
+        end: Option<SeqId>,
+    ) -> Result<Self, CliError> {
+        let name = args.collection.as_deref();
+        Ok(RecordPrinter {
             args,
-            reader: reader.with_forks(),
-            formatter: args.formatter(log),
+            log,
+            reader: RecordReader::open(log, name.map(StreamId::named), start, end)?,
+            formatter: args.formatter(Names::load(log, name)?),
             printed: 0,
-            omit: 0,
             reached_until: false,
             explicit_start: false,
             skip_corrupt: false,
             found_corruption: false,
             last_error: String::new(),
-        }
+        })
     }
 
     /// Returns whether the end of the requested range has been reached.
@@ -225,7 +219,7 @@ impl<'a> RecordPrinter<'a> {
             }
             return Ok(());
         }
-        let is_lost = matches!(error, Error::Gone { .. });
+        let is_lost = reader::is_lost(&error);
         let is_corrupt = error.is_corruption();
         let text = error.to_string();
         // A repeated error means that the reader cannot advance.
@@ -248,9 +242,9 @@ impl<'a> RecordPrinter<'a> {
         if self.reached_until {
             return Ok(());
         }
-        if self.omit > 0 {
-            self.omit -= 1;
-            return Ok(());
+        // A remote listing includes unnamed collections, so one that is missing was created since.
+        if self.log.log().is_none() && !self.formatter.names.contains(record.stream) {
+            self.formatter.names = Names::load(self.log, None)?;
         }
         self.printed += 1;
         out.bytes(self.formatter.line(record)?)
@@ -258,16 +252,14 @@ impl<'a> RecordPrinter<'a> {
 
     /// Explains empty output caused by a purged or missing collection. A missing collection is an error
     /// unless `follow` is set.
-    pub(crate) fn explain_empty(&self, log: &Log, follow: bool) -> Result<(), CliError> {
-        let (Some(name), Some(stream), 0) = (&self.args.collection, self.args.stream(), self.printed) else {
-            return Ok(());
+    pub(crate) fn explain_empty(&self, follow: bool) -> Result<(), CliError> {
+        let (Some(name), 0) = (&self.args.collection, self.printed) else { return Ok(()) };
+        let status = match follow {
+            true => collection::note_if_unknown(self.log, name, self.args.log.target().location)?,
+            false => collection::check_exists(self.log, name)?,
         };
-        match follow {
-            true => collection::note_if_unknown(log, name, &self.args.dir)?,
-            false => collection::check_exists(log, name)?,
-        }
         let has_range = self.explicit_start || self.args.since.or(self.args.until).is_some();
-        if let Some(point) = log.purge_point(stream).filter(|_| !has_range) {
+        if let Some(point) = status.purged.filter(|_| !has_range) {
             output::note(format_args!("collection {name} was purged up to SeqId {}", point.seq_id));
         }
         Ok(())

@@ -1,11 +1,10 @@
 //! The `cat` command.
 
-use std::ops::Bound;
-
-use stratalog::{Log, LogOffset, Reader, SeqId};
+use stratalog::{LogOffset, SeqId};
 
 use crate::error::{CliError, Exit};
 use crate::output::Output;
+use crate::reader::Start;
 use crate::records::{ReadArgs, RecordPrinter};
 use crate::{log_directory, parse};
 
@@ -39,8 +38,17 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
-    let log = log_directory::open_read_only(&args.read.dir)?;
-    let mut printer = RecordPrinter::new(&args.read, &log, reader(&log, args)?);
+    let target = args.read.log.target();
+    if args.skip_corrupt {
+        target.require_directory("--skip-corrupt")?;
+    }
+    let log = target.open_read_only()?;
+    let start = match (args.offset, args.from) {
+        (Some(offset), _) => Start::Offset(LogOffset(offset)),
+        (_, Some(first)) => Start::SeqId(SeqId(first)),
+        _ => args.read.since.map_or(Start::Oldest, Start::Time),
+    };
+    let mut printer = RecordPrinter::new(&args.read, &log, start, args.to.map(SeqId))?;
     printer.explicit_start = args.from.is_some_and(|n| n > 0) || args.offset.is_some_and(|n| n > 0);
     printer.skip_corrupt = args.skip_corrupt;
     let mut remaining = args.limit.unwrap_or(u64::MAX);
@@ -56,22 +64,10 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     }
     out.flush()?;
     if remaining > 0 && !waited && !printer.is_finished() {
-        log_directory::note_unconfirmed(&log, &args.read.dir)?;
+        log_directory::note_unconfirmed(&log, target.location)?;
     }
     if args.limit != Some(0) {
-        printer.explain_empty(&log, false)?;
+        printer.explain_empty(false)?;
     }
     Ok(if printer.found_corruption { Exit::Corrupt } else { Exit::Success })
-}
-
-fn reader(log: &Log, args: &Args) -> stratalog::Result<Reader> {
-    let from = args.from.map(SeqId).or(args.read.first_seq_id(log)?);
-    let bound = |seq_id: Option<SeqId>| seq_id.map_or(Bound::Unbounded, Bound::Included);
-    let seq_ids = (bound(from), bound(args.to.map(SeqId)));
-    match (args.read.stream(), args.offset) {
-        (None, _) => log.reader(seq_ids),
-        (Some(stream), Some(offset)) => log.stream_reader(stream, LogOffset(offset)..),
-        (Some(stream), None) if from.is_none() && args.to.is_none() => log.stream_reader(stream, ..),
-        (Some(stream), None) => log.stream_reader_by_seq_id(stream, seq_ids),
-    }
 }

@@ -7,17 +7,20 @@ use stratalog::CompactOptions;
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, quantity};
-use crate::log_directory::{FreedSpace, LogArgs};
+use crate::log_directory::{FreedSpace, usage_change};
 use crate::output::Output;
+use crate::target::ReportArgs;
 
 /// Rewrite segments to reclaim the space used by dead records.
 ///
 /// Purged records, deleted collections and obsolete metadata are erased from every segment, except those
-/// skipped by --min-garbage-ratio. Live records keep their SeqIds and log offsets. Takes the write lock.
+/// skipped by --min-garbage-ratio. Live records keep their SeqIds and log offsets.
+///
+/// On a directory, this command takes the write lock.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) log: LogArgs,
+    pub(crate) log: ReportArgs,
     /// Skip segments whose fraction of dead bytes is below this ratio (0 to 1)
     #[arg(long, value_name = "RATIO", default_value_t = 0.0, allow_negative_numbers = true)]
     min_garbage_ratio: f64,
@@ -33,26 +36,56 @@ struct Summary {
     /// The number of rewritten segments that were merged into their predecessor.
     merged_segments: u64,
     #[serde(flatten)]
-    freed: FreedSpace,
+    usage: Usage,
     /// Errors for segments that were skipped because they are corrupt.
     corrupt: Vec<String>,
     /// Remaining `.aside` files, which may still contain dead records.
     quarantined: Vec<String>,
+    removed_quarantined: Vec<String>,
+}
+
+/// Disk usage before and after the compaction.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum Usage {
+    Measured(FreedSpace),
+    /// The server's report. A database reports zeros.
+    Reported {
+        freed_segments: u64,
+        bytes_before: u64,
+        bytes_after: u64,
+    },
+}
+
+impl Usage {
+    fn bytes(&self) -> (u64, u64) {
+        let (Usage::Measured(FreedSpace { bytes_before, bytes_after, .. })
+        | Usage::Reported { bytes_before, bytes_after, .. }) = *self;
+        (bytes_before, bytes_after)
+    }
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let options = CompactOptions::new()
         .min_garbage_ratio(args.min_garbage_ratio)
         .remove_quarantined(args.remove_quarantined);
-    let (report, freed) = FreedSpace::measure(&args.log.dir, |log| Ok(log.compact(&options)?))?;
+    let (report, freed) = args.log.target().remove_records(|log| Ok(log.compact(&options)?))?;
     let exit = if report.corrupt_segments.is_empty() { Exit::Success } else { Exit::Corrupt };
+    let reported = Usage::Reported {
+        freed_segments: report.freed,
+        bytes_before: report.bytes_before,
+        bytes_after: report.bytes_after,
+    };
+    let usage = freed.map_or(reported, Usage::Measured);
+    let (before, after) = usage.bytes();
     let summary = Summary {
-        freed_bytes: freed.bytes_before.saturating_sub(freed.bytes_after),
+        freed_bytes: before.saturating_sub(after),
         rewritten_segments: report.rewritten,
         merged_segments: report.merged,
-        freed,
+        usage,
         corrupt: report.corrupt_segments,
         quarantined: report.quarantined,
+        removed_quarantined: report.removed_quarantined,
     };
     out.result(args.log.json, &summary)?;
     Ok(exit)
@@ -60,11 +93,18 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "freed    {}; {}", bytes(self.freed_bytes), self.freed.usage_change())?;
+        if let Usage::Reported { bytes_before: 0, .. } = self.usage {
+            return writeln!(f, "deleted the rows of purged records; the database reuses their space");
+        }
+        let (before, after) = self.usage.bytes();
+        writeln!(f, "freed    {}; {}", bytes(self.freed_bytes), usage_change(before, after))?;
         let rewritten = quantity(self.rewritten_segments, "segment");
         writeln!(f, "rewrote  {rewritten} ({} merged)", count(self.merged_segments))?;
         for error in &self.corrupt {
             writeln!(f, "skipped  {error}")?;
+        }
+        for file in &self.removed_quarantined {
+            writeln!(f, "removed  {file}")?;
         }
         for file in &self.quarantined {
             writeln!(f, "kept     {file}, which may contain dead records; --remove-quarantined removes it")?;

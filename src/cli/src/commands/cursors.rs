@@ -4,24 +4,26 @@ use std::fmt;
 
 use serde::Serialize;
 use serde_json::json;
-use stratalog::{Cursor, Error, Log, SeqId, StreamId};
+use stratalog::ingest::{self, Ingest};
+use stratalog::{Cursor, Error, SeqId, StreamId};
 
 use crate::collection::Names;
 use crate::error::{CliError, Exit};
 use crate::formatting::{count, escape_control, quantity, table};
-use crate::log_directory::{self, LogArgs};
+use crate::log_directory;
 use crate::output::Output;
+use crate::target::ReportArgs;
 use crate::{collection, parse};
 
 /// List, move or drop consumer cursors.
 ///
 /// A cursor records the last SeqId that a consumer has applied. `purge --consumed` removes the records that
 /// every cursor of a collection has passed. Listing is read-only and can run alongside a writer; moving or
-/// dropping a cursor takes the write lock.
+/// dropping a cursor in a directory takes the write lock.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) log: LogArgs,
+    pub(crate) log: ReportArgs,
     /// Only this collection, by name or UUID
     #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
     pub(crate) collection: Option<String>,
@@ -75,47 +77,47 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 }
 
 fn list(args: &Args, out: &mut Output, stream: Option<StreamId>) -> Result<(), CliError> {
-    let log = log_directory::open_read_only(&args.log.dir)?;
-    let selected = stream.map_or_else(|| log.cursors(), |stream| log.stream_cursors(stream));
-    let mut cursors: Vec<CursorInfo> = Vec::new();
-    let mut stream_end = (None, 0);
-    let names = Names::load(&log, args.collection.as_deref());
-    for cursor in selected {
-        // Cursors are sorted by stream, so each stream is looked up once.
-        if stream_end.0 != Some(cursor.stream) {
-            stream_end = (Some(cursor.stream), collection::last_log_offset(&log, cursor.stream)?);
-        }
-        cursors.push(CursorInfo::new(cursor, stream_end.1, &names));
+    let log = args.log.target().open_read_only()?;
+    let mut selected = match stream {
+        Some(stream) => log.cursors(stream)?,
+        None => log.status()?.cursors,
+    };
+    selected.sort_by(|a, b| (a.stream, &a.name).cmp(&(b.stream, &b.name)));
+    let names = Names::load(&log, args.collection.as_deref())?;
+    let mut cursors = Vec::new();
+    for group in selected.chunk_by(|a, b| a.stream == b.stream) {
+        let stream_end = log.log_offsets(group[0].stream)?.end.previous().0;
+        cursors.extend(group.iter().map(|cursor| CursorInfo::new(cursor.clone(), stream_end, &names)));
     }
     if let Some(name) = args.collection.as_ref().filter(|_| cursors.is_empty()) {
         collection::check_exists(&log, name)?;
     }
     out.result(args.log.json, &CursorList { cursors })?;
     out.flush()?;
-    log_directory::note_unconfirmed(&log, &args.log.dir)
+    log_directory::note_unconfirmed(&log, args.log.target().location)
 }
 
 fn move_cursor(
     args: &Args,
     out: &mut Output,
-    change: impl FnOnce(&Log) -> stratalog::Result<Cursor>,
+    change: impl FnOnce(&Ingest) -> ingest::Result<Cursor>,
 ) -> Result<(), CliError> {
-    let log = log_directory::open_writable(&args.log.dir)?;
+    let log = args.log.target().open_writable()?;
     let cursor = change(&log).map_err(|error| match &error {
         // A cursor points at the last applied record, so the purge point itself is a valid target.
-        Error::Purged { seq_id, .. } => {
+        ingest::Error::Log(Error::Purged { seq_id, .. }) => {
             CliError::failed(error.to_string()).help(format!("move it to SeqId {seq_id} or later"))
         }
         _ => error.into(),
     })?;
-    let stream_end = collection::last_log_offset(&log, cursor.stream)?;
-    let names = Names::load(&log, args.collection.as_deref());
+    let stream_end = log.log_offsets(cursor.stream)?.end.previous().0;
+    let names = Names::load(&log, args.collection.as_deref())?;
     log.close()?;
     out.result(args.log.json, &CursorInfo::new(cursor, stream_end, &names))
 }
 
 fn drop_cursor(args: &Args, out: &mut Output, stream: StreamId, name: &str) -> Result<(), CliError> {
-    let log = log_directory::open_writable(&args.log.dir)?;
+    let log = args.log.target().open_writable()?;
     let existed = log.drop_cursor(stream, name)?;
     log.close()?;
     if !existed {

@@ -3,22 +3,25 @@
 use std::fmt;
 
 use serde::Serialize;
-use stratalog::{Log, StreamId};
+use stratalog::StreamId;
+use stratalog::ingest::{Ingest, Producer as _};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{count, escape_control, list, quantity};
-use crate::log_directory::{self, FreedSpace, LogArgs};
+use crate::log_directory::FreedSpace;
 use crate::output::Output;
+use crate::target::ReportArgs;
 use crate::{collection, parse};
 
 /// Delete a collection, including its records and cursors.
 ///
 /// SeqIds and log offsets are not reused if the collection is written to again. Without --yes, this is a
-/// dry run. With --yes, it takes the write lock.
+/// dry run. With --yes, it takes the write lock of a directory. Run `compact` afterwards to erase the
+/// records from disk.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) log: LogArgs,
+    pub(crate) log: ReportArgs,
     /// The collection, by name or UUID
     #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
     pub(crate) collection: String,
@@ -42,27 +45,26 @@ struct Summary<'a> {
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let name = args.collection.as_str();
     let stream = StreamId::named(name);
-    let summarize = |log: &Log| {
-        collection::check_exists(log, name)?;
-        let last = collection::last_log_offset(log, stream)?;
+    let summarize = |log: &Ingest| {
+        let status = collection::check_exists(log, name)?;
         Ok::<_, CliError>(Summary {
             done: args.yes,
             collection: name,
-            records: last.saturating_sub(collection::purged_log_offset(log, stream)),
-            cursors: log.stream_cursors(stream).into_iter().map(|cursor| cursor.name).collect(),
-            last_seq_id: log.stream(stream)?.map_or(0, |stats| stats.last_seq_id.0),
+            records: collection::live_records(&status),
+            cursors: log.cursor_names(stream)?,
+            last_seq_id: status.newest_seq_id.0,
             freed: None,
         })
     };
     let summary = if args.yes {
-        let (summary, freed) = FreedSpace::measure(&args.log.dir, |log| {
+        let (summary, freed) = args.log.target().remove_records(|log| {
             let summary = summarize(log)?;
-            log.delete_stream(stream)?;
+            log.delete_log(stream)?;
             Ok(summary)
         })?;
-        Summary { freed: Some(freed), ..summary }
+        Summary { freed, ..summary }
     } else {
-        summarize(&log_directory::open_read_only(&args.log.dir)?)?
+        summarize(&args.log.target().open_read_only()?)?
     };
     out.result(args.log.json, &summary)?;
     Ok(Exit::Success)
@@ -76,6 +78,7 @@ impl fmt::Display for Summary<'_> {
         writeln!(f, "{verb} {records} from {name}, up to SeqId {last} (cursors: {})", list(&self.cursors))?;
         match &self.freed {
             Some(freed) => write!(f, "{freed}"),
+            None if self.done => Ok(()),
             None => writeln!(f, "nothing was changed; pass --yes to delete the collection"),
         }
     }

@@ -67,7 +67,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
             }
         };
         let demo = Demo { log: log.clone(), acks, output_file, input_path, input, stop: stop.clone() };
-        demo.run(out).map_err(|error| error.in_directory(&demo.log))
+        demo.run(out).map_err(|error| error.in_log(&demo.log))
     })();
     let stopped = stop.received();
     match (&result, &args.dir) {

@@ -7,18 +7,20 @@ use stratalog::{Error, LogOffset, StreamId};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{count, escape_control, list, quantity};
-use crate::log_directory::{self, LogArgs};
 use crate::output::Output;
+use crate::target::ReportArgs;
 use crate::{collection, parse};
 
-/// Fork a collection without copying its records.
+/// Fork a collection. Unless the log is in PostgreSQL, no records are copied.
 ///
 /// The new collection inherits the source's records, SeqIds, log offsets and cursors. After that, the two
-/// are independent: purging or deleting one does not affect the other. Takes the write lock.
+/// are independent: purging or deleting one does not affect the other.
+///
+/// On a directory, this command takes the write lock.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) log: LogArgs,
+    pub(crate) log: ReportArgs,
     /// Source collection, by name or UUID
     #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
     pub(crate) collection: String,
@@ -42,23 +44,24 @@ struct Summary<'a> {
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let (name, to) = (args.collection.as_str(), args.to.as_str());
-    let log = log_directory::open_writable(&args.log.dir)?;
+    let log = args.log.target().open_writable()?;
     collection::check_exists(&log, name)?;
     let stream = StreamId::named(to);
-    let last = match log.fork(StreamId::named(name), stream, LogOffset(args.offset)) {
+    let last = match log.fork_log(StreamId::named(name), stream, LogOffset(args.offset)).map_err(Error::from)
+    {
         Err(Error::StreamExists { .. }) => {
             let message = format!("collection {to:?} already exists");
             return Err(CliError::failed(message).suggest("stat --streams", "lists the collections"));
         }
         last => last?,
     };
-    log.name_stream(to)?;
+    log.name_collection(to)?;
     let summary = Summary {
         collection: name,
         to,
-        records: last.0.saturating_sub(collection::purged_log_offset(&log, stream)),
+        records: last.0.saturating_sub(log.log_offsets(stream)?.start.previous().0),
         last_log_offset: last.0,
-        cursors: log.stream_cursors(stream).into_iter().map(|cursor| cursor.name).collect(),
+        cursors: log.cursor_names(stream)?,
     };
     log.close()?;
     out.result(args.log.json, &summary)?;

@@ -49,32 +49,46 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Runs the command, adding the log directory and collection name to any error.
+    /// Runs the command, adding the location and collection name to any error.
     pub(crate) fn run(&self, out: &mut Output) -> Result<Exit, CliError> {
-        let (result, dir, collection): (_, &Path, _) = match self {
-            Self::Ingest(args) => (ingest::run(args, out), &args.dir, args.collection.as_ref()),
-            Self::Cat(args) => (cat::run(args, out), &args.read.dir, args.read.collection.as_ref()),
-            Self::Tail(args) => (tail::run(args, out), &args.read.dir, args.read.collection.as_ref()),
-            Self::Subscribe(args) => (subscribe::run(args, out), &args.dir, Some(&args.collection)),
-            Self::Cursors(args) => (cursors::run(args, out), &args.log.dir, args.collection.as_ref()),
-            Self::Purge(args) => (purge::run(args, out), &args.log.dir, args.collection.as_ref()),
-            Self::Delete(args) => (delete::run(args, out), &args.log.dir, Some(&args.collection)),
-            Self::Fork(args) => (fork::run(args, out), &args.log.dir, Some(&args.collection)),
-            Self::Compact(args) => (compact::run(args, out), &args.log.dir, None),
-            Self::Stat(args) => (stat::run(args, out), &args.log.dir, None),
+        let (result, location, collection): (_, &Path, _) = match self {
+            Self::Ingest(args) => {
+                (ingest::run(args, out), args.log.target().location, args.collection.as_ref())
+            }
+            Self::Cat(args) => {
+                (cat::run(args, out), args.read.log.target().location, args.read.collection.as_ref())
+            }
+            Self::Tail(args) => {
+                (tail::run(args, out), args.read.log.target().location, args.read.collection.as_ref())
+            }
+            Self::Subscribe(args) => {
+                (subscribe::run(args, out), args.log.target().location, Some(&args.collection))
+            }
+            Self::Cursors(args) => {
+                (cursors::run(args, out), args.log.target().location, args.collection.as_ref())
+            }
+            Self::Purge(args) => {
+                (purge::run(args, out), args.log.target().location, args.collection.as_ref())
+            }
+            Self::Delete(args) => {
+                (delete::run(args, out), args.log.target().location, Some(&args.collection))
+            }
+            Self::Fork(args) => (fork::run(args, out), args.log.target().location, Some(&args.collection)),
+            Self::Compact(args) => (compact::run(args, out), args.log.target().location, None),
+            Self::Stat(args) => (stat::run(args, out), args.log.target().location, None),
             Self::Inspect(args) => (inspect::run(args, out), args.dir(), None),
             Self::Verify(args) => (verify::run(args, out), &args.log.dir, None),
             Self::Recover(args) => (recover::run(args, out), &args.log.dir, None),
             Self::Repair(args) => (repair::run(args, out), &args.log.dir, None),
-            Self::Snapshot(args) => (snapshot::run(args, out), &args.dir, None),
+            Self::Snapshot(args) => (snapshot::run(args, out), args.log.target().location, None),
             Self::Restore(args) => (restore::run(args, out), &args.dir, None),
             Self::Serve(args) => return serve::run(args),
             Self::Bench(args) => return bench::run(args, out),
             Self::Demo(args) => return demo::run(args, out),
         };
         result.map_err(|error| match collection {
-            Some(name) => error.in_collection(name).in_directory(dir),
-            None => error.in_directory(dir),
+            Some(name) => error.in_collection(name).in_log(location),
+            None => error.in_log(location),
         })
     }
 }

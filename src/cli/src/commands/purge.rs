@@ -4,24 +4,27 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::Serialize;
-use stratalog::{Log, Retention, SeqId, StreamId};
+use stratalog::ingest::{Ingest, Producer as _};
+use stratalog::{Retention, SeqId, StreamId};
 
 use crate::error::{CliError, Exit};
 use crate::formatting::{count, escape_control, quantity};
-use crate::log_directory::{FreedSpace, LogArgs};
+use crate::log_directory::FreedSpace;
 use crate::output::{self, Output};
+use crate::target::ReportArgs;
 use crate::{collection, parse};
 
 /// Remove old records and free empty segments.
 ///
 /// Without --collection, removes the oldest records across all collections. A purge never passes a cursor.
-/// A segment is freed once it has no live records; `stat --segments` shows what pins each one. Takes the
-/// write lock.
+/// A segment is freed once it has no live records; `stat --segments` shows what pins each one.
+///
+/// On a directory, this command takes the write lock.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("upto").required(true))]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) log: LogArgs,
+    pub(crate) log: ReportArgs,
     /// The collection, by name or UUID
     #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
     #[arg(required_unless_present_any = ["older_than", "keep_bytes"])]
@@ -47,7 +50,7 @@ pub(crate) struct Args {
 struct LogSummary {
     purged_records: u64,
     #[serde(flatten)]
-    freed: FreedSpace,
+    freed: Option<FreedSpace>,
 }
 
 /// The result of purging one collection.
@@ -60,33 +63,32 @@ struct CollectionSummary<'a> {
     /// The number of records purged by this command.
     purged_records: u64,
     #[serde(flatten)]
-    freed: FreedSpace,
+    freed: Option<FreedSpace>,
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let retention = Retention::new().max_age(args.older_than);
     let Some(name) = args.collection.as_deref() else {
         let retention = retention.max_log_bytes(args.keep_bytes);
-        let purge = |log: &Log| Ok(log.apply_retention(&retention, None)?);
-        let (purged_records, freed) = FreedSpace::measure(&args.log.dir, purge)?;
+        let purge = |log: &Ingest| Ok(log.apply_retention(&retention, None)?);
+        let (purged_records, freed) = args.log.target().remove_records(purge)?;
         out.result(args.log.json, &LogSummary { purged_records, freed })?;
         return Ok(Exit::Success);
     };
     let stream = StreamId::named(name);
-    let ((before, point), freed) = FreedSpace::measure(&args.log.dir, |log| {
-        collection::check_exists(log, name)?;
-        let before = collection::purged_log_offset(log, stream);
-        if args.consumed && log.stream_cursors(stream).is_empty() {
+    let ((before, point), freed) = args.log.target().remove_records(|log| {
+        let before = collection::check_exists(log, name)?.log_offsets.start.previous().0;
+        if args.consumed && log.cursor_names(stream)?.is_empty() {
             output::note(format_args!("collection {name} has no cursor, so --consumed purges nothing"));
         }
         match args.to {
-            Some(to) => log.purge(stream, SeqId(to)).map(|_| ())?,
-            None if args.consumed => log.purge_consumed(stream).map(|_| ())?,
+            Some(to) => log.purge_upto(stream, SeqId(to)).map(|_| ())?,
+            None if args.consumed => log.purge_log(stream).map(|_| ())?,
             None => {
                 log.apply_retention(&retention.max_stream_bytes(args.keep_bytes), Some(stream)).map(|_| ())?
             }
         }
-        Ok((before, log.purge_point(stream)))
+        Ok((before, log.collection(stream)?.purged))
     })?;
     let summary = CollectionSummary {
         collection: name,
@@ -102,7 +104,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 impl fmt::Display for LogSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "purged   {}", quantity(self.purged_records, "record"))?;
-        write!(f, "{}", self.freed)
+        self.freed.iter().try_for_each(|freed| write!(f, "{freed}"))
     }
 }
 
@@ -117,6 +119,6 @@ impl fmt::Display for CollectionSummary<'_> {
                 writeln!(f, "purged   {name} up to SeqId {seq_id}: {records} ({total} in total)")?;
             }
         }
-        write!(f, "{}", self.freed)
+        self.freed.iter().try_for_each(|freed| write!(f, "{freed}"))
     }
 }

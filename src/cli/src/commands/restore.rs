@@ -29,9 +29,9 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let snapshot =
-        log_directory::open_read_only(&args.snapshot).map_err(|error| error.in_directory(&args.snapshot))?;
+        log_directory::open_read_only(&args.snapshot).map_err(|error| error.in_log(&args.snapshot))?;
     let report = copy(&snapshot, &args.dir, SnapshotOptions::new().create_new())
-        .map_err(|error| error.in_directory(&args.snapshot))?;
+        .map_err(|error| error.in_log(&args.snapshot))?;
     out.result(args.json, &CopySummary { directory: &args.dir, report })?;
     Ok(Exit::Success)
 }

@@ -13,6 +13,7 @@ use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, quantity};
 use crate::log_directory;
 use crate::output::Output;
+use crate::target::LogFlag;
 
 /// Take a consistent snapshot of a log, even while it is being written.
 ///
@@ -21,11 +22,12 @@ use crate::output::Output;
 /// is written. The new snapshot is verified and then replaces the old one atomically.
 ///
 /// An interrupted run leaves TARGET.partial behind. Run the command again to resume.
+///
+/// A service sends the whole log each time. For a log in PostgreSQL, use the database's backup tools.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Log directory
-    #[arg(long, value_name = "DIR")]
-    pub(crate) dir: PathBuf,
+    #[command(flatten)]
+    pub(crate) log: LogFlag,
     /// Destination: a new or empty directory, or an earlier snapshot of the log
     #[arg(value_name = "TARGET")]
     target: PathBuf,
@@ -35,8 +37,12 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
-    let log = log_directory::open_read_only(&args.dir)?;
-    let report = copy(&log, &args.target, SnapshotOptions::new())?;
+    log_directory::check_is_path(&args.target)?;
+    let log = args.log.target().open_read_only()?;
+    let report = match log.log() {
+        Some(local) => copy(local, &args.target, SnapshotOptions::new())?,
+        None => log.snapshot(&args.target)?,
+    };
     out.result(args.json, &CopySummary { directory: &args.target, report })?;
     Ok(Exit::Success)
 }

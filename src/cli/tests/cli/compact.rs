@@ -25,9 +25,7 @@ fn documents(collections: std::ops::Range<u32>, count: u32, round: u32) -> Vec<u
 
 /// Returns the files that still contain a collection's marker.
 fn files_with(dir: &str, collection: u32) -> Vec<String> {
-    let pattern = format!("collection-{collection}-end");
-    let output = std::process::Command::new("grep").args(["-r", "-a", "-l", &pattern, dir]).output().unwrap();
-    String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()
+    files_containing(dir, &format!("collection-{collection}-end"))
 }
 
 fn disk_usage(dir: &str) -> u64 {

@@ -221,9 +221,10 @@ fn connection_string_is_rejected_without_leaking_password() {
     assert!(run(&["snapshot", "--dir", "log", "backup"]).status.success());
     for address in ["postgres://log:hunter2@db/log", "host=db password=hunter2"] {
         for arguments in [
-            &["stat", address][..],
+            &["stat", "--timeout", "50ms", address][..],
             &["verify", address],
-            &["ingest", "--collection", "a", "--dir", address],
+            &["ingest", "--collection", "a", "--timeout", "50ms", "--dir", address],
+            &["ingest", "--dir", "log", address],
             &["snapshot", "--dir", "log", address],
             &["restore", "backup", "--dir", address],
             &["restore", address, "--dir", "restored"],

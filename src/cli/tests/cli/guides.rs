@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
 
+use crate::remote::Service;
 use crate::support::CliOutput;
 
 /// Runs each guide's `sh` blocks as one script, in a temporary directory with access to the sample data.
@@ -21,9 +22,12 @@ fn shell_examples_succeed() {
 
         let dir = tempfile::tempdir().unwrap();
         symlink(root.join("tests"), dir.path().join("tests")).unwrap();
+        let service = Service::start(&dir.path().join("live"));
+        let script = script.replace("http://127.0.0.1:50051", &service.url);
         let output = Command::new("bash")
             .args(["-euxo", "pipefail", "-c", &script])
             .env("PATH", format!("{}:{}", bin_dir.display(), env::var("PATH").unwrap()))
+            .env("XDG_STATE_HOME", dir.path())
             .current_dir(&dir)
             .output();
         CliOutput::from(output.unwrap()).success();

@@ -16,6 +16,7 @@ mod model;
 mod purge;
 mod purge_crash;
 mod read;
+mod remote;
 mod resume;
 mod serve;
 mod snapshot;

@@ -401,3 +401,21 @@ fn invalid_state_file_can_be_discarded() {
     run_with(&format!("ingest --dir {dir} --forget-interrupted"), &numbered(3..5)).success();
     assert_eq!(log_ids(&dir), numbered_ids(0..5));
 }
+
+#[test]
+fn resume_rejects_renamed_input() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    let [a, b, c] =
+        [("a", 0..5), ("b", 5..10), ("c", 20..25)].map(|(name, ids)| tmp.file(name, &numbered(ids)));
+    let invalid = tmp.file("invalid", &[numbered(10..15), b"?".to_vec()].concat());
+    run(&format!("ingest --dir {dir} {a} {b}")).success();
+    run_with(&format!("ingest --dir {dir} --resume"), &numbered(0..10)).fails_with(2, "same record");
+    run(&format!("ingest --dir {dir} {invalid} --batch 5")).failure(3);
+    let copy = tmp.file("b.gz", &gzip(&numbered(5..10)));
+    let fixed = tmp.file("fixed", &numbered(10..20));
+    for inputs in [tmp.arg("./a"), format!("{c} {copy}"), format!("{a} {b} {copy}"), copy, fixed] {
+        run(&format!("ingest --dir {dir} --resume {inputs}")).fails_with(2, "same record");
+    }
+    assert_eq!(log_ids(&dir), numbered_ids(0..15));
+}

@@ -73,7 +73,9 @@ impl From<Output> for CliOutput {
 }
 
 pub(crate) fn stratalog() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_stratalog"))
+    let mut command = Command::new(env!("CARGO_BIN_EXE_stratalog"));
+    command.env("XDG_STATE_HOME", env!("CARGO_TARGET_TMPDIR")).env_remove("STRATALOG_TOKEN");
+    command
 }
 
 /// Runs the CLI with whitespace-separated arguments.
@@ -232,6 +234,12 @@ pub(crate) fn signal(child: &Child, name: &str) {
 /// Reads a numeric test setting from the environment.
 pub(crate) fn env_or(name: &str, default: u32) -> u32 {
     std::env::var(name).map_or(default, |value| value.parse().unwrap())
+}
+
+/// Returns the files under `dir` that contain `pattern`.
+pub(crate) fn files_containing(dir: &str, pattern: &str) -> Vec<String> {
+    let output = Command::new("grep").args(["-r", "-a", "-l", pattern, dir]).output().unwrap();
+    String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()
 }
 
 pub(crate) fn segment_count(dir: impl AsRef<Path>) -> usize {

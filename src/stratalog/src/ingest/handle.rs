@@ -1,6 +1,7 @@
 //! [`Ingest`], which implements the ingest API once for every backend.
 
 use std::collections::BTreeMap;
+use std::collections::HashSet;
 use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::path::Path;
@@ -22,6 +23,7 @@ use crate::log::SnapshotReport;
 use crate::log::metadata::check_stream_name;
 use crate::log::metadata::cursors::check_cursor_name;
 use crate::log::stats::CompactReport;
+use crate::sync::Mutex;
 use crate::{
     Appended, Backlog, Batch, CommitObserver, CompactOptions, Cursor, Error as LogError, Log, LogOffset,
     PermanentError, ProducerId, Pull, PullOptions, PurgePoint, Record, Resource, Retention, SeqId, StreamId,
@@ -31,6 +33,9 @@ use crate::{
 /// The number of collections that a backend continues at once. A local log must fit their purge points and
 /// cursors in one frame.
 const CONTINUE_CHUNK: usize = 1 << 17;
+
+/// The maximum number of names that a handle remembers having registered.
+const MAX_CACHED_NAMES: usize = 100_000;
 
 /// A handle to a log of operation records, stored locally, in the log service or in PostgreSQL.
 ///
@@ -75,6 +80,8 @@ struct Inner {
     backend: Arc<dyn Backend>,
     source: Source,
     options: ConsumerOptions,
+    /// The collections that this handle has named.
+    named: Mutex<HashSet<StreamId>>,
 }
 
 /// The source of records for subscriptions.
@@ -105,13 +112,25 @@ impl Ingest {
     pub fn new(backend: Arc<dyn Backend>, cache: Arc<StatusCache>, options: ConsumerOptions) -> Result<Self> {
         let feed = CachedFeed { backend: Arc::clone(&backend), cache };
         let subscriptions = Subscriptions::new(Arc::new(feed.clone()), &options.hub)?;
-        Ok(Ingest(Arc::new(Inner { subscriptions, backend, source: Source::Remote(feed), options })))
+        Ok(Ingest(Arc::new(Inner {
+            subscriptions,
+            backend,
+            source: Source::Remote(feed),
+            options,
+            named: Mutex::default(),
+        })))
     }
 
     pub(super) fn local(log: Log, options: ConsumerOptions) -> crate::Result<Self> {
         let backend = Arc::new(LocalBackend::new(log.clone()));
         let subscriptions = Subscriptions::new(Arc::new(log.clone()), &options.hub)?;
-        Ok(Ingest(Arc::new(Inner { subscriptions, backend, source: Source::Local(log), options })))
+        Ok(Ingest(Arc::new(Inner {
+            subscriptions,
+            backend,
+            source: Source::Local(log),
+            options,
+            named: Mutex::default(),
+        })))
     }
 
     /// Returns the underlying log if it is local. Records appended directly to it also reach subscribers.
@@ -331,6 +350,7 @@ impl Ingest {
     ///
     /// This does not create the collection, and deleting the collection does not remove its name. A name that
     /// is a UUID is not stored. A log directory saves names in the background; see [`Log::name_stream`].
+    /// The handle caches the names that it has registered, so this is cheap to call before each submit.
     ///
     /// # Errors
     /// Returns [`LogError::OutOfRange`] if the name is empty, and [`LogError::Limit`] if it exceeds 255
@@ -338,10 +358,16 @@ impl Ingest {
     pub fn name_collection(&self, name: &str) -> Result<StreamId> {
         let backend = self.backend()?;
         check_stream_name(name)?;
-        if name.parse::<StreamId>().is_err() {
+        let id = StreamId::named(name);
+        if name.parse::<StreamId>().is_err() && !self.0.named.lock().contains(&id) {
             backend.name_collection(name)?;
+            let mut named = self.0.named.lock();
+            if named.len() == MAX_CACHED_NAMES {
+                named.clear();
+            }
+            named.insert(id);
         }
-        Ok(StreamId::named(name))
+        Ok(id)
     }
 
     /// Returns the sequence number of a producer's last batch, or `None` if it is unknown or has expired.

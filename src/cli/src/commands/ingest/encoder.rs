@@ -86,6 +86,13 @@ impl Encoder {
         Ok(self.last.1)
     }
 
+    /// Returns the stream and checksum of a line's record, or `None` if the line is invalid.
+    pub(super) fn identify(&mut self, line: &[u8], location: &Location) -> Option<(StreamId, u32)> {
+        let mut payload = Vec::new();
+        let stream = self.encode_line(line, location, &mut payload).ok()?;
+        Some((stream, RecordsChecksum::single(stream, &payload)))
+    }
+
     /// Encodes a chunk, starting a new batch whenever the collection changes.
     ///
     /// # Errors

@@ -84,6 +84,9 @@ pub(super) fn check(name: &OsStr) -> Result<Option<u64>, CliError> {
         return Ok(None);
     }
     let path = Path::new(name);
+    if !path.exists() {
+        crate::log_directory::check_is_path(path)?;
+    }
     let metadata = std::fs::metadata(path).map_err(CliError::io("open", path))?;
     if metadata.is_dir() {
         let message = format!("{} is a directory", path.display());

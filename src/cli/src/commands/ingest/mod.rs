@@ -10,35 +10,39 @@ mod pipeline;
 mod position;
 mod resume;
 pub(super) mod state;
+mod state_directory;
 mod summary;
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use stratalog::storage::{DiskStorage, Storage};
-use stratalog::{Durability, Log, LogOffset, Options, StreamId};
+use stratalog::ingest::{Ingest, IngestOptions};
+use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
+use stratalog::{Durability, LogOffset, Options, StreamId};
 
 use super::recover::RecoverySummary;
 use crate::error::{CliError, Exit};
 use crate::formatting::quantity;
 use crate::output::{self, Output};
 use crate::stop_signal::StopSignal;
+use crate::target::LogFlag;
 use crate::{log_directory, parse, progress};
 use chunks::Chunks;
 use encoder::Encoder;
-use input::{ReadControl, STDIN};
+use input::{Lines, ReadControl, STDIN};
 use pipeline::Pipeline;
 use state::{IngestState, InputFile, Recorder};
+use state_directory::StateDirectory;
 use summary::Summary;
 
 /// The default linger time when reading from a pipe.
 const PIPE_LINGER: Duration = Duration::from_millis(200);
 
-/// Append records from JSON Lines.
+/// Append records from JSON Lines, creating the log if necessary.
 ///
 /// Each non-blank line is one record. gzip and zstd compression are detected automatically.
 ///
@@ -51,9 +55,8 @@ pub(crate) struct Args {
     /// Input files, read in order; `-` or no files means standard input
     #[arg(value_name = "FILE")]
     files: Vec<OsString>,
-    /// Log directory; created if it does not exist
-    #[arg(long, value_name = "DIR")]
-    pub(crate) dir: PathBuf,
+    #[command(flatten)]
+    pub(crate) log: LogFlag,
     /// Collection for all records, by name or UUID; defaults to each line's "collection" field, or
     /// "default"
     #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
@@ -74,9 +77,9 @@ pub(crate) struct Args {
     #[arg(value_parser = parse::number_in(1..=256), allow_negative_numbers = true)]
     producers: u32,
     /// Whether an acknowledged batch survives power loss (sync), only a process crash (buffered), or power
-    /// loss after a delay (every:200ms)
-    #[arg(long, value_name = "sync|buffered|every:TIME", default_value = "sync", value_parser = durability)]
-    durability: Durability,
+    /// loss after a delay (every:200ms); only for a directory, where the default is sync
+    #[arg(long, value_name = "sync|buffered|every:TIME", value_parser = durability)]
+    durability: Option<Durability>,
     /// Skip records that an earlier ingest of the same inputs wrote, even if they have since been purged.
     /// Skipped lines are checked against the log, and new lines are appended
     #[arg(long)]
@@ -94,20 +97,21 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let names = args.names()?;
-    let inputs = check_inputs(&names)?;
+    let mut encoder = Encoder::new(args.collection.as_deref());
+    let inputs = check_inputs(&names, &mut encoder)?;
     let open_acks = |path: &PathBuf| {
         File::options().create(true).append(true).open(path).map_err(CliError::io("open", path))
     };
     let acks = args.acks.as_ref().map(open_acks).transpose()?;
     let stop = StopSignal::install()?;
-    log_directory::check_not_file(&args.dir)?;
-    let storage: Arc<dyn Storage> = Arc::new(DiskStorage::create(&args.dir)?);
-    let log = open(args, &storage)?;
-    let id = log.id().ok_or_else(|| CliError::failed("the log has no ID"))?;
-    let mut state = match IngestState::load(&storage, id, log.origin().map(|origin| origin.log_id)) {
-        Err(_) if args.forget_interrupted => IngestState::empty(&storage, id),
-        result => result?,
+    let (log, mut state) = match args.log.target().directory()? {
+        Some(dir) => open(args, dir)?,
+        None => connect(args)?,
     };
+    match state.load() {
+        Err(_) if args.forget_interrupted => {}
+        result => result?,
+    }
     let total_bytes = inputs.iter().map(|input| input.bytes).sum::<Option<u64>>();
     // A pipe may not be replayable, so stopping it with a signal still completes the run.
     let is_pipe = inputs.iter().all(|input| input.bytes.is_none());
@@ -118,18 +122,17 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let progress = progress::start(template, total_bytes);
     let linger = args.linger.or(total_bytes.is_none().then_some(PIPE_LINGER));
     let mut chunks = Chunks::start(&names, Arc::new(ReadControl::new(stop)), args.batch as usize, linger)?;
-    let mut encoder = Encoder::new(args.collection.as_deref());
     let start = resume::find_start(args, &log, &mut state, inputs, &mut chunks, &mut encoder, &progress)?;
     if let (Some(first), Some(name), 0) = (args.first_log_offset, &args.collection, start.skipped_records()) {
-        log.continue_stream_at(StreamId::named(name), LogOffset(first))?;
+        log.continue_log(StreamId::named(name), LogOffset(first))?;
     }
 
-    let (skipped, baseline) = (start.skipped_records(), log.stats().commits);
+    let (skipped, baseline) = (start.skipped_records(), log.log().map(|local| local.stats().commits));
     let started = Instant::now();
     let recorder = Mutex::new(Recorder::new(state, start.run.clone(), skipped));
     let pipeline = Pipeline::new(&log, &start, &recorder, &progress, acks);
     let (acked, result) = pipeline.run(&mut chunks, &encoder, args.producers as usize);
-    let result = result.and_then(|()| Ok(log.sync()?));
+    let result = result.and_then(|()| state::sync(&log));
     let elapsed = started.elapsed();
     drop(progress);
     let mut recorder = recorder.into_inner();
@@ -140,13 +143,13 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         }
         // The state file may count only durable records. Failing to update it is harmless, because the log
         // is authoritative.
-        if log.sync().is_ok() {
+        if state::sync(&log).is_ok() {
             let _ = recorder.end(acked.records, false);
         }
         return Err(error.help(resume_hint(acked.records, is_pipe)));
     }
     let is_interrupted = chunks.is_interrupted();
-    let summary = Summary::new(&args.dir, &log, baseline, &acked, skipped, elapsed);
+    let summary = Summary::new(args.log.target().describe(&log), &log, baseline, &acked, skipped, elapsed)?;
     // Update the state file before closing, while the write lock is still held.
     recorder.end(acked.records, !is_interrupted || is_pipe)?;
     log.close()?;
@@ -194,25 +197,57 @@ impl Args {
 }
 
 /// Checks that every input can be opened, before the log is created or modified.
-fn check_inputs(names: &[OsString]) -> Result<Vec<InputFile>, CliError> {
-    names
-        .iter()
-        .map(|name| Ok(InputFile { name: input::display_name(name), bytes: input::check(name)? }))
-        .collect()
+fn check_inputs(names: &[OsString], encoder: &mut Encoder) -> Result<Vec<InputFile>, CliError> {
+    let check = |name: &OsString| {
+        let bytes = input::check(name)?;
+        // An unreadable line is reported when the ingest reaches it.
+        let first_checksum = bytes.and_then(|_| {
+            let mut line = Vec::new();
+            let location =
+                Lines::new(std::slice::from_ref(name), Arc::default()).next_line(&mut line).ok()??;
+            encoder.identify(&line, &location).map(|(_, checksum)| checksum)
+        });
+        Ok(InputFile { name: input::display_name(name), bytes, first_checksum })
+    };
+    names.iter().map(check).collect()
 }
 
-fn open(args: &Args, storage: &Arc<dyn Storage>) -> Result<Log, CliError> {
+fn connect(args: &Args) -> Result<(Ingest, IngestState), CliError> {
+    const HINT: &str = "set XDG_STATE_HOME to a writable directory";
+    if args.durability.is_some() {
+        args.log.target().require_directory("--durability")?;
+    }
+    let log = args.log.target().connect_or_create()?;
+    let status = log.status()?;
+    let state = match StateDirectory::create(&status) {
+        Ok(directory) => {
+            IngestState::new(Arc::new(DiskStorage::create(&directory.path)?), status, Some(directory))
+        }
+        Err(error) if args.resume => return Err(error.help(HINT)),
+        Err(error) => {
+            output::note(format_args!("this ingest cannot be resumed: {error}; {HINT}"));
+            IngestState::new(Arc::new(MemoryStorage::new()), status, None)
+        }
+    };
+    Ok((log, state))
+}
+
+fn open(args: &Args, dir: &Path) -> Result<(Ingest, IngestState), CliError> {
+    log_directory::check_not_file(dir)?;
+    let storage: Arc<dyn Storage> = Arc::new(DiskStorage::create(dir)?);
     let options = Options::new()
-        .durability(args.durability)
+        .durability(args.durability.unwrap_or(Durability::Sync))
         .max_record_bytes(encoder::MAX_RECORD_BYTES as u64)
         .max_batch_bytes(256 << 20)
         // Each ingest registers a new producer.
         .max_producers(16 << 20);
-    let log = options.open_storage(Arc::clone(storage))?;
+    let log = options.open_storage(Arc::clone(&storage))?;
     if !log.recovery().clean {
         RecoverySummary(log.recovery()).to_string().lines().for_each(output::note);
     }
-    Ok(log)
+    let log = IngestOptions::new().wrap(log)?;
+    let state = IngestState::new(storage, log.status()?, None);
+    Ok((log, state))
 }
 
 fn durability(text: &str) -> Result<Durability, String> {

@@ -1,7 +1,7 @@
 //! Producer threads that encode chunks in parallel and submit them in input order.
 //!
-//! The log always holds a prefix of the input. Chunks are submitted in ticket order, and each batch is
-//! conditional on its predecessor's sequence number, so nothing is written after a failed batch.
+//! The log always holds a prefix of the input. Chunks are submitted in ticket order, and nothing is written
+//! after a failed batch.
 
 use std::fs::File;
 use std::io::Write;
@@ -13,7 +13,8 @@ use std::time::Instant;
 use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
 use parking_lot::{Condvar, Mutex};
-use stratalog::{AppendOptions, Appended, Log, PendingAppend, ProducerId, SeqId};
+use stratalog::ingest::{Ingest, SubmitOptions};
+use stratalog::{AppendOptions, Appended, ProducerId, SeqId};
 
 use super::chunks::{Chunk, Chunks};
 use super::encoder::{Encoder, StreamBatch};
@@ -25,7 +26,7 @@ use crate::formatting;
 
 /// State shared by the producer threads.
 pub(super) struct Pipeline<'a> {
-    log: &'a Log,
+    log: &'a Ingest,
     progress: &'a ProgressBar,
     producer: ProducerId,
     recorder: &'a Mutex<Recorder>,
@@ -57,6 +58,7 @@ pub(super) struct AckStats {
     pub(super) latencies: Option<Histogram<u64>>,
     pub(super) batches: u64,
     pub(super) records: u64,
+    pub(super) bytes: u64,
     pub(super) first_seq_id: Option<SeqId>,
     pub(super) last_seq_id: Option<SeqId>,
     /// The `--acks` file.
@@ -65,7 +67,7 @@ pub(super) struct AckStats {
 
 impl<'a> Pipeline<'a> {
     pub(super) fn new(
-        log: &'a Log,
+        log: &'a Ingest,
         start: &StartPoint,
         recorder: &'a Mutex<Recorder>,
         progress: &'a ProgressBar,
@@ -151,43 +153,57 @@ impl<'a> Pipeline<'a> {
         let Some(SubmitPosition { mut position, mut last_sequence }) = self.wait_for_turn(ticket) else {
             return Ok(false);
         };
-        let name_count = (ticket == 0).then(|| self.log.stream_names().len());
+        let local = self.log.log();
+        let name_count = local.filter(|_| ticket == 0).map(|local| local.stream_names().len());
         for batch in batches {
-            self.log.name_stream(&batch.collection).map_err(|error| batch_error(batch, error))?;
+            self.log.name_collection(&batch.collection).map_err(|error| batch_error(batch, error))?;
         }
-        if let (Some(name_count), Some(first)) = (name_count, batches.first()) {
-            if self.log.stream_names().len() > name_count {
-                // Persist new names now so that readers can resolve them from the first record.
-                self.log.checkpoint()?;
-            }
-            self.recorder.lock().begin(self.log.committed(), first.first_checksum)?;
+        if let Some((local, name_count)) = local.zip(name_count)
+            && local.stream_names().len() > name_count
+        {
+            // Persist new names now so that readers can resolve them from the first record.
+            local.checkpoint()?;
         }
-        let mut pending: Vec<(PendingAppend, Instant)> = Vec::with_capacity(batches.len());
+        if let (0, Some(first)) = (ticket, batches.first()) {
+            let committed = self.log.collection(first.stream)?.committed;
+            self.recorder.lock().begin(committed, first.first_checksum)?;
+        }
+        let mut pending = Vec::with_capacity(batches.len());
         for batch in batches {
             let started = Instant::now();
             position.advance_batch(batch.batch.len() as u64, &batch.checksum)?;
-            let options = AppendOptions::new().producer(self.producer, position.sequence());
-            let options = options.last_sequence(last_sequence);
-            let submitted = self.log.submit_with(batch.stream, &batch.batch, &options);
-            pending.push((submitted.map_err(|error| batch_error(batch, error))?, started));
-            last_sequence = Some(position.sequence());
+            let sequence = position.sequence();
+            if let Some(local) = local {
+                // The batch is conditional on its predecessor, so both can be in flight.
+                let options =
+                    AppendOptions::new().producer(self.producer, sequence).last_sequence(last_sequence);
+                let submitted = local.submit_with(batch.stream, &batch.batch, &options);
+                pending.push((submitted.map_err(|error| batch_error(batch, error))?, started));
+            } else {
+                // A server that rejects a batch still accepts the next, so only one may be in flight.
+                let options = SubmitOptions::new().producer(self.producer, sequence);
+                let appended = self.log.submit_batch(batch.stream, &batch.batch, &options);
+                self.record_ack(batch, appended.map_err(|error| batch_error(batch, error))?, started)?;
+            }
+            last_sequence = Some(sequence);
         }
         self.pass_turn(ticket, SubmitPosition { position, last_sequence });
         for (batch, (pending, started)) in batches.iter().zip(pending) {
             let appended = pending.wait().map_err(|error| batch_error(batch, error))?;
-            self.record_ack(appended, started)?;
+            self.record_ack(batch, appended, started)?;
         }
         self.recorder.lock().record_ack(self.log)?;
         Ok(true)
     }
 
-    fn record_ack(&self, appended: Appended, started: Instant) -> Result<(), CliError> {
+    fn record_ack(&self, batch: &StreamBatch, appended: Appended, started: Instant) -> Result<(), CliError> {
         let mut stats = self.stats.lock();
         if let Some(latencies) = &mut stats.latencies {
             // The histogram resizes itself, so every value is in range.
             let _ = latencies.record(started.elapsed().as_nanos() as u64);
         }
         stats.batches += 1;
+        stats.bytes += batch.batch.frame_bytes() as u64;
         stats.records += u64::from(appended.count);
         // Producers may report their batches out of order.
         let first = stats.first_seq_id.unwrap_or(appended.first_seq_id);
@@ -237,8 +253,8 @@ impl<'a> Pipeline<'a> {
 }
 
 /// Adds the batch's line range to an error.
-fn batch_error(batch: &StreamBatch, error: stratalog::Error) -> CliError {
-    CliError::from(error).context(format!("{} to {}", batch.first, batch.last.line))
+fn batch_error(batch: &StreamBatch, error: impl Into<CliError>) -> CliError {
+    error.into().context(format!("{} to {}", batch.first, batch.last.line))
 }
 
 /// Fails the pipeline if a producer panics, so that the others do not wait forever.

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use indicatif::ProgressBar;
+use stratalog::ingest::Ingest;
 use stratalog::{Error, Log, ProducerId, Reader, Record, SeqId, StreamId};
 use uuid::Uuid;
 
@@ -12,7 +13,7 @@ use super::encoder::Encoder;
 use super::input::{Location, STDIN};
 use super::position::{InputPosition, RecordsChecksum};
 use super::state::{IngestState, InputFile, RESTART_HINT, Run, Session};
-use crate::collection::Names;
+use crate::collection::{self, Names};
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, quantity};
 use crate::output;
@@ -42,7 +43,7 @@ impl StartPoint {
 /// Fails if these inputs have an interrupted run that is not being resumed, or if they have changed.
 pub(super) fn find_start(
     args: &Args,
-    log: &Log,
+    log: &Ingest,
     state: &mut IngestState,
     inputs: Vec<InputFile>,
     chunks: &mut Chunks,
@@ -53,30 +54,61 @@ pub(super) fn find_start(
     if args.forget_interrupted {
         state.forget(&current);
     }
-    let Some(previous) = state.find(&current).cloned() else {
-        if args.resume {
-            if let Some(other) = state.runs().iter().rfind(|run| is_near_match(log, run, &current)) {
-                return Err(other.mismatch_error(&current));
-            }
-            output::note("nothing to resume for these inputs; starting a new ingest");
-        }
-        return Ok(StartPoint::new(current));
+    state.claim(&current)?;
+    let previous = state.find(&current).cloned();
+    let is_running = match &previous {
+        Some(previous) => !state.claim(previous)?,
+        None => false,
     };
     if !args.resume {
-        return match is_interrupted(log, &previous) {
-            true => Err(previous.interrupted_error(&args.dir)),
-            false => Ok(StartPoint::new(current)),
+        return match previous {
+            Some(previous) if !is_running && !previous.complete && has_records(log, &previous)? => {
+                Err(previous.interrupted_error(&args.log.target().describe(log)))
+            }
+            _ => Ok(StartPoint::new(current)),
         };
     }
-    if let Some(other) = state.runs().iter().rfind(|run| overlaps_added_inputs(log, run, &previous, &current))
-    {
+    if is_running {
+        let message = format!("an ingest of {} is running in another process", current.input_list());
+        return Err(CliError::new(Exit::Locked, message).help("wait for it to end"));
+    }
+    // The runs whose records could be duplicated, newest first.
+    let mut runs = Vec::new();
+    for run in state.runs().iter().rev() {
+        if has_records(log, run)? {
+            runs.push(run);
+        }
+    }
+    let Some(previous) = previous else {
+        if let Some(other) = runs.iter().find(|run| is_near_match(run, &current)) {
+            return Err(other.mismatch_error(&current));
+        }
+        let stream = check_new_run(&runs, &current, chunks, encoder)?;
+        // Another machine may have loaded this input into a remote log.
+        if let Some(stream) = stream
+            && log.log().is_none()
+            && !runs.iter().any(|run| run.collection == current.collection)
+            && collection::exists(&log.collection(stream)?)
+        {
+            let message = format!("stream {stream} exists, but this user has no record of an ingest into it");
+            return Err(CliError::new(Exit::Usage, message)
+                .help("resume on the machine that started the ingest, or omit --resume to start a new one"));
+        }
+        output::note("nothing to resume for these inputs; starting a new ingest");
+        return Ok(StartPoint::new(current));
+    };
+    if let Some(other) = runs.iter().find(|run| overlaps_added_inputs(run, &previous, &current)) {
         return Err(other.mismatch_error(&current));
     }
-    let Some(sequence) = log.last_sequence(previous.producer()) else {
-        return match previous.acknowledged {
-            0 => Ok(StartPoint::new(current)),
-            acknowledged => Err(missing_run_error(&previous, acknowledged)),
-        };
+    for added in current.inputs.iter().skip(previous.inputs.len()) {
+        check_not_renamed(&runs, added, added.first_checksum)?;
+    }
+    let Some(sequence) = log.last_sequence(previous.producer())? else {
+        if previous.acknowledged > 0 {
+            return Err(missing_run_error(&previous, previous.acknowledged));
+        }
+        check_new_run(&runs, &current, chunks, encoder)?;
+        return Ok(StartPoint::new(current));
     };
     let ingested = InputPosition::record_count(sequence);
     if ingested < previous.acknowledged {
@@ -97,42 +129,72 @@ pub(super) fn find_start(
             last_sequence: Some(sequence),
         }),
         None => {
+            check_new_run(&runs, &current, chunks, encoder)?;
             output::note("the input was replaced since the last completed ingest; starting a new one");
             Ok(StartPoint::new(current))
         }
     }
 }
 
-/// Returns whether a run wrote some records but did not finish.
-fn is_interrupted(log: &Log, run: &Run) -> bool {
-    !run.complete && (run.acknowledged > 0 || log.last_sequence(run.producer()).is_some())
+/// Returns whether a run has written any records.
+fn has_records(log: &Ingest, run: &Run) -> Result<bool, CliError> {
+    Ok(run.complete || run.acknowledged > 0 || log.last_sequence(run.producer())?.is_some())
+}
+
+/// Checks that none of `runs` has loaded an input of `current`. Returns the stream of the first record.
+fn check_new_run(
+    runs: &[&Run],
+    current: &Run,
+    chunks: &mut Chunks,
+    encoder: &mut Encoder,
+) -> Result<Option<StreamId>, CliError> {
+    for input in &current.inputs {
+        check_not_renamed(runs, input, input.first_checksum)?;
+    }
+    // The first record of a pipe is not known in advance.
+    let (Some(input), Some(chunk)) = (current.inputs.first(), chunks.next_chunk()?) else { return Ok(None) };
+    let (stream, checksum) = chunk.lines().next().and_then(|(line, at)| encoder.identify(line, at)).unzip();
+    chunks.unread(chunk);
+    check_not_renamed(runs, input, checksum)?;
+    Ok(stream)
+}
+
+/// Fails if an input of `runs` starts with the same record as `input`, whose checksum is given.
+fn check_not_renamed(runs: &[&Run], input: &InputFile, checksum: Option<u32>) -> Result<(), CliError> {
+    let Some(original) = runs.iter().find_map(|run| run.input_starting_with(checksum?)) else {
+        return Ok(());
+    };
+    let message =
+        format!("{} starts with the same record as {original}, an input of an earlier ingest", input.name);
+    Err(CliError::new(Exit::Usage, message).help(
+        "nothing was written; resume with the original name, or omit --resume to append all its records",
+    ))
 }
 
 /// Returns whether the user may have meant to resume `previous` despite giving different inputs. Standard
 /// input could contain anything, so it matches any interrupted run.
-fn is_near_match(log: &Log, previous: &Run, current: &Run) -> bool {
+fn is_near_match(previous: &Run, current: &Run) -> bool {
     let shares_input = previous.has_any(current.names());
-    match is_interrupted(log, previous) {
-        true => shares_input || [previous, current].iter().any(|run| run.names().any(|name| name == STDIN)),
-        false => shares_input && previous.complete && previous.collection == current.collection,
+    match previous.complete {
+        true => shares_input && previous.collection == current.collection,
+        false => shares_input || [previous, current].iter().any(|run| run.names().any(|name| name == STDIN)),
     }
 }
 
 /// Returns whether `other` already wrote an input that `current` adds to `previous`, which would duplicate
 /// records. Pipes read by a completed run do not count, because they now carry new data.
-fn overlaps_added_inputs(log: &Log, other: &Run, previous: &Run, current: &Run) -> bool {
+fn overlaps_added_inputs(other: &Run, previous: &Run, current: &Run) -> bool {
     let added = current.inputs.iter().skip(previous.inputs.len());
     let added = added.filter(|input| !other.complete || input.bytes.is_some());
     other.producer != previous.producer
         && other.collection == current.collection
-        && (other.complete || is_interrupted(log, other))
         && other.has_any(added.map(|input| input.name.as_str()))
 }
 
 fn missing_run_error(run: &Run, acknowledged: u64) -> CliError {
     let message = format!(
         "at least {} records of {} were acknowledged, but the log has no trace of that ingest; it was \
-         restored from an older copy or its producers were removed",
+         restored from an older copy or its producers have expired",
         count(acknowledged),
         run.input_list()
     );
@@ -152,10 +214,11 @@ fn note_size_changes(previous: &Run, current: &Run) {
 
 /// Skips the records that are already in the log and returns the position after them.
 ///
-/// All skipped records are verified by checksum, and unpurged ones are also compared individually. Returns
-/// `None` if the run completed and the first record differs, which indicates a new input.
+/// All skipped records are verified by checksum, and unpurged ones in a local log are also compared
+/// individually. Returns `None` if the run completed and the first record differs, which indicates a new
+/// input.
 fn skip(
-    log: &Log,
+    log: &Ingest,
     run: &Run,
     sequence: u64,
     chunks: &mut Chunks,
@@ -163,7 +226,7 @@ fn skip(
     progress: &ProgressBar,
 ) -> Result<Option<InputPosition>, CliError> {
     let ingested = InputPosition::record_count(sequence);
-    let mut reader = RunReader::new(log, &run.sessions);
+    let mut reader = log.log().map(|local| RunReader::new(local, &run.sessions));
     let (mut position, mut payload) = (InputPosition::default(), Vec::new());
     while position.records() < ingested {
         let Some(chunk) = chunks.next_chunk()? else {
@@ -190,14 +253,15 @@ fn skip(
                 chunks.unread(chunk.skip(0));
                 return Ok(None);
             }
-            if let Some(record) = reader.next(position.records(), stream)?
+            if let Some(reader) = &mut reader
+                && let Some(record) = reader.next(position.records(), stream)?
                 && (record.stream != stream || record.payload != payload)
             {
                 return Err(input_changed_error(describe_mismatch(
                     &record,
                     location,
                     stream,
-                    &Names::load(log, None),
+                    &Names::load(log, None)?,
                 )));
             }
             if first_differs {
@@ -215,7 +279,7 @@ fn skip(
     match position.sequence() == sequence {
         true => Ok(Some(position)),
         false => Err(input_changed_error(format!(
-            "checksum mismatch in the first {} records; a purged record differs from the input",
+            "checksum mismatch in the first {} records; the input differs from what was ingested",
             count(ingested)
         ))),
     }

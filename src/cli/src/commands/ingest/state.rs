@@ -9,9 +9,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use stratalog::ingest::{Ingest, IngestStatus};
 use stratalog::storage::{Access, Storage};
-use stratalog::{Log, LogId, ProducerId, SeqId};
+use stratalog::{Log, ProducerId, SeqId};
 
+use super::state_directory::StateDirectory;
 use crate::error::{CliError, Exit};
 use crate::output;
 
@@ -71,6 +73,8 @@ pub(super) struct InputFile {
     pub(super) name: String,
     /// The size, if the input is a regular file.
     pub(super) bytes: Option<u64>,
+    /// The checksum of the first record of a regular file, which identifies it under another name.
+    pub(super) first_checksum: Option<u32>,
 }
 
 impl Run {
@@ -101,6 +105,12 @@ impl Run {
         names.any(|name| self.names().any(|input| input == name))
     }
 
+    /// Returns the name of the input whose first record has this checksum.
+    pub(super) fn input_starting_with(&self, checksum: u32) -> Option<&str> {
+        let input = self.inputs.iter().find(|input| input.first_checksum == Some(checksum));
+        input.or(self.inputs.first().filter(|_| self.first_checksum == checksum)).map(|input| &*input.name)
+    }
+
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         self.inputs.iter().map(|input| input.name.as_str())
     }
@@ -110,8 +120,8 @@ impl Run {
     }
 
     /// Returns the error for repeating this interrupted run without `--resume`.
-    pub(super) fn interrupted_error(&self, dir: &Path) -> CliError {
-        let message = format!("an ingest of {} into {} was interrupted", self.input_list(), dir.display());
+    pub(super) fn interrupted_error(&self, log: &str) -> CliError {
+        let message = format!("an ingest of {} into {log} was interrupted", self.input_list());
         CliError::new(Exit::Usage, message)
             .help(format!("pass --resume with the same inputs to continue, {RESTART_HINT}"))
     }
@@ -129,46 +139,61 @@ impl Run {
     }
 }
 
-/// A log's state file. It is accessed through the log's storage, so it stays with the log even if the
-/// directory is renamed.
+/// A log's state file. That of a local log is accessed through the log's storage, so it stays with the log
+/// even if the directory is renamed.
 #[derive(Debug)]
 pub(super) struct IngestState {
     storage: Arc<dyn Storage>,
     /// Used only in messages.
     path: PathBuf,
     content: StateFile,
+    /// The ID of the log that this one was restored from, whose state file is accepted too.
+    source: Option<String>,
+    /// Set if other processes may use the file concurrently.
+    shared: Option<StateDirectory>,
+    /// The producers of the runs that this process has removed.
+    forgotten: Vec<String>,
+    is_loaded: bool,
 }
 
 impl IngestState {
-    /// Loads the state of log `id`. A restored log also accepts the state file of its `source`.
+    /// Creates a state with no runs.
+    pub(super) fn new(storage: Arc<dyn Storage>, log: IngestStatus, shared: Option<StateDirectory>) -> Self {
+        IngestState {
+            path: Path::new(&storage.name()).join(FILE),
+            storage,
+            content: StateFile { version: VERSION, log: log.log_id, runs: Vec::new() },
+            source: log.copy_of.map(|(source, _)| source),
+            shared,
+            forgotten: Vec::new(),
+            is_loaded: false,
+        }
+    }
+
+    /// Reads the runs from the file, if it exists.
     ///
     /// # Errors
     /// Fails if the file cannot be read or parsed.
-    pub(super) fn load(
-        storage: &Arc<dyn Storage>,
-        id: LogId,
-        source: Option<LogId>,
-    ) -> Result<IngestState, CliError> {
-        let mut state = IngestState::empty(storage, id);
-        let path = state.path.clone();
-        let bytes = match read(storage.as_ref()) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(state),
-            result => result.map_err(CliError::io("read", &path))?,
+    pub(super) fn load(&mut self) -> Result<(), CliError> {
+        let path = &self.path;
+        let content = match read(self.storage.as_ref()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            result => parse(&result.map_err(CliError::io("read", path))?, path)?,
         };
-        let Some(content) = parse(&bytes, &path)? else { return Ok(state) };
-        if content.log == id.to_string() || source.is_some_and(|source| content.log == source.to_string()) {
-            state.content.runs = content.runs;
+        self.is_loaded = true;
+        let Some(StateFile { log, mut runs, .. }) = content else { return Ok(()) };
+        if log == self.content.log || Some(log) == self.source {
+            runs.retain(|run| !self.forgotten.contains(&run.producer));
+            self.content.runs = runs;
         } else {
             output::note(format_args!("ignoring {}, which belongs to a different log", path.display()));
         }
-        Ok(state)
+        Ok(())
     }
 
-    /// Creates a state with no runs.
-    pub(super) fn empty(storage: &Arc<dyn Storage>, id: LogId) -> IngestState {
-        let content = StateFile { version: VERSION, log: id.to_string(), runs: Vec::new() };
-        let path = Path::new(&storage.name()).join(FILE);
-        IngestState { storage: Arc::clone(storage), path, content }
+    /// Reserves a run for this process. Returns `false` if it is in progress in another one.
+    pub(super) fn claim(&mut self, run: &Run) -> Result<bool, CliError> {
+        self.shared.as_mut().map_or(Ok(true), |shared| shared.claim(&run.producer))
     }
 
     /// Returns the stored run that is the longest prefix of `run`.
@@ -186,7 +211,8 @@ impl IngestState {
 
     /// Removes every stored run that is a prefix of `run`.
     pub(super) fn forget(&mut self, run: &Run) {
-        self.content.runs.retain(|stored| !stored.is_prefix_of(run));
+        let removed = self.content.runs.extract_if(.., |stored| stored.is_prefix_of(run));
+        self.forgotten.extend(removed.map(|stored| stored.producer));
     }
 
     /// Durably stores `run`, replacing any earlier entry for the same inputs.
@@ -194,6 +220,11 @@ impl IngestState {
     /// # Errors
     /// Fails on an I/O error, or if interrupted runs fill the file. The file is replaced atomically.
     pub(super) fn write(&mut self, run: &Run) -> Result<(), CliError> {
+        let guard = self.shared.as_ref().map(StateDirectory::lock).transpose()?;
+        // Keep the changes of other processes, unless the file is invalid and is being discarded.
+        if guard.is_some() && self.is_loaded {
+            self.load()?;
+        }
         let is_superseded = |stored: &Run| {
             stored.producer == run.producer
                 || stored.names().eq(run.names()) && stored.collection == run.collection
@@ -306,11 +337,11 @@ impl Recorder {
     /// Records the first acknowledgement, so that a resume can detect a log that has lost the run.
     ///
     /// The log is synced first, regardless of durability, so that the file is never ahead of it.
-    pub(super) fn record_ack(&mut self, log: &Log) -> Result<(), CliError> {
+    pub(super) fn record_ack(&mut self, log: &Ingest) -> Result<(), CliError> {
         if self.acknowledged {
             return Ok(());
         }
-        log.sync()?;
+        sync(log)?;
         self.acknowledged = true;
         self.run.acknowledged = self.skipped + 1;
         self.state.write(&self.run)
@@ -327,6 +358,11 @@ impl Recorder {
     }
 }
 
+/// Makes the acknowledged records of a local log durable. A server applies its own durability setting.
+pub(super) fn sync(log: &Ingest) -> Result<(), CliError> {
+    Ok(log.log().map_or(Ok(()), Log::sync)?)
+}
+
 #[cfg(test)]
 mod tests {
     use stratalog::storage::MemoryStorage;
@@ -338,12 +374,13 @@ mod tests {
     fn log_is_synced_before_ack_is_recorded() {
         let storage: Arc<dyn Storage> = Arc::new(MemoryStorage::new());
         let log = Options::new().durability(Durability::Buffered).open_storage(Arc::clone(&storage)).unwrap();
+        let ingest = stratalog::ingest::IngestOptions::new().wrap(log.clone()).unwrap();
         let run = Run::new(ProducerId::default(), Vec::new(), None);
-        let mut recorder = Recorder::new(IngestState::empty(&storage, log.id().unwrap()), run, 0);
+        let mut recorder = Recorder::new(IngestState::new(storage, ingest.status().unwrap(), None), run, 0);
         recorder.begin(SeqId(0), 0).unwrap();
         let appended = log.append(StreamId::from_u128(1), &Batch::one(b"record")).unwrap();
         assert!(log.durable() < appended.first_seq_id);
-        recorder.record_ack(&log).unwrap();
+        recorder.record_ack(&ingest).unwrap();
         assert!(log.durable() >= appended.first_seq_id);
     }
 }

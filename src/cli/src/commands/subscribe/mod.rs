@@ -4,18 +4,20 @@ mod consumer_file;
 mod source;
 mod start;
 
-use std::ops::Bound;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use stratalog::{Error, Log, Reader, Record, SeqId, StreamId};
+use stratalog::ingest::Ingest;
+use stratalog::{Error, Record, SeqId, StreamId};
 
 use crate::collection::Names;
 use crate::error::{CliError, Exit};
-use crate::log_directory::{DirectoryArg, ReplacementCheck};
+use crate::log_directory::ReplacementCheck;
 use crate::output::{self, Output};
+use crate::reader::{self, RecordReader};
 use crate::records::RecordFormatter;
-use crate::stop_signal::{POLL_INTERVAL, StopSignal};
+use crate::stop_signal::StopSignal;
+use crate::target::LogOperand;
 use crate::{collection, log_directory, parse};
 use consumer_file::ConsumerFile;
 
@@ -24,15 +26,15 @@ use consumer_file::ConsumerFile;
 /// Without --cursor, this command is read-only and can run alongside a writer.
 ///
 /// With --cursor, it starts after that cursor, creating it if necessary, and advances it after each batch.
-/// Delivery is at-least-once across restarts. The command holds the write lock, so it exits once it has
-/// delivered the existing records.
+/// Delivery is at-least-once across restarts. On a directory, the command holds the write lock, so it exits
+/// once it has delivered the existing records.
 ///
 /// With --output, each record is written to the file exactly once, even across crashes and without a
 /// cursor. FILE.source identifies the log, so that the file is never resumed from a different one.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) dir: DirectoryArg,
+    pub(crate) log: LogOperand,
     /// The collection, by name or UUID
     #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
     pub(crate) collection: String,
@@ -79,11 +81,11 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     }
     let stop = StopSignal::install()?;
     if args.cursor.is_none() {
-        let log = log_directory::open_read_only(&args.dir)?;
+        let log = args.log.target().open_read_only()?;
         subscribe(args, &log, &stop, out)?;
-        log_directory::note_unconfirmed(&log, &args.dir)?;
+        log_directory::note_unconfirmed(&log, args.log.target().location)?;
     } else {
-        let log = log_directory::open_writable(&args.dir)?;
+        let log = args.log.target().open_writable()?;
         let result = subscribe(args, &log, &stop, out);
         let close_result = log.close();
         result?;
@@ -92,14 +94,16 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     Ok(Exit::Success)
 }
 
-fn subscribe(args: &Args, log: &Log, stop: &StopSignal, out: &mut Output) -> Result<(), CliError> {
+fn subscribe(args: &Args, log: &Ingest, stop: &StopSignal, out: &mut Output) -> Result<(), CliError> {
     let stream = StreamId::named(&args.collection);
-    match args.cursor {
-        // This process holds the write lock, so a missing collection cannot appear later.
-        Some(_) => collection::check_exists(log, &args.collection)?,
-        None => collection::note_if_unknown(log, &args.collection, &args.dir)?,
-    }
-    let cursor = args.cursor.as_deref().map(|name| start::load_cursor(log, stream, name));
+    // While this process holds the write lock, no records or collections can appear.
+    let holds_lock = args.cursor.is_some() && log.log().is_some();
+    let status = match holds_lock {
+        true => collection::check_exists(log, &args.collection)?,
+        false => collection::note_if_unknown(log, &args.collection, args.log.target().location)?,
+    };
+    let cursor =
+        args.cursor.as_deref().map(|name| start::load_cursor(log, stream, &status, name)).transpose()?;
     let (sink, last) = match &args.output {
         None => (Sink::Stdout(out), None),
         Some(path) => {
@@ -109,22 +113,22 @@ fn subscribe(args: &Args, log: &Log, stop: &StopSignal, out: &mut Output) -> Res
         }
     };
     if let (Some(last), Some(path)) = (&last, &args.output) {
-        source::check(log, stream, path, last)?;
+        source::check(log, stream, status.committed, path, last)?;
     }
-    let start = start::resolve(args, log, cursor.as_ref(), last.as_ref())?;
-    let end = args.to.map_or(Bound::Unbounded, |to| Bound::Included(SeqId(to)));
-    let reader = log.stream_reader_by_seq_id(stream, (start, end))?;
+    let start = start::resolve(args, log, &status, cursor.as_ref(), last.as_ref())?;
+    let reader = RecordReader::open(log, Some(stream), start, args.to.map(SeqId))?;
     // Create the cursor only after validation, or a rejected consumer would block purges.
     if let Some(cursor) = &cursor {
         start::persist_cursor(log, cursor, last.as_ref())?;
     }
-    let formatter = RecordFormatter::new(args.raw, Names::load(log, Some(&args.collection)));
+    let formatter = RecordFormatter::new(args.raw, Names::load(log, Some(&args.collection))?);
     let file_is_empty = last.is_none();
     Subscriber {
         args,
         log,
         stream,
         stop,
+        holds_lock,
         reader,
         formatter,
         sink,
@@ -142,10 +146,11 @@ enum Sink<'a> {
 
 struct Subscriber<'a> {
     args: &'a Args,
-    log: &'a Log,
+    log: &'a Ingest,
     stream: StreamId,
     stop: &'a StopSignal,
-    reader: Reader,
+    holds_lock: bool,
+    reader: RecordReader,
     formatter: RecordFormatter,
     sink: Sink<'a>,
     /// Whether the output file is still empty.
@@ -158,9 +163,10 @@ impl Subscriber<'_> {
     fn run(mut self) -> Result<(), CliError> {
         let mut last_record = Instant::now();
         let mut replacement = ReplacementCheck::new();
+        let location = self.args.log.target().location;
         while !self.stop.received() {
             // Load this first, so that the read below covers at least this SeqId.
-            let committed = self.log.committed().0;
+            let committed = self.reader.committed().0;
             let result = self.read_batch();
             let has_records = self.batch_len > 0;
             // Deliver the records read so far, even if the read then failed.
@@ -171,7 +177,7 @@ impl Subscriber<'_> {
                 continue;
             }
             let at_end = self.reader.is_finished() || self.args.to.is_some_and(|to| committed >= to);
-            if at_end || self.args.cursor.is_some() {
+            if at_end || self.holds_lock {
                 break;
             }
             if matches!(self.sink, Sink::Stdout(_)) && output::is_closed() {
@@ -180,11 +186,11 @@ impl Subscriber<'_> {
             if self.args.until_idle.is_some_and(|timeout| last_record.elapsed() >= timeout) {
                 break;
             }
-            match self.reader.wait_record(Some(POLL_INTERVAL)) {
+            match self.reader.wait_record() {
                 Ok(Some(record)) => self.write(&record)?,
-                Ok(None) => replacement.check(self.log, &self.args.dir)?,
+                Ok(None) => replacement.check(self.log, location)?,
                 Err(error) => {
-                    let explain = |error| ReplacementCheck::explain(error, self.log, &self.args.dir);
+                    let explain = |error| ReplacementCheck::explain(error, self.log, location);
                     self.skip_missing(error).map_err(explain)?;
                 }
             }
@@ -239,7 +245,7 @@ impl Subscriber<'_> {
     /// leave a silent gap.
     fn skip_missing(&self, error: Error) -> Result<(), CliError> {
         match &error {
-            Error::Gone { .. } => output::note(error),
+            _ if reader::is_lost(&error) => output::note(error),
             Error::Purged { .. } if self.args.skip_purged => output::note(error),
             Error::Purged { seq_id, .. } => {
                 let help = format!(

@@ -7,13 +7,14 @@ use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use stratalog::ingest::parse_line;
-use stratalog::{Error, Log, Record, StreamId};
+use stratalog::ingest::{Ingest, parse_line};
+use stratalog::{Error, Record, SeqId, StreamId};
 
 use super::consumer_file::LastRecord;
 use crate::error::CliError;
 use crate::formatting::hex;
 use crate::log_directory::{parent_dir, shares_history};
+use crate::reader::{RecordReader, Start, is_lost};
 
 const VERSION: u32 = 1;
 const NEW_FILE_HINT: &str = "nothing was changed; use a new --output file to read this log from the start";
@@ -33,15 +34,11 @@ fn source_path(output: &Path) -> PathBuf {
     path.into()
 }
 
-fn id(log: &Log) -> String {
-    log.id().map(|id| id.to_string()).unwrap_or_default()
-}
-
 /// Durably records which log an output file belongs to. Must precede the file's first record.
-pub(super) fn write(log: &Log, stream: StreamId, output: &Path) -> Result<(), CliError> {
+pub(super) fn write(log: &Ingest, stream: StreamId, output: &Path) -> Result<(), CliError> {
     let path = source_path(output);
     let temp_path = path.with_added_extension("tmp");
-    let source = Source { version: VERSION, log: id(log), collection: stream.to_string() };
+    let source = Source { version: VERSION, log: log.status()?.log_id, collection: stream.to_string() };
     let result = (|| {
         let mut text = serde_json::to_vec(&source)?;
         text.push(b'\n');
@@ -55,26 +52,33 @@ pub(super) fn write(log: &Log, stream: StreamId, output: &Path) -> Result<(), Cl
 }
 
 /// Checks that an output file ending with `last` is consistent with this log.
-pub(super) fn check(log: &Log, stream: StreamId, output: &Path, last: &LastRecord) -> Result<(), CliError> {
+pub(super) fn check(
+    log: &Ingest,
+    stream: StreamId,
+    committed: SeqId,
+    output: &Path,
+    last: &LastRecord,
+) -> Result<(), CliError> {
+    let status = log.status()?;
     let source_id = read_source_id(output)?;
-    if let Some(source_id) = source_id.as_ref().filter(|id| !shares_history(log, id, last.seq_id)) {
-        let relation = match log.origin().filter(|origin| origin.log_id.to_string() == **source_id) {
-            Some(origin) => format!("a copy that diverged after SeqId {}", origin.seq_id),
+    if let Some(source_id) = source_id.as_ref().filter(|id| !shares_history(&status, id, last.seq_id)) {
+        let relation = match status.copy_of.as_ref().filter(|(origin, _)| origin == source_id) {
+            Some((_, seq_id)) => format!("a copy that diverged after SeqId {seq_id}"),
             None => "an unrelated or recreated log".to_owned(),
         };
         let message = format!(
             "{} came from log {source_id} (up to SeqId {}), but this is log {}, {relation}",
             output.display(),
             last.seq_id,
-            id(log)
+            status.log_id
         );
         return Err(CliError::failed(message).help(NEW_FILE_HINT));
     }
-    if last.seq_id > log.committed() {
+    if last.seq_id > committed {
         // `start::resolve` reports this case.
         return Ok(());
     }
-    match log.record_at(stream, last.log_offset) {
+    match RecordReader::open(log, Some(stream), Start::Offset(last.log_offset), None)?.next_record() {
         Ok(Some(record)) if matches_record(&last.line, &record) => {}
         Ok(Some(_) | None) => return Err(mismatch_error(output, last)),
         Err(Error::Purged { log_offset, seq_id, .. }) => {
@@ -85,12 +89,12 @@ pub(super) fn check(log: &Log, stream: StreamId, output: &Path, last: &LastRecor
                 return Err(unknown_source_error(output, last));
             }
         }
-        Err(Error::Gone { .. }) if source_id.is_some() => {}
-        Err(Error::Gone { .. }) => return Err(unknown_source_error(output, last)),
+        Err(error) if is_lost(&error) && source_id.is_some() => {}
+        Err(error) if is_lost(&error) => return Err(unknown_source_error(output, last)),
         Err(error) => return Err(error.into()),
     }
     match source_id {
-        Some(source_id) if source_id == id(log) => Ok(()),
+        Some(source_id) if source_id == status.log_id => Ok(()),
         // The output predates source files, or this log is a copy of the original.
         _ => write(log, stream, output),
     }

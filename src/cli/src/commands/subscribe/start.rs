@@ -1,32 +1,41 @@
 //! Chooses a start position that leaves no gap in a subscription.
 
-use std::ops::Bound;
 use std::path::Path;
 
-use stratalog::{Cursor, Error, Log, LogOffset, SeqId, StreamId};
+use stratalog::ingest::{CollectionStatus, Ingest};
+use stratalog::{Cursor, Error, LogOffset, SeqId, StreamId};
 
 use super::Args;
 use super::consumer_file::LastRecord;
 use crate::error::{CliError, Exit};
+use crate::reader::Start;
 use crate::{log_directory, output};
 
 /// Returns the named cursor, or an unsaved one at the purge point if it does not exist.
-pub(super) fn load_cursor(log: &Log, stream: StreamId, name: &str) -> Cursor {
-    log.cursor(stream, name).unwrap_or_else(|| {
-        let (seq_id, log_offset) = purge_point(log, stream);
-        Cursor::new(stream, name, seq_id, log_offset)
-    })
+pub(super) fn load_cursor(
+    log: &Ingest,
+    stream: StreamId,
+    status: &CollectionStatus,
+    name: &str,
+) -> Result<Cursor, CliError> {
+    let (seq_id, log_offset) = purge_point(status);
+    let stored = log.cursors(stream)?.into_iter().find(|cursor| cursor.name == name);
+    Ok(stored.unwrap_or_else(|| Cursor::new(stream, name, seq_id, log_offset)))
 }
 
-fn purge_point(log: &Log, stream: StreamId) -> (SeqId, LogOffset) {
-    log.purge_point(stream).map_or((SeqId(0), LogOffset(0)), |point| (point.seq_id, point.log_offset))
+fn purge_point(status: &CollectionStatus) -> (SeqId, LogOffset) {
+    status.purged.map_or((SeqId(0), LogOffset(0)), |point| (point.seq_id, point.log_offset))
 }
 
 /// Creates the cursor if necessary, so that purges cannot pass the consumer. Also advances it to `last`,
 /// because a crash can leave it behind the output file.
-pub(super) fn persist_cursor(log: &Log, cursor: &Cursor, last: Option<&LastRecord>) -> stratalog::Result<()> {
+pub(super) fn persist_cursor(
+    log: &Ingest,
+    cursor: &Cursor,
+    last: Option<&LastRecord>,
+) -> stratalog::Result<()> {
     let target = last.map_or(cursor.seq_id, |last| last.seq_id.max(cursor.seq_id));
-    match log.advance_cursor(cursor.stream, &cursor.name, target) {
+    match log.advance_cursor(cursor.stream, &cursor.name, target).map_err(Error::from) {
         // Retention has passed the cursor. The reader reports or skips the gap.
         Err(Error::Purged { .. }) => Ok(()),
         result => result.map(drop),
@@ -36,11 +45,12 @@ pub(super) fn persist_cursor(log: &Log, cursor: &Cursor, last: Option<&LastRecor
 /// Returns the latest of the positions given by the cursor, the output file, `--from` and `--since`.
 pub(super) fn resolve(
     args: &Args,
-    log: &Log,
+    log: &Ingest,
+    status: &CollectionStatus,
     cursor: Option<&Cursor>,
     last: Option<&LastRecord>,
-) -> Result<Bound<SeqId>, CliError> {
-    let newest = log.committed();
+) -> Result<Start, CliError> {
+    let (stream, newest) = (StreamId::named(&args.collection), status.committed);
     if let Some(last) = last.filter(|last| last.seq_id > newest) {
         let message = format!("the output ends at SeqId {}, but the log ends at SeqId {newest}", last.seq_id);
         return Err(CliError::failed(message).help(
@@ -51,34 +61,35 @@ pub(super) fn resolve(
     if let (Some(cursor), Some(last), Some(path)) = (cursor, last, &args.output)
         && cursor.log_offset > last.log_offset
     {
-        check_gap(args, log, cursor, last, path)?;
+        check_gap(args, status, cursor, last, path)?;
     }
-    if let Some(from) = args.from.filter(|from| *from > newest.0 + 1)
-        && (!log_directory::wait_for_witness(log)? || from > log.committed().0 + 1)
-    {
-        let message = format!("expected --from {} or lower, found {from}", log.committed().next());
-        return Err(CliError::new(Exit::Usage, message)
-            .help("a subscription starts at a committed record, or at the next one"));
+    if let Some(from) = args.from.filter(|from| *from > newest.0 + 1) {
+        log_directory::wait_for_witness(log)?;
+        let next = log.collection(stream)?.committed.next();
+        if from > next.0 {
+            return Err(CliError::new(Exit::Usage, format!("expected --from {next} or lower, found {from}"))
+                .help("a subscription starts at a committed record, or at the next one"));
+        }
     }
     let position = cursor.map(|cursor| cursor.seq_id).max(last.map(|last| last.seq_id));
-    let since = args.since.map(|since| log.first_seq_id_since(since)).transpose()?;
-    // The first record since that time may belong to another collection and precede this one's purge point.
-    // That is a gap only for a consumer with a saved position.
-    let purged = log.purge_point(StreamId::named(&args.collection)).filter(|_| position.is_none());
-    let since = since.map(|first| purged.map_or(first, |purged| first.max(purged.seq_id.next())));
-    let requested = args.from.map(SeqId).or(since).map(|first| SeqId(first.0 - 1));
-    Ok(position.max(requested).map_or(Bound::Unbounded, Bound::Excluded))
+    let requested = match args.since.map(|since| log.first_log_offset_since(stream, since)).transpose()? {
+        // Purged records may be newer than that time too, so they are a gap after a saved position.
+        Some(first) if first <= status.log_offsets.start => None,
+        Some(first) => log.seq_id_at(stream, first.previous())?,
+        None => args.from.map(|first| SeqId(first - 1)),
+    };
+    Ok(position.max(requested).map_or(Start::Oldest, |after| Start::SeqId(after.next())))
 }
 
 /// Rejects a cursor that is ahead of the file, unless the gap is purged and `--skip-purged` is set.
 fn check_gap(
     args: &Args,
-    log: &Log,
+    status: &CollectionStatus,
     cursor: &Cursor,
     last: &LastRecord,
     path: &Path,
 ) -> Result<(), CliError> {
-    let (purged_seq_id, purged_offset) = purge_point(log, cursor.stream);
+    let (purged_seq_id, purged_offset) = purge_point(status);
     if args.skip_purged && purged_offset >= cursor.log_offset {
         output::note(format_args!(
             "records after SeqId {} were purged before they were delivered",

@@ -1,0 +1,210 @@
+//! The `stat` command.
+
+mod directory;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::ErrorKind;
+
+use serde::{Serialize, Serializer};
+use serde_json::json;
+use stratalog::ingest::{CollectionInfo, Ingest, IngestStatus};
+use stratalog::{Cursor, Error, StreamId};
+
+use crate::collection::{self, Names};
+use crate::error::{CliError, Exit};
+use crate::formatting::{count, escape_control, quantity, table};
+use crate::output::Output;
+use crate::target::ReportArgs;
+use directory::DirectoryReport;
+
+/// Limits the retries when a concurrent purge removes a file while stats are being collected.
+const MAX_ATTEMPTS: u32 = 5;
+
+/// Show a log's streams, segments, disk usage and checkpoint.
+///
+/// A batch counts as live until all its records are purged. This command is read-only and can run alongside
+/// a writer. Details of files are shown only for a directory.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    pub(crate) log: ReportArgs,
+    /// List each stream
+    #[arg(long)]
+    streams: bool,
+    /// List each segment, with its live and dead bytes and the collection that pins it
+    #[arg(long)]
+    segments: bool,
+}
+
+struct Report<'a> {
+    args: &'a Args,
+    location: String,
+    status: IngestStatus,
+    collections: Vec<CollectionInfo>,
+    names: Names,
+    directory: Option<DirectoryReport<'a>>,
+    /// The SeqId of each collection's first record, which only a local log reports.
+    first_seq_ids: BTreeMap<StreamId, u64>,
+}
+
+/// A cursor whose unconsumed records were purged by retention.
+#[derive(Serialize)]
+struct OverrunCursor {
+    collection: String,
+    stream: String,
+    cursor: String,
+    seq_id: u64,
+    purged_to_seq_id: u64,
+    lost_records: u64,
+}
+
+pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
+    if args.segments {
+        args.log.target().require_directory("--segments")?;
+    }
+    let mut attempts = 1;
+    let report = loop {
+        match Report::read(args, &args.log.target().open_read_only()?) {
+            Err(Error::Io { source, .. })
+                if source.kind() == ErrorKind::NotFound && attempts < MAX_ATTEMPTS =>
+            {
+                attempts += 1;
+            }
+            result => break result?,
+        }
+    };
+    out.result(args.log.json, &report)?;
+    Ok(Exit::Success)
+}
+
+impl<'a> Report<'a> {
+    fn read(args: &'a Args, log: &Ingest) -> stratalog::Result<Self> {
+        let target = args.log.target();
+        let directory = log.log().map(|local| DirectoryReport::read(local, target.location)).transpose()?;
+        let collections = log.collections()?;
+        let streams = log.log().filter(|_| args.streams).map(|local| local.streams()).transpose()?;
+        Ok(Report {
+            args,
+            location: target.describe(log),
+            // Cursors are read after purge points, so that one that has just advanced does not look overrun.
+            status: log.status()?,
+            names: Names::of(&collections),
+            collections,
+            directory,
+            first_seq_ids: streams
+                .iter()
+                .flatten()
+                .map(|stats| (stats.stream, stats.first_seq_id.0))
+                .collect(),
+        })
+    }
+
+    fn overrun_cursors(&self) -> Vec<OverrunCursor> {
+        let overrun = |cursor: &Cursor| {
+            let index = self.collections.binary_search_by_key(&cursor.stream, |entry| entry.id).ok()?;
+            let purged =
+                self.collections[index].status.purged.filter(|point| cursor.seq_id < point.seq_id)?;
+            Some(OverrunCursor {
+                collection: self.names.get(cursor.stream),
+                stream: cursor.stream.to_string(),
+                cursor: cursor.name.clone(),
+                seq_id: cursor.seq_id.0,
+                purged_to_seq_id: purged.seq_id.0,
+                lost_records: purged.log_offset.0.saturating_sub(cursor.log_offset.0),
+            })
+        };
+        self.status.cursors.iter().filter_map(overrun).collect()
+    }
+
+    /// Returns a collection's total and live record counts, and its first and last SeqId.
+    fn numbers(&self, CollectionInfo { id, status, .. }: &CollectionInfo) -> [Option<u64>; 4] {
+        let (total, live) = (status.log_offsets.end.previous().0, collection::live_records(status));
+        [Some(total), Some(live), self.first_seq_ids.get(id).copied(), Some(status.newest_seq_id.0)]
+    }
+}
+
+impl Serialize for Report<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Report { status, collections, names, .. } = self;
+        let purge_points = collections.iter().filter_map(|entry| {
+            let point = entry.status.purged?;
+            Some(json!({
+                "collection": names.get(entry.id), "stream": entry.id.to_string(), "seq_id": point.seq_id.0,
+                "log_offset": point.log_offset.0,
+            }))
+        });
+        let mut object = self.directory.as_ref().map_or(json!({}), |directory| directory.to_json(names));
+        object["committed"] = status.newest_seq_id.0.into();
+        object["streams"] = collections.len().into();
+        object["cursors"] = status.cursors.len().into();
+        object["overrun_cursors"] = json!(self.overrun_cursors());
+        object["purge_points"] = purge_points.collect();
+        object["copy_of"] =
+            status.copy_of.as_ref().map(|(log, last)| json!({ "log": log, "seq_id": last.0 })).into();
+        if self.args.streams {
+            let list = collections.iter().map(|entry| {
+                let [records, live, first, last] = self.numbers(entry);
+                json!({
+                    "collection": names.get(entry.id), "stream": entry.id.to_string(), "records": records,
+                    "live_records": live, "first_seq_id": first, "last_seq_id": last,
+                })
+            });
+            object["stream_list"] = list.collect();
+        }
+        object.serialize(serializer)
+    }
+}
+
+impl fmt::Display for Report<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Report { status, collections, names, .. } = self;
+        row(f, "log", &self.location)?;
+        if let Some((log, last)) = &status.copy_of {
+            row(f, "copy of", format!("log {log} up to SeqId {}", count(last.0)))?;
+        }
+        match &self.directory {
+            Some(directory) => directory.write_watermarks(f)?,
+            None => row(f, "committed", count(status.newest_seq_id.0))?,
+        }
+        let purged = match collections.iter().filter(|entry| entry.status.purged.is_some()).count() {
+            0 => String::new(),
+            purged => format!(", {} of them purged", count(purged as u64)),
+        };
+        row(f, "streams", format!("{}{purged}", count(collections.len() as u64)))?;
+        row(f, "cursors", count(status.cursors.len() as u64))?;
+        let overrun = self.overrun_cursors();
+        if let Some(first) = overrun.first() {
+            let others = match overrun.len() - 1 {
+                0 => String::new(),
+                others => format!("; {} also affected", quantity(others as u64, "other cursor")),
+            };
+            let (name, collection, upto) = (&first.cursor, &first.collection, first.purged_to_seq_id);
+            let lost = quantity(first.lost_records, "record");
+            row(
+                f,
+                "LOST",
+                format!(
+                    "retention dropped {lost} from collection {collection} before cursor {name} consumed \
+                     them; the consumer can resume once the cursor is advanced to SeqId {upto}{others}"
+                ),
+            )?;
+        }
+        if let Some(directory) = &self.directory {
+            directory.write_files(f, names, self.args.segments)?;
+        }
+        if self.args.streams {
+            let rows = collections.iter().map(|entry| {
+                let numbers = self.numbers(entry).map(|number| number.map_or("-".to_owned(), count));
+                std::iter::once(names.get(entry.id)).chain(numbers).collect()
+            });
+            let header = ["collection", "records", "live", "first SeqId", "last SeqId"];
+            writeln!(f, "\n{}", table(&header, &[0], rows))?;
+        }
+        Ok(())
+    }
+}
+
+fn row(f: &mut fmt::Formatter<'_>, name: &str, value: impl AsRef<str>) -> fmt::Result {
+    writeln!(f, "{name:<13}{}", escape_control(value.as_ref()))
+}

@@ -1,0 +1,179 @@
+//! Merges the collections of a remote log by timestamp, because backends read one collection at a time.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use stratalog::backend::{PAGE_BYTES, PAGE_RECORDS};
+use stratalog::ingest::{CollectionStatus, Ingest, LogRecord};
+use stratalog::{Error, LogOffset, Record, Result, SeqId, StreamId};
+
+use super::{Start, is_lost};
+
+/// The read-ahead that all collections share. Each buffers at least one record.
+const BUFFER_BYTES: u64 = 32 << 20;
+/// Pages start small and double in size, because many commands need only a few records.
+const FIRST_PAGE_RECORDS: u64 = 64;
+/// The pause between polls as a multiple of the duration of a poll, which limits the load on the server.
+const PAUSE_FACTOR: u32 = 10;
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+
+/// Reads the records that were committed at the time of the last poll.
+pub(super) struct Merge {
+    log: Ingest,
+    only: Option<StreamId>,
+    start: Start,
+    end: SeqId,
+    collections: BTreeMap<StreamId, Pages>,
+    /// The next record of each collection, in output order.
+    heads: BTreeMap<(i64, SeqId, StreamId), Record>,
+    /// The collections whose next record has yet to be added to `heads`.
+    pending: Vec<StreamId>,
+    pub(super) committed: SeqId,
+    pause: Duration,
+}
+
+impl Merge {
+    pub(super) fn new(log: Ingest, only: Option<StreamId>, start: Start, end: Option<SeqId>) -> Result<Self> {
+        let mut merge = Merge {
+            log,
+            only,
+            start,
+            end: end.unwrap_or(SeqId::MAX),
+            collections: BTreeMap::new(),
+            heads: BTreeMap::new(),
+            pending: Vec::new(),
+            committed: SeqId(0),
+            pause: MIN_PAUSE,
+        };
+        merge.poll()?;
+        // Collections that appear later are read in full.
+        merge.start = Start::Oldest;
+        Ok(merge)
+    }
+
+    /// Returns the number of records that have yet to be fetched.
+    pub(super) fn unfetched(&self) -> u64 {
+        self.collections.values().map(Pages::unfetched).sum()
+    }
+
+    pub(super) fn next_record(&mut self) -> Result<Option<Record>> {
+        let page_bytes = (BUFFER_BYTES / self.collections.len().max(1) as u64).min(PAGE_BYTES);
+        while let Some(&id) = self.pending.last() {
+            if let Some(pages) = self.collections.get_mut(&id)
+                && let Some(entry) = pages.next(&self.log, id, page_bytes)?
+                && entry.seq_id <= self.end
+            {
+                let LogRecord { seq_id, log_offset, unix_micros, record, .. } = entry;
+                let record = Record::new(seq_id, id, log_offset, unix_micros, record.payload().clone());
+                self.heads.insert((unix_micros, seq_id, id), record);
+            }
+            self.pending.pop();
+        }
+        Ok(self
+            .heads
+            .pop_first()
+            .map(|(_, record)| record)
+            .inspect(|record| self.pending.push(record.stream)))
+    }
+
+    pub(super) fn wait_record(&mut self) -> Result<Option<Record>> {
+        if self.heads.is_empty() && self.pending.is_empty() {
+            std::thread::sleep(self.pause);
+            self.poll()?;
+        }
+        self.next_record()
+    }
+
+    /// Fetches the end of each collection.
+    fn poll(&mut self) -> Result<()> {
+        let started = Instant::now();
+        let statuses = match self.only {
+            Some(id) => vec![(id, self.log.collection(id)?)],
+            None => self.log.collections()?.into_iter().map(|entry| (entry.id, entry.status)).collect(),
+        };
+        self.pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
+        for (id, status) in statuses {
+            let offsets = &status.log_offsets;
+            match self.collections.entry(id) {
+                Entry::Occupied(pages) => pages.into_mut().offsets.end = offsets.end,
+                Entry::Vacant(slot) => {
+                    // Starting at a purged record is an error only when reading a single collection.
+                    let floor = if self.only.is_some() { LogOffset(1) } else { offsets.start };
+                    let first = first_offset(&self.log, id, &status, self.start)?.max(floor);
+                    slot.insert(Pages::new(first..offsets.end));
+                }
+            }
+            self.committed = status.committed;
+            self.pending.push(id);
+        }
+        Ok(())
+    }
+}
+
+fn first_offset(log: &Ingest, id: StreamId, status: &CollectionStatus, start: Start) -> Result<LogOffset> {
+    let offsets = &status.log_offsets;
+    Ok(match start {
+        Start::Oldest => offsets.start,
+        Start::Offset(offset) => offset,
+        Start::Time(time) => log.first_log_offset_since(id, time)?,
+        Start::Last(count) => LogOffset(offsets.end.0.saturating_sub(count)).max(offsets.start),
+        Start::SeqId(first) if first > status.newest_seq_id => offsets.end,
+        Start::SeqId(first) => {
+            // The lookup clamps to the purge point, so check for a purge and let the read report it.
+            let before = log.log_offset_at(id, SeqId(first.0.saturating_sub(1)))?;
+            let purged = log.collection(id)?.purged.filter(|point| first <= point.seq_id);
+            purged.map_or(before.next(), |point| point.log_offset)
+        }
+    })
+}
+
+/// Reads one collection a page at a time.
+struct Pages {
+    /// The offsets that have yet to be fetched.
+    offsets: Range<LogOffset>,
+    page: VecDeque<LogRecord>,
+    page_records: u64,
+    /// Whether the previous record was lost. Consecutive lost records are reported once.
+    in_gap: bool,
+}
+
+impl Pages {
+    fn new(offsets: Range<LogOffset>) -> Self {
+        Pages { offsets, page: VecDeque::new(), page_records: FIRST_PAGE_RECORDS, in_gap: false }
+    }
+
+    fn unfetched(&self) -> u64 {
+        self.offsets.end.0.saturating_sub(self.offsets.start.0)
+    }
+
+    fn next(&mut self, log: &Ingest, id: StreamId, page_bytes: u64) -> Result<Option<LogRecord>> {
+        while self.page.is_empty() && !self.offsets.is_empty() {
+            let count = self.page_records.min(self.unfetched());
+            match log.read_log(id, self.offsets.start, count as usize, page_bytes).map_err(Error::from) {
+                Ok(page) => {
+                    let Some(last) = page.last() else { break };
+                    self.offsets.start = last.log_offset.next();
+                    self.page_records = (self.page_records * 2).min(PAGE_RECORDS as u64);
+                    (self.page, self.in_gap) = (page.into(), false);
+                }
+                Err(error @ Error::Purged { log_offset, .. }) => {
+                    self.offsets.start = log_offset.max(self.offsets.start).next();
+                    return Err(error);
+                }
+                // A lost record fails its whole page, so find it with smaller ones.
+                Err(error) if is_lost(&error) && count > 1 => self.page_records = count / 2,
+                Err(error) if is_lost(&error) => {
+                    self.offsets.start = self.offsets.start.next();
+                    if !std::mem::replace(&mut self.in_gap, true) {
+                        return Err(error);
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(self.page.pop_front())
+    }
+}

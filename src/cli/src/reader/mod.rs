@@ -1,0 +1,160 @@
+//! Reads the records of one collection or of all, on any backend.
+
+mod merge;
+
+use std::ops::Bound;
+
+use stratalog::ingest::Ingest;
+use stratalog::{Error, ErrorKind, Log, LogOffset, Record, SeqId, StreamId, WithForks};
+
+use crate::error::CliError;
+use crate::stop_signal::POLL_INTERVAL;
+use merge::Merge;
+
+/// The first record to read.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Start {
+    /// The oldest record that has not been purged.
+    Oldest,
+    SeqId(SeqId),
+    /// A log offset, which requires a single collection.
+    Offset(LogOffset),
+    /// A time in microseconds since the Unix epoch.
+    Time(i64),
+    /// This many records before the end.
+    Last(u64),
+}
+
+/// A reader that can continue after it has reported purged or lost records.
+pub(crate) struct RecordReader {
+    source: Source,
+    /// The number of records by which the source starts too early.
+    omit: u64,
+}
+
+enum Source {
+    /// Scans the files, which also yields arbitrary payloads and continues after corruption.
+    Local(Log, Box<WithForks>),
+    Remote(Box<Merge>),
+}
+
+impl RecordReader {
+    /// Opens a reader of `stream`, or of all collections, that stops after the SeqId `end`.
+    pub(crate) fn open(
+        log: &Ingest,
+        stream: Option<StreamId>,
+        start: Start,
+        end: Option<SeqId>,
+    ) -> Result<Self, CliError> {
+        if let Some(local) = log.log() {
+            return Self::local(local, stream, start, end);
+        }
+        let merge = Box::new(Merge::new(log.clone(), stream, start, end)?);
+        let omit = if let Start::Last(count) = start { merge.unfetched().saturating_sub(count) } else { 0 };
+        Ok(RecordReader { source: Source::Remote(merge), omit })
+    }
+
+    fn local(
+        log: &Log,
+        stream: Option<StreamId>,
+        start: Start,
+        end: Option<SeqId>,
+    ) -> Result<Self, CliError> {
+        let from_seq_id = |first: Option<SeqId>| {
+            let [first, end] = [first, end].map(|seq_id| seq_id.map_or(Bound::Unbounded, Bound::Included));
+            match stream {
+                Some(stream) => log.stream_reader_by_seq_id(stream, (first, end)),
+                None => log.reader((first, end)),
+            }
+        };
+        let mut omit = 0;
+        let reader = match (start, stream) {
+            (Start::Oldest, Some(stream)) if end.is_none() => log.stream_reader(stream, ..),
+            (Start::Offset(offset), Some(stream)) => log.stream_reader(stream, offset..),
+            (Start::Oldest | Start::Offset(_), _) => from_seq_id(None),
+            (Start::SeqId(first), _) => from_seq_id(Some(first)),
+            (Start::Time(time), _) => from_seq_id(Some(log.first_seq_id_since(time)?)),
+            (Start::Last(count), Some(stream)) => {
+                let last = log.stream(stream)?.map_or(0, |stats| stats.last_log_offset.0);
+                log.stream_reader(stream, LogOffset(last.saturating_sub(count)).next()..)
+            }
+            (Start::Last(count), None) => {
+                let (first, records) = last_records(log, count)?;
+                omit = records.saturating_sub(count);
+                from_seq_id(Some(first))
+            }
+        };
+        Ok(RecordReader { source: Source::Local(log.clone(), Box::new(reader?.with_forks())), omit })
+    }
+
+    /// Returns the next record, or `None` after the last one that is known to be committed.
+    pub(crate) fn next_record(&mut self) -> stratalog::Result<Option<Record>> {
+        loop {
+            let record = match &mut self.source {
+                Source::Local(_, reader) => reader.next_record()?,
+                Source::Remote(merge) => merge.next_record()?,
+            };
+            if record.is_none() || self.omit == 0 {
+                self.omit = 0;
+                return Ok(record);
+            }
+            self.omit -= 1;
+        }
+    }
+
+    /// Waits briefly for a new record. Call this after [`Self::next_record`] has returned `None`.
+    pub(crate) fn wait_record(&mut self) -> stratalog::Result<Option<Record>> {
+        match &mut self.source {
+            Source::Local(_, reader) => reader.wait_record(Some(POLL_INTERVAL)),
+            Source::Remote(merge) => merge.wait_record(),
+        }
+    }
+
+    /// Returns the SeqId up to which a reader of one collection can read without waiting.
+    pub(crate) fn committed(&self) -> SeqId {
+        match &self.source {
+            Source::Local(log, _) => log.committed(),
+            Source::Remote(merge) => merge.committed,
+        }
+    }
+
+    /// Returns whether the reader is known to have passed its last SeqId.
+    pub(crate) fn is_finished(&self) -> bool {
+        matches!(&self.source, Source::Local(_, reader) if reader.is_finished())
+    }
+}
+
+/// Returns whether `error` reports records that are missing but were not purged, as after a repair.
+pub(crate) fn is_lost(error: &Error) -> bool {
+    matches!(error, Error::Gone { .. } | Error::Backend { kind: ErrorKind::Skip, .. })
+}
+
+/// Finds a suffix of the log with at least `lines` records, or the whole log, and returns its first SeqId
+/// and length. Records must be counted, because control records consume SeqIds and forks share them.
+fn last_records(log: &Log, lines: u64) -> Result<(SeqId, u64), CliError> {
+    let newest = log.committed();
+    let mut window = lines;
+    loop {
+        let first = SeqId(newest.0.saturating_sub(window) + 1);
+        let records = count(log, first, newest)?;
+        if records >= lines || first == SeqId(1) {
+            return Ok((first, records));
+        }
+        window = window.saturating_mul(2).max(1024);
+    }
+}
+
+/// Counts the records from `first` to `last`.
+fn count(log: &Log, first: SeqId, last: SeqId) -> Result<u64, CliError> {
+    let mut records = 0;
+    for record in log.reader(first..=last)?.with_forks() {
+        match record {
+            Ok(_) => records += 1,
+            // The corruption is reported later, when the records are printed.
+            Err(error) if error.is_corruption() => break,
+            Err(Error::Gone { .. } | Error::Purged { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(records)
+}

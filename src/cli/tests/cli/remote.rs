@@ -1,0 +1,292 @@
+//! Commands that are given the URL of a service or of PostgreSQL.
+
+use std::io::Write as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use serde_json::Value;
+use stratalog::ingest::{Ingest, IngestOptions};
+use stratalog::storage::SimulatedStorage;
+use stratalog_service::{Config, Server};
+use tokio::runtime::Runtime;
+
+use crate::support::*;
+
+const CERTIFICATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../service/tests/data");
+
+/// A service that runs until it is dropped.
+pub(crate) struct Service {
+    pub(crate) url: String,
+    _runtime: Runtime,
+}
+
+impl Service {
+    pub(crate) fn start(dir: &Path) -> Service {
+        let mut config = Config::default();
+        dir.clone_into(&mut config.directory);
+        Service::with(Ingest::open(dir).unwrap(), config)
+    }
+
+    fn with(log: Ingest, mut config: Config) -> Service {
+        config.listen.set_port(0);
+        let scheme = if config.tls.is_some() { "https" } else { "http" };
+        let runtime = Runtime::new().unwrap();
+        let server = runtime.block_on(Server::bind(log, config)).unwrap();
+        let url = format!("{scheme}://{}", server.address());
+        runtime.spawn(async { server.run(std::future::pending()).await.unwrap() });
+        Service { url, _runtime: runtime }
+    }
+
+    fn in_memory() -> Service {
+        Service::with(Ingest::ephemeral().unwrap(), Config::default())
+    }
+}
+
+fn new_postgres_log() -> String {
+    let server = std::env::var("TEST_POSTGRES").unwrap();
+    format!("{server}?schema=cli_{:x} --allow-single-node", fastrand::u64(..))
+}
+
+/// Runs each check on a new log in the service and in PostgreSQL.
+macro_rules! on_each_backend {
+    ($($check:ident),*) => {
+        mod service {
+            $(#[test]
+            fn $check() {
+                super::$check(&super::Service::in_memory().url);
+            })*
+        }
+
+        mod postgres {
+            $(#[test]
+            #[ignore = "needs a server from src/postgres/cluster"]
+            fn $check() {
+                super::$check(&super::new_postgres_log());
+            })*
+        }
+    };
+}
+
+on_each_backend!(commands_work, followers_see_new_records, ingest_resumes, ingests_run_concurrently);
+
+#[test]
+fn same_commands_work_on_directory() {
+    commands_work(&TestDir::new().arg("log"));
+}
+
+fn commands_work(log: &str) {
+    let cli = |command: &str| run(&format!("{command} --log {log}"));
+    let expect =
+        |command: &str, range| assert_eq!(ids(&cli(command).success()), numbered_ids(range), "{command}");
+    let input: String = (0..200).map(|n| line(n, Some(if n / 10 == 15 { "b" } else { "a" }))).collect();
+    assert_eq!(run_with(&format!("ingest --log {log} --json"), input.as_bytes()).json()["records"], 200);
+    let all = json_lines(&cli("cat --fields collection,seq_id,time").success());
+    assert_eq!(all[150]["collection"], "b");
+    let (seq_id, time) = (|n: usize| &all[n]["seq_id"], |n: usize| all[n]["time"].as_str().unwrap());
+
+    expect("cat", 0..200);
+    expect(&format!("cat --collection a --from {} --to {}", seq_id(3), seq_id(6)), 3..7);
+    expect("cat --collection b --offset 3 --limit 2", 152..154);
+    expect(&format!("cat --since {} --until {}", time(150), time(160)), 150..160);
+    expect("cat --since 9999-12-31T00:00:00Z", 0..0);
+    expect("tail -n 45", 155..200);
+    expect("tail -n 2 --collection b", 158..160);
+    expect(&format!("subscribe --collection a --since {} --to {}", time(150), seq_id(169)), 160..170);
+    cli("cat --collection missing").fails_with(1, "no collection");
+
+    let tmp = TestDir::new();
+    for last in [9, 19] {
+        let output = tmp.arg("out");
+        cli(&format!("subscribe --collection a --cursor c --output {output} --to {}", seq_id(last)))
+            .success();
+    }
+    assert_eq!(ids(&std::fs::read(tmp.path("out")).unwrap()), numbered_ids(0..20));
+    assert_eq!(cursor(log, "c").2, 170);
+    cli(&format!("cursors --collection a --rollback c --to {}", seq_id(9))).success();
+    cli(&format!("purge --collection a --to {}", seq_id(10))).fails_with(1, "nothing was purged");
+    assert_eq!(cli("purge --collection a --consumed --json").json()["purged_records"], 10);
+    cli(&format!("cat --collection a --from {}", seq_id(9))).fails_with(1, "--offset 11");
+    expect(&format!("subscribe --collection a --from 1 --to {} --skip-purged", seq_id(11)), 10..12);
+    expect("cat", 10..200);
+
+    assert_eq!(cli("fork --collection a --to copy --json").json()["records"], 180);
+    cli("fork --collection a --to b").fails_with(1, "already exists");
+    assert_eq!(cli("purge --older-than 1ms --json").json()["purged_records"], 10);
+    cli("cursors --collection copy --drop c").success();
+    assert_eq!(cli("delete --collection copy --json").json()["done"], false);
+    assert!(!cli("delete --collection a --yes").text().contains("nothing was changed"));
+    cli("compact").success();
+    let stat = cli("stat --streams --json").json();
+    let live = |entry: &Value| format!("{} {}", entry["collection"].as_str().unwrap(), entry["live_records"]);
+    let mut listed: Vec<_> = stat["stream_list"].as_array().unwrap().iter().map(live).collect();
+    listed.sort();
+    assert_eq!(listed, ["a 0", "b 0", "copy 180"]);
+}
+
+fn followers_see_new_records(log: &str) {
+    let ingest = |n, name| run_with(&format!("ingest --log {log}"), line(n, Some(name)).as_bytes()).success();
+    ingest(0, "a");
+    let commands = ["tail -f", "subscribe --collection a --cursor c"];
+    let mut followers = commands.map(|command| start(&format!("{command} {log}")));
+    let lines = followers.each_mut().map(stdout_lines);
+    lines.iter().for_each(|lines| expect_record(lines, "r0"));
+    ingest(1, "new");
+    assert!(lines[0].recv_timeout(TIMEOUT).unwrap().starts_with(r#"{"collection":"new""#));
+    ingest(2, "a");
+    for (mut follower, lines) in followers.into_iter().zip(&lines) {
+        expect_record(lines, "r2");
+        signal(&follower, "TERM");
+        assert!(follower.wait().unwrap().success());
+    }
+    assert_eq!(cursor(log, "c").1, 2);
+}
+
+fn ingest_resumes(log: &str) {
+    let tmp = TestDir::new();
+    let file = tmp.file("input", &[numbered(0..20), b"?".to_vec()].concat());
+    run(&format!("ingest {file} --log {log} --batch 5")).failure(3);
+    run(&format!("ingest {file} --log {log}")).fails_with(2, "was interrupted");
+    let resume = format!("ingest {file} --log {log} --resume --json");
+    tmp.file("input", &[numbered(0..7), numbered(107..140)].concat());
+    run(&resume).fails_with(3, "checksum mismatch");
+    tmp.file("input", &numbered(0..30));
+    let elsewhere = stratalog().args(resume.split(' ')).env("XDG_STATE_HOME", tmp.path("state")).output();
+    CliOutput::from(elsewhere.unwrap()).fails_with(2, "no record of an ingest");
+    assert_eq!(run(&resume).json()["skipped_records"], 20);
+    assert_eq!(run(&resume).json()["records"], 0);
+    assert_eq!(log_ids(log), numbered_ids(0..30));
+}
+
+fn ingests_run_concurrently(log: &str) {
+    let ingest = format!("ingest --log {log}");
+    let mut first = start(&format!("{ingest} --linger 1ms"));
+    first.stdin.as_mut().unwrap().write_all(&numbered(0..1)).unwrap();
+    eventually("the first record is written", || !run(&format!("cat {log}")).stdout.is_empty());
+    run_with(&format!("{ingest} --resume"), &numbered(0..2)).fails_with(5, "is running");
+    run_with(&ingest, &numbered(1..2)).success();
+    let tmp = TestDir::new();
+    let file = tmp.file("input", &numbered(2..3));
+    run(&format!("{ingest} {file}")).success();
+    assert!(first.wait().unwrap().success());
+    // The first ingest must not have overwritten the state of the others.
+    run(&format!("{ingest} {file} --resume")).success();
+    assert_eq!(log_ids(log), numbered_ids(0..3));
+}
+
+#[test]
+#[ignore = "needs a server from src/postgres/cluster"]
+fn postgres_log_is_created_only_by_ingest() {
+    let log = new_postgres_log();
+    for command in ["stat", "compact", "cat"] {
+        run(&format!("{command} {log}")).failure(1);
+    }
+}
+
+#[test]
+fn ingest_stops_at_rejected_batch() {
+    let log = IngestOptions::new().log(stratalog::Options::new().max_record_bytes(1000)).ephemeral();
+    let service = Service::with(log.unwrap(), Config::default());
+    let input = [numbered(0..3), bulk_records(1), numbered(3..9)].concat();
+    run_with(&format!("ingest --log {} --batch 1", service.url), &input).failure(3);
+    assert_eq!(log_ids(&service.url), numbered_ids(0..3));
+}
+
+#[test]
+fn full_disk_is_freed_without_restart() {
+    let disk = SimulatedStorage::new(1);
+    disk.set_capacity(Some(2 << 20));
+    let service =
+        Service::with(IngestOptions::new().open_storage(Arc::new(disk)).unwrap(), Config::default());
+    let (url, input) = (&service.url, bulk_records(1000));
+    run_with(&format!("ingest --log {url} --batch 10"), &input).fails_with(1, "volume is full");
+    for command in ["stat --streams", "cursors", "purge --keep-bytes 100KB", "compact"] {
+        run(&format!("{command} {url}")).success();
+    }
+    run_with(&format!("ingest --log {url} --batch 10 --resume"), &input).success();
+    assert_eq!(json_lines(&run(&format!("tail -n 1 {url}")).success())[0]["log_offset"], 1000);
+}
+
+#[test]
+fn repaired_log_is_read_backed_up_and_erased() {
+    let tmp = TestDir::new();
+    let (dir, backup) = (tmp.arg("log"), tmp.arg("backup"));
+    run_with(&format!("ingest --dir {dir} --batch 10"), &bulk_records(50)).success();
+    let segment = tmp.path("log/00000000000000000001.segment");
+    let mut bytes = std::fs::read(&segment).unwrap();
+    bytes[50_000..55_000].fill(1);
+    std::fs::write(segment, bytes).unwrap();
+    run(&format!("repair {dir} --yes")).success();
+
+    let service = Service::start(&tmp.path("log"));
+    let url = &service.url;
+    run_with(&format!("ingest --log {url} --collection kept"), &numbered(50..51)).success();
+    run(&format!("snapshot --log {url} {backup}")).success();
+    assert_eq!(run(&format!("cat {url}")).text(), run(&format!("cat {backup}")).text());
+    assert!(log_ids(url).len() < 51);
+
+    run(&format!("delete {dir} --collection default --yes")).fails_with(5, "give its URL");
+    run(&format!("delete {url} --collection default --yes")).success();
+    let report = run(&format!("compact {url} --remove-quarantined")).text();
+    assert!(report.lines().any(|line| line.starts_with("removed") && line.ends_with(".aside")), "{report}");
+    assert_eq!(files_containing(&dir, "xxxxxxxx"), [""; 0]);
+    assert_eq!(log_ids(&dir), ["r50"]);
+}
+
+#[test]
+fn token_and_certificates_are_sent() {
+    let tmp = TestDir::new();
+    let token = tmp.file("token", b"a-secret-of-sufficient-length\n");
+    let config = format!(
+        "token_file = '{token}'\n[tls]\ncertificate = '{CERTIFICATES}/server.pem'\n\
+         key = '{CERTIFICATES}/server.key'\nclient_ca = '{CERTIFICATES}/root.pem'\n"
+    );
+    let config = Config::load(Some(tmp.file("config.toml", config.as_bytes()).as_ref())).unwrap();
+    let service = Service::with(Ingest::ephemeral().unwrap(), config);
+    let stat = format!("stat {} --tls-ca {CERTIFICATES}/root.pem", service.url);
+    run(&format!("{stat} --token-file {token} --timeout 200ms")).failure(1);
+    let stat = format!("{stat} --tls-cert {CERTIFICATES}/client.pem --tls-key {CERTIFICATES}/client.key");
+    run(&format!("{stat} --token-file {token}")).success();
+    let with_variable = |token| {
+        CliOutput::from(stratalog().args(stat.split(' ')).env("STRATALOG_TOKEN", token).output().unwrap())
+    };
+    with_variable("a-secret-of-sufficient-length").success();
+    assert!(!with_variable("hunter2").failure(1).contains("hunter2"));
+}
+
+#[test]
+fn inapplicable_options_are_rejected() {
+    for command in [
+        "stat log --token-file token",
+        "stat log --timeout 1s",
+        "stat postgres://db/log --tls-ca ca.pem",
+        "stat http://log --allow-single-node",
+        "stat http://log --segments",
+        "cat http://log --skip-corrupt",
+        "ingest --log http://log --durability sync",
+    ] {
+        run(command).fails_with(2, "applies only to");
+    }
+}
+
+#[test]
+fn unknown_address_never_becomes_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let ingest =
+        |log| CliOutput::from(stratalog().current_dir(&dir).args(["ingest", "--log", log]).output().unwrap());
+    for address in [
+        "mysql://log:hunter2@db/log",
+        "jdbc:postgresql://db/log?password=hunter2",
+        "postgres:/db/log",
+        "log:hunter2@db",
+        "localhost:50051",
+        "[::1]:50051",
+        "Server=db;Pwd=hunter2",
+    ] {
+        assert!(!ingest(address).failure(2).contains("hunter2"), "{address}");
+    }
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+    for path in ["./localhost:50051", "date=2026-11-30/hour=12", "backup-12:30"] {
+        ingest(path).success();
+    }
+    assert!(!run("stat log postgres://log:hunter2@db/log").stderr.contains("hunter2"));
+}
