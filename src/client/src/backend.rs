@@ -21,9 +21,7 @@ use stratalog_runtime::{InFlightLimit, Permit};
 use tokio::sync::oneshot;
 use tokio::task;
 use tokio::time::Instant;
-use uuid::Uuid;
 
-use crate::producers::ProducerPool;
 use crate::rpc::Effect::{Idempotent, NonIdempotent, ReadOnly};
 use crate::rpc::RpcClient;
 use crate::submit_stream::{
@@ -45,7 +43,6 @@ struct RemoteBackend {
     rpc: Arc<RpcClient>,
     cache: Arc<StatusCache>,
     watcher: Arc<Watcher>,
-    producers: Arc<ProducerPool>,
     stream: SubmitHandle,
     in_flight: InFlightLimit,
 }
@@ -62,8 +59,7 @@ pub(crate) fn connect(address: &str, options: &ClientOptions) -> Result<Ingest> 
         conditions: ConditionSupport::All,
     };
     let cache = Arc::default();
-    let producers = Arc::new(ProducerPool::new(Uuid::new_v4().as_u64_pair().1));
-    let (task, stream) = SubmitStream::new(&rpc, &producers);
+    let (task, stream) = SubmitStream::new(&rpc);
     rpc.runtime.spawn(task.run());
     let backend = RemoteBackend {
         in_flight: InFlightLimit::new(&info, MAX_BATCHES, MAX_BYTES),
@@ -72,7 +68,6 @@ pub(crate) fn connect(address: &str, options: &ClientOptions) -> Result<Ingest> 
         max_message_bytes: status.max_message_bytes,
         info,
         rpc,
-        producers,
         stream,
     };
     Ingest::new(Arc::new(backend), cache, options.consumers.clone())
@@ -93,7 +88,7 @@ impl RemoteBackend {
         let permit = self.in_flight.acquire(&self.rpc.runtime, bytes, options.fail_if_full)?;
         let producer = match options.producer {
             Some((producer, sequence)) => BatchProducer::Explicit(producer, sequence),
-            None => BatchProducer::Pooled(self.producers.take()),
+            None => BatchProducer::Unassigned,
         };
         let request = v1::SubmitRequest {
             collection: id.to_string(),
@@ -115,9 +110,7 @@ impl RemoteBackend {
             return Err(LogError::Limit { resource: Resource::BatchBytes, size, limit }.into());
         }
         let (tx, rx) = oneshot::channel();
-        let waiter = Some((tx, Arc::clone(&permit)));
-        let batch =
-            InFlightBatch { request, waiter, producer, deadline, may_have_arrived: false, is_retry: false };
+        let batch = InFlightBatch::new(request, (tx, Arc::clone(&permit)), producer, deadline);
         self.stream.submit(&self.rpc, batch)?;
         Ok((rx, permit))
     }

@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -24,7 +24,7 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::producers::{Producer, ProducerPool};
+use crate::producers::{MAX_PRODUCERS, ProducerPool};
 use crate::rpc::{self, RpcClient};
 
 /// Limits on the batches in flight, beyond which a submit blocks.
@@ -40,30 +40,35 @@ const TIMED_OUT: &str = "timed out waiting for a response";
 /// A batch that the service has not yet acknowledged.
 #[derive(Debug)]
 pub(crate) struct InFlightBatch {
-    pub(crate) request: SubmitRequest,
+    request: SubmitRequest,
     /// The caller's result channel, or `None` once a failure has been reported.
-    pub(crate) waiter: Option<(oneshot::Sender<BatchResult>, Permit)>,
-    pub(crate) producer: BatchProducer,
-    pub(crate) deadline: Instant,
-    pub(crate) may_have_arrived: bool,
+    waiter: Option<(oneshot::Sender<BatchResult>, Permit)>,
+    producer: BatchProducer,
+    deadline: Instant,
+    /// The monotonic clock stops while the machine is suspended, so the batch's age needs the system clock.
+    submitted_at: SystemTime,
+    may_have_arrived: bool,
     /// Whether the batch may have been sent on an earlier connection.
-    pub(crate) is_retry: bool,
+    is_retry: bool,
 }
 
 /// The producer ID and sequence number that identify a batch.
 #[derive(Debug)]
 pub(crate) enum BatchProducer {
-    /// A producer from the client's pool, which has no other batch in flight.
-    Pooled(Producer),
+    /// The batch is waiting for a producer from the client's pool.
+    Unassigned,
+    /// A producer from the pool, which has no other batch in flight.
+    Pooled(ProducerId, u64),
     /// A producer supplied by the caller, which may have several batches in flight.
     Explicit(ProducerId, u64),
 }
 
 impl BatchProducer {
+    /// Encodes the producer. An unassigned one yields a placeholder of the maximum size.
     pub(crate) fn to_proto(&self) -> v1::Producer {
-        let (id, sequence) = match self {
-            BatchProducer::Pooled(producer) => (producer.id, producer.sequence),
-            BatchProducer::Explicit(id, sequence) => (*id, *sequence),
+        let (id, sequence) = match *self {
+            BatchProducer::Unassigned => (ProducerId::default(), u64::MAX),
+            BatchProducer::Pooled(id, sequence) | BatchProducer::Explicit(id, sequence) => (id, sequence),
         };
         v1::Producer { id: Bytes::copy_from_slice(id.as_bytes()), sequence }
     }
@@ -71,8 +76,14 @@ impl BatchProducer {
     /// Returns the producer ID and sequence number if the caller supplied them.
     fn explicit(&self) -> Option<(ProducerId, u64)> {
         match self {
-            BatchProducer::Pooled(_) => None,
+            BatchProducer::Unassigned | BatchProducer::Pooled(..) => None,
             BatchProducer::Explicit(producer, sequence) => Some((*producer, *sequence)),
+        }
+    }
+
+    fn release(&self, pool: &mut ProducerPool) {
+        if let BatchProducer::Pooled(id, sequence) = *self {
+            pool.release((id, sequence));
         }
     }
 }
@@ -92,8 +103,31 @@ impl Outgoing {
 }
 
 impl InFlightBatch {
-    fn outgoing(&self) -> Outgoing {
-        Outgoing { request: self.request.clone(), deadline: self.deadline }
+    pub(crate) fn new(
+        request: SubmitRequest,
+        waiter: (oneshot::Sender<BatchResult>, Permit),
+        producer: BatchProducer,
+        deadline: Instant,
+    ) -> Self {
+        InFlightBatch {
+            request,
+            waiter: Some(waiter),
+            producer,
+            deadline,
+            submitted_at: SystemTime::now(),
+            may_have_arrived: false,
+            is_retry: false,
+        }
+    }
+
+    /// Returns whether the deadline has passed, or the service may soon forget the batch's producer.
+    fn is_expired(&self, now: Instant) -> bool {
+        let max_age = match self.producer {
+            BatchProducer::Pooled(id, _) => id.time_to_live().map(|time| time / 2),
+            BatchProducer::Unassigned | BatchProducer::Explicit(..) => None,
+        };
+        self.deadline <= now
+            || max_age.is_some_and(|max| self.submitted_at.elapsed().unwrap_or_default() > max)
     }
 
     /// Returns whether both batches have the same explicit producer.
@@ -134,11 +168,13 @@ impl SubmitHandle {
 /// The background task that sends batches and reports their results.
 pub(crate) struct SubmitStream {
     rpc: Arc<RpcClient>,
-    producers: Arc<ProducerPool>,
+    producers: ProducerPool,
     rx: mpsc::UnboundedReceiver<InFlightBatch>,
     failures: Arc<Mutex<FailedBatches>>,
     /// The unacknowledged batches, oldest first.
     in_flight: VecDeque<InFlightBatch>,
+    /// The number of leading batches in `in_flight` that have been queued on the current connection.
+    queued: usize,
     /// A lower bound on the deadlines of the batches that still have a waiter.
     next_deadline: Option<Instant>,
     /// The most recent connection error, which is reported when a batch times out.
@@ -146,15 +182,16 @@ pub(crate) struct SubmitStream {
 }
 
 impl SubmitStream {
-    pub(crate) fn new(rpc: &Arc<RpcClient>, producers: &Arc<ProducerPool>) -> (SubmitStream, SubmitHandle) {
+    pub(crate) fn new(rpc: &Arc<RpcClient>) -> (SubmitStream, SubmitHandle) {
         let (tx, rx) = mpsc::unbounded_channel();
         let failures = Arc::default();
         let stream = SubmitStream {
             rpc: Arc::clone(rpc),
-            producers: Arc::clone(producers),
+            producers: ProducerPool::new(rpc.deadline),
             rx,
             failures: Arc::clone(&failures),
             in_flight: VecDeque::new(),
+            queued: 0,
             next_deadline: None,
             last_error: TIMED_OUT.to_owned(),
         };
@@ -168,6 +205,7 @@ impl SubmitStream {
             if self.run_stream().await {
                 delays = rpc::backoff();
             }
+            self.queued = 0;
             if self.in_flight.iter().any(|batch| batch.waiter.is_some())
                 && let Some(delay) = delays.next()
             {
@@ -178,8 +216,7 @@ impl SubmitStream {
 
     /// Waits for a batch to send. Returns `false` if none is left and the handle has been dropped.
     async fn wait_for_batch(&mut self) -> bool {
-        // A failed batch must not be resent, because its caller may have resubmitted it.
-        self.in_flight.retain(|batch| batch.waiter.is_some());
+        self.expire(&OnceLock::from(false));
         if self.in_flight.is_empty()
             && let Some(batch) = self.rx.recv().await
         {
@@ -193,13 +230,32 @@ impl SubmitStream {
         self.in_flight.push_back(batch);
     }
 
+    /// Queues batches on the connection in order, until one has to wait for a producer.
+    fn send_ready(&mut self, outgoing: &mpsc::UnboundedSender<Outgoing>) {
+        while let Some(batch) = self.in_flight.get_mut(self.queued) {
+            if matches!(batch.producer, BatchProducer::Unassigned) {
+                let Some((id, sequence)) = self.producers.take() else { return };
+                batch.producer = BatchProducer::Pooled(id, sequence);
+                batch.request.producer = Some(batch.producer.to_proto());
+            }
+            batch.is_retry = batch.may_have_arrived;
+            let _ = outgoing.send(Outgoing { request: batch.request.clone(), deadline: batch.deadline });
+            self.queued += 1;
+        }
+    }
+
+    /// Removes the oldest batch and releases its producer.
+    fn pop_oldest(&mut self) -> Option<InFlightBatch> {
+        let batch = self.in_flight.pop_front()?;
+        self.queued = self.queued.saturating_sub(1);
+        batch.producer.release(&mut self.producers);
+        Some(batch)
+    }
+
     /// Runs one stream until it fails. Returns whether it made progress.
     async fn run_stream(&mut self) -> bool {
         let (outgoing, requests) = mpsc::unbounded_channel();
-        for batch in &mut self.in_flight {
-            batch.is_retry = batch.may_have_arrived;
-            let _ = outgoing.send(batch.outgoing());
-        }
+        self.send_ready(&outgoing);
         // The transport starts sending as soon as it connects, before the service responds. This races with
         // the deadlines: the transport sets the gate to `true` before its first send, and a timeout sets it
         // to `false`, which guarantees that nothing is sent.
@@ -214,7 +270,7 @@ impl SubmitStream {
         let result = loop {
             tokio::select! {
                 result = &mut connect => break Some(result),
-                () = sleep_until(self.next_deadline) => if self.expire(&send_gate, Some(&outgoing)) {
+                () = sleep_until(self.next_deadline) => if self.expire(&send_gate) {
                     break None;
                 },
             }
@@ -243,7 +299,7 @@ impl SubmitStream {
         };
         // The service may have accepted the stream before any batch was sent.
         let was_sent = *send_gate.get_or_init(|| false);
-        self.in_flight.iter_mut().for_each(|batch| batch.may_have_arrived |= was_sent);
+        self.in_flight.iter_mut().take(self.queued).for_each(|batch| batch.may_have_arrived |= was_sent);
         made_progress
     }
 
@@ -260,6 +316,7 @@ impl SubmitStream {
             if is_closed && self.in_flight.is_empty() {
                 return StreamEnd::Closed { made_progress };
             }
+            self.send_ready(outgoing);
             tokio::select! {
                 result = responses.message() => match result {
                     Ok(Some(outcome)) => {
@@ -282,16 +339,13 @@ impl SubmitStream {
                     }
                 },
                 batch = self.rx.recv(), if !is_closed => match batch {
-                    Some(batch) => {
-                        let _ = outgoing.send(batch.outgoing());
-                        self.add(batch);
-                    }
+                    Some(batch) => self.add(batch),
                     None => is_closed = true,
                 },
                 () = sleep_until(self.next_deadline) => {
-                    self.expire(&send_gate, Some(outgoing));
-                    // Expired batches hold memory but no permit. Reconnecting frees them.
-                    if self.in_flight.len() > 2 * MAX_BATCHES as usize
+                    self.expire(&send_gate);
+                    // Expired batches hold memory and producers, but no permit. Reconnecting frees them.
+                    if self.in_flight.iter().filter(|batch| batch.waiter.is_none()).count() >= MAX_PRODUCERS
                         || self.expired_bytes() > MAX_BYTES as usize
                     {
                         return StreamEnd::Closed { made_progress };
@@ -319,7 +373,7 @@ impl SubmitStream {
             self.last_error = error.to_string();
             return false;
         }
-        let Some(batch) = self.in_flight.pop_front() else { return false };
+        let Some(batch) = self.pop_oldest() else { return false };
         if let (Ok(appended), Ok(id)) = (&result, batch.request.collection.parse()) {
             self.rpc.history.record_append(id, appended);
         }
@@ -332,9 +386,6 @@ impl SubmitStream {
             Err(error) if is_ambiguous => Err(self.outcome_unknown(&error.to_string())),
             result => result,
         };
-        if let BatchProducer::Pooled(producer) = batch.producer {
-            self.producers.release(producer);
-        }
         if let Some((tx, permit)) = batch.waiter {
             drop(permit);
             let _ = tx.send(result.map_err(Arc::new));
@@ -353,7 +404,7 @@ impl SubmitStream {
 
     /// Fails the oldest batch and any later ones from its producer. Returns `false` if nothing is in flight.
     fn reject_oldest(&mut self, status: &Status, send_gate: &OnceLock<bool>) -> bool {
-        let Some(batch) = self.in_flight.pop_front() else { return false };
+        let Some(batch) = self.pop_oldest() else { return false };
         let Some((tx, permit)) = batch.waiter else { return true };
         let error = if batch.is_retry {
             self.outcome_unknown(&rpc::describe(status))
@@ -363,7 +414,7 @@ impl SubmitStream {
         let explicit = batch.producer.explicit();
         let error = self.failures.lock().insert(explicit, error);
         if explicit.is_some() {
-            self.expire(send_gate, None);
+            self.expire(send_gate);
         }
         drop(permit);
         let _ = tx.send(Err(error));
@@ -376,7 +427,7 @@ impl SubmitStream {
         loop {
             tokio::select! {
                 () = time::sleep_until(end) => return,
-                () = sleep_until(self.next_deadline) => self.expire(&OnceLock::from(false), None),
+                () = sleep_until(self.next_deadline) => self.expire(&OnceLock::from(false)),
             };
         }
     }
@@ -384,30 +435,24 @@ impl SubmitStream {
     /// Fails the batches that have timed out, and any later ones from their producers (see
     /// [`FailedBatches`]). Returns whether any batch failed.
     ///
-    /// `send_gate` is closed, if still unset, before a queued batch is reported as unsent. Newly submitted
-    /// batches that have not failed are forwarded to `outgoing`.
-    fn expire(
-        &mut self,
-        send_gate: &OnceLock<bool>,
-        outgoing: Option<&mpsc::UnboundedSender<Outgoing>>,
-    ) -> bool {
+    /// `send_gate` is closed, if still unset, before a queued batch is reported as unsent.
+    fn expire(&mut self, send_gate: &OnceLock<bool>) -> bool {
         let failures = Arc::clone(&self.failures);
         let mut failures = failures.lock();
         failures.prune();
-        let queued_count = self.in_flight.len();
         while let Ok(batch) = self.rx.try_recv() {
             self.add(batch);
         }
         let (now, mut failed) = (Instant::now(), Vec::new());
         for (index, batch) in self.in_flight.iter_mut().enumerate() {
             let explicit = batch.producer.explicit();
-            if batch.deadline > now && failures.earlier_failure(explicit, &self.rpc.address).is_none() {
+            if !batch.is_expired(now) && failures.earlier_failure(explicit, &self.rpc.address).is_none() {
                 continue;
             }
             let Some((tx, _)) = batch.waiter.take() else { continue };
             let (address, reason) = (self.rpc.address.clone(), self.last_error.clone());
             let was_sent =
-                index < queued_count && (batch.may_have_arrived || *send_gate.get_or_init(|| false));
+                batch.may_have_arrived || (index < self.queued && *send_gate.get_or_init(|| false));
             let error = if was_sent {
                 Error::OutcomeUnknown { address, reason }
             } else {
@@ -416,12 +461,13 @@ impl SubmitStream {
             failed.push((tx, failures.insert(explicit, error)));
         }
         drop(failures);
-        let mut unsent = self.in_flight.split_off(queued_count);
-        unsent.retain(|batch| batch.waiter.is_some());
-        if let Some(outgoing) = outgoing {
-            unsent.iter().for_each(|batch| drop(outgoing.send(batch.outgoing())));
+        // A failed batch must not be sent, because its caller may have resubmitted it.
+        for batch in self.in_flight.split_off(self.queued) {
+            match batch.waiter {
+                Some(_) => self.in_flight.push_back(batch),
+                None => batch.producer.release(&mut self.producers),
+            }
         }
-        self.in_flight.append(&mut unsent);
         let pending = self.in_flight.iter().filter(|batch| batch.waiter.is_some());
         self.next_deadline = pending.map(|batch| batch.deadline).min();
         let has_failures = !failed.is_empty();
@@ -458,7 +504,7 @@ mod tests {
     impl Fixture {
         fn new() -> Fixture {
             let rpc = RpcClient::new("http://127.0.0.1:1", &ClientOptions::new()).unwrap();
-            let (stream, handle) = SubmitStream::new(&Arc::new(rpc), &Arc::new(ProducerPool::new(1)));
+            let (stream, handle) = SubmitStream::new(&Arc::new(rpc));
             Fixture { stream, handle }
         }
 
@@ -469,20 +515,14 @@ mod tests {
         ) -> Result<oneshot::Receiver<BatchResult>> {
             let permit = Arc::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
             let (tx, rx) = oneshot::channel();
-            let batch = InFlightBatch {
-                request: SubmitRequest { producer: Some(producer.to_proto()), ..Default::default() },
-                waiter: Some((tx, permit)),
-                producer,
-                deadline,
-                may_have_arrived: false,
-                is_retry: false,
-            };
+            let request = SubmitRequest { producer: Some(producer.to_proto()), ..Default::default() };
+            let batch = InFlightBatch::new(request, (tx, permit), producer, deadline);
             self.handle.submit(&self.stream.rpc, batch).map(|()| rx)
         }
 
         /// Expires overdue batches and returns the number still pending.
         fn pending_after_expiry(&mut self) -> usize {
-            self.stream.expire(&OnceLock::from(false), None);
+            self.stream.expire(&OnceLock::from(false));
             self.stream.in_flight.iter().filter(|batch| batch.waiter.is_some()).count()
         }
     }
@@ -496,10 +536,20 @@ mod tests {
     fn batches_can_expire_out_of_order() {
         let (mut fixture, now) = (Fixture::new(), Instant::now());
         for deadline in [now + HOUR, now] {
-            let producer = BatchProducer::Pooled(fixture.stream.producers.take());
-            fixture.submit(producer, deadline).unwrap();
+            fixture.submit(BatchProducer::Unassigned, deadline).unwrap();
         }
         assert_eq!((fixture.pending_after_expiry(), fixture.stream.next_deadline), (1, Some(now + HOUR)));
+    }
+
+    /// The service forgets idle producers while the client's machine is suspended.
+    #[test]
+    fn batch_is_not_resent_after_suspend() {
+        let mut fixture = Fixture::new();
+        let _rx = fixture.submit(BatchProducer::Unassigned, Instant::now() + HOUR).unwrap();
+        assert_eq!(fixture.pending_after_expiry(), 1);
+        fixture.stream.send_ready(&mpsc::unbounded_channel().0);
+        fixture.stream.in_flight[0].submitted_at -= HOUR;
+        assert_eq!(fixture.pending_after_expiry(), 0);
     }
 
     #[test]
@@ -509,7 +559,8 @@ mod tests {
             .map(|(sequence, deadline)| fixture.submit(explicit(7, sequence), deadline).unwrap());
         let _unrelated = fixture.submit(explicit(8, 9), now + HOUR).unwrap();
         let (tx, mut rx) = mpsc::unbounded_channel();
-        assert!(fixture.stream.expire(&OnceLock::from(true), Some(&tx)));
+        assert!(fixture.stream.expire(&OnceLock::from(true)));
+        fixture.stream.send_ready(&tx);
         drop(tx);
         let sequence = |outgoing: Outgoing| outgoing.request.producer.map(|producer| producer.sequence);
         assert_eq!((rx.try_recv().ok().and_then(sequence), rx.try_recv().is_err()), (Some(9), true));
@@ -538,6 +589,7 @@ mod tests {
         let (mut fixture, deadline) = (Fixture::new(), Instant::now() + HOUR);
         let rx = [1, 2].map(|sequence| fixture.submit(explicit(7, sequence), deadline).unwrap());
         assert_eq!(fixture.pending_after_expiry(), 2);
+        fixture.stream.send_ready(&mpsc::unbounded_channel().0);
         let reject = |stream: &mut SubmitStream| {
             stream.reject_oldest(&Status::out_of_range("large"), &OnceLock::from(true))
         };

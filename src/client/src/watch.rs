@@ -19,6 +19,8 @@ use tonic::Code;
 use crate::rpc::{self, RpcClient};
 
 const EVICTION_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval at which a change in the number of subscriptions is reported to the service.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_IDS_PER_REQUEST: usize = 1_000;
 
 /// The set of watched collections, and the background task that receives their updates.
@@ -121,15 +123,20 @@ impl Watcher {
     /// Runs one stream until it fails. Returns whether it made progress.
     async fn run_stream(&self, additions: &mut UnboundedReceiver<StreamId>) -> bool {
         let (tx, rx) = mpsc::unbounded_channel();
-        let mut requests = 0;
+        let (mut requests, mut reported) = (0, None);
         let mut send = |add: &[StreamId], remove: &[StreamId]| {
+            let subscriptions = u32::try_from(self.cache.consumer_count()).ok();
+            let is_unchanged = std::mem::replace(&mut reported, subscriptions) == subscriptions;
+            if is_unchanged && add.is_empty() && remove.is_empty() {
+                return true;
+            }
             requests += 1;
             let mut state = self.state.lock();
             for id in add {
                 state.watches.entry(*id).and_modify(|watch| watch.request = requests);
             }
             let [add, remove] = [add, remove].map(|ids| ids.iter().map(ToString::to_string).collect());
-            tx.send(WatchRequest { add, remove }).is_ok()
+            tx.send(WatchRequest { add, remove, subscriptions }).is_ok()
         };
         for ids in self.ids().chunks(MAX_IDS_PER_REQUEST) {
             send(ids, &[]);
@@ -140,6 +147,7 @@ impl Watcher {
             Err(status) => return self.rpc.is_now_verified(&status),
         };
         let (mut made_progress, mut eviction) = (false, time::interval(EVICTION_INTERVAL));
+        let mut report = time::interval(REPORT_INTERVAL);
         loop {
             let is_open = tokio::select! {
                 response = responses.message() => match response {
@@ -156,10 +164,8 @@ impl Watcher {
                     Ok(None) | Err(_) => false,
                 },
                 Some(id) = additions.recv() => send(&[id], &[]),
-                _ = eviction.tick() => {
-                    let unused = self.evict();
-                    unused.is_empty() || send(&[], &unused)
-                }
+                _ = eviction.tick() => send(&[], &self.evict()),
+                _ = report.tick() => send(&[], &[]),
             };
             if !is_open {
                 return made_progress;

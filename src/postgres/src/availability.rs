@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use stratalog::ingest::{Error, Result};
+use stratalog::telemetry::report_background_error;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{self, Instant};
 
@@ -72,7 +73,7 @@ pub(crate) async fn monitor(shard: Arc<Shard>) {
         if shard.availability.set(result.is_ok())
             && let Err(error) = result
         {
-            crate::report("shard", &error);
+            report_background_error("shard", &error);
         }
         time::sleep(PROBE_INTERVAL).await;
     }
@@ -116,7 +117,7 @@ where
         if values.is_empty() {
             return Err(error);
         }
-        crate::report("shard", &error);
+        report_background_error("shard", &error);
     }
     Ok(values)
 }

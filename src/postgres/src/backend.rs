@@ -12,6 +12,7 @@ use stratalog::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, Ingest, IngestStatus, PendingSubmit, Result,
     SubmitOptions,
 };
+use stratalog::telemetry::report_background_error;
 use stratalog::{
     Appended, Backlog, Batch, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint, Record, Resource,
     Retention, SeqId, StreamId,
@@ -222,7 +223,7 @@ impl PostgresBackend {
                 None => store.reclaim_all().await,
             };
             if let Err(error) = result {
-                crate::report("reclaim", &error);
+                report_background_error("reclaim", &error);
             }
         });
     }

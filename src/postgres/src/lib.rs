@@ -52,7 +52,3 @@ use stratalog::ingest::{Ingest, Result};
 pub fn connect(address: &str) -> Result<Ingest> {
     PostgresOptions::new().connect(address)
 }
-
-fn report(task: &str, error: &stratalog::ingest::Error) {
-    eprintln!("{task} failed and will be retried: {error}");
-}

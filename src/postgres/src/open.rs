@@ -18,6 +18,7 @@ use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
 use stratalog::ErrorKind;
 use stratalog::ingest::{Error, Result};
+use stratalog::telemetry::report_background_error;
 use tokio::time::{self, Instant};
 use tokio_postgres::Row;
 use uuid::Uuid;
@@ -174,7 +175,7 @@ pub(crate) fn is_open(shard: &Shard) -> bool {
 pub(crate) async fn open_remaining(shards: Vec<Shard>, timeout: Duration) {
     while !shards.iter().all(is_open) {
         if let Err(error) = open(&shards, false, timeout).await {
-            crate::report("open", &error);
+            report_background_error("open", &error);
         }
         time::sleep(Duration::from_secs(1)).await;
     }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use stratalog::ingest::Result;
+use stratalog::telemetry::report_background_error;
 use stratalog::{Retention, StreamId};
 use tokio::time::{self, Instant};
 
@@ -115,7 +116,7 @@ impl Policy {
         while let Some(store) = store.upgrade() {
             let start = Instant::now();
             if let Err(error) = self.enforce(&store).await {
-                crate::report("retention", &error);
+                report_background_error("retention", &error);
             }
             drop(store);
             time::sleep(interval.max((start.elapsed() * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_PAUSE))).await;

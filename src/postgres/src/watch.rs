@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use stratalog::ErrorKind;
 use stratalog::ingest::Result;
+use stratalog::telemetry::report_background_error;
 use tokio::time::{self, Instant};
 
 use crate::availability;
@@ -86,7 +87,7 @@ async fn reclaim_periodically(store: Weak<Store>) {
         time::sleep(RECLAIM_INTERVAL).await;
         let Some(store) = store.upgrade() else { return };
         if let Err(error) = store.reclaim_all().await {
-            crate::report("reclaim", &error);
+            report_background_error("reclaim", &error);
         }
     }
 }

@@ -208,7 +208,11 @@ impl Store {
     }
 
     fn forget_producers(&self, py: Python<'_>, upto: u64) -> PyResult<u64> {
-        self.run(py, move |ingest| ingest.forget_producers(SeqId(upto)))
+        self.run(py, move |ingest| match ingest.log() {
+            Some(log) => log.forget_producers(SeqId(upto)).map_err(stratalog::ingest::Error::from),
+            // Remote backends expire producers themselves.
+            None => Ok(0),
+        })
     }
 
     fn advance_cursor(

@@ -36,6 +36,10 @@ pub struct Config {
     pub allow_single_node: bool,
     /// The durability of acknowledged writes to a log directory. Defaults to `sync`.
     pub durability: Durability,
+    /// Reuses the files of purged segments, which lowers the latency of syncs. Disabled by default.
+    pub recycle: bool,
+    /// Also logs segment rolls, checkpoints, compactions and purges. Disabled by default.
+    pub verbose: bool,
     /// The format of the daemon's log messages. Defaults to `text`.
     pub log_format: LogFormat,
     /// The time to keep serving after SIGTERM, so that clients notice the health change. Defaults to 1,000.
@@ -49,8 +53,10 @@ pub struct Config {
     pub trace_endpoint: Option<SecretUrl>,
     /// Resource limits and backpressure thresholds.
     pub limits: Limits,
-    /// Retention periods for Chroma's collections.
+    /// How long records and producers are kept.
     pub retention: Retention,
+    /// Settings of the PostgreSQL backend.
+    pub postgres: Postgres,
     /// TLS settings. Connections use plaintext by default.
     pub tls: Option<Tls>,
 }
@@ -101,7 +107,7 @@ pub struct Limits {
     pub compact_after_seconds: u64,
 }
 
-/// Retention periods for Chroma's collections.
+/// How long records and producers are kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
@@ -110,6 +116,52 @@ pub struct Retention {
     pub compacted_seconds: u64,
     /// The time to keep collections that Chroma has deleted, or 0 for forever. Defaults to seven days.
     pub deleted_seconds: u64,
+    /// The time for which a directory remembers an idle producer with an explicit ID. Defaults to one day.
+    pub producer_seconds: u64,
+    /// Limits that purge a record only once all cursors of its collection, if any, have passed it.
+    pub up_to_cursors: RetentionLimits,
+    /// Limits that ignore cursors, so slow consumers lose records.
+    pub past_cursors: RetentionLimits,
+}
+
+/// Limits beyond which the oldest records are purged. Each defaults to 0, which means no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct RetentionLimits {
+    /// The maximum age of a record.
+    pub max_age_seconds: u64,
+    /// The maximum size of each collection.
+    pub max_collection_bytes: u64,
+    /// The maximum total size of all collections.
+    pub max_log_bytes: u64,
+}
+
+impl From<RetentionLimits> for stratalog::Retention {
+    fn from(limits: RetentionLimits) -> Self {
+        let limit = |value| (value > 0).then_some(value);
+        stratalog::Retention::new()
+            .max_age(limit(limits.max_age_seconds).map(std::time::Duration::from_secs))
+            .max_stream_bytes(limit(limits.max_collection_bytes))
+            .max_log_bytes(limit(limits.max_log_bytes))
+    }
+}
+
+/// Settings of the PostgreSQL backend.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct Postgres {
+    /// The time limit of a request, including retries. It should outlast a failover. Defaults to 30.
+    pub timeout_seconds: u64,
+    /// The maximum number of connections to each shard. Defaults to 32.
+    pub pool_size: usize,
+}
+
+impl Default for Postgres {
+    fn default() -> Self {
+        Postgres { timeout_seconds: 30, pool_size: 32 }
+    }
 }
 
 /// Paths of the PEM files used for TLS.
@@ -135,6 +187,8 @@ impl Default for Config {
             backend: None,
             allow_single_node: false,
             durability: Durability::Sync,
+            recycle: false,
+            verbose: false,
             log_format: LogFormat::Text,
             drain_ms: 1_000,
             allow_reset: false,
@@ -142,6 +196,7 @@ impl Default for Config {
             trace_endpoint: None,
             limits: Limits::default(),
             retention: Retention::default(),
+            postgres: Postgres::default(),
             tls: None,
         }
     }
@@ -170,7 +225,13 @@ impl Default for Limits {
 
 impl Default for Retention {
     fn default() -> Self {
-        Retention { compacted_seconds: 3_600, deleted_seconds: 7 * 86_400 }
+        Retention {
+            compacted_seconds: 3_600,
+            deleted_seconds: 7 * 86_400,
+            producer_seconds: 86_400,
+            up_to_cursors: RetentionLimits::default(),
+            past_cursors: RetentionLimits::default(),
+        }
     }
 }
 
@@ -220,6 +281,21 @@ impl Config {
             ("limits.compact_after_seconds", limits.compact_after_seconds, 0, 1 << 32),
             ("retention.compacted_seconds", self.retention.compacted_seconds, 0, 1 << 32),
             ("retention.deleted_seconds", self.retention.deleted_seconds, 0, 1 << 32),
+            ("retention.producer_seconds", self.retention.producer_seconds, 1, 1 << 32),
+            (
+                "retention.up_to_cursors.max_age_seconds",
+                self.retention.up_to_cursors.max_age_seconds,
+                0,
+                1 << 32,
+            ),
+            (
+                "retention.past_cursors.max_age_seconds",
+                self.retention.past_cursors.max_age_seconds,
+                0,
+                1 << 32,
+            ),
+            ("postgres.timeout_seconds", self.postgres.timeout_seconds, 1, 86_400),
+            ("postgres.pool_size", self.postgres.pool_size as u64, 2, 10_000),
             ("drain_ms", self.drain_ms, 0, 1 << 32),
         ];
         match ranges.into_iter().find(|(_, actual, min, max)| actual < min || actual > max) {

@@ -41,6 +41,7 @@ pub use config::Config;
 pub use markers::COMPACTION_CURSOR;
 pub use server::Server;
 pub use stratalog_proto::{chroma, v1};
+pub use telemetry::metrics::install_metrics_recorder;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guide/service.md")]

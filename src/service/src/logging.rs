@@ -11,8 +11,13 @@ use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields as _};
 use tracing_subscriber::prelude::*;
 
-/// Logs warnings and errors to stderr and other events to stdout. Only the first call has an effect.
+/// Like [`init_with`], without debug events.
 pub(crate) fn init(format: LogFormat) {
+    init_with(format, false);
+}
+
+/// Logs warnings and errors to stderr and other events to stdout. Only the first call has an effect.
+pub(crate) fn init_with(format: LogFormat, verbose: bool) {
     let writer = io::stderr.with_max_level(Level::WARN).or_else(io::stdout);
     let layer = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);
     let layer = match format {
@@ -20,7 +25,7 @@ pub(crate) fn init(format: LogFormat) {
         LogFormat::Json => layer.event_format(JsonFormat).boxed(),
     };
     // Events from dependencies are excluded because they are not redacted.
-    let filter = Targets::new().with_target("stratalog", Level::INFO);
+    let filter = Targets::new().with_target("stratalog", if verbose { Level::DEBUG } else { Level::INFO });
     let _ = tracing_subscriber::registry().with(layer).with(filter).try_init();
 }
 

@@ -96,7 +96,7 @@ fn main() -> ExitCode {
 
 fn run_daemon(cli: &Cli) -> Result<()> {
     let config = Config::load(cli.config.as_deref())?;
-    logging::init(config.log_format);
+    logging::init_with(config.log_format, config.verbose);
     let config = apply_flags(config, cli)?;
     if cli.print_config {
         return Ok(write!(io::stdout(), "{}", config.to_toml())?);
@@ -106,6 +106,7 @@ fn run_daemon(cli: &Cli) -> Result<()> {
     }
     raise_descriptor_limit();
     let positions = cli.positions.as_deref().map(read_positions).transpose()?;
+    stratalog_service::install_metrics_recorder();
     let runtime = tokio::runtime::Runtime::new()?;
     let result = runtime.block_on(serve(config, positions));
     // Dropping the runtime would wait for tasks that are blocked on an unreachable database.
@@ -126,6 +127,14 @@ fn apply_flags(mut config: Config, cli: &Cli) -> Result<Config, ConfigError> {
         "directory must not be empty"
     } else if may_contain_password(&config.directory.to_string_lossy()) {
         "directory looks like a connection string; use --backend for PostgreSQL"
+    } else if config.recycle && (config.backend.is_some() || config.durability != config::Durability::Sync) {
+        "recycle requires a log directory with durability = \"sync\""
+    } else if config.backend.is_none() && config.postgres != config::Postgres::default() {
+        "the postgres settings require a PostgreSQL backend"
+    } else if config.backend.is_some()
+        && config.retention.producer_seconds != config::Retention::default().producer_seconds
+    {
+        "retention.producer_seconds requires a log directory; PostgreSQL keeps producers for 30 days"
     } else {
         return Ok(config);
     };
@@ -204,7 +213,11 @@ fn open(config: &Config) -> Result<(Ingest, String)> {
         }
         #[cfg(feature = "postgres")]
         Some(url) => {
-            let options = stratalog_postgres::PostgresOptions::new();
+            let options = stratalog_postgres::PostgresOptions::new()
+                .deadline(Duration::from_secs(config.postgres.timeout_seconds))
+                .connections(config.postgres.pool_size)
+                .retention_up_to_cursors(config.retention.up_to_cursors.into())
+                .retention_past_cursors(config.retention.past_cursors.into());
             let ingest = options.allow_single_node(config.allow_single_node).connect(url)?;
             let location = ingest.address().to_owned();
             Ok((ingest, location))
@@ -216,8 +229,12 @@ fn open(config: &Config) -> Result<(Ingest, String)> {
                 config::Durability::Buffered => Durability::Buffered,
                 _ => Durability::Sync,
             };
-            let ingest =
-                IngestOptions::new().log(Options::new().durability(durability)).open(&config.directory)?;
+            let options = Options::new()
+                .durability(durability)
+                .recycle(config.recycle)
+                .retention_up_to_cursors(config.retention.up_to_cursors.into())
+                .retention_past_cursors(config.retention.past_cursors.into());
+            let ingest = IngestOptions::new().log(options).open(&config.directory)?;
             Ok((ingest, format!("directory {}", config.directory.display())))
         }
     }

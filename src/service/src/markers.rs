@@ -6,15 +6,24 @@
 //! * `chroma:ID`: the collection belongs to Chroma. The marker moves with the `compaction` cursor.
 //! * `chroma-ahead:ID:POSITION`: a fence. Chroma's position was past the end of the log, so pushes are
 //!   rejected. The marker stays at the last compacted record, which protects unread records from purges.
+//! * `chroma-compacted:ID:TIME`: the records up to the marker had been compacted at that time.
+//! * `chroma-deleted:ID:END:FIRST:LAST`: Chroma has reported the collection as deleted from time `FIRST` to
+//!   time `LAST`, and its next offset has been `END` throughout.
+//!
+//! Times are in milliseconds since the Unix epoch.
+
+use std::collections::HashMap;
 
 use stratalog::ingest::{Error, Ingest, Result};
-use stratalog::{Error as LogError, LogOffset, SeqId, StreamId};
+use stratalog::{Cursor, Error as LogError, LogOffset, SeqId, StreamId};
 
 /// The name of the cursor that tracks how far Chroma has compacted a collection.
 pub const COMPACTION_CURSOR: &str = "compaction";
 
 const OWNER: &str = "chroma";
 const FENCE: &str = "chroma-ahead";
+const COMPACTED: &str = "chroma-compacted";
+const DELETED: &str = "chroma-deleted";
 
 /// The largest position accepted from Chroma. SeqIds skip ahead to it too, and must not run out.
 pub(crate) const MAX_POSITION: LogOffset = LogOffset(1 << 48);
@@ -23,15 +32,29 @@ pub(crate) const MAX_POSITION: LogOffset = LogOffset(1 << 48);
 pub(crate) enum Marker {
     Owner(StreamId),
     Fence(StreamId, LogOffset),
+    Compacted(StreamId, u64),
+    Deleted(StreamId, Deletion),
+}
+
+/// An unbroken series of reports that a collection no longer exists in Chroma.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Deletion {
+    pub(crate) end: LogOffset,
+    pub(crate) first_reported: u64,
+    pub(crate) last_reported: u64,
 }
 
 impl Marker {
     pub(crate) fn parse(name: &str) -> Option<Marker> {
-        match name.split_once(':')? {
-            (OWNER, id) => Some(Marker::Owner(id.parse().ok()?)),
-            (FENCE, rest) => {
-                let (id, position) = rest.split_once(':')?;
-                Some(Marker::Fence(id.parse().ok()?, LogOffset(position.parse().ok()?)))
+        let mut fields = name.split(':');
+        let (kind, id) = (fields.next()?, fields.next()?.parse().ok()?);
+        let numbers: Vec<u64> = fields.map(|field| field.parse().ok()).collect::<Option<_>>()?;
+        match (kind, &numbers[..]) {
+            (OWNER, []) => Some(Marker::Owner(id)),
+            (FENCE, &[position]) => Some(Marker::Fence(id, LogOffset(position))),
+            (COMPACTED, &[time]) => Some(Marker::Compacted(id, time)),
+            (DELETED, &[end, first_reported, last_reported]) => {
+                Some(Marker::Deleted(id, Deletion { end: LogOffset(end), first_reported, last_reported }))
             }
             _ => None,
         }
@@ -41,6 +64,10 @@ impl Marker {
         match self {
             Marker::Owner(id) => format!("{OWNER}:{id}"),
             Marker::Fence(id, position) => format!("{FENCE}:{id}:{position}"),
+            Marker::Compacted(id, time) => format!("{COMPACTED}:{id}:{time}"),
+            Marker::Deleted(id, Deletion { end, first_reported, last_reported }) => {
+                format!("{DELETED}:{id}:{end}:{first_reported}:{last_reported}")
+            }
         }
     }
 
@@ -49,11 +76,14 @@ impl Marker {
         match self {
             Marker::Owner(_) => OWNER,
             Marker::Fence(..) => FENCE,
+            Marker::Compacted(..) => COMPACTED,
+            Marker::Deleted(..) => DELETED,
         }
     }
 
     fn collection(self) -> StreamId {
-        let (Marker::Owner(id) | Marker::Fence(id, _)) = self;
+        let (Marker::Owner(id) | Marker::Fence(id, _) | Marker::Compacted(id, _) | Marker::Deleted(id, _)) =
+            self;
         id
     }
 }
@@ -85,7 +115,19 @@ impl Markers {
         Ok(Markers::new(id, ingest.cursor_names(id)?))
     }
 
-    fn iter(&self) -> impl Iterator<Item = Marker> {
+    /// Groups the cursors of a whole log by collection, which avoids a round trip for each.
+    pub(crate) fn by_collection(cursors: &[Cursor]) -> HashMap<StreamId, Markers> {
+        let mut all = HashMap::new();
+        for Cursor { stream, name, .. } in cursors {
+            all.entry(*stream)
+                .or_insert_with(|| Markers::new(*stream, Vec::new()))
+                .cursors
+                .push(name.clone());
+        }
+        all
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Marker> {
         self.cursors.iter().filter_map(|name| Marker::parse(name))
     }
 
@@ -108,6 +150,20 @@ impl Markers {
             _ => None,
         });
         positions.max()
+    }
+
+    /// Returns the pending deletion of the collection, unless it has since grown to end at `end`.
+    pub(crate) fn deletion(&self, end: LogOffset) -> Option<Deletion> {
+        let deletions = self.iter().filter_map(|marker| match marker {
+            Marker::Deleted(id, deletion) if id == self.id && deletion.end == end => Some(deletion),
+            _ => None,
+        });
+        deletions.max_by_key(|deletion| (deletion.first_reported, deletion.last_reported))
+    }
+
+    /// Records that the collection is still in use. Writes nothing unless a deletion is pending.
+    pub(crate) fn cancel_deletion(&self, ingest: &Ingest) -> Result<()> {
+        self.remove(ingest, |marker| matches!(marker, Marker::Deleted(..)))
     }
 
     pub(crate) fn has_other_consumers(&self) -> bool {
@@ -152,12 +208,12 @@ impl Markers {
         self.remove(ingest, |_| true)
     }
 
-    fn write(&self, ingest: &Ingest, marker: Marker, offset: LogOffset) -> Result<()> {
+    pub(crate) fn write(&self, ingest: &Ingest, marker: Marker, offset: LogOffset) -> Result<()> {
         let seq_id = ingest.seq_id_at(self.id, offset)?.unwrap_or_default();
         advance_cursor(ingest, self.id, &marker.name(), seq_id)
     }
 
-    fn remove(&self, ingest: &Ingest, matches: impl Fn(Marker) -> bool) -> Result<()> {
+    pub(crate) fn remove(&self, ingest: &Ingest, matches: impl Fn(Marker) -> bool) -> Result<()> {
         let mut names = self.cursors.iter().filter(|name| Marker::parse(name).is_some_and(&matches));
         names.try_for_each(|name| ingest.drop_cursor(self.id, name).map(drop))
     }

@@ -1,13 +1,13 @@
 //! State shared by all request handlers, and helpers that run backend calls on the blocking thread pool.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use stratalog::ingest::{self, Cancellation, Ingest};
-use stratalog::{ErrorKind, StreamId};
+use stratalog::ingest::{self, Cancellation, CollectionInfo, Ingest};
+use stratalog::{ErrorKind, LogOffset, StreamId};
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -18,7 +18,6 @@ use crate::error::{RpcResult, internal};
 use crate::ingest_service::instance::Instance;
 use crate::limits::{Budget, CallResources};
 use crate::locks::PushLocks;
-use crate::purger::Purger;
 use crate::telemetry::metrics::Metrics;
 
 /// Batches up to this size are cheap enough to encode on an async worker thread.
@@ -30,15 +29,13 @@ pub(crate) struct State {
     pub(crate) budget: Arc<Budget>,
     pub(crate) instance: Instance,
     pub(crate) commits: Arc<CommitNotifier>,
-    pub(crate) purger: Purger,
     pub(crate) push_locks: PushLocks,
     pub(crate) metrics: Arc<Metrics>,
     /// Unmarked collections that Chroma has scouted, which are also listed to the compactor. Earlier versions
     /// did not mark a collection before its first compaction. Losing an entry only delays compaction until
     /// the next query.
     pub(crate) scouted: Mutex<HashSet<StreamId>>,
-    /// The result of the latest backend health check.
-    pub(crate) backend_ready: AtomicBool,
+    pub(crate) readiness: Mutex<Readiness>,
     /// Notified when the log can no longer accept writes.
     pub(crate) log_failed: Notify,
     /// Cancelled when streaming calls must end.
@@ -51,11 +48,10 @@ impl State {
             budget: Budget::new(&config.limits),
             instance: Instance::new(&ingest, &config)?,
             commits: CommitNotifier::register(&ingest)?,
-            purger: Purger::new(&ingest, &config.retention)?,
             push_locks: PushLocks::default(),
             metrics: Arc::new(Metrics::new()),
             scouted: Mutex::default(),
-            backend_ready: AtomicBool::new(true),
+            readiness: Mutex::new(Readiness::Ready),
             log_failed: Notify::new(),
             shutdown: CancellationToken::new(),
             ingest,
@@ -106,6 +102,27 @@ impl State {
     }
 }
 
+/// Whether the service accepts writes, according to its latest check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Readiness {
+    Ready,
+    VolumeFull,
+    BackendUnavailable,
+    ShuttingDown,
+}
+
+impl Readiness {
+    /// Returns a description that is safe to show without authentication.
+    pub(crate) fn describe(self) -> &'static str {
+        match self {
+            Readiness::Ready => "ready",
+            Readiness::VolumeFull => "the disk is full",
+            Readiness::BackendUnavailable => "the backend is not accepting writes",
+            Readiness::ShuttingDown => "the service is shutting down",
+        }
+    }
+}
+
 /// Cancels its token when dropped. The server drops a request's future when the deadline expires, the client
 /// cancels the call, or the connection closes.
 pub(crate) struct CancelOnDrop(Cancellation);
@@ -137,4 +154,9 @@ impl Drop for CancelOnDrop {
 pub(crate) fn now_micros() -> i64 {
     let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(elapsed.as_micros()).unwrap_or(i64::MAX)
+}
+
+/// Returns the offsets of each collection's unpurged records.
+pub(crate) fn offsets_by_id(collections: &[CollectionInfo]) -> HashMap<StreamId, Range<LogOffset>> {
+    collections.iter().map(|collection| (collection.id, collection.status.log_offsets.clone())).collect()
 }

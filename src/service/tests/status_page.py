@@ -96,7 +96,9 @@ def test_status_page_shows_live_stats(page: Page, status_url: str, width: int) -
     page.call("Page.navigate", url=status_url)
     text = wait_for(lambda: "As of" in (body := page.evaluate("document.body.innerText") or "") and body)
     assert "newest SeqId\n1,235" in text
-    assert "records to compact\n1,234" in text
+    assert "\nrecords\n1,234" in text
+    # Chroma does not own the collection.
+    assert "records to compact\n0" in text
     # The cursor's name is escaped, and its lag is shown.
     assert "<b>indexer</b>" in text and "1,000" in text
     assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth"), "horizontal overflow"

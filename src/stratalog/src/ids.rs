@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use uuid::Uuid;
 use uuid::fmt::{Hyphenated, Simple};
@@ -114,6 +115,30 @@ impl StreamId {
 /// The application chooses the ID. See [`AppendOptions::producer`](crate::AppendOptions::producer).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ProducerId(pub(crate) [u8; 16]);
+
+impl ProducerId {
+    /// A temporary ID is a version 8 UUID with this prefix, followed by its time to live in minutes.
+    const TEMPORARY: u128 = 0x9d5c_7e31_0000_8000 << 64;
+    const TEMPORARY_MASK: u128 = 0xffff_ffff_0000_ff00 << 64;
+
+    /// Generates a random ID for a producer that never retries a batch after `time_to_live`.
+    ///
+    /// The duration is rounded up to whole minutes, of which there can be 65,535, and is stored in the ID.
+    /// The log service forgets the producer once it has been idle for that long.
+    #[must_use]
+    pub fn temporary(time_to_live: Duration) -> Self {
+        let minutes = time_to_live.as_millis().div_ceil(60_000).min(u16::MAX.into());
+        Self::from_u128(Self::TEMPORARY | (minutes << 80) | (Uuid::new_v4().as_u128() & ((1 << 72) - 1)))
+    }
+
+    /// Returns the time to live of a [temporary](Self::temporary) ID, or `None` for any other ID.
+    #[must_use]
+    pub fn time_to_live(&self) -> Option<Duration> {
+        let bits = u128::from_be_bytes(self.0);
+        let minutes = (bits >> 80) as u16;
+        (bits & Self::TEMPORARY_MASK == Self::TEMPORARY).then(|| Duration::from_mins(minutes.into()))
+    }
+}
 
 macro_rules! impl_uuid {
     ($name:ident, $format:ident) => {

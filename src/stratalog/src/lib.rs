@@ -68,7 +68,7 @@
 //! * [`Log::open_read_only`] follows a log that another process is writing.
 //! * [`Log::snapshot`] backs up a running log, and [`check`] verifies and repairs one.
 //! * [`ingest`] adds embedding records and Chroma's producer and consumer interfaces.
-//! * [`stats`] has the types used for monitoring.
+//! * [`telemetry`] exports metrics and diagnostic events, and [`stats`] has the types for polling a log.
 
 pub mod backend;
 mod batch;
@@ -87,6 +87,7 @@ mod segment;
 mod snapshot;
 pub mod storage;
 mod sync;
+pub mod telemetry;
 
 pub use batch::Batch;
 pub use error::{Corruption, Error, ErrorKind, Resource, Result};

@@ -263,6 +263,7 @@ impl Options {
     ///
     /// Additional producers are rejected, because their retries could not be detected. Each producer takes 64
     /// bytes in every checkpoint, and about 100 bytes of memory if it has appended since the last checkpoint.
+    /// Another 1,048,576 entries are reserved for [temporary](crate::ProducerId::temporary) producers.
     #[must_use]
     pub fn max_producers(mut self, producers: u64) -> Self {
         self.max_producers = producers;

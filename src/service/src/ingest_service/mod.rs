@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 use self::idempotency::IdempotencyCache;
 use crate::error::{RpcError, RpcResult, invalid_argument};
 use crate::limits::CallResources;
-use crate::markers::MAX_POSITION;
+use crate::markers::{MAX_POSITION, Markers};
 use crate::state::State;
 use crate::v1::locate_request::At;
 use crate::v1::*;
@@ -353,7 +353,7 @@ fn parse_optional_collection(id: &str) -> Result<Option<StreamId>, Status> {
 /// Parses a collection ID and records the access, which cancels a pending deletion.
 fn touch_collection(state: &State, id: &str) -> RpcResult<StreamId> {
     let id = parse_collection(id)?;
-    state.purger.touch(id);
+    Markers::read(&state.ingest, id)?.cancel_deletion(&state.ingest)?;
     Ok(id)
 }
 

@@ -7,7 +7,7 @@ use stratalog::{LogOffset, SeqId, StreamId};
 use stratalog_proto::record::to_wire;
 use tokio_stream::StreamExt as _;
 
-use super::{ResponseStream, shutting_down, spawn_stream, touch_collection};
+use super::{ResponseStream, parse_collection, shutting_down, spawn_stream, touch_collection};
 use crate::error::RpcResult;
 use crate::limits::{CallResources, Page, PageFormat, Reservation};
 use crate::state::State;
@@ -75,9 +75,10 @@ pub(super) fn subscribe(
     mut request: ReadRequest,
 ) -> RpcResult<ResponseStream<ReadResponse>> {
     let mut listener = state.commits.listener();
-    listener.add(touch_collection(state, &request.collection)?);
+    listener.add(parse_collection(&request.collection)?);
     let pages = spawn_stream(state, |state, tx| async move {
         let _gauge = state.metrics.track_stream(StreamKind::Subscribe);
+        let _subscription = state.metrics.track_subscriptions(1);
         loop {
             // Waiting before the read keeps a slow client from holding another page.
             let Ok(slot) = tx.reserve().await else { return Ok(()) };

@@ -13,9 +13,7 @@ use tokio::time::{self, Instant};
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Status, Streaming};
 
-use super::{
-    ResponseStream, columns, parse_collection, shutting_down, spawn_stream, to_status, touch_collection,
-};
+use super::{ResponseStream, columns, parse_collection, shutting_down, spawn_stream, to_status};
 use crate::error::{RpcResult, internal, invalid_argument, invalid_record};
 use crate::limits::CallResources;
 use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
@@ -31,6 +29,7 @@ struct InFlight {
     /// An error here rejects only this batch, not the whole stream.
     pending: Result<PendingSubmit, Status>,
     deadline: Option<Instant>,
+    received: Instant,
 }
 
 pub(super) async fn submit(state: &Arc<State>, request: SubmitRequest) -> RpcResult<SubmitResponse> {
@@ -53,15 +52,17 @@ pub(super) fn submit_all(
     let reader = enqueue_all(Arc::clone(state), requests, guard.token(), batch_tx);
     let reader = tokio::spawn(CallResources::current().scope(reader));
     let responses = spawn_stream(state, |state, tx| async move {
-        while let Some(InFlight { pending, deadline }) = batch_rx.recv().await {
+        while let Some(InFlight { pending, deadline, received }) = batch_rx.recv().await {
             let commit = async { pending?.await.map_err(|error| to_status(&state, error.into())) };
-            let (code, outcome) = match with_deadline(deadline, &token, commit).await? {
-                Ok(appended) => (Code::Ok, Outcome::Submitted(to_response(&appended))),
+            let result = with_deadline(deadline, &token, commit).await;
+            let code = if let Ok(Err(status)) | Err(status) = &result { status.code() } else { Code::Ok };
+            state.metrics.record_request("Submit", code, received.elapsed());
+            let outcome = match result? {
+                Ok(appended) => Outcome::Submitted(to_response(&appended)),
                 // Another batch timed out. Ending the stream lets the client resend this one.
                 Err(status) if status.code() == Code::Cancelled => return Err(timed_out().into()),
-                Err(status) => (status.code(), Outcome::Error(status.into())),
+                Err(status) => Outcome::Error(status.into()),
             };
-            state.metrics.count_request("Submit", code);
             if tx.send(Ok(SubmitOutcome { outcome: Some(outcome) })).await.is_err() {
                 return Ok(());
             }
@@ -89,10 +90,10 @@ async fn enqueue_all(
             () = state.shutdown.cancelled() => return Err(shutting_down()),
         };
         let Some(request) = request else { return Ok(()) };
-        let deadline = deadline(&request)?;
+        let (received, deadline) = (Instant::now(), deadline(&request)?);
         let token = token.expiring_at(deadline.map(Instant::into_std));
         let pending = with_deadline(deadline, &token, enqueue(&state, request, &token)).await?;
-        if tx.send(InFlight { pending, deadline }).await.is_err() {
+        if tx.send(InFlight { pending, deadline, received }).await.is_err() {
             return Ok(());
         }
     }
@@ -120,7 +121,7 @@ async fn enqueue(
 }
 
 fn submit_batch(state: &State, request: &SubmitRequest, fail_if_full: bool) -> RpcResult<PendingSubmit> {
-    let id = touch_collection(state, &request.collection)?;
+    let id = parse_collection(&request.collection)?;
     let options = submit_options(request, fail_if_full)?;
     // Reject oversized columns before spending time and memory on encoding them.
     let (size, limit) = (row_count(request) as u64, state.ingest.max_batch_size() as u64);

@@ -9,7 +9,7 @@ use stratalog_proto::MAX_WATCHED_COLLECTIONS;
 use tokio::time::{self, MissedTickBehavior};
 use tonic::{Status, Streaming};
 
-use super::{ResponseStream, parse_collection, shutting_down, spawn_stream};
+use super::{ResponseStream, parse_collection, shutting_down, spawn_stream, touch_collection};
 use crate::commits::CommitListener;
 use crate::error::RpcResult;
 use crate::limits::Reservation;
@@ -28,6 +28,7 @@ pub(super) fn watch(
 ) -> ResponseStream<WatchResponse> {
     spawn_stream(state, |state, tx| async move {
         let _gauge = state.metrics.track_stream(StreamKind::Watch);
+        let mut subscriptions = state.metrics.track_subscriptions(0);
         let mut listener = state.commits.listener();
         let mut memory = state.budget.charge(0);
         let (mut requests, mut reported) = (0, 0);
@@ -41,7 +42,11 @@ pub(super) fn watch(
                     let Some(request) = request? else { return Ok(()) };
                     requests += 1;
                     let added = update_watch_set(&mut listener, &mut memory, &request)?;
-                    added.iter().for_each(|id| state.purger.touch(*id));
+                    let count = request.subscriptions.map_or(listener.collections().len() as u64, u64::from);
+                    subscriptions.set(count);
+                    state.lookup(move |state| {
+                        request.add.iter().try_for_each(|id| touch_collection(state, id).map(drop))
+                    }).await?;
                     (statuses(&state, added).await?, 0)
                 }
                 changed = listener.changed() => (statuses(&state, changed).await?, 0),

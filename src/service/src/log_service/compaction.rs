@@ -13,15 +13,16 @@ use crate::chroma::{
 };
 use crate::error::{RpcError, RpcResult, invalid_argument};
 use crate::markers::{self, COMPACTION_CURSOR, MAX_POSITION, Markers, Ownership};
+use crate::purger;
 use crate::state::{State, now_micros};
 
 /// Records that a collection is compacted up to an offset. The position never moves backward.
 pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRequest) -> RpcResult<()> {
     let (id, position) = parse_position(request)?;
-    state.purger.touch(id);
     let ingest = &state.ingest;
     let range = ingest.log_offsets(id)?;
     let markers = Markers::read(ingest, id)?;
+    markers.cancel_deletion(ingest)?;
     if position >= range.end {
         // An empty collection can skip to Chroma's position, unless `advance` has yet to replay into it.
         let can_skip = range.is_empty() && (markers.fence().is_none() || range.end == LogOffset(1));
@@ -51,14 +52,13 @@ pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRe
         }
     }
     state.scouted.lock().remove(&id);
-    state.purger.schedule(id, seq_id);
-    Ok(())
+    Ok(purger::schedule(ingest, id)?)
 }
 
 pub(super) fn roll_back_offset(state: &State, request: &UpdateCollectionLogOffsetRequest) -> RpcResult<()> {
     let (id, position) = parse_position(request)?;
     let seq_id = state.ingest.seq_id_at(id, position)?.ok_or_else(|| fence(state, id, position))?;
-    state.purger.cancel(id);
+    purger::cancel(&state.ingest, id)?;
     state.ingest.rollback_cursor(id, COMPACTION_CURSOR, seq_id)?;
     Ok(())
 }
@@ -116,29 +116,28 @@ pub(super) fn report_deleted(state: &State, request: &PurgeDirtyForCollectionReq
     let ids = request.collection_ids.iter().map(|id| parse_collection(id));
     for id in ids.collect::<Result<Vec<_>, _>>()? {
         state.scouted.lock().remove(&id);
-        state.purger.report_deleted(&state.ingest, id)?;
+        purger::report_deleted(state, id)?;
     }
     Ok(())
 }
 
 /// Returns the compaction backlogs of Chroma's collections, excluding deleted collections.
-pub(super) fn backlogs(state: &State) -> RpcResult<Vec<Backlog>> {
+pub(crate) fn backlogs(state: &State) -> RpcResult<Vec<Backlog>> {
     let mut backlogs = state.ingest.backlogs(COMPACTION_CURSOR, 1)?;
-    backlogs.retain(|backlog| !state.purger.is_deleted(backlog.stream));
-    let mut cursors = HashMap::<_, Vec<_>>::new();
+    let mut all_markers = HashMap::new();
     if state.ingest.is_nonblocking() {
         for backlog in &backlogs {
-            cursors.insert(backlog.stream, state.ingest.cursor_names(backlog.stream)?);
+            all_markers.insert(backlog.stream, Markers::read(&state.ingest, backlog.stream)?);
         }
     } else if !backlogs.is_empty() {
-        // Use one query instead of a round trip per collection.
-        for cursor in state.ingest.status()?.cursors {
-            cursors.entry(cursor.stream).or_default().push(cursor.name);
-        }
+        all_markers = Markers::by_collection(&state.ingest.status()?.cursors);
     }
-    backlogs.retain(|&Backlog { stream: id, .. }| {
-        match Markers::new(id, cursors.remove(&id).unwrap_or_default()).ownership() {
-            Ownership::Chroma | Ownership::Unconfirmed => true,
+    backlogs.retain(|&Backlog { stream: id, first_log_offset, records, .. }| {
+        let markers = all_markers.remove(&id).unwrap_or_else(|| Markers::new(id, Vec::new()));
+        match markers.ownership() {
+            Ownership::Chroma | Ownership::Unconfirmed => {
+                !purger::is_recently_deleted(&markers, LogOffset(first_log_offset.0 + records))
+            }
             Ownership::Unmarked => state.scouted.lock().contains(&id),
             Ownership::ForeignFork => false,
         }

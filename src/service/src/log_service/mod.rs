@@ -1,6 +1,6 @@
 //! Implements `chroma.LogService` on top of any backend.
 
-mod compaction;
+pub(crate) mod compaction;
 mod dedup;
 mod inspect;
 mod pull;

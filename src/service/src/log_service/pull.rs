@@ -18,12 +18,12 @@ const RECORD_OVERHEAD_BYTES: u64 = 64;
 pub(super) fn scout(state: &State, request: &ScoutLogsRequest) -> RpcResult<ScoutLogsResponse> {
     let id = parse_collection(&request.collection_id)?;
     check_database(&request.database_name)?;
-    state.purger.touch(id);
     // Reading the cursors first guarantees `start <= end` despite concurrent pushes and compactions.
     let cursors = state.ingest.cursors(id)?;
     let offsets = state.ingest.log_offsets(id)?;
     let (start, end) = (markers::compacted_in(&cursors, &offsets).next(), offsets.end);
     let markers = Markers::new(id, cursors.into_iter().map(|cursor| cursor.name).collect());
+    markers.cancel_deletion(&state.ingest)?;
     if start < end && markers.ownership() == Ownership::Unmarked {
         state.scouted.lock().insert(id);
     }
@@ -46,7 +46,7 @@ pub(super) fn pull(state: &State, request: &PullLogsRequest) -> RpcResult<PullLo
     if count == 0 {
         return Ok(PullLogsResponse::default());
     }
-    state.purger.touch(id);
+    Markers::read(&state.ingest, id)?.cancel_deletion(&state.ingest)?;
     let is_legacy = request.database_name.is_empty();
     let start = u64::try_from(request.start_from_offset).unwrap_or(0);
     let end = start.saturating_add(count as u64);

@@ -101,7 +101,7 @@ fn admit(state: &State, id: StreamId) -> RpcResult<Markers> {
         state.scouted.lock().insert(id);
         return Err(status::needs_compaction(backlog, limit).into());
     }
-    state.purger.touch(id);
+    markers.cancel_deletion(&state.ingest).map_err(|error| push_error(state, &error))?;
     Ok(markers)
 }
 

@@ -1,11 +1,12 @@
 //! The gRPC server's startup, background tasks and graceful shutdown.
 
 mod admission;
+mod background;
 mod connection;
 mod listener;
 mod methods;
 mod peers;
-mod producers;
+pub(crate) mod producers;
 mod request_body;
 mod response_body;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
@@ -14,33 +15,27 @@ pub(crate) mod tls;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::Mutex;
 use stratalog::ingest::Ingest;
 use tokio::task::JoinSet;
 use tokio::{task, time};
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
-use tracing::{error, info};
 
 use self::listener::Listener;
 use self::methods::Methods;
-use self::producers::IdleProducers;
 use crate::auth::Credentials;
 use crate::chroma::log_service_server::{self, LogServiceServer};
 use crate::config::Config;
 use crate::ingest_service::{IngestService, snapshot};
 use crate::log_service::ChromaService;
-use crate::state::State;
+use crate::state::{Readiness, State};
 use crate::telemetry;
 use crate::telemetry::traces::TraceExporter;
 use crate::v1::ingest_server::{self, IngestServer};
 
-const PURGE_INTERVAL: Duration = Duration::from_secs(10);
-const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The time allowed for in-flight requests to finish once the server stops accepting new ones.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 /// A client must transfer this much of a message, or the rest of it, within the client timeout.
@@ -153,7 +148,7 @@ impl Server {
         }
         let routes = routes.add_service(ingest).add_service(reflection);
         grpc_tasks.spawn(self.listener.serve_grpc(routes, methods, credentials, traces.clone()));
-        let purge_task = tokio::spawn(purge_periodically(state.clone()));
+        let purge_task = tokio::spawn(background::maintain(state.clone()));
         if let Some(listener) = self.status_listener {
             tokio::spawn(listener.serve_http(telemetry::router(state.clone())));
         }
@@ -161,9 +156,10 @@ impl Server {
         let log_failed = tokio::select! {
             () = signal => false,
             () = state.log_failed.notified() => true,
-            never = monitor_backend(&state, &health), if !is_local => match never {},
+            never = background::monitor_backend(&state, &health) => match never {},
         };
 
+        *state.readiness.lock() = Readiness::ShuttingDown;
         set_health(&health, false).await;
         time::sleep(Duration::from_millis(state.config.drain_ms)).await;
         state.shutdown.cancel();
@@ -186,42 +182,9 @@ impl Server {
     }
 }
 
-/// Keeps the gRPC health status in sync with the availability of a remote backend.
-async fn monitor_backend(state: &Arc<State>, health: &HealthReporter) -> std::convert::Infallible {
-    loop {
-        time::sleep(HEALTH_CHECK_INTERVAL).await;
-        // The check's timeout outlasts a failover, during which requests wait instead of failing.
-        let result = state.blocking(|state| Ok(state.ingest.check_ready()?)).await;
-        let is_ready = result.is_ok();
-        if state.backend_ready.swap(is_ready, Ordering::Relaxed) != is_ready {
-            set_health(health, is_ready).await;
-            match result {
-                Ok(()) => info!("the backend is accepting writes again"),
-                Err(error) => error!("the backend is not accepting writes: {error}"),
-            }
-        }
-    }
-}
-
 async fn set_health(health: &HealthReporter, is_serving: bool) {
     let status = if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
     for service in [log_service_server::SERVICE_NAME, ingest_server::SERVICE_NAME, ""] {
         health.set_service_status(service, status).await;
-    }
-}
-
-async fn purge_periodically(state: Arc<State>) {
-    let producers = Arc::new(Mutex::new(IdleProducers::default()));
-    loop {
-        time::sleep(PURGE_INTERVAL).await;
-        let (state, producers) = (state.clone(), producers.clone());
-        let task = task::spawn_blocking(move || {
-            let mut errors = state.purger.run(&state.ingest);
-            errors.extend(producers.lock().expire(&state.ingest, Instant::now()).err());
-            errors
-        });
-        for error in task.await.unwrap_or_default() {
-            error!("background purge failed and will be retried: {error}");
-        }
     }
 }

@@ -1,34 +1,76 @@
-//! Expires the deduplication state of idle producers.
+//! Expires the deduplication state of idle producers in a log directory.
 //!
-//! Every client generates new producer IDs, and the log can track only a limited number of them.
+//! The log stores the SeqId of each producer's last batch but not its time, and the batch may have been
+//! purged. The service therefore samples the newest SeqId at regular intervals, and stores the samples as
+//! cursors named `producer-clock:SECONDS`.
+//!
+//! The clock counts only the time during which the service runs. Neither an outage, during which no client
+//! can retry, nor a step of the system clock can make a producer expire early.
 
-use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use stratalog::SeqId;
-use stratalog::ingest::{self, Ingest};
+use stratalog::{Log, Result, SeqId, StreamId};
 
-/// A producer that has been idle for this long is assumed never to retry its last batch.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// The interval between samples of the newest SeqId, which are used to map times to SeqIds.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(3600);
+/// The collection that holds the samples. It has no records.
+pub(crate) const CLOCK: StreamId = StreamId::from_u128(0x9d5c_7e31_4c0c_4b5e_8a61_d1f0_53b7_e2c4);
+const PREFIX: &str = "producer-clock:";
 
-#[derive(Debug, Default)]
+/// Samples are stored only if there are more producers than this, so that an idle log stays unchanged.
+const SMALL_TABLE: u64 = 256;
+/// Expiring producers rewrites their table, so each multiple of this size delays a scan by one tick.
+const ENTRIES_PER_TICK: u64 = 1 << 16;
+
+#[derive(Debug)]
 pub(super) struct IdleProducers {
-    /// Samples of the newest SeqId, oldest first.
-    samples: VecDeque<(Instant, SeqId)>,
+    log: Log,
+    /// The time to live of producers whose ID does not specify one.
+    idle_timeout: Duration,
+    /// The newest SeqId at each time, in seconds. The last key is the current time.
+    samples: BTreeMap<u64, SeqId>,
+    ticks_until_scan: u64,
 }
 
 impl IdleProducers {
-    /// Removes the producers whose last batch is older than [`IDLE_TIMEOUT`].
-    pub(super) fn expire(&mut self, ingest: &Ingest, now: Instant) -> ingest::Result<()> {
-        if self.samples.back().is_none_or(|(time, _)| now.duration_since(*time) >= SAMPLE_INTERVAL) {
-            self.samples.push_back((now, ingest.status()?.newest_seq_id));
+    pub(super) fn load(log: Log, idle_timeout: Duration) -> Self {
+        let cursors = log.stream_cursors(CLOCK).into_iter();
+        let mut samples: BTreeMap<_, _> = cursors
+            .filter_map(|cursor| Some((cursor.name.strip_prefix(PREFIX)?.parse().ok()?, cursor.seq_id)))
+            .collect();
+        samples.retain(|time, _| *time < u64::from(u32::MAX));
+        IdleProducers { log, idle_timeout, samples, ticks_until_scan: 0 }
+    }
+
+    /// Advances the clock by `elapsed`, and forgets the producers whose time to live has expired.
+    pub(super) fn tick(&mut self, elapsed: Duration) -> Result<()> {
+        let now = self.samples.keys().next_back().unwrap_or(&0) + elapsed.as_secs();
+        let newest = *self.samples.entry(now).or_insert(self.log.committed());
+        if self.ticks_until_scan == 0 {
+            self.log.forget_producers_by(|id| {
+                let cutoff = now.checked_sub(id.time_to_live().unwrap_or(self.idle_timeout).as_secs());
+                let sample = cutoff.and_then(|cutoff| self.samples.range(..=cutoff).next_back());
+                sample.map_or(SeqId(0), |(_, seq_id)| *seq_id)
+            })?;
         }
-        while let Some((_, upto)) =
-            self.samples.pop_front_if(|(time, _)| now.duration_since(*time) >= IDLE_TIMEOUT)
-        {
-            ingest.forget_producers(upto)?;
+        let producers = self.log.stats().producers;
+        self.ticks_until_scan = self.ticks_until_scan.checked_sub(1).unwrap_or(producers / ENTRIES_PER_TICK);
+        if producers > SMALL_TABLE {
+            self.log.advance_cursor(CLOCK, &format!("{PREFIX}{now}"), newest)?;
+        }
+        self.thin(now)
+    }
+
+    /// Keeps the number of samples logarithmic, which delays an expiry by at most half of the time to live.
+    fn thin(&mut self, now: u64) -> Result<()> {
+        let times: Vec<_> = self.samples.keys().copied().collect();
+        let mut older = times.first().copied().unwrap_or(0);
+        for &[time, newer] in times.array_windows().skip(1) {
+            if newer - older <= (now - newer) / 2 {
+                self.log.drop_cursor(CLOCK, &format!("{PREFIX}{time}"))?;
+                self.samples.remove(&time);
+            } else {
+                older = time;
+            }
         }
         Ok(())
     }
@@ -37,26 +79,37 @@ impl IdleProducers {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use stratalog::ingest::{Ingest, OperationRecord, SubmitOptions};
-    use stratalog::{ProducerId, StreamId};
+    use stratalog::storage::MemoryStorage;
+    use stratalog::{AppendOptions, Batch, ProducerId};
 
     use super::*;
 
+    const MINUTE: Duration = Duration::from_mins(1);
+
     #[test]
-    fn producer_expires_after_idle_timeout() {
-        let ingest = Ingest::ephemeral().unwrap();
-        let submit = |producer| {
-            let options = SubmitOptions::new().producer(ProducerId::from_u128(producer), 1);
-            ingest.submit_with(StreamId::from_u128(1), &[OperationRecord::delete("a")], &options).unwrap();
-        };
-        let producer_count = || ingest.log().unwrap().stats().producers;
-        let (mut idle, start) = (IdleProducers::default(), Instant::now());
-        submit(1);
-        idle.expire(&ingest, start).unwrap();
-        submit(2);
-        idle.expire(&ingest, start + IDLE_TIMEOUT - Duration::from_secs(1)).unwrap();
-        assert_eq!(producer_count(), 2);
-        idle.expire(&ingest, start + IDLE_TIMEOUT).unwrap();
-        assert_eq!(producer_count(), 1);
+    fn producers_expire_on_time_despite_restarts_and_deletions() {
+        let (storage, stream) = (MemoryStorage::new(), testkit::stream(1));
+        let mut written = Vec::new();
+        for minute in 0..70u32 {
+            let log = testkit::open(&testkit::manual_options(), &storage);
+            let mut ids = vec![ProducerId::from_u128(minute.into()), ProducerId::temporary(2 * MINUTE)];
+            if minute == 0 {
+                ids.extend((0..SMALL_TABLE).map(|_| ProducerId::temporary(1_000 * MINUTE)));
+            }
+            for id in ids {
+                log.append_with(stream, &Batch::one(b"a"), &AppendOptions::new().producer(id, 1)).unwrap();
+                written.push((id, minute));
+            }
+            log.delete_stream(stream).unwrap();
+            IdleProducers::load(log.clone(), 30 * MINUTE).tick(MINUTE).unwrap();
+            for (id, written_at) in &written {
+                let (age, limit) = ((minute - written_at) * MINUTE, id.time_to_live().unwrap_or(30 * MINUTE));
+                match log.last_sequence(*id) {
+                    Some(_) => assert!(age <= limit * 3 / 2, "{id} was kept for {age:?}"),
+                    None => assert!(age >= limit, "{id} was forgotten after {age:?}"),
+                }
+            }
+            assert!(log.stream_cursors(CLOCK).len() < 25);
+        }
     }
 }

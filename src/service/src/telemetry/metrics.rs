@@ -2,33 +2,60 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::http::{Request, Response};
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use prometheus_client::registry::{Registry, Unit};
-use stratalog_proto::status::is_volume_full;
+use metrics::{counter, describe_counter, describe_histogram, histogram, with_local_recorder};
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 use tonic::{Code, Status};
 use tower_service::Service;
 
-use super::stats::Stats;
 use super::traces::TraceExporter;
 
-type Labels<const N: usize> = [(&'static str, String); N];
+/// The interval at which buffered histogram samples are moved to their buckets.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The process-wide recorder, which receives the library's counters and histograms.
+static GLOBAL: OnceLock<PrometheusHandle> = OnceLock::new();
+
+/// Installs a global `metrics` recorder, so that `/metrics` includes the [library's](stratalog::telemetry)
+/// counters and histograms. Call it before opening the log.
+///
+/// Returns `false`, and changes nothing, if the process already has a recorder.
+pub fn install_metrics_recorder() -> bool {
+    let recorder = new_recorder();
+    let handle = recorder.handle();
+    let is_installed = metrics::set_global_recorder(recorder).is_ok() && GLOBAL.set(handle).is_ok();
+    if is_installed {
+        stratalog::telemetry::register_metrics();
+    }
+    is_installed
+}
+
+/// Creates a recorder whose buckets range from 0.1 ms to 52 s, and from 1 to 524,288 for other units.
+pub(super) fn new_recorder() -> PrometheusRecorder {
+    let buckets = |first: f64| (0..20).map(|power| first * 2f64.powi(power)).collect::<Vec<_>>();
+    let builder = PrometheusBuilder::new().set_buckets(&buckets(1.0));
+    let seconds = Matcher::Suffix("_seconds".to_owned());
+    // The builder rejects only empty lists of buckets.
+    builder
+        .and_then(|builder| builder.set_buckets_for_metric(seconds, &buckets(1e-4)))
+        .unwrap_or_default()
+        .build_recorder()
+}
+
+/// The metrics of one server.
 pub(crate) struct Metrics {
-    requests: Family<Labels<2>, Counter>,
-    latency: Family<Labels<1>, Histogram>,
-    pub(super) total_requests: Counter,
-    pub(super) failed_requests: Counter,
-    pub(super) connections: Gauge,
+    recorder: PrometheusRecorder,
+    pub(super) total_requests: AtomicU64,
+    pub(super) failed_requests: AtomicU64,
+    pub(super) connections: Arc<AtomicU64>,
+    pub(super) subscriptions: Arc<AtomicU64>,
     /// Open streams, indexed by [`StreamKind`].
-    streams: [Gauge; 3],
+    streams: [Arc<AtomicU64>; 3],
 }
 
 /// A kind of long-lived streaming call.
@@ -41,34 +68,46 @@ pub(crate) enum StreamKind {
 
 impl Metrics {
     pub(crate) fn new() -> Self {
+        let recorder = new_recorder();
+        with_local_recorder(&recorder, || {
+            describe_counter!("stratalog_requests_total", "Completed requests and streamed batches");
+            describe_histogram!("stratalog_request_seconds", "Latency of requests and streamed batches");
+        });
         Metrics {
-            requests: Family::default(),
-            latency: Family::new_with_constructor(|| Histogram::new(exponential_buckets(1e-4, 2.0, 16))),
-            total_requests: Counter::default(),
-            failed_requests: Counter::default(),
-            connections: Gauge::default(),
+            recorder,
+            total_requests: AtomicU64::new(0),
+            failed_requests: AtomicU64::new(0),
+            connections: Arc::default(),
+            subscriptions: Arc::default(),
             streams: Default::default(),
         }
     }
 
     pub(crate) fn track_connection(&self) -> GaugeGuard {
-        GaugeGuard::new(&self.connections)
+        GaugeGuard::new(&self.connections, 1)
     }
 
     pub(crate) fn track_stream(&self, kind: StreamKind) -> GaugeGuard {
-        GaugeGuard::new(&self.streams[kind as usize])
+        GaugeGuard::new(&self.streams[kind as usize], 1)
     }
 
-    pub(super) fn open_streams(&self) -> BTreeMap<&'static str, i64> {
-        ["submit", "subscribe", "watch"].into_iter().zip(self.streams.iter().map(Gauge::get)).collect()
+    pub(crate) fn track_subscriptions(&self, count: u64) -> GaugeGuard {
+        GaugeGuard::new(&self.subscriptions, count)
     }
 
-    pub(crate) fn count_request(&self, method: &str, code: Code) {
-        self.total_requests.inc();
-        if code != Code::Ok {
-            self.failed_requests.inc();
-        }
-        self.requests.get_or_create(&[("method", method.to_owned()), ("code", format!("{code:?}"))]).inc();
+    pub(super) fn open_streams(&self) -> BTreeMap<&'static str, u64> {
+        let counts = self.streams.iter().map(|count| count.load(Ordering::Relaxed));
+        ["submit", "subscribe", "watch"].into_iter().zip(counts).collect()
+    }
+
+    pub(crate) fn record_request(&self, method: &str, code: Code, latency: Duration) {
+        self.total_requests.fetch_add(1, Ordering::Relaxed);
+        self.failed_requests.fetch_add((code != Code::Ok).into(), Ordering::Relaxed);
+        with_local_recorder(&self.recorder, || {
+            let labels = [("method", method.to_owned()), ("code", format!("{code:?}"))];
+            counter!("stratalog_requests_total", &labels).increment(1);
+            histogram!("stratalog_request_seconds", "method" => method.to_owned()).record(latency);
+        });
     }
 
     fn record_response(&self, path: &str, code: Code, start: Instant) {
@@ -77,61 +116,48 @@ impl Metrics {
             Code::Unimplemented | Code::Unauthenticated => "none",
             _ => path.rsplit('/').next().unwrap_or_default(),
         };
-        self.latency.get_or_create(&[("method", method.to_owned())]).observe(start.elapsed().as_secs_f64());
-        self.count_request(method, code);
+        self.record_request(method, code, start.elapsed());
     }
 
-    /// Encodes the request metrics and `stats` in the OpenMetrics text format.
-    pub(super) fn encode(&self, stats: &Stats) -> String {
-        let mut registry = Registry::with_prefix("stratalog");
-        for (name, help, value) in [
-            ("newest_seq_id", "Newest committed SeqId", stats.newest_seq_id),
-            ("connections", "Open connections", stats.connections as u64),
-            ("uncompacted_collections", "Collections awaiting compaction", stats.uncompacted_collections),
-            ("uncompacted_records", "Records awaiting compaction", stats.uncompacted_records),
-            ("uncompacted_age_seconds", "Age of oldest uncompacted record", stats.uncompacted_seconds as u64),
-            ("memory_bytes", "Resident memory, including mapped files", stats.memory_bytes),
-        ] {
-            registry.register(name, help, ConstGauge::new(value as i64));
+    /// Renders all counters and histograms in the Prometheus text format.
+    pub(super) fn render(&self) -> String {
+        self.handles().map(|handle| handle.render()).collect()
+    }
+
+    /// Bounds the memory of histograms that are not being scraped. Never returns.
+    pub(crate) async fn run_upkeep(&self) {
+        loop {
+            tokio::time::sleep(UPKEEP_INTERVAL).await;
+            self.handles().for_each(|handle| handle.run_upkeep());
         }
-        let cursors = stats.cursors.iter().map(|(name, cursor)| (name, cursor.collections as i64));
-        registry.register("cursors", "Cursors, by name", gauges_by_name(cursors));
-        let lags = stats.cursors.iter().filter_map(|(name, cursor)| Some((name, cursor.lag_records? as i64)));
-        registry.register("cursor_lag_records", "Unconsumed records, by cursor name", gauges_by_name(lags));
-        registry.register("streams", "Open streaming calls, by kind", gauges_by_name(stats.streams.clone()));
-        let backend = stats.backend.iter().map(|(name, value)| (name, *value as i64));
-        registry.register("backend", "Backend-specific statistics", gauges_by_name(backend));
-        registry.register("requests", "Completed requests", self.requests.clone());
-        registry.register_with_unit("request", "Request latency", Unit::Seconds, self.latency.clone());
-        let mut text = String::new();
-        let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
-        text
+    }
+
+    fn handles(&self) -> impl Iterator<Item = PrometheusHandle> {
+        GLOBAL.get().cloned().into_iter().chain([self.recorder.handle()])
     }
 }
 
-fn gauges_by_name(values: impl IntoIterator<Item = (impl AsRef<str>, i64)>) -> Family<Labels<1>, Gauge> {
-    let family = Family::<_, Gauge>::default();
-    for (name, value) in values {
-        // Cursor names come from clients, and `prometheus_client` does not escape label values.
-        let name = name.as_ref().replace('\\', r"\\").replace('"', r#"\""#).replace('\n', r"\n");
-        family.get_or_create(&[("name", name)]).set(value);
-    }
-    family
+/// A contribution to a gauge, which is subtracted when the guard is dropped.
+pub(crate) struct GaugeGuard {
+    gauge: Arc<AtomicU64>,
+    amount: u64,
 }
-
-/// Increments a gauge when created and decrements it when dropped.
-pub(crate) struct GaugeGuard(Gauge);
 
 impl GaugeGuard {
-    fn new(gauge: &Gauge) -> Self {
-        gauge.inc();
-        GaugeGuard(gauge.clone())
+    fn new(gauge: &Arc<AtomicU64>, amount: u64) -> Self {
+        gauge.fetch_add(amount, Ordering::Relaxed);
+        GaugeGuard { gauge: Arc::clone(gauge), amount }
+    }
+
+    pub(crate) fn set(&mut self, amount: u64) {
+        self.gauge.fetch_add(amount.wrapping_sub(self.amount), Ordering::Relaxed);
+        self.amount = amount;
     }
 }
 
 impl Drop for GaugeGuard {
     fn drop(&mut self) {
-        self.0.dec();
+        self.set(0);
     }
 }
 
@@ -167,7 +193,7 @@ where
             let code = status.as_ref().map_or(Code::Ok, Status::code);
             // Tonic also uses `Internal` for malformed requests, which are the client's fault.
             if let Some(status) = &status
-                && (matches!(code, Code::Internal | Code::DataLoss) || is_volume_full(status))
+                && matches!(code, Code::Internal | Code::DataLoss)
                 && !status.message().starts_with("failed to decode")
             {
                 tracing::error!("{path}: {}", status.message());

@@ -1,4 +1,4 @@
-//! Metrics, traces, and the read-only HTTP endpoints `/`, `/status.json` and `/metrics`.
+//! Metrics, traces, and the read-only HTTP endpoints for monitoring.
 
 pub(crate) mod metrics;
 mod stats;
@@ -6,20 +6,23 @@ pub(crate) mod traces;
 
 use std::sync::Arc;
 
+use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{Html, IntoResponse};
 use axum::routing::get;
 use axum::{Router, extract};
 
 use self::stats::StatsCollector;
-use crate::state::State;
+use crate::state::{Readiness, State};
 
 /// Returns the routes of the HTTP listener.
 pub(crate) fn router(state: Arc<State>) -> Router {
     Router::new()
         .route("/", get(|| async { Html(include_str!("page.html")) }))
         .route("/status.json", get(status_json))
-        .route("/metrics", get(open_metrics))
+        .route("/metrics", get(prometheus))
+        .route("/healthz", get(|| async { "alive\n" }))
+        .route("/readyz", get(readiness))
         .with_state(StatsCollector::new(state))
 }
 
@@ -28,7 +31,13 @@ async fn status_json(collector: extract::State<StatsCollector>) -> impl IntoResp
     ([(CONTENT_TYPE, "application/json")], body)
 }
 
-async fn open_metrics(collector: extract::State<StatsCollector>) -> impl IntoResponse {
-    let body = collector.state.metrics.encode(&collector.collect().await);
-    ([(CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], body)
+async fn prometheus(collector: extract::State<StatsCollector>) -> impl IntoResponse {
+    let body = collector.collect().await.render() + &collector.state.metrics.render();
+    ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], body)
+}
+
+async fn readiness(collector: extract::State<StatsCollector>) -> impl IntoResponse {
+    let readiness = *collector.state.readiness.lock();
+    let code = if readiness == Readiness::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (code, format!("{}\n", readiness.describe()))
 }

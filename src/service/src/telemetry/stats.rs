@@ -1,61 +1,251 @@
 //! Collects point-in-time statistics about the log and the service.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use metrics::{gauge, with_local_recorder};
 use parking_lot::Mutex;
 use serde::Serialize;
-use stratalog::StreamId;
-use stratalog::ingest::{self, Ingest};
-use tokio::sync::Semaphore;
+use stratalog::Cursor;
+use stratalog::ingest::{CollectionInfo, Error};
 
-use crate::markers::{COMPACTION_CURSOR, Marker};
-use crate::state::{State, now_micros};
+use super::metrics::new_recorder;
+use crate::error::RpcResult;
+use crate::log_service::compaction;
+use crate::markers::{Marker, Markers};
+use crate::server::producers::CLOCK;
+use crate::state::{Readiness, State, now_micros, offsets_by_id};
 
-/// The maximum number of backlogs to list, and of cursor names to compute the lag for.
-const MAX_DETAILED_ENTRIES: usize = 50;
-/// Lag is omitted for a cursor name used in more collections, because the status page polls every second.
-const MAX_LAG_COLLECTIONS: usize = 1_000;
+/// The maximum number of collections and of backlogs to list.
+const MAX_LISTED: usize = 50;
+/// The maximum number of cursor names to report. Those with the least lag are summed under [`OTHER_CURSORS`].
+const MAX_CURSOR_NAMES: usize = 200;
+const OTHER_CURSORS: &str = "(other)";
+/// Statistics are reused for one second per this many collections, which bounds the cost of frequent scrapes.
+const COLLECTIONS_PER_SECOND: u64 = 10_000;
 /// The time that a scrape waits for the backend before falling back to cached statistics.
 const BACKEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The contents of `/status.json`.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Stats {
-    pub(super) newest_seq_id: u64,
-    pub(super) cursors: BTreeMap<String, CursorStats>,
-    pub(super) uncompacted_collections: u64,
-    pub(super) uncompacted_records: u64,
+    ready: bool,
+    status: &'static str,
+    newest_seq_id: u64,
+    /// The number of collections that hold records. This and `records` are unknown while a shard is down.
+    collections: Option<u64>,
+    records: Option<u64>,
+    largest_collections: Vec<CollectionStats>,
+    log_bytes: Option<u64>,
+    volume_available_bytes: Option<u64>,
+    producers: Option<u64>,
+    cursors: BTreeMap<String, CursorStats>,
+    uncompacted_collections: u64,
+    uncompacted_records: u64,
     /// The age of the oldest uncompacted record.
-    pub(super) uncompacted_seconds: f64,
+    uncompacted_seconds: f64,
     /// The largest compaction backlogs.
     backlogs: Vec<BacklogStats>,
-    pub(super) connections: i64,
-    pub(super) streams: BTreeMap<&'static str, i64>,
+    connections: u64,
+    subscriptions: u64,
+    streams: BTreeMap<&'static str, u64>,
     requests: u64,
     failed_requests: u64,
-    pub(super) memory_bytes: u64,
+    memory_bytes: Option<u64>,
+    anonymous_memory_bytes: Option<u64>,
     /// Backend-specific gauges.
-    pub(super) backend: BTreeMap<String, f64>,
+    backend: BTreeMap<String, f64>,
+    /// The rendered gauges that the library reports for a log directory.
+    #[serde(skip)]
+    log_gauges: String,
 }
 
 /// Totals over all cursors that share a name.
 #[derive(Debug, Clone, Default, Serialize)]
-pub(super) struct CursorStats {
-    pub(super) collections: u64,
-    /// The number of unconsumed records, or `None` if it was not computed.
-    pub(super) lag_records: Option<u64>,
+struct CursorStats {
+    collections: u64,
+    /// The number of unconsumed records. `None` for markers, and while a shard is down.
+    lag_records: Option<u64>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+struct CollectionStats {
+    collection: String,
+    name: Option<String>,
+    records: u64,
 }
 
 #[derive(Debug, Clone, Serialize)]
 struct BacklogStats {
-    collection: String,
-    records: u64,
+    #[serde(flatten)]
+    collection: CollectionStats,
     first_log_offset: u64,
     seconds: f64,
+}
+
+impl Stats {
+    /// Queries the backend, and leaves the service's own statistics unset.
+    fn query(state: &State) -> RpcResult<Stats> {
+        let status = state.ingest.status()?;
+        let collections =
+            status.unavailable_shards.is_empty().then(|| state.ingest.collections()).transpose()?;
+        let all = collections.as_deref().unwrap_or_default();
+        let names: HashMap<_, _> =
+            all.iter().filter_map(|info| Some((info.id, info.name.as_ref()?))).collect();
+        let describe = |id, records| CollectionStats {
+            name: names.get(&id).copied().cloned(),
+            collection: format!("{id}"),
+            records,
+        };
+        let offsets = offsets_by_id(all);
+        let mut sizes: Vec<_> =
+            offsets.iter().map(|(id, range)| (*id, range.end.0 - range.start.0)).collect();
+        sizes.retain(|(_, records)| *records > 0);
+        sizes.sort_unstable_by_key(|(id, records)| (Reverse(*records), *id));
+
+        let mut backlogs = compaction::backlogs(state)?;
+        // Deleted collections are listed to the compactor now and then, but will never be compacted.
+        let markers = Markers::by_collection(&status.cursors);
+        let deletion = |id| markers.get(&id)?.deletion(offsets.get(&id)?.end);
+        backlogs.retain(|backlog| deletion(backlog.stream).is_none());
+        backlogs.sort_by_key(|backlog| Reverse(backlog.records));
+        let now = now_micros();
+        let age = |micros: i64| if micros > 0 { (now - micros).max(0) as f64 / 1e6 } else { 0.0 };
+        let largest = backlogs.iter().take(MAX_LISTED).map(|backlog| BacklogStats {
+            collection: describe(backlog.stream, backlog.records),
+            first_log_offset: backlog.first_log_offset.0,
+            seconds: age(backlog.first_unix_micros),
+        });
+
+        let mut backend: BTreeMap<_, _> = status.metrics.into_iter().collect();
+        let mut stats = Stats {
+            newest_seq_id: status.newest_seq_id.0,
+            collections: collections.is_some().then_some(sizes.len() as u64),
+            records: collections.is_some().then(|| sizes.iter().map(|(_, records)| records).sum()),
+            largest_collections: sizes
+                .iter()
+                .take(MAX_LISTED)
+                .map(|&(id, records)| describe(id, records))
+                .collect(),
+            cursors: CursorStats::by_name(status.cursors, collections.as_deref()),
+            uncompacted_collections: backlogs.len() as u64,
+            uncompacted_records: backlogs.iter().map(|backlog| backlog.records).sum(),
+            uncompacted_seconds: backlogs
+                .iter()
+                .map(|backlog| age(backlog.first_unix_micros))
+                .fold(0.0, f64::max),
+            backlogs: largest.collect(),
+            log_bytes: backend.remove("log_bytes").map(|bytes| bytes as u64),
+            producers: backend.remove("producers").map(|count| count as u64),
+            backend,
+            ..Stats::default()
+        };
+        if let Some(log) = state.ingest.log() {
+            let (usage, recorder) = (log.disk_usage().map_err(Error::from)?, new_recorder());
+            with_local_recorder(&recorder, || log.record_metrics()).map_err(Error::from)?;
+            stats.log_gauges = recorder.handle().render();
+            stats.log_bytes = Some(usage.log_bytes);
+            stats.volume_available_bytes = usage.volume.map(|volume| volume.available_bytes);
+            stats.producers = Some(log.stats().producers);
+        }
+        Ok(stats)
+    }
+
+    /// Renders the gauges in the Prometheus text format.
+    pub(super) fn render(&self) -> String {
+        // A new recorder has no stale series, such as those of dropped cursors.
+        let recorder = new_recorder();
+        with_local_recorder(&recorder, || self.record());
+        recorder.handle().render() + &self.log_gauges
+    }
+
+    fn record(&self) {
+        set("ready", "Whether the service accepts writes", u64::from(self.ready));
+        set("newest_seq_id", "Newest committed SeqId", self.newest_seq_id);
+        set("collections", "Collections that hold records", self.collections);
+        set("records", "Unpurged records", self.records);
+        set("connections", "Open connections", self.connections);
+        set("subscriptions", "Subscriptions of connected clients", self.subscriptions);
+        set("uncompacted_collections", "Collections awaiting compaction", self.uncompacted_collections);
+        set("uncompacted_records", "Records awaiting compaction", self.uncompacted_records);
+        set(
+            "uncompacted_age_seconds",
+            "Age of the oldest uncompacted record",
+            self.uncompacted_seconds as u64,
+        );
+        set("memory_bytes", "Resident memory, including mapped files", self.memory_bytes);
+        set("anonymous_memory_bytes", "Resident memory, excluding mapped files", self.anonymous_memory_bytes);
+        if self.log_gauges.is_empty() {
+            set("log_bytes", "Size of the log", self.log_bytes);
+            set("producers", "Producers tracked for deduplication", self.producers);
+        }
+        for (name, cursor) in &self.cursors {
+            set_named("cursors", "Cursors, by name", name, cursor.collections as f64);
+            if let Some(lag) = cursor.lag_records {
+                set_named("cursor_lag_records", "Unconsumed records, by cursor name", name, lag as f64);
+            }
+        }
+        for (kind, count) in &self.streams {
+            set_named("streams", "Open streaming calls, by kind", kind, *count as f64);
+        }
+        for (name, value) in &self.backend {
+            set_named("backend", "Backend-specific statistics", name, *value);
+        }
+    }
+}
+
+fn set(metric: &str, help: &'static str, value: impl Into<Option<u64>>) {
+    if let Some(value) = value.into() {
+        gauge!(description: help, format!("stratalog_{metric}")).set(value as f64);
+    }
+}
+
+fn set_named(metric: &str, help: &'static str, name: &str, value: f64) {
+    // The exporter treats a backslash as an escape, which could merge the series of two cursor names.
+    let name = name.replace('\\', r"\\");
+    gauge!(description: help, format!("stratalog_{metric}"), "name" => name).set(value);
+}
+
+impl CursorStats {
+    fn by_name(
+        cursors: Vec<Cursor>,
+        collections: Option<&[CollectionInfo]>,
+    ) -> BTreeMap<String, CursorStats> {
+        let offsets = collections.map(offsets_by_id);
+        let (mut totals, mut consumers) =
+            (BTreeMap::<_, CursorStats>::new(), BTreeMap::<_, CursorStats>::new());
+        for cursor in cursors.into_iter().filter(|cursor| cursor.stream != CLOCK) {
+            // Each marker has a unique name, which would create one time series per collection.
+            if let Some(marker) = Marker::parse(&cursor.name) {
+                totals.entry(marker.label().to_owned()).or_default().add(1, None);
+                continue;
+            }
+            let next = cursor.log_offset.next();
+            let lag = offsets.as_ref().map(|offsets| {
+                offsets
+                    .get(&cursor.stream)
+                    .map_or(0, |range| range.end.0.saturating_sub(next.max(range.start).0))
+            });
+            consumers.entry(cursor.name).or_default().add(1, lag);
+        }
+        let mut consumers = Vec::from_iter(consumers);
+        consumers.sort_by_key(|(_, stats)| Reverse(stats.lag_records));
+        for (rank, (name, stats)) in consumers.into_iter().enumerate() {
+            let name = if rank < MAX_CURSOR_NAMES { name } else { OTHER_CURSORS.to_owned() };
+            totals.entry(name).or_default().add(stats.collections, stats.lag_records);
+        }
+        totals
+    }
+
+    fn add(&mut self, collections: u64, lag: Option<u64>) {
+        self.collections += collections;
+        if let Some(lag) = lag {
+            *self.lag_records.get_or_insert(0) += lag;
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -63,100 +253,60 @@ pub(super) struct StatsCollector {
     pub(super) state: Arc<State>,
     /// The result of the last successful backend query.
     cached: Arc<Mutex<Stats>>,
-    /// Allows one query at a time, so that scrapes cannot pile up on an unresponsive backend.
-    query_limit: Arc<Semaphore>,
+    /// The time until which that result is reused. The lock is held during a query, so that scrapes cannot
+    /// pile up on an unresponsive backend.
+    valid_until: Arc<tokio::sync::Mutex<Instant>>,
 }
 
 impl StatsCollector {
     pub(super) fn new(state: Arc<State>) -> Self {
-        StatsCollector { state, cached: Arc::default(), query_limit: Arc::new(Semaphore::new(1)) }
+        StatsCollector { state, cached: Arc::default(), valid_until: Arc::new(Instant::now().into()) }
     }
 
     /// Returns the current statistics. If the backend is unavailable, its last known values are used.
     pub(super) async fn collect(&self) -> Stats {
-        let is_ready = self.state.backend_ready.load(Ordering::Relaxed)
+        let readiness = *self.state.readiness.lock();
+        let is_current = readiness != Readiness::BackendUnavailable
             && tokio::time::timeout(BACKEND_TIMEOUT, self.refresh()).await.unwrap_or(false);
         let mut stats = self.cached.lock().clone();
-        stats.backend.insert("ready".to_owned(), f64::from(is_ready));
+        stats.backend.insert("ready".to_owned(), f64::from(is_current && readiness != Readiness::VolumeFull));
         let metrics = &self.state.metrics;
         Stats {
-            connections: metrics.connections.get(),
+            ready: readiness == Readiness::Ready,
+            status: readiness.describe(),
+            connections: metrics.connections.load(Ordering::Relaxed),
+            subscriptions: metrics.subscriptions.load(Ordering::Relaxed),
             streams: metrics.open_streams(),
-            requests: metrics.total_requests.get(),
-            failed_requests: metrics.failed_requests.get(),
-            memory_bytes: resident_bytes(),
+            requests: metrics.total_requests.load(Ordering::Relaxed),
+            failed_requests: metrics.failed_requests.load(Ordering::Relaxed),
+            memory_bytes: process_bytes("VmRSS:"),
+            anonymous_memory_bytes: process_bytes("RssAnon:"),
             ..stats
         }
     }
 
     /// Updates the cache from the backend, and returns `true` on success.
     async fn refresh(&self) -> bool {
-        let permit = Arc::clone(&self.query_limit).acquire_owned().await;
-        let StatsCollector { state, cached, .. } = self.clone();
-        let task = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            query_backend(&state.ingest).map(|stats| *cached.lock() = stats)
-        });
-        matches!(task.await, Ok(Ok(())))
-    }
-}
-
-fn query_backend(ingest: &Ingest) -> ingest::Result<Stats> {
-    let status = ingest.status()?;
-    let mut cursors = BTreeMap::<String, CursorStats>::new();
-    let mut collections_by_cursor = BTreeMap::<String, HashSet<StreamId>>::new();
-    for cursor in status.cursors {
-        // Each marker has a unique name, which would create one time series per collection.
-        if let Some(marker) = Marker::parse(&cursor.name) {
-            cursors.entry(marker.label().to_owned()).or_default().collections += 1;
-        } else {
-            collections_by_cursor.entry(cursor.name).or_default().insert(cursor.stream);
+        let StatsCollector { state, cached, valid_until } = self.clone();
+        let mut valid_until = valid_until.lock_owned().await;
+        if Instant::now() < *valid_until {
+            return true;
         }
+        let task = tokio::task::spawn_blocking(move || {
+            let Ok(stats) = Stats::query(&state) else { return false };
+            let cursors = stats.cursors.values().map(|cursor| cursor.collections);
+            let size = cursors.chain(stats.collections).max().unwrap_or(0);
+            *valid_until = Instant::now() + Duration::from_secs(size / COLLECTIONS_PER_SECOND);
+            *cached.lock() = stats;
+            true
+        });
+        task.await.unwrap_or(false)
     }
-    for (index, (name, ids)) in collections_by_cursor.into_iter().enumerate() {
-        let include_lag = index < MAX_DETAILED_ENTRIES && ids.len() <= MAX_LAG_COLLECTIONS;
-        let lag_records = include_lag.then(|| cursor_lag(ingest, &name, &ids)).transpose()?;
-        cursors.insert(name, CursorStats { collections: ids.len() as u64, lag_records });
-    }
-
-    let mut backlogs = ingest.backlogs(COMPACTION_CURSOR, 1)?;
-    backlogs.sort_by_key(|backlog| Reverse(backlog.records));
-    let now = now_micros();
-    let age = |micros: i64| if micros > 0 { (now - micros).max(0) as f64 / 1e6 } else { 0.0 };
-    let largest = backlogs.iter().take(MAX_DETAILED_ENTRIES).map(|backlog| BacklogStats {
-        collection: backlog.stream.to_string(),
-        records: backlog.records,
-        first_log_offset: backlog.first_log_offset.0,
-        seconds: age(backlog.first_unix_micros),
-    });
-    Ok(Stats {
-        newest_seq_id: status.newest_seq_id.0,
-        cursors,
-        uncompacted_collections: backlogs.len() as u64,
-        uncompacted_records: backlogs.iter().map(|backlog| backlog.records).sum(),
-        uncompacted_seconds: backlogs
-            .iter()
-            .map(|backlog| age(backlog.first_unix_micros))
-            .fold(0.0, f64::max),
-        backlogs: largest.collect(),
-        backend: status.metrics.into_iter().collect(),
-        ..Stats::default()
-    })
 }
 
-/// Returns the total number of records that cursor `name` has yet to consume in the given collections.
-fn cursor_lag(ingest: &Ingest, name: &str, ids: &HashSet<StreamId>) -> ingest::Result<u64> {
-    if ingest.is_nonblocking() {
-        return ids.iter().map(|id| ingest.backlog(*id, name)).sum();
-    }
-    // Use one query instead of a round trip per collection.
-    let backlogs = ingest.backlogs(name, 1)?;
-    Ok(backlogs.iter().filter(|backlog| ids.contains(&backlog.stream)).map(|backlog| backlog.records).sum())
-}
-
-/// Returns the resident set size, including mapped files, or 0 on systems without `/proc`.
-fn resident_bytes() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"));
-    kib.and_then(|kib| kib.trim().parse().ok()).unwrap_or(0) * 1_024
+/// Returns a size from `/proc/self/status`, or `None` on systems without that file.
+fn process_bytes(field: &str) -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"))?;
+    Some(kib.trim().parse::<u64>().ok()? * 1_024)
 }

@@ -279,3 +279,46 @@ async fn unmarked_collections_are_still_compacted() {
     assert_eq!(ids.map(|id| record_count(&service, &id)), [1, 1, 1, 2]);
     service.shutdown().await;
 }
+
+/// Each step runs in a new server, which shares only the log with the others, as a replica does.
+#[tokio::test(flavor = "multi_thread")]
+async fn timers_and_deletion_marks_survive_restarts() {
+    let (log, ids) = (TestLog::new(), [(); 5].map(|()| new_id()));
+    let [compacted, _deleted, scouted, read, written] = &ids;
+    let mut service = TestServer::with_log(&log, |_| ()).await;
+    for id in &ids {
+        service.push(id, 5).await.unwrap();
+    }
+    service.update(compacted, 2).await.unwrap();
+    service.report_deleted(&ids[1..]).await;
+    service.shutdown().await;
+
+    let mut service = TestServer::with_log(&log, |_| ()).await;
+    assert_eq!(dirty_ids(&mut service).await, ids[..1]);
+    service.scout(scouted).await;
+    connect(service.address).read_log(StreamId::named(read), LogOffset(1), 1, 1).unwrap();
+    write(&service.ingest, written, None);
+    service.shutdown().await;
+
+    tokio::time::sleep(Duration::from_millis(1_100)).await;
+    let mut service = TestServer::with_log(&log, |config| {
+        (config.retention.compacted_seconds, config.retention.deleted_seconds) = (1, 1);
+    })
+    .await;
+    service.collect_garbage(compacted).await;
+    service.report_deleted(&ids[1..]).await;
+    assert_eq!(ids.each_ref().map(|id| record_count(&service, id)), [3, 0, 5, 5, 10]);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn compaction_without_a_timer_is_purged() {
+    let (log, id) = (TestLog::new(), new_id());
+    let ingest = log.open();
+    write(&ingest, &id, Some(2));
+    let cursor = ingest.cursors(StreamId::named(&id)).unwrap().remove(0);
+    ingest.advance_cursor(cursor.stream, &format!("chroma:{id}"), cursor.seq_id).unwrap();
+    let service = TestServer::with_ingest(ingest, purge_promptly).await;
+    testkit::wait_until("the records are purged", || record_count(&service, &id) == 3);
+    service.shutdown().await;
+}

@@ -29,7 +29,21 @@ fn kill_and_fill(disk: &SimulatedStorage) -> SimulatedStorage {
 
 async fn serve(disk: &SimulatedStorage) -> TestServer {
     let ingest = IngestOptions::new().open_storage(Arc::new(disk.clone())).unwrap();
-    TestServer::with_ingest(ingest, |config| config.retention.compacted_seconds = 0).await
+    TestServer::with_ingest(ingest, |config| {
+        config.retention.compacted_seconds = 0;
+        enable_status(config);
+    })
+    .await
+}
+
+fn wait_for_readiness(service: &TestServer, is_ready: bool) {
+    let status = service.status_address.unwrap();
+    wait_for_metric(status, "ready", is_ready.into());
+    wait_for_metric(status, "volume_full", (!is_ready).into());
+    let (code, text) = if is_ready { ("200", "ready\n") } else { ("503", "the disk is full\n") };
+    let response = http_get(status, "/readyz");
+    assert!(response.starts_with(&format!("HTTP/1.1 {code}")) && response.ends_with(text), "{response}");
+    assert!(http_get(status, "/healthz").starts_with("HTTP/1.1 200"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,13 +59,17 @@ async fn pushes_are_rejected_until_chroma_has_compacted() {
         }
     };
     assert_rejected(result, Code::ResourceExhausted, NO_SPACE);
+    wait_for_readiness(&first, false);
 
     let mut service = serve(&kill_and_fill(&disk)).await;
+    wait_for_readiness(&service, false);
     first.shutdown().await;
     assert_rejected(service.client.push_logs(request.clone()).await, Code::ResourceExhausted, NO_SPACE);
     assert_eq!(service.scout(&id).await, (pushed + 1, 1));
     service.update(&id, pushed).await.unwrap();
     service.collect_garbage(&id).await;
+    // A load balancer sends no writes until the service is ready.
+    wait_for_readiness(&service, true);
     let response = service.client.push_logs(request).await.unwrap().into_inner();
     assert_eq!(response.first_inserted_record_offset, Some(pushed + 1));
     service.shutdown().await;

@@ -24,7 +24,6 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::support::*;
-use crate::telemetry::get as http_get;
 
 const MIB: usize = 1 << 20;
 const TOKEN: &str = "secret";
@@ -337,7 +336,7 @@ async fn connection_limit_rejects_clients_but_not_health_checks() {
     let status_address = service.status_address.unwrap();
     let silent = (flood(service.address, 150).await, flood(status_address, 150).await);
     check_health(service.address).await;
-    assert!(http_get(status_address, "/metrics").await.starts_with("HTTP/1.1 200"));
+    assert!(http_get(status_address, "/metrics").starts_with("HTTP/1.1 200"));
     let options = ClientOptions::new().deadline(Duration::from_millis(200));
     testkit::wait_until("the client reports the limit", || {
         let error = options.connect(&format!("http://{}", service.address)).unwrap_err();

@@ -25,6 +25,7 @@ mod restores;
 mod retries;
 mod secrets;
 mod shutdown;
+mod soak;
 mod support;
 mod telemetry;
 #[cfg(feature = "tls")]

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use stratalog::ingest::{Error, OperationRecord, Producer as _, SubmitOptions};
-use stratalog::{Error as LogError, ErrorKind, LogOffset, ProducerId, StreamId};
+use stratalog::{Error as LogError, ErrorKind, LogOffset, Options, ProducerId, StreamId};
 use stratalog_client::ClientOptions;
 use stratalog_proto::idempotency::RequestId;
 use stratalog_service::v1::{DeleteRequest, SubmitRequest};
@@ -141,5 +141,34 @@ async fn oversized_request_fails_stream_after_earlier_responses() {
     assert!(matches!(error, Error::Log(LogError::Limit { .. })), "{error}");
     remote.submit_embedding(COLLECTION, &OperationRecord::delete("a")).unwrap();
     drop(remote);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_use_few_producers_and_are_served_when_the_table_is_full() {
+    let log = TestLog::directory_only();
+    let service = TestServer::with_ingest(log.open_with(Options::new().max_producers(1)), |_| ()).await;
+    let records = [OperationRecord::delete("a")];
+    let explicit = |id| {
+        service.ingest.submit_with(
+            COLLECTION,
+            &records,
+            &SubmitOptions::new().producer(ProducerId::from_u128(id), 1),
+        )
+    };
+    let original = explicit(1).unwrap();
+    assert!(matches!(explicit(2), Err(Error::Log(LogError::Limit { .. }))));
+    let mut last = original.first_log_offset;
+    for address in [service.address, proxy::flaky(service.address, 7).await] {
+        let client = connect(address);
+        let submit = |_| client.submit_async(COLLECTION, &records, &SubmitOptions::new()).unwrap();
+        for pending in (0..1_000).map(submit).collect::<Vec<_>>() {
+            last = last.next();
+            assert_eq!(pending.wait().unwrap().first_log_offset, last);
+        }
+    }
+    assert!(service.ingest.log().unwrap().stats().producers <= 1 + 2 * 64);
+    assert_eq!(explicit(1).unwrap(), original);
+    assert_eq!(service.ingest.log_offsets(COLLECTION).unwrap().end, last.next());
     service.shutdown().await;
 }

@@ -1,8 +1,8 @@
 //! Test logs, servers and request builders.
 
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +16,7 @@ use stratalog_service::chroma::*;
 use stratalog_service::v1::ingest_client::IngestClient;
 use stratalog_service::{Config, Server};
 use tempfile::{NamedTempFile, TempDir};
-use testkit::TIMEOUT;
+use testkit::{TIMEOUT, wait_until};
 use tokio::sync::oneshot;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -283,6 +283,20 @@ impl Daemon {
         (daemon, suffix.split(',').next().unwrap().parse().unwrap())
     }
 
+    /// Starts the daemon with its output in a file. Returns the addresses of gRPC and of the status page.
+    pub(crate) fn spawn_logged(command: &mut Command, output: &Path) -> (Daemon, SocketAddr, SocketAddr) {
+        let file = std::fs::File::create(output).unwrap();
+        command.args(["--status-listen", "127.0.0.1:0"]).env("STRATALOG_DRAIN_MS", "0");
+        let mut daemon = Daemon(command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap());
+        let read = || std::fs::read_to_string(output).unwrap();
+        let find = |prefix: &str| read().split_once(prefix)?.1.split_once([',', '/'])?.0.parse().ok();
+        wait_until("the daemon is listening", || {
+            assert!(daemon.0.try_wait().unwrap().is_none(), "the daemon exited: {}", read());
+            find("status page: http://").is_some()
+        });
+        (daemon, find("listening on ").unwrap(), find("status page: http://").unwrap())
+    }
+
     pub(crate) fn signal(&self, name: &str) {
         // The shell's builtin is used because minimal systems have no `kill` program.
         let script = format!("kill -{name} {}", self.0.id());
@@ -315,6 +329,33 @@ pub(crate) fn connect(address: SocketAddr) -> Ingest {
 pub(crate) fn connect_with_deadline(address: SocketAddr, deadline: Duration) -> Ingest {
     let options = ClientOptions::new().deadline(deadline);
     (0..100).find_map(|_| options.connect(&format!("http://{address}")).ok()).unwrap()
+}
+
+pub(crate) fn enable_status(config: &mut Config) {
+    config.status_listen = Some(([127, 0, 0, 1], 0).into());
+}
+
+/// Returns the whole HTTP response, including its status line.
+pub(crate) fn http_get(address: SocketAddr, path: &str) -> String {
+    let (mut connection, mut response) = (std::net::TcpStream::connect(address).unwrap(), String::new());
+    write!(connection, "GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
+    connection.read_to_string(&mut response).unwrap();
+    response
+}
+
+/// Scrapes the series `stratalog_{name}`.
+pub(crate) fn metric(status: SocketAddr, name: &str) -> Option<u64> {
+    let prefix = format!("stratalog_{name} ");
+    let metrics = http_get(status, "/metrics");
+    metrics.lines().find_map(|line| Some(line.strip_prefix(&prefix)?.parse::<f64>().ok()? as u64))
+}
+
+#[track_caller]
+pub(crate) fn wait_for_metric(status: SocketAddr, name: &str, value: u64) {
+    wait_until(&format!("{name} is {value}"), || {
+        std::thread::sleep(Duration::from_millis(30));
+        metric(status, name) == Some(value)
+    });
 }
 
 /// Advances tokio's clock, which requires a single-threaded runtime.

@@ -1,6 +1,8 @@
 //! Metrics, the status page and traces.
 
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
 use std::sync::{Arc, Mutex};
 
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
@@ -10,29 +12,20 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
 };
 use opentelemetry_proto::tonic::trace::v1::Span;
-use stratalog::{LogOffset, SeqId};
+use stratalog::ingest::{Consumer as _, OperationRecord, Producer as _};
+use stratalog::{LogOffset, SeqId, SubscribeOptions};
 use stratalog_service::chroma::ScoutLogsRequest;
 use stratalog_service::v1::SubmitRequest;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use testkit::wait_until;
+use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status};
 
 use crate::support::*;
 
-pub(crate) async fn get(address: SocketAddr, path: &str) -> String {
-    let mut connection = TcpStream::connect(address).await.unwrap();
-    let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
-    connection.write_all(request.as_bytes()).await.unwrap();
-    let mut response = String::new();
-    connection.read_to_string(&mut response).await.unwrap();
-    response
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_and_status_page_report_activity() {
-    let mut service =
-        TestServer::with_config(|config| config.status_listen = Some(([127, 0, 0, 1], 0).into())).await;
+    let mut service = TestServer::with_config(enable_status).await;
     let (id, other) = (new_id(), new_id());
     service.push(&id, 3).await.unwrap();
     service.push(&other, 1).await.unwrap();
@@ -47,7 +40,7 @@ async fn metrics_and_status_page_report_activity() {
     let mut responses = client.submit_all(requests).await.unwrap().into_inner();
     while responses.message().await.unwrap().is_some() {}
     let status = service.status_address.unwrap();
-    let metrics = get(status, "/metrics").await;
+    let metrics = http_get(status, "/metrics");
     for line in [
         "stratalog_requests_total{method=\"Submit\",code=\"Ok\"} 2",
         "stratalog_requests_total{method=\"Submit\",code=\"InvalidArgument\"} 1",
@@ -59,23 +52,18 @@ async fn metrics_and_status_page_report_activity() {
         "stratalog_requests_total{method=\"PushLogs\",code=\"Ok\"} 2",
         "stratalog_requests_total{method=\"PushLogs\",code=\"InvalidArgument\"} 1",
         "stratalog_request_seconds_count{method=\"PushLogs\"} 3",
+        "stratalog_request_seconds_count{method=\"Submit\"} 3",
         "stratalog_uncompacted_collections 2",
         "stratalog_uncompacted_records 4",
         "stratalog_streams{name=\"watch\"} 0",
     ] {
         assert!(metrics.contains(line), "expected {line:?}, found {metrics}");
     }
-    assert!(metrics.trim_end().ends_with("# EOF"));
-    // Every metric that the dashboard uses must exist.
-    let dashboard = include_str!("../../../../docs/deploy/grafana.json");
-    let words = dashboard.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'));
-    for metric in words.filter(|word| word.starts_with("stratalog_")) {
-        assert!(metrics.contains(&format!("\n{metric}")), "expected {metric}, found {metrics}");
-    }
-    let stats = get(status, "/status.json").await;
+    assert!(metrics.contains("text/plain; version=0.0.4"));
+    let stats = http_get(status, "/status.json");
     assert!(stats.contains(&id) && stats.contains("\"uncompacted_records\":4"), "{stats}");
-    assert!(get(status, "/").await.contains("<title>stratalog</title>"));
-    assert!(get(status, "/push").await.starts_with("HTTP/1.1 404"));
+    assert!(http_get(status, "/").contains("<title>stratalog</title>"));
+    assert!(http_get(status, "/push").starts_with("HTTP/1.1 404"));
     service.shutdown().await;
 }
 
@@ -84,6 +72,122 @@ async fn status_page_is_disabled_by_default() {
     let service = TestServer::start().await;
     assert_eq!(service.status_address, None);
     service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metrics_follow_subscriptions_purges_and_deletions() {
+    let mut service = TestServer::with_config(enable_status).await;
+    let (status, client) = (service.status_address.unwrap(), connect(service.address));
+    let count: u64 = std::env::var("METRICS_COLLECTIONS").map_or(5, |count| count.parse().unwrap());
+    let ids: Vec<_> =
+        (0..count).map(|n| service.ingest.name_collection(&format!("notes-{n}")).unwrap()).collect();
+    for id in &ids {
+        let seq_ids = service.ingest.submit_embeddings(*id, &vec![OperationRecord::delete("a"); 3]).unwrap();
+        service.ingest.advance_cursor(*id, "indexer", seq_ids[0]).unwrap();
+        service.ingest.advance_cursor(*id, &format!("only {id}"), seq_ids[1]).unwrap();
+    }
+    let subscribe =
+        |n: usize| client.subscribe(ids[n % 3], SubscribeOptions::new(), Box::new(|_| Ok(()))).unwrap();
+    let subscriptions: Vec<_> = (0..15).map(subscribe).collect();
+    wait_for_metric(status, "subscriptions", 15);
+    client.unsubscribe(&subscriptions[0]).unwrap();
+    wait_for_metric(status, "subscriptions", 14);
+    client.close().unwrap();
+    wait_for_metric(status, "subscriptions", 0);
+    assert!(http_get(status, "/status.json").contains("\"name\":\"notes-"));
+
+    service.ingest.delete_log(ids[0]).unwrap();
+    service.ingest.purge_log(ids[1]).unwrap();
+    wait_for_metric(status, "collections", count - 1);
+    wait_for_metric(status, "records", 3 * (count - 1) - 1);
+    wait_for_metric(status, "cursor_lag_records{name=\"indexer\"}", 2 * (count - 1));
+    let metrics = http_get(status, "/metrics");
+    let lags = metrics.lines().filter(|line| line.starts_with("stratalog_cursor_lag_records"));
+    let lags: Vec<u64> = lags.map(|line| line.rsplit(' ').next().unwrap().parse().unwrap()).collect();
+    assert_eq!((lags.len() as u64, lags.iter().sum()), (count.min(201), 3 * (count - 1)));
+
+    let id = new_id();
+    service.push(&id, 7).await.unwrap();
+    wait_for_metric(status, "uncompacted_records", 7);
+    service.report_deleted(&[id]).await;
+    wait_for_metric(status, "uncompacted_records", 0);
+    service.shutdown().await;
+}
+
+#[test]
+fn daemon_reports_recovery_writes_and_deletions() {
+    let (log, id, output) = (TestLog::directory_only(), testkit::stream(1), temp_file(""));
+    let records = vec![OperationRecord::delete("a"); 5];
+    let (daemon, address) = Daemon::spawn(&mut Daemon::command(&log));
+    connect(address).submit_embeddings(id, &records).unwrap();
+    drop(daemon);
+    let segment = File::options().write(true).open(log.directory().join("00000000000000000001.segment"));
+    segment.unwrap().write_all_at(b"part of an unfinished commit", 8_192).unwrap();
+
+    let (daemon, address, status) = Daemon::spawn_logged(&mut Daemon::command(&log), output.path());
+    let client = connect(address);
+    for _ in 0..3 {
+        client.submit_embeddings(id, &records).unwrap();
+    }
+    client.advance_cursor(id, "indexer", SeqId(1)).unwrap();
+    for (name, value) in [
+        ("written_records_total", 15),
+        ("commit_seconds_count", 3),
+        ("commit_group_records_sum", 15),
+        ("recovery_seconds_count", 1),
+        ("segment_rolls_total", 1),
+        ("producers", 2),
+        ("background_errors_total", 0),
+    ] {
+        wait_for_metric(status, name, value);
+    }
+    assert!(metric(status, "fsync_seconds_count") >= Some(4));
+    assert!(metric(status, "recovery_truncated_bytes_total") >= Some(28));
+    wait_until("the log's size is reported", || {
+        let files = fs::read_dir(log.directory()).unwrap().filter_map(|file| file.ok()?.metadata().ok());
+        // The lock file is not counted.
+        metric(status, "log_bytes").unwrap_or(0).abs_diff(files.map(|file| file.len()).sum()) < 256
+    });
+
+    let metrics = http_get(status, "/metrics");
+    let mut types = BTreeSet::new();
+    assert!(metrics.lines().filter(|line| line.starts_with("# TYPE")).all(|line| types.insert(line)));
+    // Every metric that the dashboard and the alerts use must exist.
+    let queries = concat!(
+        include_str!("../../../../docs/deploy/grafana.json"),
+        include_str!("../../../../docs/deploy/alerts.yml")
+    );
+    let words = queries.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'));
+    for metric in words.filter(|word| word.starts_with("stratalog_")) {
+        assert!(metrics.contains(&format!("\n{metric}")), "expected {metric}, found {metrics}");
+    }
+
+    client.delete_log(id).unwrap();
+    daemon.terminate();
+    let output = fs::read_to_string(output.path()).unwrap();
+    for text in ["truncated an incomplete commit", "unclean shutdown", "deleted a stream", &id.to_string()] {
+        assert!(output.contains(text), "expected {text:?}, found {output}");
+    }
+}
+
+#[test]
+fn daemon_applies_retention_settings() {
+    let (log, id) = (TestLog::new(), testkit::stream(1));
+    for (setting, first) in [("UP_TO_CURSORS__MAX_AGE_SECONDS", 2), ("PAST_CURSORS__MAX_LOG_BYTES", 4)] {
+        let mut command = Daemon::command(&log);
+        let (daemon, address) = Daemon::spawn(command.env(format!("STRATALOG_RETENTION__{setting}"), "1"));
+        let client = connect(address);
+        let submit = || client.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
+        if client.cursors(id).unwrap().is_empty() {
+            client.advance_cursor(id, "indexer", submit()).unwrap();
+        } else {
+            submit();
+        }
+        submit();
+        wait_until(setting, || client.log_offsets(id).unwrap().start == LogOffset(first));
+        drop(client);
+        daemon.terminate();
+    }
 }
 
 #[derive(Clone, Default)]

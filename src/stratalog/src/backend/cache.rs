@@ -89,6 +89,12 @@ impl StatusCache {
         self.observers.watched_streams().into_iter().collect()
     }
 
+    /// Returns the number of subscriptions and pull consumers.
+    #[must_use]
+    pub fn consumer_count(&self) -> usize {
+        self.observers.watched_streams().len()
+    }
+
     /// Evicts all unused collections if more than `capacity` are cached, and returns their IDs.
     pub fn evict(&self, capacity: usize) -> Vec<StreamId> {
         let mut state = self.state.lock();

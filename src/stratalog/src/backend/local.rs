@@ -235,8 +235,8 @@ impl Backend for LocalBackend {
         })
     }
 
-    fn forget_producers(&self, upto: SeqId) -> Result<u64> {
-        Ok(self.log.forget_producers(upto)?)
+    fn check_ready(&self) -> Result<()> {
+        Ok(self.log.check_writable()?)
     }
 
     fn snapshot(&self, target: &Path) -> Result<SnapshotReport> {

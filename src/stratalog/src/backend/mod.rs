@@ -251,11 +251,6 @@ pub trait Backend: Send + Sync {
         Ok(())
     }
 
-    /// Discards old producer state. The default suits backends that expire it themselves.
-    fn forget_producers(&self, _upto: SeqId) -> Result<u64> {
-        Ok(0)
-    }
-
     /// Copies the log to the directory `target`. Unsupported by default.
     fn snapshot(&self, _target: &Path) -> Result<SnapshotReport> {
         Err(self.info().unsupported("snapshots; use its own backup tools"))

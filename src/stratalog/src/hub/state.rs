@@ -458,6 +458,11 @@ impl CommitObserver for Dispatcher {
     }
 
     fn watched_streams(&self) -> Vec<StreamId> {
-        self.by_stream.read().keys().copied().collect()
+        let mut streams = Vec::new();
+        for (stream, subscribers) in self.by_stream.read().iter() {
+            let count = subscribers.threaded.len() + subscribers.inline.len() + subscribers.pulls.len();
+            streams.extend(std::iter::repeat_n(*stream, count));
+        }
+        streams
     }
 }

@@ -24,6 +24,7 @@ use crate::log::metadata::check_stream_name;
 use crate::log::metadata::cursors::check_cursor_name;
 use crate::log::stats::CompactReport;
 use crate::sync::Mutex;
+use crate::telemetry::event;
 use crate::{
     Appended, Backlog, Batch, CommitObserver, CompactOptions, Cursor, Error as LogError, Log, LogOffset,
     PermanentError, ProducerId, Pull, PullOptions, PurgePoint, Record, Resource, Retention, SeqId, StreamId,
@@ -588,13 +589,6 @@ impl Ingest {
         Ok(IngestStatus { subscriptions, evicted_subscriptions, ..backend.status()? })
     }
 
-    /// Forgets the producers whose last batch starts at or before `upto`, and returns their number.
-    ///
-    /// A retry of such a batch is written again. Remote backends expire producers themselves and return 0.
-    pub fn forget_producers(&self, upto: SeqId) -> Result<u64> {
-        self.backend()?.forget_producers(upto)
-    }
-
     /// Writes a consistent copy of the log to the directory `target`. See [`Log::snapshot`].
     ///
     /// # Errors
@@ -612,6 +606,7 @@ impl Ingest {
     /// collections may already be deleted; call this again to delete the rest.
     pub fn reset(&self) -> Result<()> {
         self.backend()?.reset(&|| {
+            event!(INFO, "deleting all collections");
             for status in self.0.subscriptions.statuses() {
                 self.0.subscriptions.unsubscribe(&status.id);
             }
@@ -714,7 +709,12 @@ impl Producer for Ingest {
     }
 
     fn delete_log(&self, collection: StreamId) -> Result<()> {
-        self.backend()?.delete(collection)
+        self.backend()?.delete(collection)?;
+        // A local log emits its own event.
+        if self.log().is_none() {
+            event!(INFO, "deleted a collection", log = self.address(), id = collection);
+        }
+        Ok(())
     }
 }
 

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
+use crate::format::MIN_SEGMENT_BYTES;
 use crate::format::checkpoint::StreamState;
+use crate::format::control::ProducerEntry;
 use crate::format::origin::OriginFile;
-use crate::ids::{SeqId, StreamId};
+use crate::ids::{ProducerId, SeqId, StreamId};
 use crate::log::deferred::in_waker;
 use crate::log::files::SegmentList;
 use crate::log::files::allocator::{SegmentAllocator, SpareFile, SpareSlot};
@@ -125,22 +127,29 @@ impl LogInner {
         self.checkpoint(false)
     }
 
-    /// Durably removes the producers whose last batch starts at or before `upto`, and returns their number.
-    pub(crate) fn forget_producers(&self, upto: SeqId) -> Result<u64> {
+    /// Implements [`Log::check_writable`](crate::Log::check_writable).
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        // Once an append has been rejected, space for a small segment does not show that a retry would fit.
+        let was_rejected = self.appender.lock_running()?.target.volume_full;
+        let capacity = if was_rejected { self.options.segment_bytes } else { MIN_SEGMENT_BYTES };
+        let mut slot = self.allocator.lock_spare();
+        self.allocator.check_space(&mut slot, self.storage(), &self.reserve, &self.segments(), capacity)
+    }
+
+    /// Implements [`Log::forget_producers_by`](crate::Log::forget_producers_by).
+    pub(crate) fn forget_producers(&self, upto: &dyn Fn(ProducerId) -> SeqId) -> Result<u64> {
         self.appender.check_running()?;
-        let committed = SeqId(self.last_visible_seq());
-        if upto > committed {
-            return Err(Error::NotCommitted { seq_id: upto, committed });
-        }
+        let committed = self.last_visible_seq();
+        let keep = |last: &ProducerEntry| last.first_seq > upto(last.id.producer).0.min(committed);
         let removed = {
             let _checkpoint_guard = self.checkpointer.lock();
             // The table may be large, so filter it outside the write lock. Only a checkpoint could replace
             // it.
             let table = self.appender.lock().sequencer.producers.table().clone();
-            let table = table.filtered(|last| last.first_seq > upto.0);
+            let table = table.filtered(keep);
             let producers = &mut self.appender.lock().sequencer.producers;
             let old_count = producers.count();
-            producers.forget(upto.0, table);
+            producers.forget(keep, table);
             old_count - producers.count()
         };
         if removed > 0 {

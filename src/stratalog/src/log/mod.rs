@@ -33,9 +33,7 @@ use std::ops::RangeBounds;
 use std::sync::{Arc, Weak};
 
 use crate::batch::Batch;
-#[cfg(doc)]
-use crate::error::Error;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ids::{LogId, LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::inner::{LogInner, LogOwner};
 use crate::log::maintenance::{compaction, retention};
@@ -316,7 +314,22 @@ impl Log {
     /// [checkpoint](Log::checkpoint) cannot be written, in which case the producers may reappear after a
     /// crash.
     pub fn forget_producers(&self, upto: SeqId) -> Result<u64> {
-        self.inner().forget_producers(upto)
+        let committed = SeqId(self.inner().last_visible_seq());
+        if upto > committed {
+            return Err(Error::NotCommitted { seq_id: upto, committed });
+        }
+        self.forget_producers_by(|_| upto)
+    }
+
+    /// Like [`forget_producers`](Log::forget_producers), with a separate SeqId for each producer.
+    ///
+    /// `upto` must return the same SeqId each time it is called for a producer, and must not use the log.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the [checkpoint](Log::checkpoint) cannot be written.
+    pub fn forget_producers_by(&self, upto: impl Fn(ProducerId) -> SeqId) -> Result<u64> {
+        self.inner().forget_producers(&upto)
     }
 
     /// Skips ahead to the SeqId `next`, so that this log can continue the numbering of another log.
@@ -838,6 +851,42 @@ impl Log {
     /// reading fails, and [`Error::Closed`] if the log is closed.
     pub fn directory_stats(&self) -> Result<DirectoryStats> {
         stats::directory_stats(self)
+    }
+
+    /// Returns the size of the log's files and the free space on its volume, without reading any file.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if the directory cannot be listed, and [`Error::Closed`] if the log is closed.
+    pub fn disk_usage(&self) -> Result<stats::DiskUsage> {
+        stats::disk_usage(self.inner())
+    }
+
+    /// Checks that the log accepts appends and has space for another segment. Use it as a readiness probe.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log is closed, read-only or poisoned, or if the [volume is full](Error::is_volume_full).
+    pub fn check_writable(&self) -> Result<()> {
+        self.inner().check_writable()
+    }
+
+    /// Sets the [gauges](crate::telemetry#gauges) of this log. Requires the `metrics` feature.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`disk_usage`](Log::disk_usage).
+    #[cfg(feature = "metrics")]
+    pub fn record_metrics(&self) -> Result<()> {
+        stats::record_metrics(self)
+    }
+
+    /// Sets the gauge `stratalog_cursor_lag_records` for each cursor name. Requires the `metrics` feature.
+    ///
+    /// The gauge of a dropped cursor keeps its last value, unless the exporter has an idle timeout.
+    #[cfg(feature = "metrics")]
+    pub fn record_cursor_metrics(&self) {
+        stats::record_cursor_metrics(self);
     }
 
     pub(crate) fn options(&self) -> &Options {

@@ -12,7 +12,7 @@ use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Scan, ScanStart};
 use crate::segment::{Segment, names};
-use crate::storage::{Access, Storage, file_ops};
+use crate::storage::{Access, Space, Storage, file_ops};
 use crate::sync::atomic::Ordering;
 
 pub use crate::log::maintenance::compaction::{CompactReport, CompactionStats};
@@ -109,6 +109,61 @@ pub(crate) fn log_stats(log: &Log) -> LogStats {
         producers,
         newest_unix_micros,
         background_error: background_error.as_ref().map(ToString::to_string),
+    }
+}
+
+/// The disk space that a log uses and has left, returned by [`Log::disk_usage`].
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct DiskUsage {
+    /// The size in bytes of the files in the log's directory, including preallocated space.
+    pub log_bytes: u64,
+    /// The size and free space of the volume, if the storage reports them.
+    pub volume: Option<Space>,
+}
+
+/// Implements [`Log::disk_usage`].
+pub(crate) fn disk_usage(log: &LogInner) -> Result<DiskUsage> {
+    log.check_open()?;
+    let storage = log.storage();
+    let files =
+        file_ops::list(storage)?.into_iter().filter(|entry| entry.is_file && entry.name != names::LOCK);
+    // A file may have been removed since the listing, or belong to another user.
+    let log_bytes = files.filter_map(|file| file_ops::size_by_name(storage, &file.name).ok()).sum();
+    Ok(DiskUsage { log_bytes, volume: storage.space() })
+}
+
+/// Implements [`Log::record_metrics`].
+#[cfg(feature = "metrics")]
+pub(crate) fn record_metrics(log: &Log) -> Result<()> {
+    let set = |name: &'static str, help: &'static str, value: u64| {
+        metrics::gauge!(description: help, name).set(value as f64);
+    };
+    let is_full = log.check_writable().is_err_and(|error| error.is_volume_full());
+    let (stats, usage) = (log.stats(), log.disk_usage()?);
+    set("stratalog_log_bytes", "Size of the log", usage.log_bytes);
+    set("stratalog_segments", "Segments that contain records", stats.segments as u64);
+    set("stratalog_producers", "Producers tracked for deduplication", stats.producers);
+    set("stratalog_queued_bytes", "Size of the batches waiting to be committed", stats.queued_bytes);
+    set("stratalog_volume_full", "Whether the volume has no space for another segment", is_full.into());
+    if let Some(volume) = usage.volume {
+        set("stratalog_volume_bytes", "Size of the volume", volume.total_bytes);
+        set("stratalog_volume_available_bytes", "Free space on the volume", volume.available_bytes);
+    }
+    Ok(())
+}
+
+/// Implements [`Log::record_cursor_metrics`].
+#[cfg(feature = "metrics")]
+pub(crate) fn record_cursor_metrics(log: &Log) {
+    let mut lags = std::collections::BTreeMap::<String, u64>::new();
+    for cursor in log.cursors() {
+        let lag = log.backlog(cursor.stream, &cursor.name);
+        *lags.entry(cursor.name).or_default() += lag;
+    }
+    metrics::describe_gauge!("stratalog_cursor_lag_records", "Unconsumed records, by cursor name");
+    for (name, lag) in lags {
+        metrics::gauge!("stratalog_cursor_lag_records", "name" => name).set(lag as f64);
     }
 }
 

@@ -13,6 +13,7 @@ use crate::log::notify::AtomicWatermarks;
 use crate::segment::Segment;
 use crate::storage::StorageFile;
 use crate::sync::{OrderedMutex, OrderedMutexGuard};
+use crate::telemetry::{self, Timer};
 
 /// Files are flushed in chunks of this size. Flushing a whole segment at once would fill the disk's queue and
 /// stall concurrent syncs and renames.
@@ -182,6 +183,7 @@ impl State {
 impl UnsyncedFile {
     /// Makes all visible records in the file durable.
     fn sync(&mut self) -> io::Result<()> {
+        let timer = Timer::start();
         let end = self.segment.end().map_or(0, |end| end.position);
         while self.synced_bytes + SYNC_CHUNK_BYTES < end {
             self.file.flush_range(self.synced_bytes, self.synced_bytes + SYNC_CHUNK_BYTES)?;
@@ -189,6 +191,7 @@ impl UnsyncedFile {
         }
         self.file.sync()?;
         self.synced_bytes = end;
+        telemetry::fsync_seconds(timer.seconds());
         Ok(())
     }
 }

@@ -25,6 +25,7 @@ use crate::segment::scan::read_table;
 use crate::storage::{Storage, atomic_file, file_ops};
 use crate::sync::OrderedMutex;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use crate::telemetry::{self, Timer, event};
 
 /// Maximum number of attempts to write a checkpoint that concurrent changes keep invalidating.
 const MAX_ATTEMPTS: usize = 16;
@@ -166,6 +167,7 @@ impl Checkpointer {
     /// leaves the existing checkpoints intact.
     pub(crate) fn write(&self, log: &LogInner, clean: bool) -> Result<()> {
         let _guard = deferred::lock(&self.write_lock);
+        let timer = Timer::start();
         for _ in 0..MAX_ATTEMPTS {
             let Some(pending) = capture(log, clean)? else { return Ok(()) };
             let (next_seq, trigger_state, rollbacks) =
@@ -177,6 +179,9 @@ impl Checkpointer {
                 log.metadata.set_hints(checkpoint.streams.clone(), next_seq);
                 state.sequencer.streams.install(checkpoint.streams);
                 state.sequencer.producers.install(checkpoint.producers);
+                drop(state);
+                telemetry::checkpoint_seconds(timer.seconds());
+                event!(DEBUG, "wrote a checkpoint", log = log.storage().name(), next_seq_id = next_seq);
                 return Ok(());
             }
             state.sequencer.streams.thaw();

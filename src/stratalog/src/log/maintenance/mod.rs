@@ -24,6 +24,7 @@ use crate::log::maintenance::compaction::background::{self, CompactionThread};
 use crate::log::write::group_commit::{run_committer, write_witness};
 use crate::options::Durability;
 use crate::sync::thread::{Builder, JoinHandle};
+use crate::telemetry;
 
 /// Delay before failed maintenance is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -89,9 +90,19 @@ fn run_maintenance_thread(log: &Arc<LogInner>) {
         let retention_result = log.retention.run(log, true);
         let result = maintain(log, sync_interval.is_some()).and(retention_result).and(spawn_result);
         retry = result.is_err();
+        if let Err(error) = &result {
+            report_error("maintenance", error);
+        }
         *log.background_error.lock() = result.err();
     }
     compaction.stop(log);
+}
+
+/// Reports the failure of a background task, unless closing the log interrupted it.
+fn report_error(task: &str, error: &Error) {
+    if !matches!(error, Error::Closed) {
+        telemetry::report_background_error(task, error);
+    }
 }
 
 /// Syncs, preallocates, checkpoints, indexes and reclaims as needed.

@@ -21,6 +21,7 @@ use crate::options::{Options, Retention};
 use crate::segment::{OpenSegment, Segment};
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{Instant, OrderedMutex};
+use crate::telemetry::{self, event};
 
 /// The time after which a background round yields.
 const ROUND_TIME_BUDGET: Duration = Duration::from_millis(20);
@@ -122,6 +123,19 @@ impl RetentionEnforcer {
             let result = round.apply(retention, has_new_commits.then_some(&mut *stream_sizes));
             self.dropped.fetch_add(round.dropped.records, Ordering::Relaxed);
             self.unconsumed.fetch_add(round.dropped.unconsumed, Ordering::Relaxed);
+            let (records, unconsumed) = (round.dropped.records, round.dropped.unconsumed);
+            telemetry::retention_records(records);
+            telemetry::unconsumed_records(unconsumed);
+            if unconsumed > 0 {
+                event!(
+                    WARN,
+                    "retention purged unconsumed records",
+                    log = log.storage().name(),
+                    records = unconsumed
+                );
+            } else if records > 0 {
+                event!(DEBUG, "retention purged records", log = log.storage().name(), records = records);
+            }
             any_purged |= round.dropped.records > 0;
             complete = complete.and_then(|complete| Ok(result? && complete));
         }

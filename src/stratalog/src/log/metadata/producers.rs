@@ -87,6 +87,9 @@ pub(crate) fn import(log: &Log, states: &[ProducerState]) -> Result<()> {
     inner.checkpoint(false)
 }
 
+/// Additional capacity for temporary producers, so that other producers cannot lock them out.
+const TEMPORARY_RESERVE: u64 = 1 << 20;
+
 /// The last batch of each changed producer, or `None` if its only batch was rolled back.
 pub(crate) type LastBatches = HashMap<ProducerId, Option<ProducerEntry>, foldhash::fast::RandomState>;
 
@@ -166,8 +169,9 @@ impl Producers {
         Ok(())
     }
 
-    /// Fails if the producer is new and the table already has `limit` producers.
+    /// Fails if the producer is new and the table has no space for it.
     pub(crate) fn check_capacity(&self, id: ProducerSequence, limit: u64) -> Result<()> {
+        let limit = limit + id.producer.time_to_live().map_or(0, |_| TEMPORARY_RESERVE);
         if self.count() < limit || self.last_batch(&id.producer).is_some() {
             return Ok(());
         }
@@ -219,11 +223,11 @@ impl Producers {
         encode(&self.live, &self.table, out);
     }
 
-    /// Removes the producers whose last batch starts at or before `seq`.
+    /// Removes the producers for whose last batch `keep` returns `false`.
     ///
     /// `table` is the current table without those producers. Must not be called while changes are frozen.
-    pub(crate) fn forget(&mut self, seq: u64, table: ProducerTable) {
-        self.live.retain(|_, last| last.is_some_and(|last| last.first_seq > seq));
+    pub(crate) fn forget(&mut self, keep: impl Fn(&ProducerEntry) -> bool, table: ProducerTable) {
+        self.live.retain(|_, last| last.as_ref().is_some_and(&keep));
         self.count = table.len() + self.live.keys().filter(|id| table.find(id).is_none()).count();
         self.table = table;
     }
@@ -306,7 +310,8 @@ mod tests {
         frozen.encode_into(&mut bytes);
         assert_eq!(bytes.len(), 4 * PRODUCER_ENTRY_BYTES);
 
-        producers.forget(5, table(&producers).filtered(|last| last.first_seq > 5));
+        let keep = |last: &ProducerEntry| last.first_seq > 5;
+        producers.forget(keep, table(&producers).filtered(keep));
         assert_eq!((last(&producers), producers.count()), ([12, 0, 10, 0, 0, 0], 2));
     }
 }

@@ -8,6 +8,7 @@ use crate::log::Log;
 use crate::log::inner::LogInner;
 use crate::log::maintenance::reclaim;
 use crate::log::metadata::cursors::log_offset_at;
+use crate::telemetry::event;
 
 /// The position up to which a stream has been purged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,6 +77,7 @@ pub(crate) fn delete_stream(log: &Log, stream: StreamId) -> Result<()> {
         // `upto` is filled in under the write lock, so that it covers concurrent appends.
         let delete = Control::Delete { stream, upto: Point::default() };
         inner.appender.commit_control(inner, delete)?;
+        event!(INFO, "deleted a stream", log = inner.storage().name(), id = stream);
     }
     drop(guard);
     reclaim::reclaim_space(inner)
@@ -87,10 +89,11 @@ pub(crate) fn last_assigned_offset(log: &LogInner, stream: StreamId) -> u64 {
 }
 
 fn write_purge(log: &LogInner, stream: StreamId, upto: Point) -> Result<()> {
-    match purge_record(log, stream, upto)? {
-        Some(purge) => log.appender.commit_control(log, purge).map(drop),
-        None => Ok(()),
+    if let Some(purge) = purge_record(log, stream, upto)? {
+        log.appender.commit_control(log, purge)?;
+        event!(DEBUG, "purged a stream", log = log.storage().name(), id = stream, upto = upto.log_offset);
     }
+    Ok(())
 }
 
 /// Returns the control record that purges a stream up to `upto`, or `None` if it is already purged that far.

@@ -36,6 +36,7 @@ use crate::segment::scan::Scanner;
 use crate::segment::{FileEnd, LogContext, Segment, names};
 use crate::storage::atomic_file::back_up_range;
 use crate::storage::{Access, Storage, StorageFile, file_ops};
+use crate::telemetry::{self, event};
 
 /// A summary of the recovery performed when the log was opened.
 #[derive(Debug, Clone, Default)]
@@ -60,6 +61,39 @@ pub struct RecoveryReport {
     pub corrupt_checkpoints: Vec<String>,
     /// Names of the temporary and obsolete files that were deleted.
     pub removed_files: Vec<String>,
+}
+
+impl RecoveryReport {
+    /// Emits the report as events and metrics.
+    pub(crate) fn emit(&self, storage: &dyn Storage) {
+        for error in &self.corrupt_checkpoints {
+            event!(WARN, "ignored a corrupt checkpoint", log = storage.name(), error = error);
+        }
+        if let Some(tail) = &self.torn_tail {
+            telemetry::truncated_bytes(tail.bytes);
+            event!(
+                WARN,
+                "truncated an incomplete commit at the end of the log",
+                log = storage.name(),
+                file = tail.file,
+                position = tail.position,
+                bytes = tail.bytes,
+                copied_to = tail.copied_to
+            );
+        }
+        if self.clean {
+            event!(DEBUG, "opened the log", log = storage.name(), last_seq_id = self.last_seq_id);
+        } else {
+            event!(
+                WARN,
+                "recovered the log after an unclean shutdown",
+                log = storage.name(),
+                last_seq_id = self.last_seq_id,
+                scanned_records = self.scanned_records,
+                rewritten_records = self.rewritten_records
+            );
+        }
+    }
 }
 
 /// An incomplete, unacknowledged commit that recovery moved from the end of the log to a quarantine file.

@@ -58,6 +58,7 @@ use crate::segment::scan::read_header;
 use crate::segment::{LogContext, LogFiles, Segment, names};
 use crate::storage::{Access, DiskStorage, Storage, file_ops};
 use crate::sync::{Mutex, OrderedMutex};
+use crate::telemetry::{self, Timer};
 
 /// The files and checkpoints of a log that has not been scanned yet.
 struct DiscoveredLog {
@@ -125,6 +126,7 @@ pub(crate) fn random_log_id(storage: &dyn Storage) -> LogId {
 }
 
 fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
+    let timer = Timer::start();
     // Check that this is a log directory before writing a lock file to it. Listing a large log is slow, so
     // skip it if a checkpoint and a regular lock file already exist.
     let is_file = |name: &str| storage.open(name, Access::Read).is_ok();
@@ -152,6 +154,7 @@ fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     let origin = snapshot::assign_log_id(storage.as_ref(), origin)?;
     let was_closed = newest.map_or(listing.is_new(), |newest| newest.header.clean);
     report.clean = was_closed && replay.end.next_seq == start.next_seq && report.torn_tail.is_none();
+    report.emit(storage.as_ref());
 
     let spare =
         listing.spare.then(|| allocator::adopt_spare(storage.as_ref(), &options, &segments)).flatten();
@@ -171,6 +174,7 @@ fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log>
         ..new_inner(options, context, &replay, metadata, segments, write_state, report)
     });
     inner.checkpoint_trigger.finish(checkpoint_bytes);
+    telemetry::recovery_seconds(timer.seconds());
     let threads = maintenance::spawn_threads(&inner)?;
     Ok(Log { owner: Arc::new(LogOwner { inner, threads: Mutex::new(threads) }) })
 }

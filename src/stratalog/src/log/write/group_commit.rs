@@ -62,6 +62,7 @@ use crate::log::write::writer::{GroupWriter, WriteFailure};
 use crate::log::write::{AppendOptions, Appended, PendingAppend};
 use crate::storage::ForkGuard;
 use crate::sync::{Condvar, OrderedMutex, OrderedMutexGuard, thread};
+use crate::telemetry::event;
 
 /// The maximum number of attempts to commit control records on a full volume. Two suffice unless appends
 /// resume and fill the volume again in between.
@@ -269,6 +270,7 @@ impl Appender {
     /// Poisons the log, which fails all pending and future writes. Returns `error` with the directory added.
     pub(crate) fn poison(&self, log: &LogInner, error: Error) -> Error {
         let error = error.in_directory(|| log.storage().name());
+        event!(ERROR, "the log rejects writes until it is reopened", error = error);
         let mut state = self.lock();
         state.stopped = Some(error.poisoned());
         // If there is a leader, it fails both groups when it reacquires the lock and sees the error.

@@ -20,6 +20,7 @@ use crate::segment::names::{self, SPARE};
 use crate::segment::{OpenSegment, Segment};
 use crate::storage::StorageFile;
 use crate::sync::Instant;
+use crate::telemetry::{self, Timer, event};
 
 /// Unsynced writes up to this size go through the memory map, which is cheaper than a system call.
 const MAX_MAPPED_WRITE_BYTES: usize = 8 << 10;
@@ -74,10 +75,16 @@ impl GroupWriter<'_> {
             progress.failure = Some(WriteFailure { error, poison: true });
             return progress;
         }
+        let timer = Timer::start();
         if let Err(failure) = self.write_parts(active, group, &mut progress) {
+            event!(ERROR, "failed to commit", log = self.log.storage().name(), error = failure.error);
             progress.failure = Some(failure);
+        } else if group.records > 0 {
+            telemetry::commit_seconds(timer.seconds());
+            telemetry::group_records(group.records as f64);
         }
-        self.record_write(group.records, progress.bytes as u64);
+        // After a failure, only the records that precede it were written.
+        self.record_write(group.records.min(progress.next_seq - next_seq), progress.bytes as u64);
         progress
     }
 
@@ -101,6 +108,9 @@ impl GroupWriter<'_> {
             };
             let result = self.write_part(active, part, next_seq, group);
             progress.sync_time = result.map_err(|failure| failure.poison_if_gap(roll))?;
+            if let Some(time) = progress.sync_time {
+                telemetry::fsync_seconds(time.as_secs_f64());
+            }
             (progress.bytes, progress.next_seq) = (end, next_seq);
         }
         Ok(())
@@ -109,6 +119,8 @@ impl GroupWriter<'_> {
     /// Updates the counters after a write, and wakes the maintenance thread if a checkpoint is needed.
     pub(crate) fn record_write(&self, records: u64, bytes: u64) {
         self.log.counters.record_group(records, bytes);
+        telemetry::written_records(records);
+        telemetry::written_bytes(bytes);
         if self.log.checkpoint_trigger.add(bytes) {
             self.log.maintenance.notify();
         }
@@ -222,6 +234,8 @@ impl GroupWriter<'_> {
         };
         *active = Some(ActiveSegment { segment, open, file, position: DATA_START, zero_filler });
         log.maintenance.notify();
+        telemetry::segment_rolls(1);
+        event!(DEBUG, "started a segment", log = storage.name(), file = name);
         Ok(())
     }
 }

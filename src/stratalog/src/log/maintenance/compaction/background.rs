@@ -22,6 +22,7 @@ use crate::log::lock_order;
 use crate::log::maintenance::compaction::copy::{CopyJob, CopyProgress, RecordFilter};
 use crate::log::maintenance::compaction::picker::{Candidate, pick_groups};
 use crate::log::maintenance::compaction::{Compaction, CompactionStats, CompactorState, segment_ranges};
+use crate::log::maintenance::report_error;
 use crate::log::notify::MaintenanceSignal;
 use crate::options::CompactOptions;
 use crate::segment::Segment;
@@ -412,6 +413,7 @@ impl Schedule {
             Ok(true) => pause.min(MAX_PAUSE),
             Ok(false) => pause.max(ROUND_INTERVAL),
             Err(error) => {
+                report_error("compaction", error);
                 state.error = Some(error.clone());
                 self.request_without_wakeup();
                 ERROR_BACKOFF
@@ -428,6 +430,9 @@ impl Schedule {
 
     /// Replaces the last error at the end of a round, when only corruption can remain unresolved.
     fn set_corruption(&self, error: Option<&Error>) {
+        if let Some(error) = error {
+            report_error("compaction", error);
+        }
         self.state.lock().error = error.cloned();
     }
 

@@ -47,6 +47,7 @@ use crate::storage::atomic_file::AtomicFile;
 use crate::storage::{Storage, file_ops};
 use crate::sync::OrderedMutex;
 use crate::sync::thread::ThreadId;
+use crate::telemetry::{self, event};
 
 /// When space is low, a segment is rewritten if at least this fraction of it, and this many bytes, are dead.
 const URGENT_GARBAGE_RATIO: f64 = 0.1;
@@ -388,6 +389,8 @@ impl Compaction<'_> {
         pending_removals.extend(segments.iter().skip(1).map(|segment| segment.base()));
         self.remove_merged(pending_removals)?;
         merged.store_index()?;
+        telemetry::compacted_segments(segments.len() as u64);
+        event!(DEBUG, "compacted segments", log = self.log.storage().name(), into = merged.name());
         Ok(true)
     }
 

@@ -1,0 +1,102 @@
+# Prometheus alerting rules for stratalogd. They assume a scrape job named "stratalog".
+groups:
+  - name: stratalog
+    rules:
+      - alert: StratalogDown
+        expr: up{job="stratalog"} == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The service cannot be scraped. Check its process and logs.
+
+      - alert: StratalogNotReady
+        expr: stratalog_ready == 0 unless stratalog_volume_full == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The backend is not accepting writes. The logs give the cause.
+
+      - alert: StratalogDiskFull
+        expr: stratalog_volume_full == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: The disk is full. Purge or delete collections, or enlarge the volume.
+
+      - alert: StratalogDiskLow
+        expr: stratalog_volume_available_bytes / stratalog_volume_bytes < 0.2
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Less than 20% of the volume is free. Check the retention settings and the cursor lag.
+
+      - alert: StratalogBackgroundErrors
+        expr: increase(stratalog_background_errors_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: A background task has failed. The logs give the cause.
+
+      - alert: StratalogServerErrors
+        expr: rate(stratalog_requests_total{code=~"Internal|DataLoss"}[5m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Requests are failing with server errors. The logs give the cause.
+
+      - alert: StratalogRecordsDropped
+        expr: increase(stratalog_retention_unconsumed_records_total[10m]) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: Retention has purged records that a consumer had not processed.
+
+      - alert: StratalogConsumerBehind
+        expr: stratalog_cursor_lag_records > 100000
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Cursor {{ $labels.name }} is more than 100,000 records behind.
+
+      - alert: StratalogCompactionStalled
+        expr: stratalog_uncompacted_age_seconds > 3600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Chroma has not compacted a collection for an hour.
+
+      - alert: StratalogCollectionFenced
+        expr: stratalog_cursors{name="chroma-ahead"} > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: Chroma is ahead of a collection, which rejects pushes. Run stratalogd advance.
+
+      - alert: StratalogManyProducers
+        expr: stratalog_producers > 800000 and stratalog_segments
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: The producer table is nearly full. Reuse explicit producer IDs.
+
+      - alert: StratalogShardDown
+        expr: stratalog_backend{name="unavailable_shards"} > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: A PostgreSQL shard is unavailable, and so are its collections.
+
+      - alert: StratalogLastStandby
+        expr: stratalog_backend{name=~"(.+_)?standbys"} == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: PostgreSQL has only one standby. Writes stop if it fails.

@@ -1,0 +1,92 @@
+//! The server's periodic tasks: readiness checks, purges and producer expiry.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use stratalog::Error as LogError;
+use stratalog::ingest::Error;
+use stratalog::telemetry::report_background_error;
+use tokio::{task, time};
+use tonic_health::server::HealthReporter;
+use tracing::{error, info};
+
+use super::producers::IdleProducers;
+use super::set_health;
+use crate::error::RpcError;
+use crate::purger;
+use crate::state::{Readiness, State};
+
+const PURGE_INTERVAL: Duration = Duration::from_secs(10);
+const LOCAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Checking a remote backend costs a commit.
+const REMOTE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Keeps the readiness and the gRPC health status in sync with the backend, and logs each change.
+pub(super) async fn monitor_backend(state: &Arc<State>, health: &HealthReporter) -> Infallible {
+    let is_local = state.ingest.is_nonblocking();
+    loop {
+        // A remote backend was checked on connecting, but a log also opens on a full disk.
+        if !is_local {
+            time::sleep(REMOTE_CHECK_INTERVAL).await;
+        }
+        // The check's timeout outlasts a failover, during which requests wait instead of failing.
+        let result = state.blocking(|state| Ok(state.ingest.check_ready()?)).await;
+        let readiness = match &result {
+            Ok(()) => Readiness::Ready,
+            Err(RpcError::Backend(Error::Log(error))) if error.is_volume_full() => Readiness::VolumeFull,
+            Err(RpcError::Backend(Error::Log(LogError::Poisoned(_)))) => {
+                state.log_failed.notify_one();
+                Readiness::BackendUnavailable
+            }
+            Err(_) => Readiness::BackendUnavailable,
+        };
+        if std::mem::replace(&mut *state.readiness.lock(), readiness) != readiness {
+            // On a full disk, consumers must still reach the service in order to free space.
+            set_health(health, readiness != Readiness::BackendUnavailable).await;
+            match result {
+                Ok(()) => info!("the backend is accepting writes again"),
+                Err(error) => error!("{}: {error}", readiness.describe()),
+            }
+        }
+        if is_local {
+            time::sleep(LOCAL_CHECK_INTERVAL).await;
+        }
+    }
+}
+
+/// Runs the maintenance tasks until the future is dropped.
+pub(super) async fn maintain(state: Arc<State>) {
+    tokio::join!(purge(&state), expire_producers(&state), state.metrics.run_upkeep());
+}
+
+async fn purge(state: &Arc<State>) {
+    let mut has_all_timers = false;
+    let mut ticker = time::interval(PURGE_INTERVAL);
+    ticker.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
+    loop {
+        ticker.tick().await;
+        let round = state.blocking(move |state| {
+            let scheduled = if has_all_timers { Ok(true) } else { purger::schedule_missing(&state.ingest) };
+            Ok(purger::purge_all_expired(state).and(scheduled)?)
+        });
+        has_all_timers =
+            round.await.inspect_err(|error| report_background_error("purge", error)).unwrap_or(false);
+    }
+}
+
+async fn expire_producers(state: &State) {
+    // PostgreSQL expires producers itself.
+    let Some(log) = state.ingest.log().cloned() else { return };
+    let mut producers =
+        IdleProducers::load(log, Duration::from_secs(state.config.retention.producer_seconds));
+    loop {
+        time::sleep(PURGE_INTERVAL).await;
+        let tick = task::spawn_blocking(move || (producers.tick(PURGE_INTERVAL), producers));
+        let Ok((result, returned)) = tick.await else { return };
+        producers = returned;
+        if let Err(error) = result {
+            report_background_error("producer expiry", &error);
+        }
+    }
+}

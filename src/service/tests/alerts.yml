@@ -1,0 +1,69 @@
+# Tests of the alerting rules. Run them with `promtool test rules`.
+rule_files:
+  - ../../../docs/deploy/alerts.yml
+tests:
+  # A healthy service.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="stratalog"}', values: 1+0x20}
+      - {series: 'stratalog_ready', values: 1+0x20}
+      - {series: 'stratalog_volume_full', values: 0+0x20}
+      - {series: 'stratalog_volume_bytes', values: 100+0x20}
+      - {series: 'stratalog_volume_available_bytes', values: 50+0x20}
+      - {series: 'stratalog_background_errors_total', values: 3+0x20}
+      - {series: 'stratalog_requests_total{code="Internal"}', values: 3+0x20}
+      - {series: 'stratalog_retention_unconsumed_records_total', values: 3+0x20}
+      - {series: 'stratalog_cursor_lag_records{name="a"}', values: 10+0x20}
+      - {series: 'stratalog_uncompacted_age_seconds', values: 100+0x20}
+      - {series: 'stratalog_cursors{name="chroma-ahead"}', values: 0+0x20}
+      - {series: 'stratalog_producers', values: 100+0x20}
+      - {series: 'stratalog_segments', values: 1+0x20}
+      - {series: 'stratalog_backend{name="unavailable_shards"}', values: 0+0x20}
+      - {series: 'stratalog_backend{name="a_standbys"}', values: 2+0x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+  # An unavailable database.
+  - interval: 1m
+    input_series:
+      - {series: 'stratalog_ready', values: 0+0x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="StratalogNotReady"}', value: 1}
+  # Every other problem.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="stratalog"}', values: 0+0x20}
+      - {series: 'stratalog_ready', values: 0+0x20}
+      - {series: 'stratalog_volume_full', values: 1+0x20}
+      - {series: 'stratalog_volume_bytes', values: 100+0x20}
+      - {series: 'stratalog_volume_available_bytes', values: 5+0x20}
+      - {series: 'stratalog_background_errors_total', values: 0+1x20}
+      - {series: 'stratalog_requests_total{code="Internal"}', values: 0+1x20}
+      - {series: 'stratalog_retention_unconsumed_records_total', values: 0+1x20}
+      - {series: 'stratalog_cursor_lag_records{name="a"}', values: 200000+0x20}
+      - {series: 'stratalog_uncompacted_age_seconds', values: 4000+0x20}
+      - {series: 'stratalog_cursors{name="chroma-ahead"}', values: 1+0x20}
+      - {series: 'stratalog_producers', values: 900000+0x20}
+      - {series: 'stratalog_segments', values: 1+0x20}
+      - {series: 'stratalog_backend{name="unavailable_shards"}', values: 1+0x20}
+      - {series: 'stratalog_backend{name="a_standbys"}', values: 1+0x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="StratalogDown"}', value: 1}
+          - {labels: '{alertname="StratalogDiskFull"}', value: 1}
+          - {labels: '{alertname="StratalogDiskLow"}', value: 1}
+          - {labels: '{alertname="StratalogBackgroundErrors"}', value: 1}
+          - {labels: '{alertname="StratalogServerErrors"}', value: 1}
+          - {labels: '{alertname="StratalogRecordsDropped"}', value: 1}
+          - {labels: '{alertname="StratalogConsumerBehind"}', value: 1}
+          - {labels: '{alertname="StratalogCompactionStalled"}', value: 1}
+          - {labels: '{alertname="StratalogCollectionFenced"}', value: 1}
+          - {labels: '{alertname="StratalogManyProducers"}', value: 1}
+          - {labels: '{alertname="StratalogShardDown"}', value: 1}
+          - {labels: '{alertname="StratalogLastStandby"}', value: 1}

@@ -1,0 +1,175 @@
+//! Metrics and diagnostic events.
+//!
+//! The `metrics` feature reports to the [`metrics`](https://docs.rs/metrics/0.25) facade, and the `tracing`
+//! feature emits [`tracing`](https://docs.rs/tracing/0.1) events. Both are off by default, in which case the
+//! instrumentation is not compiled.
+//!
+//! # Exporting to Prometheus
+//!
+//! ```toml
+//! [dependencies]
+//! stratalog = { version = "0.1", features = ["metrics"] }
+//! metrics-exporter-prometheus = { version = "0.19", default-features = false }
+//! ```
+//!
+//! ```
+//! # #[cfg(feature = "metrics")] {
+//! use metrics_exporter_prometheus::PrometheusBuilder;
+//! use stratalog::{Batch, Log, SeqId, StreamId};
+//!
+//! // Install the recorder first, so that it sees the log's recovery.
+//! let prometheus = PrometheusBuilder::new().install_recorder()?;
+//! stratalog::telemetry::register_metrics();
+//!
+//! # let dir = tempfile::tempdir()?;
+//! let log = Log::open(dir.path())?;
+//! let orders = StreamId::named("orders");
+//! log.append(orders, &Batch::one(b"created"))?;
+//! log.advance_cursor(orders, "billing", SeqId(0))?;
+//!
+//! // Run this in the handler of `GET /metrics`.
+//! log.record_metrics()?;
+//! log.record_cursor_metrics();
+//! let body = prometheus.render();
+//!
+//! assert!(body.contains("stratalog_written_records_total 1\n"));
+//! assert!(body.contains("stratalog_cursor_lag_records{name=\"billing\"} 1\n"));
+//! # }
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! This exporter buffers histogram samples, so also call `prometheus.run_upkeep()` every few seconds.
+//!
+//! # Counters and histograms
+//!
+//! These are updated as events occur, and cover all logs in the process. Every name starts with `stratalog_`.
+//!
+//! | Name | Description |
+//! |---|---|
+//! | `written_records_total`, `written_bytes_total` | Records written, and bytes including frame headers |
+//! | `commit_seconds` | Time to write, sync and publish a group of batches |
+//! | `commit_group_records` | Records per group |
+//! | `fsync_seconds` | Time to sync the records of a segment |
+//! | `segment_rolls_total` | Segments started |
+//! | `checkpoint_seconds` | Time to write a checkpoint |
+//! | `compacted_segments_total` | Segments rewritten or merged by compaction |
+//! | `retention_records_total` | Records purged by a retention policy |
+//! | `retention_unconsumed_records_total` | Those of them that a cursor had not reached |
+//! | `recovery_seconds` | Time to open a log for writing |
+//! | `recovery_truncated_bytes_total` | Bytes of incomplete commits that recovery removed |
+//! | `background_errors_total` | Failures of background tasks |
+//!
+//! An append that needs no sync and finds the log idle is written without forming a group.
+//!
+//! # Gauges
+//!
+//! Gauges describe one log. `Log::record_cursor_metrics` sets the last one, and `Log::record_metrics` sets
+//! the others. To export several logs, wrap each call in `metrics::with_local_recorder`.
+//!
+//! | Name | Description |
+//! |---|---|
+//! | `log_bytes` | Size of the log's files, including preallocated space |
+//! | `volume_bytes`, `volume_available_bytes` | Size and free space of the volume, if known |
+//! | `volume_full` | 1 if there is no space for another segment, and otherwise 0 |
+//! | `segments` | Segments that contain records |
+//! | `producers` | Producers tracked for deduplication |
+//! | `queued_bytes` | Size of the batches waiting to be committed |
+//! | `cursor_lag_records{name}` | Unconsumed records, summed over the cursors with that name |
+//!
+//! # Events
+//!
+//! Targets start with `stratalog`. Events never contain record data. They may be emitted while the log holds
+//! a lock, so a subscriber or recorder must not call into the log.
+//!
+//! | Level | Events |
+//! |---|---|
+//! | `ERROR` | Failed commits, failed syncs and background errors |
+//! | `WARN` | Crash recovery, truncated tails, corrupt checkpoints, and retention passing a cursor |
+//! | `INFO` | Deletions |
+//! | `DEBUG` | Clean opens, segment rolls, checkpoints, compactions, purges and retention |
+
+use std::fmt::Display;
+
+/// Emits a `tracing` event with displayed fields. Without the feature, the fields are only type-checked.
+macro_rules! event {
+    ($level:ident, $message:literal $(, $field:ident = $value:expr)* $(,)?) => {{
+        #[cfg(feature = "tracing")]
+        tracing::event!(tracing::Level::$level, $($field = %$value,)* $message);
+        #[cfg(not(feature = "tracing"))]
+        let _ = || { $(let _ = &$value;)* };
+    }};
+}
+pub(crate) use event;
+
+/// Defines a function that updates each metric, and `register_metrics`.
+macro_rules! define_metrics {
+    (
+        counters { $($counter:ident: $counter_name:literal, $counter_help:literal;)* }
+        histograms { $($histogram:ident: $histogram_name:literal, $histogram_help:literal;)* }
+    ) => {
+        $(
+            #[inline]
+            pub(crate) fn $counter(_increment: u64) {
+                #[cfg(feature = "metrics")]
+                metrics::counter!($counter_name).increment(_increment);
+            }
+        )*
+        $(
+            #[inline]
+            pub(crate) fn $histogram(_sample: f64) {
+                #[cfg(feature = "metrics")]
+                metrics::histogram!($histogram_name).record(_sample);
+            }
+        )*
+
+        /// Describes the counters and histograms to the installed recorder, and creates them.
+        ///
+        /// Without this call, a metric appears only after its first event, which an alert on its rate misses.
+        #[cfg(feature = "metrics")]
+        pub fn register_metrics() {
+            $(let _ = metrics::counter!(description: $counter_help, $counter_name);)*
+            $(let _ = metrics::histogram!(description: $histogram_help, $histogram_name);)*
+        }
+    };
+}
+
+define_metrics! {
+    counters {
+        written_records: "stratalog_written_records_total", "Records written";
+        written_bytes: "stratalog_written_bytes_total", "Bytes written, including frame headers";
+        segment_rolls: "stratalog_segment_rolls_total", "Segments started";
+        compacted_segments: "stratalog_compacted_segments_total", "Segments rewritten or merged";
+        retention_records: "stratalog_retention_records_total", "Records purged by retention";
+        unconsumed_records: "stratalog_retention_unconsumed_records_total", "Records purged past a cursor";
+        truncated_bytes: "stratalog_recovery_truncated_bytes_total", "Bytes of incomplete commits removed";
+        background_errors: "stratalog_background_errors_total", "Failures of background tasks";
+    }
+    histograms {
+        commit_seconds: "stratalog_commit_seconds", "Time to write, sync and publish a group";
+        group_records: "stratalog_commit_group_records", "Records per group";
+        fsync_seconds: "stratalog_fsync_seconds", "Time to sync the records of a segment";
+        checkpoint_seconds: "stratalog_checkpoint_seconds", "Time to write a checkpoint";
+        recovery_seconds: "stratalog_recovery_seconds", "Time to open a log for writing";
+    }
+}
+
+/// Logs and counts the failure of a background task. Backends and services call this for their own tasks.
+pub fn report_background_error(task: &str, error: &dyn Display) {
+    background_errors(1);
+    event!(ERROR, "a background task failed and will be retried", task = task, error = error);
+}
+
+/// Measures a duration for a histogram. Without the `metrics` feature, it does not read the clock.
+pub(crate) struct Timer(Option<std::time::Instant>);
+
+impl Timer {
+    #[inline]
+    pub(crate) fn start() -> Self {
+        Timer(cfg!(feature = "metrics").then(std::time::Instant::now))
+    }
+
+    #[inline]
+    pub(crate) fn seconds(&self) -> f64 {
+        self.0.map_or(0.0, |start| start.elapsed().as_secs_f64())
+    }
+}
