@@ -372,7 +372,11 @@ impl<'a> Call<'a> {
                 describe(if would_wait { None } else { stream.message().await? })
             }
             "Watch" => {
-                let request = tokio_stream::once(WatchRequest { add: vec![collection], remove: Vec::new() });
+                let request = tokio_stream::once(WatchRequest {
+                    add: vec![collection],
+                    remove: Vec::new(),
+                    subscriptions: None,
+                });
                 let stream = self.ingest.watch(request.chain(tokio_stream::pending())).await?.into_inner();
                 describe(stream.map(Result::unwrap).filter(|response| response.requests > 0).next().await)
             }
