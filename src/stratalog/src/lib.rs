@@ -92,8 +92,8 @@ pub mod telemetry;
 pub use batch::Batch;
 pub use error::{Corruption, Error, ErrorKind, Resource, Result};
 pub use hub::{
-    ConsumeError, Delivery, Hub, HubOptions, PendingDelivery, PermanentError, Pull, PullOptions, Start,
-    SubscribeOptions, SubscriptionId, SubscriptionState, SubscriptionStatus,
+    ConsumeError, Delivery, Hub, HubOptions, PermanentError, Pull, PullOptions, Start, SubscribeOptions,
+    SubscriptionId, SubscriptionState, SubscriptionStatus,
 };
 pub use ids::{LogId, LogOffset, ParseIdError, ProducerId, SeqId, StreamId};
 pub use log::{

@@ -19,9 +19,7 @@ mod subscriptions;
 mod threads;
 
 use std::fmt;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 pub(crate) use feed::{Feed, FeedReader};
@@ -33,7 +31,7 @@ pub(crate) use subscriptions::Subscriptions;
 use crate::batch::Batch;
 use crate::error::Result;
 use crate::ids::{SeqId, StreamId};
-use crate::log::{AppendOptions, Appended, Log, PendingAppend, Record};
+use crate::log::{AppendOptions, Appended, Log, Record};
 use state::HubState;
 
 /// Ranks of the hub's locks, outermost first. All of them are acquired before any lock of the log.
@@ -175,29 +173,6 @@ impl Hub {
         self.state().append(stream, || self.log.append_with(stream, batch, options))
     }
 
-    /// Queues a batch without waiting for it to commit. Blocks only while the log's queue is full.
-    ///
-    /// # Errors
-    /// Fails if the hub is closed or [`Log::submit`] fails.
-    pub fn submit(&self, stream: StreamId, batch: &Batch) -> Result<PendingDelivery> {
-        self.submit_with(stream, batch, &AppendOptions::default())
-    }
-
-    /// Like [`submit`](Hub::submit), but with [`AppendOptions`].
-    ///
-    /// # Errors
-    /// Fails if the hub is closed or [`Log::submit_with`] fails.
-    pub fn submit_with(
-        &self,
-        stream: StreamId,
-        batch: &Batch,
-        options: &AppendOptions,
-    ) -> Result<PendingDelivery> {
-        self.state().check_open()?;
-        let pending = self.log().submit_with(stream, batch, options)?;
-        Ok(PendingDelivery { pending, hub: self.clone(), stream })
-    }
-
     /// Delivers the committed records through `upto` to the stream's inline subscriptions.
     ///
     /// Call this after appending directly to the log to get the same guarantee as [`append`](Hub::append).
@@ -263,56 +238,5 @@ impl Hub {
 impl fmt::Debug for Hub {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Hub").field("log", self.log()).finish_non_exhaustive()
-    }
-}
-
-/// An in-flight batch, returned by [`Hub::submit`].
-///
-/// Call [`wait`](Self::wait) or use `.await` to wait for the commit. Both then run the stream's inline
-/// subscriptions on the calling thread. This value keeps the hub open. Dropping it does not cancel the batch.
-#[must_use = "call `wait` or use `.await` to find out whether the batch was committed"]
-pub struct PendingDelivery {
-    pending: PendingAppend,
-    hub: Hub,
-    stream: StreamId,
-}
-
-impl PendingDelivery {
-    /// Blocks until the batch is committed and delivered inline.
-    ///
-    /// # Errors
-    /// See [`PendingAppend::wait`].
-    pub fn wait(self) -> Result<Appended> {
-        self.pending.wait().inspect(|appended| deliver(&self.hub, self.stream, appended))
-    }
-
-    /// Returns the SeqIds and log offsets that the batch will have if it commits.
-    #[must_use]
-    pub fn tentative(&self) -> Appended {
-        self.pending.tentative()
-    }
-}
-
-impl Future for PendingDelivery {
-    type Output = Result<Appended>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let outcome = Pin::new(&mut self.pending).poll(context);
-        if let Poll::Ready(Ok(appended)) = &outcome {
-            deliver(&self.hub, self.stream, appended);
-        }
-        outcome
-    }
-}
-
-fn deliver(hub: &Hub, stream: StreamId, appended: &Appended) {
-    if let Some(last) = appended.last_seq_id() {
-        hub.deliver(stream, last);
-    }
-}
-
-impl fmt::Debug for PendingDelivery {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.pending.fmt(f)
     }
 }

@@ -7,9 +7,7 @@ use std::thread::ThreadId;
 use std::time::Duration;
 
 use stratalog::storage::MemoryStorage;
-use stratalog::{
-    AppendOptions, Delivery, Error, Hub, Record, SeqId, Start, SubscribeOptions, SubscriptionState,
-};
+use stratalog::{Delivery, Hub, Record, SeqId, Start, SubscribeOptions, SubscriptionState};
 use testkit::wrapped::{Gate, Hook, HookedStorage, no_hook};
 use testkit::{TIMEOUT, batch, small_options, stream, wait_until};
 
@@ -114,22 +112,6 @@ fn direct_log_appends_are_delivered() {
     assert_eq!(calls.lock().unwrap().last().unwrap().1, [3]);
     hub.deliver(stream(1), SeqId::MAX);
     hub.deliver(stream(7), SeqId::MAX);
-}
-
-#[test]
-fn submit_delivers_on_wait_or_poll() {
-    let hub = hub(&memory_log());
-    let calls = record_calls(&hub, inline());
-    let first = hub.submit(stream(1), &batch(0, 2, 20)).unwrap();
-    let second = hub.submit_with(stream(1), &batch(2, 1, 20), &AppendOptions::new()).unwrap();
-    assert_eq!(second.tentative().first_seq_id, SeqId(3));
-    assert_eq!(first.wait().unwrap().count, 2);
-    let seen = || calls.lock().unwrap().iter().flat_map(|(_, seen)| seen.clone()).collect::<Vec<_>>();
-    assert!(seen().starts_with(&[1, 2]));
-    assert_eq!(pollster::block_on(second).unwrap().count, 1);
-    assert_eq!(seen(), [1, 2, 3]);
-    hub.close();
-    assert!(matches!(hub.submit(stream(1), &batch(3, 1, 20)), Err(Error::Closed)));
 }
 
 #[test]

@@ -114,7 +114,7 @@ fn hub_calls_fail_in_child() {
                 let results = [
                     inherited_pull.next_batch(None).map(drop),
                     hub.append(stream, &batch).map(drop),
-                    hub.submit(stream, &batch).map(drop),
+                    hub.log().submit(stream, &batch).map(drop),
                     hub.subscribe(stream, SubscribeOptions::new(), |_| Ok(())).map(drop),
                     pull().map(drop),
                 ];

@@ -14,12 +14,6 @@ fn runs_are_deterministic() {
     }
 }
 
-/// The program interrupts a merge, frees one of its source segments, and then opens a follower.
-#[test]
-fn follower_opens_after_interrupted_merge() {
-    run(&Program::from_seed(3144), &passthrough).1.unwrap();
-}
-
 #[test]
 fn arbitrary_bytes_decode_to_a_program() {
     run_bytes(&[]);

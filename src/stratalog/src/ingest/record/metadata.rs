@@ -14,7 +14,6 @@
 /// metadata.set("section", "libs").set("essential", false);
 /// metadata.set("section", "admin");
 /// assert_eq!(metadata.get("section"), Some(&MetadataValue::from("admin")));
-/// assert!(metadata.try_insert("section", 1i64).is_err());
 /// assert_eq!(metadata.iter().map(|(key, _)| key).collect::<Vec<_>>(), ["section", "essential"]);
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -60,23 +59,6 @@ impl Metadata {
             None => self.entries.push((key, value)),
         }
         self
-    }
-
-    /// Appends an entry with a new key.
-    ///
-    /// # Errors
-    /// Returns [`DuplicateKeyError`] and leaves the map unchanged if the key already exists.
-    pub fn try_insert(
-        &mut self,
-        key: impl Into<String>,
-        value: impl Into<MetadataValue>,
-    ) -> Result<(), DuplicateKeyError> {
-        let key = key.into();
-        if self.get(&key).is_some() {
-            return Err(DuplicateKeyError { key });
-        }
-        self.entries.push((key, value.into()));
-        Ok(())
     }
 
     /// Returns an iterator over the entries in insertion order.

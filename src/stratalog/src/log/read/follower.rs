@@ -140,8 +140,15 @@ impl Follower<'_> {
                 },
                 State::FromCheckpoint(newest) => {
                     listing = DirectoryListing::read(self.log.storage())?;
-                    let start = self.install_checkpoint(&mut listing, &newest)?;
-                    State::Done(scan(&listing, start))
+                    let start = ScanStart::from_checkpoint(&newest);
+                    if listing.is_missing(start.base) {
+                        let error =
+                            io::Error::new(io::ErrorKind::NotFound, "freed concurrently by the writer");
+                        return Err(Error::io("find", names::segment(start.base), error));
+                    }
+                    let scanned = scan(&listing, start)?;
+                    self.install_checkpoint(&mut listing, &newest, &scanned.1)?;
+                    State::Done(Ok(scanned))
                 }
                 State::FromStart => State::Done(scan(&listing, ScanStart::FIRST)),
                 State::Done(scanned) => return scanned,
@@ -202,10 +209,12 @@ impl Follower<'_> {
 
     /// Rebuilds the list of sealed segments from the directory, after the writer has merged some of them.
     pub(crate) fn reload_segments(&self) -> Result<()> {
-        let listing = DirectoryListing::read(self.log.storage())?;
+        let mut listing = DirectoryListing::read(self.log.storage())?;
+        let newest = checkpoint::load(self.log.storage(), self.log.context.read_mode, &listing)?.newest;
         let previous = self.log.segments();
         let Some((last, sealed)) = previous.split_last() else { return Ok(()) };
         let state = self.log.metadata.read();
+        listing.exclude_superseded(self.log.context.files(), newest.as_ref(), &state)?;
         let bases =
             listing.segments.iter().copied().filter(|base| *base < last.base() && !state.is_freed(*base));
         let bases: Vec<u64> = bases.collect();
@@ -241,15 +250,22 @@ impl Follower<'_> {
         Ok((header.next_seq > reached_seq || closed_before_tail).then(|| Box::new(newest)))
     }
 
-    /// Replaces the metadata and segment list with those of `newest`, and returns the start of its scan.
-    fn install_checkpoint(&self, listing: &mut DirectoryListing, newest: &Checkpoint) -> Result<ScanStart> {
+    /// Replaces the metadata and segment list with those of `newest`. `replay` holds the frames after it.
+    fn install_checkpoint(
+        &self,
+        listing: &mut DirectoryListing,
+        newest: &Checkpoint,
+        replay: &Replay,
+    ) -> Result<()> {
         let start = ScanStart::from_checkpoint(newest);
-        let new_state = checkpoint_control_state(newest);
-        listing.exclude_superseded(self.log.context.files(), Some(newest), &new_state)?;
-        if listing.is_missing(start.base) {
-            let error = io::Error::new(io::ErrorKind::NotFound, "freed concurrently by the writer");
-            return Err(Error::io("find", names::segment(start.base), error));
+        let mut new_state = checkpoint_control_state(newest);
+        // The writer may have freed segments since the checkpoint. Unless that is known, their files look like
+        // the deleted sources of a merge.
+        let visible = replay.end.durable.max(replay.end.committed);
+        for (_, control) in replay.controls.iter().take_while(|(seq, _)| *seq <= visible) {
+            new_state.apply(control);
         }
+        listing.exclude_superseded(self.log.context.files(), Some(newest), &new_state)?;
         // Replace rather than merge, because a checkpoint does not record that a cursor was reset or dropped.
         let log = self.log;
         let mut state = log.metadata.write();
@@ -264,7 +280,7 @@ impl Follower<'_> {
         log.metadata.bump_purge_epoch();
         log.metadata.set_hints(newest.streams.clone(), start.next_seq);
         self.log.appender.lock().sequencer.streams = Streams::new(newest.streams.clone());
-        Ok(start)
+        Ok(())
     }
 
     /// Applies the control records before `end_seq`.

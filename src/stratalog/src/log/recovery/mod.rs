@@ -45,7 +45,7 @@ use crate::log::metadata::streams::Streams;
 use crate::log::metadata::{Metadata, StreamHints};
 use crate::log::notify::{AtomicWatermarks, MaintenanceSignal};
 use crate::log::observers::Observers;
-use crate::log::read::follower::MAX_REFRESH_ATTEMPTS;
+use crate::log::read::follower::{Follower, MAX_REFRESH_ATTEMPTS};
 use crate::log::recovery::apply::RecoveryReport;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
@@ -197,7 +197,6 @@ fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log>
         discover(&options, storage, OpenMode::ReadOnly)?;
     let newest = checkpoints.newest.as_ref();
     let (table, control, producers) = checkpoint_state(newest);
-    let compacted = listing.exclude_superseded(context.files(), newest, &control)?;
     let segments = listing.sealed_before(&context, &control, start.base);
     let replay = Scan::run(context.files(), &[], None, ScanMode::Follow, start)?;
     let report = RecoveryReport {
@@ -214,19 +213,10 @@ fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     let mut inner = new_inner(options, context, &replay, metadata, segments, write_state, report);
     inner.follower = Some(OrderedMutex::new(lock_order::FOLLOWER, start));
     inner.refresh(ScanMode::Follow)?;
-    // As in `replay_all`, a range freed after the checkpoint can show that a segment was wrongly excluded.
-    let scanned = inner.segments();
-    let state = inner.metadata.read();
-    if listing.superseded.iter().any(|base| !state.is_freed(*base) && !compacted.supersedes(*base, &state)) {
-        listing.segments.append(&mut listing.superseded);
-        listing.segments.sort_unstable();
-        listing.exclude_superseded(inner.context.files(), newest, &state)?;
-        let mut segments = listing.sealed_before(&inner.context, &state, start.base);
-        segments.extend(scanned.iter().filter(|segment| segment.base() >= start.base).cloned());
-        inner.segments.replace(segments);
-    }
-    drop(state);
     check_segments(inner.context.files(), &mut listing, newest, &inner.metadata.read())?;
+    if !listing.superseded.is_empty() {
+        Follower { log: &inner }.reload_segments()?;
+    }
     inner.recovery_report.last_seq_id = SeqId(inner.watermarks.committed());
     inner.origin = snapshot::load_origin(inner.storage(), &listing)?;
     Ok(Log { owner: Arc::new(LogOwner { inner: Arc::new(inner), threads: Mutex::new(Vec::new()) }) })

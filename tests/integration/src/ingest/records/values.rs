@@ -115,13 +115,3 @@ fn metadata_equality_depends_on_order() {
     b.set("y", 2i64).set("x", 1i64);
     assert_ne!(a, b);
 }
-
-#[test]
-fn failed_insert_leaves_map_unchanged() {
-    let mut map = Metadata::new();
-    map.try_insert("k", 1i64).unwrap();
-    let before = map.clone();
-    let error = map.try_insert("k", 2i64).unwrap_err();
-    assert!(error.to_string().contains("\"k\""));
-    assert_eq!(map, before);
-}
