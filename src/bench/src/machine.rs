@@ -5,8 +5,6 @@ use std::{fmt, fs};
 
 use serde::Serialize;
 
-/// The `statfs` magic numbers of tmpfs, ramfs and hugetlbfs, from `linux/magic.h`.
-const MEMORY_FILE_SYSTEMS: [u32; 3] = [0x0102_1994, 0x8584_58f6, 0x9584_58f6];
 const UNKNOWN: &str = "unknown";
 
 /// The environment of a run. `Display` gives a two-line summary.
@@ -32,14 +30,14 @@ impl Machine {
             .map(|path| fs::read_to_string(path).unwrap_or_default());
         let (file_system, device) = find_mount(&dir, &mountinfo).unwrap_or((UNKNOWN, UNKNOWN));
         let cpu = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
+        let uname = rustix::system::uname();
         Self {
             measured_at: format!("{:.0}", jiff::Timestamp::now()),
             directory: dir.display().to_string(),
             file_system: file_system.to_owned(),
             device: unescape(device),
-            in_memory: rustix::fs::statfs(&dir)
-                .is_ok_and(|stat| MEMORY_FILE_SYSTEMS.contains(&(stat.f_type as u32))),
-            kernel: format!("Linux {}", rustix::system::uname().release().to_string_lossy()),
+            in_memory: is_in_memory(&dir),
+            kernel: format!("{} {}", uname.sysname().to_string_lossy(), uname.release().to_string_lossy()),
             cpu: cpu.map_or(std::env::consts::ARCH, |(_, name)| name.trim()).to_owned(),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             load_average: loadavg.split(' ').next().and_then(|load| load.parse().ok()),
@@ -52,6 +50,11 @@ impl fmt::Display for Machine {
         writeln!(f, "Directory: {} ({} on {})", self.directory, self.file_system, self.device)?;
         write!(f, "Machine:   {} x {}, {}, {}", self.cores, self.cpu, self.kernel, self.measured_at)
     }
+}
+
+fn is_in_memory(dir: &Path) -> bool {
+    // The magic numbers of tmpfs, ramfs and hugetlbfs, from `linux/magic.h`.
+    rustix::fs::statfs(dir).is_ok_and(|stat| matches!(stat.f_type, 0x0102_1994 | 0x8584_58f6 | 0x9584_58f6))
 }
 
 /// Returns the file system type and device of the mount that contains `dir`. See
@@ -72,8 +75,6 @@ fn unescape(field: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::os::fd::AsRawFd;
-
     use super::*;
 
     #[test]
@@ -92,7 +93,10 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn detects_memory_file_system() {
+        use std::os::fd::AsRawFd;
+
         let file = rustix::fs::memfd_create("bench", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
         assert!(Machine::detect(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref()).in_memory);
     }

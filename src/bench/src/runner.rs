@@ -1,6 +1,6 @@
 //! Prepares each engine for a workload and measures the engines in interleaved rounds.
 
-use std::fs::{self, File};
+use std::fs;
 use std::iter::once;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -75,7 +75,7 @@ impl Runner<'_> {
             let start = Instant::now();
             for (name, benchmark) in &mut benchmarks {
                 if self.settings.sync_file_system {
-                    rustix::fs::syncfs(File::open(self.dir)?)?;
+                    rustix::fs::sync();
                 }
                 let measurement = benchmark(round).with_context(|| context(name))?;
                 samples.extend(measurement.metrics().into_iter().map(|(metric, value)| Sample {

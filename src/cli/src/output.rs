@@ -78,7 +78,8 @@ pub(crate) fn is_closed() -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
     let stdout = io::stdout();
-    let mut fds = [PollFd::new(&stdout, PollFlags::empty())];
+    // macOS reports nothing, not even a hangup, unless an event is requested.
+    let mut fds = [PollFd::new(&stdout, PollFlags::OUT)];
     let no_wait = Timespec { tv_sec: 0, tv_nsec: 0 };
     let closed = PollFlags::ERR | PollFlags::HUP;
     poll(&mut fds, Some(&no_wait)).is_ok() && fds.iter().any(|fd| fd.revents().intersects(closed))

@@ -11,6 +11,7 @@ pub(crate) mod lock_file;
 mod mapping;
 mod memory;
 mod os;
+mod platform;
 #[cfg(feature = "test-util")]
 mod simulated;
 
@@ -23,7 +24,8 @@ pub(crate) use disk::{DirectoryPath, LockedDirectory, Permissions};
 pub use mapping::Mapping;
 pub(crate) use mapping::{MappedFile, prefetch};
 pub use memory::MemoryStorage;
-pub(crate) use os::{ForkGuard, is_out_of_descriptors, max_descriptors, minimize_timer_slack, no_space};
+pub(crate) use os::{ForkGuard, is_out_of_descriptors, max_descriptors, no_space};
+pub(crate) use platform::minimize_timer_slack;
 #[cfg(feature = "test-util")]
 pub use simulated::{SimulatedStorage, Survives};
 
@@ -69,11 +71,11 @@ pub trait Storage: Send + Sync + fmt::Debug {
         Ok(None)
     }
 
-    /// Creates a hard link or reflink to an open file from any directory, replacing any file with that name.
-    /// The file must not be modified afterwards.
+    /// Creates a hard link or reflink to `file`, which was opened as `name` in `source`. The link gets the
+    /// same name and replaces any existing file. The file must not be modified afterwards.
     ///
     /// Returns `false`, leaving the name unused, if this is not supported. On error, the name may exist.
-    fn share(&self, _file: &dyn StorageFile, _name: &str) -> io::Result<bool> {
+    fn share(&self, _source: &dyn Storage, _file: &dyn StorageFile, _name: &str) -> io::Result<bool> {
         Ok(false)
     }
 

@@ -323,6 +323,7 @@ fn chdir_under_load() {
 
 /// Backup tools create sparse files, and share blocks if the file system supports it.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs GNU cp")]
 fn write_to_sparse_or_reflinked_copy_under_load() {
     for flag in ["--sparse=always", "--reflink=auto"] {
         run_rounds(|root, log, trigger_count| {

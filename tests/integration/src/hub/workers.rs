@@ -110,15 +110,8 @@ fn blocked_callback_does_not_block_producers() {
     wait_until("the subscription catches up", || hub.status(&id).unwrap().lag_records == 0);
 }
 
-/// Counts the deleted segments that are still memory-mapped.
-fn count_deleted_mappings(directory: &std::path::Path) -> usize {
-    let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
-    let is_deleted_segment =
-        |line: &&str| line.contains(directory.to_str().unwrap()) && line.ends_with("(deleted)");
-    maps.lines().filter(is_deleted_segment).count()
-}
-
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn idle_consumers_unmap_purged_segments() {
     let dir = tempfile::tempdir().unwrap();
     let log = small_options().durability(Durability::Buffered).open(dir.path()).unwrap();
@@ -135,7 +128,9 @@ fn idle_consumers_unmap_purged_segments() {
     log.purge(stream(1), SeqId(1)).unwrap();
     log.purge(stream(2), log.committed()).unwrap();
     assert!(log.directory_stats().unwrap().segments[0].first_seq_id > SeqId(1), "no segment was reclaimed");
-    wait_until("deleted segments are unmapped", || count_deleted_mappings(dir.path()) == 0);
+    wait_until("deleted segments are unmapped", || {
+        !testkit::mapped_files(dir.path()).iter().any(|line| line.ends_with("(deleted)"))
+    });
     // Both consumers resume from their previous position.
     let last = log.append(stream(1), &batch(400, 1, 1_000)).unwrap().last_seq_id().unwrap();
     assert_eq!(recv_seq_ids(&rx, 1), [last.0]);

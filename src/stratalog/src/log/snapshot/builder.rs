@@ -417,15 +417,15 @@ impl Transfer<'_> {
             return Ok(TransferOutcome::Unchanged);
         }
         let target = self.target;
-        let share = |file: &dyn StorageFile| {
-            target.share(file, name).map_err(|e| with_target_path(target, Error::io("link", name, e)))
+        let share = |source: &dyn Storage, file: &dyn StorageFile| {
+            target.share(source, file, name).map_err(|e| with_target_path(target, Error::io("link", name, e)))
         };
-        if can_link && share(file.as_ref())? {
+        if can_link && share(self.source, file.as_ref())? {
             return Ok(TransferOutcome::Transferred);
         }
         if let Some(previous) = self.previous
             && let Some(identical) = find_identical(previous, name, &identity)?
-            && share(identical.as_ref())?
+            && share(previous, identical.as_ref())?
         {
             return Ok(TransferOutcome::Transferred);
         }

@@ -2,24 +2,23 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, Timespec, Timestamps, UTIME_NOW};
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawMode, Timespec, Timestamps, UTIME_NOW};
 use rustix::io::{Errno, retry_on_intr};
 
 use super::file_system::FileSystem;
 use super::permissions::Permissions;
-use super::stat;
 use crate::error::{Error, Result};
-use crate::storage::DirectoryEntry;
 use crate::storage::location::check_is_path;
+use crate::storage::{DirectoryEntry, platform};
 use crate::sync::Mutex;
 
 /// The default mode of a new file, before the umask is applied.
-const DEFAULT_FILE_MODE: u32 = 0o666;
+const DEFAULT_FILE_MODE: RawMode = 0o666;
 /// The missing feature to report when a file system cannot sync a directory.
 const DIRECTORY_SYNC: &str = "fsync on directories";
 
@@ -67,13 +66,13 @@ impl Directory {
     /// This skips [`check_journal`](Self::check_journal), which would modify the parent. The journal is
     /// shared, so the first sync inside this directory detects its failure before anything is acknowledged.
     fn sync_parent(&self) -> io::Result<()> {
-        if stat::is_mount_point(&self.handle)? {
+        if platform::is_mount_point(&self.handle)? {
             // The parent belongs to another mount, which may not support syncing at all.
             return self.handle.sync_all();
         }
         match self.open_at("..", OFlags::RDONLY | OFlags::DIRECTORY) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                Ok(rustix::fs::syncfs(&self.handle)?)
+                platform::sync_file_system(&self.handle)
             }
             parent => parent?.sync_all(),
         }
@@ -168,7 +167,7 @@ impl Directory {
 
     /// Returns `false` if the directory has been removed.
     pub(super) fn is_linked(&self) -> io::Result<bool> {
-        Ok(!self.counts_links || stat::links(&self.handle)? > 0)
+        Ok(!self.counts_links || platform::links(&self.handle)? > 0)
     }
 
     pub(super) fn list(&self) -> io::Result<Vec<DirectoryEntry>> {
@@ -196,7 +195,7 @@ impl Directory {
     }
 
     fn kind_at(&self, name: impl rustix::path::Arg + Copy) -> io::Result<Option<FileType>> {
-        match stat::entry(&self.handle, name) {
+        match platform::entry(&self.handle, name) {
             Ok((_, kind)) => Ok(Some(kind)),
             Err(Errno::NOENT) => Ok(None),
             Err(error) => Err(error.into()),
@@ -256,7 +255,7 @@ impl Directory {
 
     /// Returns `true` if `name` currently refers to `file`.
     pub(super) fn is_same_file(&self, name: &str, file: &File) -> io::Result<bool> {
-        Ok(stat::id(file)? == stat::entry(&self.handle, name)?.0)
+        Ok(platform::id(file)? == platform::entry(&self.handle, name)?.0)
     }
 
     pub(super) fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -267,30 +266,37 @@ impl Directory {
         Ok(rustix::fs::unlinkat(&self.handle, name, AtFlags::empty())?)
     }
 
-    /// Creates a hard link to an open file.
-    pub(super) fn link(&self, file: &File, name: &str) -> io::Result<()> {
-        let fd_path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        Ok(rustix::fs::linkat(CWD, fd_path, &self.handle, name, AtFlags::SYMLINK_FOLLOW)?)
+    /// Creates a hard link to `file`, which is called `name` in the directory `source`.
+    fn link(&self, source: &File, file: &File, name: &str) -> io::Result<bool> {
+        // Errors are ignored because the caller falls back to copying, which reports any that still apply.
+        if rustix::fs::linkat(source, name, &self.handle, name, AtFlags::empty()).is_err() {
+            return Ok(false);
+        }
+        // The name may have been given to another file since `file` was opened.
+        let is_same = self.is_same_file(name, file)?;
+        if !is_same {
+            self.remove(name)?;
+        }
+        Ok(is_same)
     }
 
     /// Creates `name` as a hard link to `file` or, failing that, as a reflink. Returns `false` and leaves the
     /// name unused if neither is possible.
     ///
     /// The file cannot be recycled concurrently, because the caller holds it open.
-    pub(super) fn share(&self, file: &File, name: &str) -> io::Result<bool> {
+    pub(super) fn share(&self, source: &File, file: &File, name: &str) -> io::Result<bool> {
         match self.remove(name) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
         let may_link =
             self.file_permissions.get().map_or(Ok(true), |permissions| permissions.allows_link_to(file))?;
-        // Errors are ignored because the caller falls back to copying, which reports any that still apply.
-        Ok((may_link && self.link(file, name).is_ok()) || self.reflink(file, name)?)
+        Ok((may_link && self.link(source, file, name)?) || self.reflink(file, name)?)
     }
 
     fn reflink(&self, file: &File, name: &str) -> io::Result<bool> {
         let copy = self.create_new_file(name)?;
-        if rustix::fs::ioctl_ficlone(&copy, file).is_err() {
+        if platform::reflink(file, &copy).is_err() {
             self.remove(name)?;
             return Ok(false);
         }

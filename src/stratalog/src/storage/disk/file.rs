@@ -14,8 +14,8 @@ use rustix::fs::FallocateFlags;
 use rustix::io::{Errno, retry_on_intr};
 
 use super::directory::Directory;
-use super::stat;
 use crate::storage::os::AddressSpace;
+use crate::storage::platform::{self, is_unsupported};
 use crate::storage::{Mapping, StorageFile};
 
 /// The number of writes between checks that the file has not been unlinked. Every sync also checks.
@@ -25,10 +25,6 @@ const ZERO_CHUNK_BYTES: usize = 1 << 20;
 
 /// Up to this size, writing zeros is cheaper than `fallocate`.
 const SMALL_FILE_BYTES: u64 = 4 << 10;
-
-/// `FALLOC_FL_WRITE_ZEROES`, which allocates initialized extents as cheaply as unwritten ones. It requires
-/// Linux 6.17 and device support.
-const WRITE_ZEROES: FallocateFlags = FallocateFlags::from_bits_retain(0x80);
 
 #[derive(Debug)]
 pub(super) struct DiskFile {
@@ -83,7 +79,7 @@ impl DiskFile {
 
     /// Fails permanently if the file has been unlinked, since writes to it must not be acknowledged.
     fn check_linked(&self) -> io::Result<()> {
-        if stat::links(&self.file)? == 0 {
+        if platform::links(&self.file)? == 0 {
             self.removed.store(true, Ordering::Relaxed);
         }
         self.check_not_removed()
@@ -120,13 +116,13 @@ struct WriteMap {
 
 /// Returns `true` if the file system lacks shared mappings, as some network and FUSE file systems do.
 fn is_mmap_unsupported(error: &io::Error) -> bool {
-    let codes = [Errno::NODEV, Errno::INVAL, Errno::OPNOTSUPP, Errno::NOSYS];
-    Errno::from_io_error(error).is_some_and(|error| codes.contains(&error))
+    Errno::from_io_error(error)
+        .is_some_and(|error| is_unsupported(error) || matches!(error, Errno::NODEV | Errno::INVAL))
 }
 
 impl StorageFile for DiskFile {
     fn size(&self) -> io::Result<u64> {
-        stat::len(&self.file)
+        platform::len(&self.file)
     }
 
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
@@ -246,11 +242,11 @@ pub(super) fn preallocate(file: &File, len: u64) -> io::Result<Extents> {
     if len <= SMALL_FILE_BYTES {
         return write_zeros(file, len).map(|()| Extents::Written);
     }
-    if allocate(file, WRITE_ZEROES, 0, len).is_ok() {
+    if platform::allocate_zeroed(file, len).is_ok() {
         return Ok(Extents::Written);
     }
-    match allocate(file, FallocateFlags::empty(), 0, len) {
-        Err(Errno::OPNOTSUPP | Errno::NOSYS) => write_zeros(file, len).map(|()| Extents::Written),
+    match allocate(file, len) {
+        Err(error) if is_unsupported(error) => write_zeros(file, len).map(|()| Extents::Written),
         other => Ok(other.map(|()| Extents::Unwritten)?),
     }
 }
@@ -258,21 +254,22 @@ pub(super) fn preallocate(file: &File, len: u64) -> io::Result<Extents> {
 /// Allocates any holes and unshares any reflinked blocks, which a copied file may have. The contents do not
 /// change. Returns `false` if the file system does not support `fallocate`.
 pub(super) fn ensure_allocated(file: &File) -> io::Result<bool> {
-    let len = stat::len(file)?;
+    let len = platform::len(file)?;
     if len == 0 {
         return Ok(true);
     }
-    match allocate(file, FallocateFlags::empty(), 0, len) {
-        Err(Errno::OPNOTSUPP | Errno::NOSYS) => return Ok(false),
+    match allocate(file, len) {
+        Err(error) if is_unsupported(error) => return Ok(false),
         other => other?,
     }
-    match allocate(file, FallocateFlags::UNSHARE_RANGE, 0, len) {
+    match platform::unshare(file, len) {
         // The file system does not support shared blocks.
-        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(true),
+        Err(error) if is_unsupported(error) || error == Errno::INVAL => Ok(true),
         other => Ok(other.map(|()| true)?),
     }
 }
 
-fn allocate(file: &File, flags: FallocateFlags, start: u64, len: u64) -> Result<(), Errno> {
-    retry_on_intr(|| rustix::fs::fallocate(file, flags, start, len))
+/// Without flags, `fallocate` is portable: rustix implements it with `F_PREALLOCATE` on macOS.
+fn allocate(file: &File, len: u64) -> Result<(), Errno> {
+    retry_on_intr(|| rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len))
 }

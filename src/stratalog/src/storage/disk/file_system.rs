@@ -6,6 +6,8 @@ use std::io;
 
 use rustix::io::Errno;
 
+use crate::storage::platform;
+
 /// File systems that overwrite preallocated blocks in place, so that writing to a mapping cannot run out of
 /// space. Mapped writes are never used on copy-on-write file systems such as btrfs and ZFS.
 const OVERWRITES_IN_PLACE: [u32; 4] = [
@@ -40,7 +42,7 @@ pub(super) struct FileSystem(Option<u32>);
 
 impl FileSystem {
     pub(super) fn detect(directory: &File) -> Self {
-        FileSystem(rustix::fs::fstatfs(directory).ok().map(|stat| stat.f_type as u32))
+        FileSystem(platform::file_system_magic(directory))
     }
 
     pub(super) fn overwrites_in_place(self) -> bool {
@@ -60,12 +62,13 @@ impl FileSystem {
     /// Adds advice to `error` if it indicates that the file system does not support `feature`.
     pub(super) fn explain(self, error: io::Error, feature: &str) -> io::Error {
         match Errno::from_io_error(&error) {
-            Some(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOTTY | Errno::NOLCK) => {}
+            Some(Errno::INVAL | Errno::NOTTY | Errno::NOLCK) => {}
+            Some(errno) if platform::is_unsupported(errno) => {}
             _ => return error,
         }
         let text = format!(
             "the file system ({self}) does not support {feature}: {error}; keep the log on a local file \
-             system such as ext4 or xfs"
+             system such as ext4, XFS or APFS"
         );
         io::Error::new(io::ErrorKind::Unsupported, text)
     }

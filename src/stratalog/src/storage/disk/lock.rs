@@ -12,9 +12,9 @@ use std::sync::Arc;
 use super::directory::Directory;
 use super::permissions::Permissions;
 use crate::error::{Error, Result};
-use crate::storage::ForkGuard;
-use crate::storage::StorageLock;
 use crate::storage::lock_file::{self, BYTES, Creator, NAME};
+use crate::storage::platform::pid_namespace;
+use crate::storage::{ForkGuard, StorageLock};
 use crate::sync::Mutex;
 
 /// The number of attempts to lock `LOCK` if it keeps being replaced.
@@ -140,12 +140,7 @@ fn is_linked(directory: &Directory) -> bool {
 
 /// Returns the process ID recorded in `LOCK`.
 fn holder(directory: &Directory) -> Option<u32> {
-    lock_file::holder(&read_content(&directory.open_file(NAME, false).ok()?).ok()?, &namespace())
-}
-
-/// Returns this process's PID namespace, or an empty string if it is unknown.
-fn namespace() -> String {
-    std::fs::read_link("/proc/self/ns/pid").map_or(String::new(), |link| link.display().to_string())
+    lock_file::holder(&read_content(&directory.open_file(NAME, false).ok()?).ok()?, &pid_namespace())
 }
 
 /// Reads up to [`BYTES`] bytes of the lock file.
@@ -173,7 +168,7 @@ impl FileLock {
     /// created.
     fn write_holder(&self, directory: &Directory) -> io::Result<()> {
         let previous = read_content(&self.file)?;
-        let text = lock_file::content(self.process.pid(), &namespace());
+        let text = lock_file::content(self.process.pid(), &pid_namespace());
         self.file.write_all_at(text.as_bytes(), 0)?;
         self.file.set_len(text.len() as u64)?;
         if lock_file::creator(&previous) != Creator::Log {

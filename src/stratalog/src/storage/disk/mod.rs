@@ -6,7 +6,6 @@ mod file_system;
 mod lock;
 mod path;
 mod permissions;
-mod stat;
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -14,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Access, DirectoryEntry, Space, Storage, StorageFile, StorageLock, lock_file, os};
+use super::{Access, DirectoryEntry, Space, Storage, StorageFile, StorageLock, lock_file, os, platform};
 use crate::error::Result;
 use directory::Directory;
 use file::{DiskFile, Extents, ensure_allocated, preallocate};
@@ -121,7 +120,7 @@ impl DiskStorage {
 
 /// Rejects a file with several hard links, because writing to it would also modify a copy of the log.
 fn check_not_hard_linked(file: &File) -> io::Result<()> {
-    match stat::links(file)? {
+    match platform::links(file)? {
         0 | 1 => Ok(()),
         links => Err(io::Error::new(
             io::ErrorKind::InvalidInput,
@@ -182,7 +181,7 @@ impl Storage for DiskStorage {
         self.directory.rename(from, to)?;
         // Another hard link belongs to a copy. Check after the rename, when the old name can no longer be
         // linked.
-        if stat::links(&file)? != 1 {
+        if platform::links(&file)? != 1 {
             self.directory.rename(to, from)?;
             return Ok(None);
         }
@@ -192,9 +191,10 @@ impl Storage for DiskStorage {
         Ok(Some(self.preallocated_file(file, Extents::Unwritten)))
     }
 
-    fn share(&self, file: &dyn StorageFile, name: &str) -> io::Result<bool> {
+    fn share(&self, source: &dyn Storage, file: &dyn StorageFile, name: &str) -> io::Result<bool> {
         self.check_lock()?;
-        file.os_file().map_or(Ok(false), |file| self.directory.share(file, name))
+        let (Some(source), Some(file)) = (source.os_directory(), file.os_file()) else { return Ok(false) };
+        self.directory.share(source, file, name)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

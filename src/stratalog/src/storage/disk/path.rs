@@ -10,8 +10,9 @@ use rustix::fs::{Access, AtFlags, CWD, RenameFlags};
 use rustix::io::Errno;
 
 use super::directory::Directory;
-use super::{DiskStorage, Permissions, stat};
+use super::{DiskStorage, Permissions};
 use crate::error::{Error, Result};
+use crate::storage::platform;
 
 /// The number of attempts to lock a directory that keeps being replaced.
 const MAX_ATTEMPTS: u32 = 10;
@@ -51,7 +52,7 @@ impl LockedDirectory {
 
     pub(crate) fn is_mount_point(&self) -> Result<bool> {
         let directory = &self.storage.directory;
-        stat::is_mount_point(directory.handle())
+        platform::is_mount_point(directory.handle())
             .map_err(|e| Error::io("stat", directory.display_path(), e.into()))
     }
 }
@@ -160,13 +161,13 @@ impl DirectoryPath {
         let result = rustix::fs::renameat_with(&parent, &from.name, &parent, &self.name, flags);
         let result = match result {
             // A plain rename is a safe fallback, because it can only replace an empty directory.
-            Err(Errno::INVAL | Errno::NOSYS) if !exchange => {
+            Err(error) if !exchange && (error == Errno::INVAL || platform::is_unsupported(error)) => {
                 rustix::fs::renameat(&parent, &from.name, &parent, &self.name)
             }
             result => result,
         };
         result.map_err(|error| {
-            let feature = "atomically exchanging directories (renameat2)";
+            let feature = "atomically exchanging directories";
             let error = parent.file_system().explain(error.into(), feature);
             Error::io("rename", from.path().display().to_string(), error)
         })?;

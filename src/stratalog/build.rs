@@ -1,0 +1,11 @@
+//! Rejects unsupported targets. Unlike `compile_error!`, this keeps rustc from reporting follow-on errors.
+
+fn main() {
+    println!("cargo::rerun-if-changed=build.rs");
+    if std::env::var_os("CARGO_CFG_UNIX").is_none() {
+        println!(
+            "cargo::error=stratalog supports only Linux and macOS; on Windows, build it inside WSL 2 \
+             (https://learn.microsoft.com/windows/wsl/install)"
+        );
+    }
+}

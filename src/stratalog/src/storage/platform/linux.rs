@@ -1,0 +1,132 @@
+//! The Linux implementation. The functions are documented in [`posix`].
+
+#![allow(unsafe_code)]
+
+use std::fs::File;
+use std::io;
+use std::num::NonZeroU64;
+use std::ptr::null_mut;
+use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, Ordering};
+
+use rustix::fs::{AtFlags, FallocateFlags, FileType, Statx, StatxAttributes, StatxFlags};
+use rustix::io::{Errno, retry_on_intr};
+use rustix::path::Arg;
+
+use super::{FileId, posix};
+
+/// `FALLOC_FL_WRITE_ZEROES`, which requires Linux 6.17 and device support.
+const WRITE_ZEROES: FallocateFlags = FallocateFlags::from_bits_retain(0x80);
+
+/// Queries only the given `fields`. Returns `None` if `statx` is not permitted, as in some containers.
+///
+/// Since Linux 6.13, reading a file's timestamps makes the next write record a fine-grained one, which slowed
+/// the following sync from 115 to 160 µs in our measurements. A plain `stat` in a reader would therefore slow
+/// down the writer.
+fn statx(file: &File, name: impl Arg, fields: StatxFlags) -> Result<Option<Statx>, Errno> {
+    match rustix::fs::statx(file, name, AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW, fields) {
+        Err(Errno::NOSYS | Errno::PERM) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn id_of(status: &Statx) -> FileId {
+    (rustix::fs::makedev(status.stx_dev_major, status.stx_dev_minor), status.stx_ino)
+}
+
+pub(crate) fn len(file: &File) -> io::Result<u64> {
+    statx(file, c"", StatxFlags::SIZE)?.map_or_else(|| posix::len(file), |status| Ok(status.stx_size))
+}
+
+pub(crate) fn links(file: &File) -> io::Result<u64> {
+    statx(file, c"", StatxFlags::NLINK)?
+        .map_or_else(|| posix::links(file), |status| Ok(status.stx_nlink.into()))
+}
+
+pub(crate) fn id(file: &File) -> Result<FileId, Errno> {
+    statx(file, c"", StatxFlags::INO)?.map_or_else(|| posix::id(file), |status| Ok(id_of(&status)))
+}
+
+pub(crate) fn entry(directory: &File, name: impl Arg + Copy) -> Result<(FileId, FileType), Errno> {
+    match statx(directory, name, StatxFlags::TYPE | StatxFlags::INO)? {
+        Some(status) => Ok((id_of(&status), FileType::from_raw_mode(status.stx_mode.into()))),
+        None => posix::entry(directory, name),
+    }
+}
+
+/// On Linux 5.8 and later, this also recognises bind mounts within one file system (see `statx(2)`).
+pub(crate) fn is_mount_point(directory: &File) -> Result<bool, Errno> {
+    match statx(directory, c"", StatxFlags::empty())? {
+        Some(status) if status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) => Ok(true),
+        _ => posix::is_mount_point(directory),
+    }
+}
+
+pub(crate) fn file_system_magic(directory: &File) -> Option<u32> {
+    rustix::fs::fstatfs(directory).ok().map(|status| status.f_type as u32)
+}
+
+pub(crate) fn sync_file_system(directory: &File) -> io::Result<()> {
+    Ok(rustix::fs::syncfs(directory)?)
+}
+
+pub(crate) fn allocate_zeroed(file: &File, len: u64) -> Result<(), Errno> {
+    retry_on_intr(|| rustix::fs::fallocate(file, WRITE_ZEROES, 0, len))
+}
+
+pub(crate) fn unshare(file: &File, len: u64) -> Result<(), Errno> {
+    retry_on_intr(|| rustix::fs::fallocate(file, FallocateFlags::UNSHARE_RANGE, 0, len))
+}
+
+pub(crate) fn reflink(source: &File, target: &File) -> Result<(), Errno> {
+    rustix::fs::ioctl_ficlone(target, source)
+}
+
+/// Every append calls this, so it caches the ID in a page that the kernel zeroes on fork.
+#[inline]
+pub(crate) fn pid() -> u32 {
+    match pid_cache().map_or(0, |cache| cache.load(Ordering::Relaxed)) {
+        0 => load_pid(),
+        pid => pid,
+    }
+}
+
+static PID_CACHE: AtomicPtr<AtomicU32> = AtomicPtr::new(null_mut());
+
+#[inline]
+fn pid_cache() -> Option<&'static AtomicU32> {
+    // SAFETY: The pointer is null or points to a page that is never unmapped. The kernel may zero the page in
+    // a child, which leaves a valid value.
+    unsafe { PID_CACHE.load(Ordering::Acquire).as_ref() }
+}
+
+#[cold]
+fn load_pid() -> u32 {
+    // A `OnceLock` would block forever in a child that was forked during its initialization.
+    static INITIALIZED: AtomicBool = AtomicBool::new(false);
+    if !INITIALIZED.swap(true, Ordering::Relaxed)
+        && let Ok(mut page) = memmap2::MmapMut::map_anon(size_of::<AtomicU32>())
+    {
+        let start = page.as_mut_ptr();
+        // SAFETY: The page was just mapped and is not shared yet.
+        if unsafe { rustix::mm::madvise(start.cast(), page.len(), rustix::mm::Advice::LinuxWipeOnFork) }
+            .is_ok()
+        {
+            std::mem::forget(page);
+            PID_CACHE.store(start.cast(), Ordering::Release);
+        }
+    }
+    let pid = posix::pid();
+    if let Some(cache) = pid_cache() {
+        cache.store(pid, Ordering::Relaxed);
+    }
+    pid
+}
+
+pub(crate) fn pid_namespace() -> String {
+    std::fs::read_link("/proc/self/ns/pid").map_or(String::new(), |link| link.display().to_string())
+}
+
+/// By default, Linux delays timeouts by up to 50 µs to coalesce wakeups.
+pub(crate) fn minimize_timer_slack() {
+    let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
+}

@@ -1,0 +1,77 @@
+//! The portable implementation, which macOS uses.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+
+use rustix::fs::{AtFlags, FileType};
+use rustix::io::Errno;
+use rustix::path::Arg;
+
+use super::FileId;
+
+pub(crate) fn len(file: &File) -> io::Result<u64> {
+    Ok(file.metadata()?.len())
+}
+
+/// Returns the number of hard links to `file`.
+pub(crate) fn links(file: &File) -> io::Result<u64> {
+    Ok(file.metadata()?.nlink())
+}
+
+pub(crate) fn id(file: &File) -> Result<FileId, Errno> {
+    rustix::fs::fstat(file).map(|status| (status.st_dev, status.st_ino))
+}
+
+/// Returns the ID and type of a directory entry, without following symbolic links.
+pub(crate) fn entry(directory: &File, name: impl Arg + Copy) -> Result<(FileId, FileType), Errno> {
+    let status = rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    Ok(((status.st_dev, status.st_ino), FileType::from_raw_mode(status.st_mode)))
+}
+
+/// Returns whether `directory` is the root of a mount.
+pub(crate) fn is_mount_point(directory: &File) -> Result<bool, Errno> {
+    let ((parent_device, _), _) = entry(directory, c"..")?;
+    Ok(id(directory)?.0 != parent_device)
+}
+
+/// Returns the Linux magic number of the file system. An unknown file system is assumed to be copy-on-write,
+/// as APFS is.
+pub(crate) fn file_system_magic(_directory: &File) -> Option<u32> {
+    None
+}
+
+/// Syncs the entire file system that contains `directory`.
+pub(crate) fn sync_file_system(directory: &File) -> io::Result<()> {
+    rustix::fs::sync();
+    // `sync` does not have to flush the journal or the drive's cache.
+    directory.sync_all()
+}
+
+/// Allocates `len` bytes of initialized extents without writing them.
+pub(crate) fn allocate_zeroed(_file: &File, _len: u64) -> Result<(), Errno> {
+    Err(Errno::NOSYS)
+}
+
+/// Copies any of the first `len` bytes that are shared with another file.
+pub(crate) fn unshare(_file: &File, _len: u64) -> Result<(), Errno> {
+    Err(Errno::NOSYS)
+}
+
+/// Makes `target` share the blocks of `source`.
+pub(crate) fn reflink(_source: &File, _target: &File) -> Result<(), Errno> {
+    Err(Errno::NOSYS)
+}
+
+/// Returns the ID of the current process.
+pub(crate) fn pid() -> u32 {
+    std::process::id()
+}
+
+/// Returns this process's PID namespace, or an empty string if it is unknown.
+pub(crate) fn pid_namespace() -> String {
+    String::new()
+}
+
+/// Makes the current thread's timeouts as precise as possible.
+pub(crate) fn minimize_timer_slack() {}
