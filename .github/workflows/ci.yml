@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [lint, test extended, postgres failover, python wheel, model mutants, schedules miri, fuzz, counts]
+        stages: [lint macos, test extended, portable, postgres failover, python wheel, model mutants, schedules miri, fuzz, counts]
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
@@ -33,6 +33,16 @@ jobs:
       - run: rustup default 1.95.0
       # Mounting file systems requires root.
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run disks
+
+  macos:
+    if: github.event_name != 'schedule'
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup default 1.95.0
+      - run: cargo run --locked -- demo
+      - run: cargo test --locked --no-fail-fast -p stratalog -p stratalog-integration
 
   campaign:
     if: github.event_name == 'schedule'

@@ -141,6 +141,7 @@ fn maintenance_by_an_administrator_does_not_lock_out_the_service_user() {
 
 /// systemd's `ProtectSystem=strict` with `StateDirectory=` makes a writable bind mount in a read-only tree.
 #[test]
+#[cfg_attr(any(portable, not(target_os = "linux")), ignore = "bind mounts need Linux")]
 fn log_can_be_mount_point_under_read_only_parent() {
     let tmp = TestDir::new();
     tmp.file("input", &numbered(0..20));

@@ -216,6 +216,7 @@ fn shared_storage_can_be_locked_only_once() {
 }
 
 #[test]
+#[cfg_attr(any(portable, not(target_os = "linux")), ignore = "needs /proc")]
 fn unsupported_directory_sync_names_file_system() {
     // procfs rejects fsync on directories.
     let Ok(storage) = DiskStorage::existing(Path::new("/proc")) else { return };

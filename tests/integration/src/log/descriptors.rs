@@ -77,6 +77,7 @@ fn failed_mmap_falls_back_to_positioned_reads() {
 
 /// The lock stops a writer from recycling the file, and must not depend on an open descriptor.
 #[test]
+#[cfg_attr(any(portable, not(target_os = "linux")), ignore = "recycling needs Linux")]
 fn mapping_holds_file_lock_without_descriptor() {
     let directory = tempfile::tempdir().unwrap();
     let storage = DiskStorage::create(directory.path()).unwrap();

@@ -89,6 +89,7 @@ fn freed_segments_are_reused() {
 }
 
 #[test]
+#[cfg_attr(any(portable, not(target_os = "linux")), ignore = "recycling needs Linux")]
 fn freed_segments_are_reused_on_disk() {
     let directory = tempfile::tempdir().unwrap();
     let log = options().open(directory.path()).unwrap();
@@ -130,6 +131,7 @@ fn referenced_records_never_change() {
 
 /// A borrowed record holds no reference itself; the reader pins the segment until it advances.
 #[test]
+#[cfg_attr(any(portable, not(target_os = "linux")), ignore = "recycling needs Linux")]
 fn borrowed_record_never_changes() {
     let directory = tempfile::tempdir().unwrap();
     let log = options().open(directory.path()).unwrap();
@@ -157,6 +159,7 @@ fn borrowed_record_never_changes() {
 
 /// Only the follower's file locks protect these records.
 #[test]
+#[cfg_attr(any(portable, not(target_os = "linux")), ignore = "recycling needs Linux")]
 fn follower_records_never_change() {
     let directory = tempfile::tempdir().unwrap();
     let log = options().open(directory.path()).unwrap();
