@@ -350,7 +350,13 @@ impl<'a> Call<'a> {
         Ok(match method {
             "Submit" => reply!(self.ingest.submit(self.submit_request())),
             "SubmitAll" => {
-                let requests: Vec<_> = (0..count).map(|_| self.submit_request()).collect();
+                let mut requests: Vec<_> = (0..count).map(|_| self.submit_request()).collect();
+                // The result of `NoneWritten` would depend on whether earlier batches have committed yet.
+                for request in requests.iter_mut().skip(1) {
+                    request
+                        .condition
+                        .take_if(|kind| matches!(kind, submit_request::Condition::NoneWritten(_)));
+                }
                 let mut stream = send!(self.ingest.submit_all(tokio_stream::iter(requests)));
                 let mut outcomes = Vec::new();
                 while let Some(SubmitOutcome { outcome }) = stream.message().await? {
