@@ -58,7 +58,7 @@ fn main() -> std::io::Result<()> {
     }
 
     for (name, storage) in [("closed", closed), ("crashed", crashed(small))] {
-        for (kind, mode) in [("unmodified", 0), ("resealed", 1)] {
+        for (kind, mode) in [("unmodified", 0), ("checksummed", 1)] {
             if let Some(input) = directory::encode(&without_background_files(&storage), mode) {
                 write_seed("open_directory", &format!("{name}_{kind}"), &tagged(0, &input))?;
             }

@@ -15,9 +15,9 @@ fuzz_target!(|data: &[u8]| {
     let mut bytes = data.to_vec();
     if kind & 0x80 != 0 {
         match kind & 7 {
-            0 => drop(fuzzing::reseal_frame(&mut bytes, SALT, POSITION)),
-            1 => fuzzing::reseal_file(bytes.get_mut(..128).unwrap_or_default()),
-            _ => fuzzing::reseal_file(&mut bytes),
+            0 => drop(fuzzing::update_frame_checksums(&mut bytes, SALT, POSITION)),
+            1 => fuzzing::update_file_checksum(bytes.get_mut(..128).unwrap_or_default()),
+            _ => fuzzing::update_file_checksum(&mut bytes),
         }
     }
     match kind & 7 {

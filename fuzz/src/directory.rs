@@ -58,8 +58,8 @@ pub fn populate(storage: &MemoryStorage, mut data: &[u8]) -> bool {
         if mode & RESEAL != 0 {
             forged = true;
             match kind % 12 {
-                0 | 7 => fuzzing::reseal_segment(&mut bytes),
-                _ => fuzzing::reseal_file(&mut bytes),
+                0 | 7 => fuzzing::update_segment_checksums(&mut bytes),
+                _ => fuzzing::update_file_checksum(&mut bytes),
             }
         }
         crate::write_file(storage, &file_name(kind, base), &bytes);

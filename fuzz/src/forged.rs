@@ -196,7 +196,7 @@ fn forge_segment(bytes: &mut [u8], action: u8, item: u16, field: u8, kind: u8, v
             3 => header[60] ^= (value % 4) as u8,
             _ => mutate_at(header, 16, kind, value),
         }
-        forge::seal(header);
+        forge::update_checksum(header);
         return;
     }
     let frames = forge::frames(bytes);
@@ -218,7 +218,7 @@ fn forge_segment(bytes: &mut [u8], action: u8, item: u16, field: u8, kind: u8, v
             3 => bytes[body + 39] = (value % 6) as u8,
             _ => bytes[body + 2] = value as u8,
         }
-        return forge::seal_frame(bytes, position);
+        return forge::update_frame_checksums(bytes, position);
     }
     let Some(position) = pick(&|_| true) else { return };
     match field % 7 {
@@ -230,5 +230,5 @@ fn forge_segment(bytes: &mut [u8], action: u8, item: u16, field: u8, kind: u8, v
         5 => mutate_at(bytes, position + 48, kind, value),
         _ => mutate_at(bytes, position + 56, kind, value),
     }
-    forge::seal_frame(bytes, position);
+    forge::update_frame_checksums(bytes, position);
 }

@@ -17,7 +17,7 @@ const ROWS_PER_STATEMENT: usize = 5_000;
 const PRODUCERS: &str =
     "select caller, number, collection, results[2], results[3] from requests where collection is not null";
 
-/// Continues the empty collections in `starts`, and returns the others.
+/// Sets the next log offset of each empty collection in `starts`, and returns the non-empty ones.
 pub(crate) fn continue_all(
     store: &Arc<Store>,
     starts: &BTreeMap<StreamId, CollectionStart>,

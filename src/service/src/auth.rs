@@ -1,4 +1,4 @@
-//! Bearer tokens, their rights, and the reloading of tokens and certificates.
+//! Bearer tokens, their roles, and the reloading of tokens and certificates.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -12,26 +12,26 @@ use tonic::Status;
 use crate::config::{Config, ConfigError, Tls};
 use crate::server::tls::Acceptor;
 
-/// What a token allows. Each right includes the lower ones.
+/// What a token allows. Each role includes the lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Right {
+pub(crate) enum Role {
     Read,
     Write,
     Admin,
 }
 
-impl Right {
-    /// Returns the right that a method requires, or `None` if it needs no token. The default is `Admin`.
-    pub(crate) fn required_by(service: &str, method: &str) -> Option<Right> {
+impl Role {
+    /// Returns the role that a method requires, or `None` if it needs no token. The default is `Admin`.
+    pub(crate) fn required_by(service: &str, method: &str) -> Option<Role> {
         Some(match service {
             "grpc.health.v1.Health" => return None,
-            "grpc.reflection.v1.ServerReflection" => Right::Read,
+            "grpc.reflection.v1.ServerReflection" => Role::Read,
             "stratalog.v1.Ingest" => match method {
                 "Read" | "Subscribe" | "Watch" | "GetStatus" | "VerifyHistory" | "GetCollection"
-                | "Locate" | "ListBacklogs" | "ListCollections" | "GetProducer" => Right::Read,
+                | "Locate" | "ListBacklogs" | "ListCollections" | "GetProducer" => Role::Read,
                 "Submit" | "SubmitAll" | "AdvanceCursor" | "RollbackCursor" | "DropCursor" | "Fork"
-                | "NameCollection" => Right::Write,
-                _ => Right::Admin,
+                | "NameCollection" => Role::Write,
+                _ => Role::Admin,
             },
             "chroma.LogService" => match method {
                 "ScoutLogs"
@@ -39,19 +39,19 @@ impl Right {
                 | "PullLogs"
                 | "GetAllCollectionInfoToCompact"
                 | "InspectDirtyLog"
-                | "InspectLogState" => Right::Read,
-                "PushLogs" | "ForkLogs" | "UpdateCollectionLogOffset" => Right::Write,
-                _ => Right::Admin,
+                | "InspectLogState" => Role::Read,
+                "PushLogs" | "ForkLogs" | "UpdateCollectionLogOffset" => Role::Write,
+                _ => Role::Admin,
             },
-            _ => Right::Admin,
+            _ => Role::Admin,
         })
     }
 
     fn name(self) -> &'static str {
         match self {
-            Right::Read => "read",
-            Right::Write => "write",
-            Right::Admin => "admin",
+            Role::Read => "read",
+            Role::Write => "write",
+            Role::Admin => "admin",
         }
     }
 }
@@ -59,7 +59,7 @@ impl Right {
 struct Token {
     /// The `authorization` header that presents the token.
     header: SecretString,
-    right: Right,
+    role: Role,
 }
 
 impl Token {
@@ -73,8 +73,8 @@ impl Token {
             let invalid =
                 |what| ConfigError(format!("token_file {path}, line {number}, must contain {what}"));
             let token = Token::parse(line).map_err(invalid)?;
-            if tokens.iter().any(|other| other.right != token.right && other.matches(token.as_bytes())) {
-                return Err(invalid("a token that does not already have another right"));
+            if tokens.iter().any(|other| other.role != token.role && other.matches(token.as_bytes())) {
+                return Err(invalid("a token that does not already have another role"));
             }
             tokens.push(token);
         }
@@ -84,22 +84,21 @@ impl Token {
         Ok(tokens)
     }
 
-    /// Parses a line, or returns what it should contain. A misspelled right never becomes an admin token.
+    /// Parses a line, or returns what it should contain. A misspelled role never becomes an admin token.
     fn parse(line: &str) -> Result<Token, &'static str> {
         let words: Vec<_> = line.split_whitespace().collect();
-        let is_first =
-            |right: &Right| words.first().is_some_and(|word| word.eq_ignore_ascii_case(right.name()));
-        let (right, token) =
-            match ([Right::Read, Right::Write, Right::Admin].into_iter().find(is_first), &*words) {
-                (Some(right), [_, token]) => (right, token),
-                (None, [token]) => (Right::Admin, token),
-                _ => return Err("`read`, `write` or `admin`, followed by one token without spaces"),
-            };
+        let is_first = |role: &Role| words.first().is_some_and(|word| word.eq_ignore_ascii_case(role.name()));
+        let (role, token) = match ([Role::Read, Role::Write, Role::Admin].into_iter().find(is_first), &*words)
+        {
+            (Some(role), [_, token]) => (role, token),
+            (None, [token]) => (Role::Admin, token),
+            _ => return Err("`read`, `write` or `admin`, followed by one token without spaces"),
+        };
         // Other characters cannot be sent in a gRPC header.
         if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err("only printable ASCII");
         }
-        Ok(Token { header: format!("Bearer {token}").into(), right })
+        Ok(Token { header: format!("Bearer {token}").into(), role })
     }
 
     fn as_bytes(&self) -> &[u8] {
@@ -163,23 +162,23 @@ impl Credentials {
         self.loaded.borrow().tls.clone()
     }
 
-    /// Checks that an `authorization` header grants the `required` right.
-    pub(crate) fn check(&self, header: Option<&HeaderValue>, required: Right) -> Result<(), Status> {
+    /// Checks that an `authorization` header grants the `required` role.
+    pub(crate) fn check(&self, header: Option<&HeaderValue>, required: Role) -> Result<(), Status> {
         let Some(tokens) = &self.loaded.borrow().tokens else { return Ok(()) };
         let header = header.ok_or_else(|| Status::unauthenticated("missing bearer token"))?;
         match tokens.iter().find(|token| token.matches(header.as_bytes())) {
             None => Err(Status::unauthenticated("invalid bearer token")),
-            Some(token) if token.right >= required => Ok(()),
+            Some(token) if token.role >= required => Ok(()),
             Some(token) => Err(Status::permission_denied(format!(
                 "this request requires {} rights, but the token has {} rights",
                 required.name(),
-                token.right.name()
+                token.role.name()
             ))),
         }
     }
 
-    /// Completes when `header` no longer grants the `required` right.
-    pub(crate) async fn revoked(&self, header: Option<&HeaderValue>, required: Right) -> Status {
+    /// Completes when `header` no longer grants the `required` role.
+    pub(crate) async fn revoked(&self, header: Option<&HeaderValue>, required: Role) -> Status {
         let mut reloads = self.loaded.subscribe();
         loop {
             if let Err(status) = self.check(header, required) {

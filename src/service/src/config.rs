@@ -46,8 +46,8 @@ pub struct Config {
     pub drain_ms: u64,
     /// Enables `stratalog.v1.Ingest/Reset`, which deletes all collections. Disabled by default.
     pub allow_reset: bool,
-    /// A file of bearer tokens, one per line, each after its right: `read`, `write` or `admin`. A token alone
-    /// has admin rights. No token is required by default.
+    /// A file of bearer tokens with one `ROLE TOKEN` pair per line. The role is `read`, `write` or `admin`,
+    /// and defaults to `admin` if omitted. No token is required by default.
     pub token_file: Option<PathBuf>,
     /// The OTLP/gRPC endpoint to which request spans are exported. Disabled by default.
     pub trace_endpoint: Option<SecretUrl>,

@@ -17,9 +17,9 @@ pub fn frame(bytes: &[u8], salt: u32, position: u64) -> Option<Vec<u8>> {
     let seed = frame::seed(salt, position);
     let header = FrameHeader::peek(bytes, bytes.len() as u64).ok()?;
     header.verify(bytes, seed).ok()?;
-    let (head, rest) = bytes.split_at_checked(header.head_bytes())?;
+    let (prefix, rest) = bytes.split_at_checked(header.body_offset())?;
     let body = rest.get(..header.body_bytes as usize)?;
-    let table = head.get(FRAME_HEADER_BYTES..)?;
+    let table = prefix.get(FRAME_HEADER_BYTES..)?;
     frame::verify_body(table, body).ok()?;
     let mut out = Vec::new();
     header.encode_into(frame::entries(table), seed, &mut out);
@@ -82,34 +82,34 @@ pub fn index(bytes: &[u8]) -> Option<Vec<u64>> {
 }
 
 /// Recomputes the checksum of an index or checkpoint.
-pub fn reseal_file(bytes: &mut [u8]) {
-    format::seal(bytes);
+pub fn update_file_checksum(bytes: &mut [u8]) {
+    format::update_checksum(bytes);
 }
 
 /// Recomputes the checksums of a segment, up to the first malformed frame.
-pub fn reseal_segment(bytes: &mut [u8]) {
+pub fn update_segment_checksums(bytes: &mut [u8]) {
     let Some(header) = bytes.first_chunk_mut::<SEGMENT_HEADER_BYTES>() else { return };
-    format::seal(header);
+    format::update_checksum(header);
     let salt = segment_header::unchecked_salt(header);
     let mut position = DATA_START;
     while let Some(rest) = bytes.get_mut(position as usize..) {
-        let Some(frame_bytes) = reseal_frame(rest, salt, position) else { return };
+        let Some(frame_bytes) = update_frame_checksums(rest, salt, position) else { return };
         position += frame_bytes;
     }
 }
 
 /// Recomputes the checksums of the frame at the start of `bytes` and returns its length.
-pub fn reseal_frame(bytes: &mut [u8], salt: u32, position: u64) -> Option<u64> {
+pub fn update_frame_checksums(bytes: &mut [u8], salt: u32, position: u64) -> Option<u64> {
     let header = FrameHeader::peek(bytes, bytes.len() as u64).ok()?;
-    let (head, body) = bytes.split_at_mut_checked(header.head_bytes())?;
+    let (prefix, body) = bytes.split_at_mut_checked(header.body_offset())?;
     let mut rest: &[u8] = body;
-    for entry in head.get_mut(FRAME_HEADER_BYTES..)?.as_chunks_mut::<RECORD_ENTRY_BYTES>().0 {
+    for entry in prefix.get_mut(FRAME_HEADER_BYTES..)?.as_chunks_mut::<RECORD_ENTRY_BYTES>().0 {
         let (len, checksum) = entry.split_at_mut_checked(4)?;
         let len = frame::padded(LittleEndian::read_u32(len) as usize);
         let record = rest.split_off(..len.min(rest.len()))?;
         LittleEndian::write_u32(checksum, crc32fast::hash(record));
     }
-    let (checksum, covered) = head.split_at_mut_checked(frame::CHECKSUM_BYTES)?;
+    let (checksum, covered) = prefix.split_at_mut_checked(frame::CHECKSUM_BYTES)?;
     LittleEndian::write_u32(checksum, frame::checksum(frame::seed(salt, position), covered));
     Some(header.frame_bytes())
 }

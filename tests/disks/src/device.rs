@@ -37,7 +37,7 @@ pub(crate) struct Fault {
     pub(crate) seed: u64,
     /// Whether a failed flush permanently loses each unflushed data write with probability 1/2. Reads still
     /// return the lost data until the power is cut.
-    pub(crate) flush_loses: bool,
+    pub(crate) lossy_flush: bool,
 }
 
 #[derive(Debug)]
@@ -208,7 +208,7 @@ impl State {
 
     fn flush(&mut self) -> io::Result<()> {
         if let Some(fault) = self.take_fault(|| "flush".into()) {
-            if fault.flush_loses {
+            if fault.lossy_flush {
                 self.drop_unflushed(&mut fastrand::Rng::with_seed(fault.seed));
             }
             return Err(io::ErrorKind::Other.into());

@@ -39,7 +39,7 @@ pub(crate) struct Eio {
     jobs: usize,
     /// Make a failed flush permanently lose unflushed data (ext4 only; losses are expected, see the README)
     #[arg(long)]
-    flush_loses: bool,
+    lossy_flush: bool,
     /// Save failing images and their histories in this directory
     #[arg(long)]
     save: Option<PathBuf>,
@@ -69,7 +69,7 @@ struct FaultRun {
 }
 
 pub(crate) fn run(options: &Eio, work_dir: &Path) -> Result<bool> {
-    ensure!(!options.flush_loses || options.fs == FileSystem::Ext4, "--flush-loses requires --fs ext4");
+    ensure!(!options.lossy_flush || options.fs == FileSystem::Ext4, "--lossy-flush requires --fs ext4");
     let (from, to) = (options.from, options.to);
     ensure!(from <= to, "--from ({from}) must not exceed --to ({to})");
     let started = Instant::now();
@@ -171,7 +171,7 @@ fn run_with_fault(options: &Eio, n: u64, phase: Phase, seed: u64, work_dir: &Pat
     let device = Device::mount(&work_dir.join("device"), FileSystem::DISK_BYTES)?;
     let disk = LoopDevice::attach(&device.disk())?;
     options.fs.mkfs(disk.path())?;
-    if options.flush_loses {
+    if options.lossy_flush {
         device.protect(ext4_metadata(disk.path())?);
     }
     let mount = || Mount::new(disk.path(), &work_dir.join("disk"), options.fs.name(), "defaults");
@@ -187,13 +187,13 @@ fn run_with_fault(options: &Eio, n: u64, phase: Phase, seed: u64, work_dir: &Pat
         ..WorkloadOptions::default()
     };
     if phase == Phase::Startup {
-        device.inject(Fault { after: n - 1, seed: rng.u64(..), flush_loses: options.flush_loses });
+        device.inject(Fault { after: n - 1, seed: rng.u64(..), lossy_flush: options.lossy_flush });
     }
     let mut child = WorkloadProcess::start(&workload)?;
     if phase == Phase::Running {
         device.wait_for_message(|message| matches!(message, Message::Appended { .. }), TIMEOUT)?;
         std::thread::sleep(Duration::from_millis(rng.u64(0..=150)));
-        device.inject(Fault { after: n - 1, seed: rng.u64(..), flush_loses: options.flush_loses });
+        device.inject(Fault { after: n - 1, seed: rng.u64(..), lossy_flush: options.lossy_flush });
     }
     let (fault, event_index) = device.wait_for_fault(TIMEOUT)?;
     std::thread::sleep(Duration::from_millis(rng.u64(50..=300)));

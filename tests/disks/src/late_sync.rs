@@ -39,7 +39,7 @@ pub(crate) fn run(options: &LateSync, work_dir: &Path) -> Result<bool> {
     // Both length changes join the same journal transaction.
     early.set_len(8192)?;
     late.set_len(8192)?;
-    device.inject(Fault { after: 0, seed: 1, flush_loses: false });
+    device.inject(Fault { after: 0, seed: 1, lossy_flush: false });
     let early = early.sync();
     let (fault, _) = device.wait_for_fault(Duration::from_secs(10)).context("the journal was not written")?;
     let raw = raw_file.sync_data();

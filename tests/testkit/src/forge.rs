@@ -20,7 +20,7 @@ pub fn put(bytes: &mut [u8], offset: usize, value: u64) {
 }
 
 /// Recomputes the checksum of a checkpoint, an index or a 128-byte segment header.
-pub fn seal(bytes: &mut [u8]) {
+pub fn update_checksum(bytes: &mut [u8]) {
     // The initial value depends on the format version.
     let mut checksum = crc32fast::Hasher::new_with_initial(u32_at(bytes, VERSION).wrapping_sub(1));
     checksum.update(&bytes[CHECKSUM + 4..]);
@@ -127,7 +127,7 @@ impl Checkpoint {
         for (k, count) in counts.into_iter().enumerate() {
             put(&mut out, 80 + 8 * k, count as u64);
         }
-        seal(&mut out);
+        update_checksum(&mut out);
         out
     }
 }
@@ -181,7 +181,7 @@ impl Index {
         for (offset, count) in [(60, self.positions.len()), (64, self.runs.len()), (68, first as usize)] {
             out[offset..offset + 4].copy_from_slice(&(count as u32).to_le_bytes());
         }
-        seal(&mut out);
+        update_checksum(&mut out);
         out
     }
 }
@@ -217,7 +217,7 @@ pub fn body(segment: &[u8], offset: usize) -> usize {
 }
 
 /// Recomputes all checksums of the frame at `offset`. Does nothing if its header is implausible.
-pub fn seal_frame(segment: &mut [u8], offset: usize) {
+pub fn update_frame_checksums(segment: &mut [u8], offset: usize) {
     let salt = u32_at(segment, SALT);
     let Some(len) = segment.get(offset..).and_then(frame_bytes) else { return };
     let frame = &mut segment[offset..offset + len];

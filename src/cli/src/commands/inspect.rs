@@ -129,9 +129,9 @@ fn print_item(item: &InspectItem, records: bool, out: &mut Output) -> Result<(),
             stream.first_seq_id,
             stream.last_seq_id
         ),
-        InspectItem::Other { bytes, written, head } => {
+        InspectItem::Other { bytes, written, preview } => {
             write!(out, "not a segment, index or checkpoint: {bytes} bytes ({written} nonzero)")?;
-            if head.is_empty() { writeln!(out) } else { writeln!(out, ", starting with {}", hex(head)) }
+            if preview.is_empty() { writeln!(out) } else { writeln!(out, ", starting with {}", hex(preview)) }
         }
         other => writeln!(out, "{other:?}"),
     }
@@ -226,8 +226,8 @@ fn to_json(item: &InspectItem, records: bool) -> Value {
             "next_log_offset": stream.last_log_offset.next().0, "first_seq_id": stream.first_seq_id.0,
             "last_seq_id": stream.last_seq_id.0,
         }),
-        InspectItem::Other { bytes, written, head } => json!({
-            "type": "other", "bytes": bytes, "written": written, "head": hex(head),
+        InspectItem::Other { bytes, written, preview } => json!({
+            "type": "other", "bytes": bytes, "written": written, "preview": hex(preview),
         }),
         other => json!({ "type": "other", "debug": format!("{other:?}") }),
     }

@@ -42,7 +42,8 @@ impl Serialize for RecoverySummary<'_> {
         let report = self.0;
         let torn = report.torn_tail.as_ref().map(|torn| {
             json!({
-                "file": torn.file, "position": torn.position, "bytes": torn.bytes, "kept_as": torn.copied_to,
+                "file": torn.file, "position": torn.position, "bytes": torn.bytes,
+                "copied_to": torn.copied_to,
             })
         });
         let object = json!({

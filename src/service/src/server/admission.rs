@@ -18,7 +18,7 @@ use super::methods::{CALL_BYTES, Method, Methods};
 use super::peers::{CallGuard, Peer, Peers};
 use super::request_body::RequestBody;
 use super::response_body::ResponseBody;
-use crate::auth::{Credentials, Right};
+use crate::auth::{Credentials, Role};
 use crate::error::internal;
 use crate::limits::{Budget, CallResources, Reservation};
 use crate::state::{CALL_DEADLINE, State};
@@ -81,7 +81,7 @@ impl Admission {
         let (head, body) = request.into_parts();
         let request = Request::from_parts(head, RequestBody::limit(body, Arc::clone(&call)).await?);
         call.resources.set_slot(call.method.acquire_slot().await?);
-        let timeout = if call.method.right == Some(Right::Admin) { Duration::MAX } else { HANDLER_TIMEOUT };
+        let timeout = if call.method.role == Some(Role::Admin) { Duration::MAX } else { HANDLER_TIMEOUT };
         let response = time::timeout(timeout, call.resources.clone().scope(next.run(request))).await;
         let response = response.map_err(|_| Status::deadline_exceeded("timed out waiting for the log"))?;
         Ok(response.map(|body| ResponseBody::limit(body, call)))
@@ -92,8 +92,8 @@ impl Admission {
         let peer: &Arc<Peer> = request.extensions().get().ok_or_else(|| internal("unknown connection"))?;
         let (path, authorization) = (request.uri().path(), request.headers().get(AUTHORIZATION));
         let method = self.methods.get(path).ok_or_else(|| Status::unimplemented("unknown method"))?;
-        if let Some(right) = method.right {
-            self.credentials.check(authorization, right).inspect_err(|status| {
+        if let Some(role) = method.role {
+            self.credentials.check(authorization, role).inspect_err(|status| {
                 if let Some(suppressed) = self.warnings.admit() {
                     warn!(peer = %peer.address, method = path, suppressed, "access denied: {}", status.message());
                 }
@@ -102,7 +102,7 @@ impl Admission {
             self.state.instance.admit(request.headers())?;
         }
         let guard = peer.track_call();
-        let overhead = if method.right.is_some() || self.peers.is_established(peer) {
+        let overhead = if method.role.is_some() || self.peers.is_established(peer) {
             Some(self.state.budget.reserve(CALL_BYTES)?)
         } else if peer.calls() > MAX_ANONYMOUS_CALLS {
             return Err(overloaded("this connection has too many health checks in progress"));
@@ -131,8 +131,8 @@ impl Call {
 
     /// Completes when the call's token is revoked.
     pub(super) async fn revoked(&self) -> Status {
-        let Some(right) = self.method.right else { return pending().await };
-        self.admission.credentials.revoked(self.authorization.as_ref(), right).await
+        let Some(role) = self.method.role else { return pending().await };
+        self.admission.credentials.revoked(self.authorization.as_ref(), role).await
     }
 
     /// Completes when an idle stream must end in order to free `buffer`.

@@ -1,4 +1,4 @@
-//! The rights and limits of each gRPC method.
+//! The required role and limits of each gRPC method.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use stratalog_proto::status::overloaded;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-use crate::auth::Right;
+use crate::auth::Role;
 use crate::config::Limits;
 use crate::error::internal;
 use crate::limits::DecodeCost;
@@ -39,7 +39,7 @@ impl Methods {
             let name = format!("{}.{}", file.package(), service.name());
             let is_builtin = name.starts_with("grpc.");
             for method in &service.method {
-                let right = Right::required_by(&name, method.name());
+                let role = Role::required_by(&name, method.name());
                 let concurrency = match method.name() {
                     "Snapshot" => {
                         Concurrency::Reject(slots(limits.max_snapshots), "limits.max_snapshots is reached")
@@ -51,14 +51,14 @@ impl Methods {
                     | "InspectDirtyLog"
                     | "ScrubLog" => Concurrency::Queue(slots(MAX_CONCURRENT_SCANS)),
                     // Idle streams never time out, so those of one method get only a part of the budget.
-                    _ if method.server_streaming() && right.is_some() => Concurrency::Reject(
+                    _ if method.server_streaming() && role.is_some() => Concurrency::Reject(
                         slots(limits.max_memory_bytes / if is_builtin { 32 } else { 4 } / CALL_BYTES),
                         "limits.max_memory_bytes allows no more streams of this kind",
                     ),
                     _ => Concurrency::Unlimited,
                 };
                 let entry = Method {
-                    right,
+                    role,
                     streams_requests: method.client_streaming(),
                     streams_responses: method.server_streaming(),
                     may_pause: method.name() == "Subscribe",
@@ -83,7 +83,7 @@ impl Methods {
 
 pub(super) struct Method {
     /// `None` for health checks, which need no token.
-    pub(super) right: Option<Right>,
+    pub(super) role: Option<Role>,
     pub(super) streams_requests: bool,
     pub(super) streams_responses: bool,
     /// Whether a client may stop reading responses for as long as there is enough memory.

@@ -70,7 +70,7 @@ impl RequestBody {
         }
         let copies = REQUEST_COPIES * len - self.buffer.bytes().min(len);
         // Health checks are tiny, and must work when memory is short.
-        let mut memory = call.budget().reserve(call.method.right.map_or(0, |_| copies))?;
+        let mut memory = call.budget().reserve(call.method.role.map_or(0, |_| copies))?;
         message.reserve_exact(len as usize);
         for start in (0..len as usize).step_by(PROGRESS_BYTES) {
             before_timeout(call, self.input.read(&mut message, PROGRESS_BYTES.min(len as usize - start)))

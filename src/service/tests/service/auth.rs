@@ -120,7 +120,7 @@ fn with_token<T>(token: &str, message: T) -> Request<T> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_method_enforces_its_right() {
+async fn every_method_enforces_its_role() {
     let file = temp_file("# Comment\nread r\n\n  write\tw\r\nadmin a\n");
     let service = TestServer::with_config(|config| {
         config.token_file = Some(file.path().to_owned());

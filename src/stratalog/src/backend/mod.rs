@@ -219,7 +219,8 @@ pub trait Backend: Send + Sync {
     /// Sets the next log offset of an empty collection.
     fn continue_at(&self, id: StreamId, next: LogOffset) -> Result<()>;
 
-    /// Continues the empty collections in `starts`, and returns the others. Unsupported by default.
+    /// Sets the next log offset of each empty collection in `starts`, and returns the non-empty ones.
+    /// Unsupported by default.
     fn continue_all(&self, _starts: &BTreeMap<StreamId, CollectionStart>) -> Result<Vec<StreamId>> {
         Err(self.info().unsupported("importing positions"))
     }

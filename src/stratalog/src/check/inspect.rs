@@ -75,7 +75,7 @@ pub enum InspectItem {
         /// The file size without trailing zeros.
         written: u64,
         /// The first 64 bytes of the file, or fewer if it is shorter.
-        head: Bytes,
+        preview: Bytes,
     },
 }
 
@@ -433,7 +433,7 @@ fn inspect_segment(
             }
             Err(error) => {
                 let next_valid =
-                    cursor.scanner.next_head(position + ALIGNMENT, |_| true)?.map(|(offset, _)| offset);
+                    cursor.scanner.next_header(position + ALIGNMENT, |_| true)?.map(|(offset, _)| offset);
                 let written = cursor.scanner.torn_tail_bytes(position, expected_seq, header)?;
                 if next_valid.is_some() || written > 0 {
                     let Mismatch { offset, expected, found } = error.mismatch();
@@ -551,15 +551,15 @@ const PREVIEW_BYTES: usize = 64;
 
 fn inspect_other(file: &dyn StorageFile, name: &str, visitor: Visitor<'_>) -> Result<()> {
     let size = file_ops::size(file, name)?;
-    let (mut head, mut written) = (Bytes::new(), 0);
+    let (mut preview, mut written) = (Bytes::new(), 0);
     file_ops::read_chunks(file, name, 0, size.max(DATA_START), |bytes, offset| {
         if offset == 0 {
-            head = Bytes::copy_from_slice(bytes.get(..bytes.len().min(PREVIEW_BYTES)).unwrap_or_default());
+            preview = Bytes::copy_from_slice(bytes.get(..bytes.len().min(PREVIEW_BYTES)).unwrap_or_default());
         }
         if let Some(last) = bytes.iter().rposition(|byte| *byte != 0) {
             written = offset + last as u64 + 1;
         }
         Ok(())
     })?;
-    visitor(InspectItem::Other { bytes: size, written, head })
+    visitor(InspectItem::Other { bytes: size, written, preview })
 }

@@ -470,16 +470,17 @@ fn copy_intact_records(
     let (mut expected_seq, mut last_micros) = (state.base, 0);
     loop {
         let position = cursor.position;
-        let head = cursor.seek(|head| head.first_seq >= expected_seq && head.next_seq() <= state.end)?;
+        let header =
+            cursor.seek(|header| header.first_seq >= expected_seq && header.next_seq() <= state.end)?;
         // SeqIds removed by compaction are not lost, unless there is corruption between the two frames.
-        let lost_from = match &head {
-            Some(head) if cursor.position == position => head.lost_from(),
+        let lost_from = match &header {
+            Some(header) if cursor.position == position => header.lost_from(),
             // A compacted segment may continue with frames that belong to later segments.
             None if cursor.scanner.header_at(position)?.is_ok() => state.end,
             _ => expected_seq,
         };
-        writer.record_loss(lost_from, head.map_or(state.end, |head| head.first_seq), last_micros)?;
-        let Some(Ok(frame)) = head.map(|_| cursor.frame()).transpose()? else { return Ok(last_micros) };
+        writer.record_loss(lost_from, header.map_or(state.end, |header| header.first_seq), last_micros)?;
+        let Some(Ok(frame)) = header.map(|_| cursor.frame()).transpose()? else { return Ok(last_micros) };
         let (first, next) = (frame.header.first_seq, frame.header.next_seq());
         if state.rejected_frames.contains(&frame.position) {
             writer.record_loss(first, next, last_micros)?;

@@ -23,7 +23,7 @@ use super::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry};
 use super::field::Field;
 use super::{
     ALIGNMENT, CHECKPOINT_MAGIC, DATA_START, FORMAT_VERSION, FormatError, HeaderError, HeaderLogId, MAX_NEXT,
-    MAX_SEGMENT_SEQS, check_header, new_header, seal,
+    MAX_SEGMENT_SEQS, check_header, new_header, update_checksum,
 };
 use crate::ids::{LogId, ProducerId, SeqId, StreamId};
 
@@ -322,7 +322,7 @@ pub(crate) fn encode(
         Streams::set(bytes, count);
         ControlBytes::set(bytes, controls.len() as u64);
     }
-    seal(&mut out);
+    update_checksum(&mut out);
     out
 }
 
@@ -408,7 +408,7 @@ impl ProducerTable {
 #[cfg(test)]
 mod tests {
     use super::super::control::ProducerSequence;
-    use super::super::tests::{assert_detects_corruption, resealed};
+    use super::super::tests::{assert_detects_corruption, patched};
     use super::*;
 
     fn freed() -> Control {
@@ -458,10 +458,7 @@ mod tests {
             [(32, max), (32, zero), (40, max), (40, zero), (48, max), (48, zero), (56, max), (56, zero)];
         for (offset, value) in malformed.into_iter().chain([(128, max), (184, zero), (160, max), (168, max)])
         {
-            assert!(
-                Checkpoint::decode(&resealed(sample(), offset, &value)).is_err(),
-                "{value:?} at {offset}"
-            );
+            assert!(Checkpoint::decode(&patched(sample(), offset, &value)).is_err(), "{value:?} at {offset}");
         }
     }
 

@@ -8,7 +8,7 @@
 //! body   = count x ( record, zeros up to a multiple of 8 ), [ producer sequence ]
 //! ```
 //!
-//! The header and table together form the *head*, which the frame checksum covers. That checksum is seeded
+//! The frame checksum covers the header and the record table, but not the body. That checksum is seeded
 //! with the segment's salt and the frame's position, so stale frames in a recycled file and frames embedded
 //! in a payload do not validate. Record checksums are unseeded, which lets them be computed before the
 //! position is known and lets a point read verify a single record.
@@ -191,34 +191,34 @@ impl FrameHeader {
         declared_len(u64::from(self.count) + u64::from(self.has_producer), self.body_bytes)
     }
 
-    /// Returns the size of the header and table.
-    pub(crate) fn head_bytes(&self) -> usize {
+    /// Returns the offset of the body within the frame, which is the size of the header and table.
+    pub(crate) fn body_offset(&self) -> usize {
         frame_len(self.count as usize + usize::from(self.has_producer), 0)
     }
 
     /// Splits a frame into its table and body. They are incomplete if `content` is truncated.
     pub(crate) fn split<'a>(&self, content: &'a [u8]) -> (&'a [u8], &'a [u8]) {
-        let (head, body) = content.split_at(self.head_bytes().min(content.len()));
-        (head.get(FRAME_HEADER_BYTES..).unwrap_or_default(), body)
+        let (prefix, body) = content.split_at(self.body_offset().min(content.len()));
+        (prefix.get(FRAME_HEADER_BYTES..).unwrap_or_default(), body)
     }
 
     /// Appends the header and table to `out`. The caller writes the body.
     pub(crate) fn encode_into(&self, table: impl Iterator<Item = RecordEntry>, seed: u32, out: &mut Vec<u8>) {
         let start = out.len();
-        let mut head = [0u8; FRAME_HEADER_BYTES];
-        KindByte::set(&mut head, self.kind as u8);
+        let mut header = [0u8; FRAME_HEADER_BYTES];
+        KindByte::set(&mut header, self.kind as u8);
         let flag = |set: bool, flag: u8| if set { flag } else { 0 };
         let flags = flag(self.committed_when_written, FLAG_COMMITTED_WHEN_WRITTEN)
             | flag(self.has_producer, FLAG_PRODUCER);
-        Flags::set(&mut head, flags);
-        Count::set(&mut head, self.count);
-        BodyBytes::set(&mut head, self.body_bytes);
-        FirstSeq::set(&mut head, self.first_seq);
-        DurableUpto::set(&mut head, self.durable_upto);
-        Stream::set(&mut head, self.stream);
-        FirstLogOffset::set(&mut head, self.first_log_offset);
-        UnixMicros::set(&mut head, self.unix_micros);
-        out.extend_from_slice(&head);
+        Flags::set(&mut header, flags);
+        Count::set(&mut header, self.count);
+        BodyBytes::set(&mut header, self.body_bytes);
+        FirstSeq::set(&mut header, self.first_seq);
+        DurableUpto::set(&mut header, self.durable_upto);
+        Stream::set(&mut header, self.stream);
+        FirstLogOffset::set(&mut header, self.first_log_offset);
+        UnixMicros::set(&mut header, self.unix_micros);
+        out.extend_from_slice(&header);
         for entry in table {
             let mut bytes = [0u8; RECORD_ENTRY_BYTES];
             RecordLen::set(&mut bytes, entry.len);
@@ -238,10 +238,11 @@ impl FrameHeader {
 
     /// Returns the next SeqId and the frame size from an unverified header, for skipping over frames.
     pub(crate) fn stride(bytes: &[u8]) -> Option<(u64, u64)> {
-        let head = bytes.first_chunk::<FRAME_HEADER_BYTES>().filter(|head| Self::is_plausible(*head))?;
-        let count = u64::from(Count::get(head));
-        let entries = count + u64::from(Flags::get(head) & FLAG_PRODUCER != 0);
-        Some((FirstSeq::get(head).saturating_add(count), declared_len(entries, BodyBytes::get(head))))
+        let header =
+            bytes.first_chunk::<FRAME_HEADER_BYTES>().filter(|header| Self::is_plausible(*header))?;
+        let count = u64::from(Count::get(header));
+        let entries = count + u64::from(Flags::get(header) & FLAG_PRODUCER != 0);
+        Some((FirstSeq::get(header).saturating_add(count), declared_len(entries, BodyBytes::get(header))))
     }
 
     /// Parses a header and checks that its fields are in range and the frame fits in `remaining` bytes.
@@ -255,11 +256,11 @@ impl FrameHeader {
     /// Like [`peek`](Self::peek), but parses into `self`, since copying a header costs more than parsing it.
     #[inline(always)]
     pub(crate) fn read(&mut self, bytes: &[u8], remaining: u64) -> Result<(), FormatError> {
-        let Some(head) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
+        let Some(header) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
             let expected = format!("a frame header of {FRAME_HEADER_BYTES} bytes");
             return Err(FormatError::new(0, expected, format!("{} bytes", bytes.len())));
         };
-        let kind = KindByte::get(head);
+        let kind = KindByte::get(header);
         let Some(kind) = Kind::from_byte(kind) else {
             return Err(FormatError::new(
                 KindByte::AT as u64,
@@ -267,19 +268,19 @@ impl FrameHeader {
                 format!("kind {kind}"),
             ));
         };
-        let flags = Flags::get(head);
+        let flags = Flags::get(header);
         self.kind = kind;
         self.committed_when_written = flags & FLAG_COMMITTED_WHEN_WRITTEN != 0;
         self.has_producer = flags & FLAG_PRODUCER != 0;
-        self.count = Count::get(head);
-        self.body_bytes = BodyBytes::get(head);
-        self.first_seq = FirstSeq::get(head);
-        self.durable_upto = DurableUpto::get(head);
-        self.stream = Stream::get(head);
-        self.first_log_offset = FirstLogOffset::get(head);
-        self.unix_micros = UnixMicros::get(head);
-        if flags & !KNOWN_FLAGS != 0 || Padding::get(head) != 0 {
-            let found = format!("{:02x?}", &head[Flags::AT..Padding::END]);
+        self.count = Count::get(header);
+        self.body_bytes = BodyBytes::get(header);
+        self.first_seq = FirstSeq::get(header);
+        self.durable_upto = DurableUpto::get(header);
+        self.stream = Stream::get(header);
+        self.first_log_offset = FirstLogOffset::get(header);
+        self.unix_micros = UnixMicros::get(header);
+        if flags & !KNOWN_FLAGS != 0 || Padding::get(header) != 0 {
+            let found = format!("{:02x?}", &header[Flags::AT..Padding::END]);
             return Err(FormatError::new(Flags::AT as u64, "known flags and zero padding", found));
         }
         self.check_bounds(remaining)
@@ -287,8 +288,8 @@ impl FrameHeader {
 
     /// Returns `first_seq` and `durable_upto` without any validation.
     pub(crate) fn unchecked_seqs(bytes: &[u8]) -> Option<(u64, u64)> {
-        let head = bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
-        Some((FirstSeq::get(head), DurableUpto::get(head)))
+        let header = bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
+        Some((FirstSeq::get(header), DurableUpto::get(header)))
     }
 
     #[inline(always)]
@@ -338,9 +339,10 @@ impl FrameHeader {
     /// Verifies the checksum of the header and table, and that the table matches the body size.
     #[inline(always)]
     pub(crate) fn verify(&self, bytes: &[u8], seed: u32) -> Result<(), FormatError> {
-        let head = bytes.get(..self.head_bytes());
-        let Some((stored, covered)) = head.and_then(|head| head.split_first_chunk::<CHECKSUM_BYTES>()) else {
-            let expected = format!("header and table of {} bytes", self.head_bytes());
+        let prefix = bytes.get(..self.body_offset());
+        let Some((stored, covered)) = prefix.and_then(|prefix| prefix.split_first_chunk::<CHECKSUM_BYTES>())
+        else {
+            let expected = format!("header and table of {} bytes", self.body_offset());
             return Err(FormatError::new(0, expected, format!("{} bytes", bytes.len())));
         };
         let (stored, computed) = (Checksum::get(stored), checksum(seed, covered));
@@ -470,7 +472,7 @@ mod tests {
     fn check(bytes: &[u8], position: u64) -> Result<FrameHeader, FormatError> {
         let header = FrameHeader::peek(bytes, bytes.len() as u64)?;
         header.verify(bytes, seed(SALT, position))?;
-        verify_body(&bytes[64..header.head_bytes()], &bytes[header.head_bytes()..])?;
+        verify_body(&bytes[64..header.body_offset()], &bytes[header.body_offset()..])?;
         Ok(header)
     }
 

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use super::field::Field;
 use super::{
     ALIGNMENT, FORMAT_VERSION, FormatError, HeaderError, HeaderLogId, INDEX_MAGIC, check_header, new_header,
-    seal,
+    update_checksum,
 };
 use crate::ids::{LogId, StreamId};
 
@@ -126,7 +126,7 @@ pub(crate) fn encode(identity: &Identity, entries: &[IndexEntry], runs: &[Run]) 
     for entry in runs.iter().flat_map(|run| &run.frames) {
         entry.encode_into(&mut out);
     }
-    seal(&mut out);
+    update_checksum(&mut out);
     out
 }
 
@@ -344,7 +344,7 @@ fn is_ascending(entries: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{assert_detects_corruption, resealed};
+    use super::super::tests::{assert_detects_corruption, patched};
     use super::*;
 
     fn sample() -> Vec<u8> {
@@ -381,7 +381,7 @@ mod tests {
         for (offset, value) in
             [(96, 20), (108, 1), (112, u32::MAX), (136, 1), (140, 3), (140, 0), (176, 9), (180, 9000)]
         {
-            let corrupt = resealed(sample(), offset, &u32::to_le_bytes(value));
+            let corrupt = patched(sample(), offset, &u32::to_le_bytes(value));
             assert!(Index::decode(&corrupt).is_err(), "{value} at {offset}");
         }
     }

@@ -65,7 +65,7 @@ const _: () = {
     assert!((MAX_SEGMENT_BYTES + 2 * MAX_BODY_BYTES as u64) / ALIGNMENT <= u32::MAX as u64);
 };
 
-/// Creates a file header. The caller sets the remaining fields and then calls [`seal`].
+/// Creates a file header. The caller sets the remaining fields and then calls [`update_checksum`].
 fn new_header<const N: usize>(magic: [u8; 8], log_id: LogId) -> [u8; N] {
     let mut header = [0; N];
     Magic::set(&mut header, magic);
@@ -81,7 +81,7 @@ fn file_checksum(version: u32, bytes: &[u8]) -> u32 {
 }
 
 /// Computes and stores the checksum of a completed file or header.
-pub(crate) fn seal(bytes: &mut [u8]) {
+pub(crate) fn update_checksum(bytes: &mut [u8]) {
     let checksum = file_checksum(Version::try_get(bytes).unwrap_or(FORMAT_VERSION), bytes);
     if let Some(header) = bytes.first_chunk_mut::<{ Checksum::END }>() {
         Checksum::set(header, checksum);
@@ -230,9 +230,9 @@ mod tests {
     }
 
     /// Overwrites part of `file` and recomputes its checksum.
-    pub(super) fn resealed(mut file: Vec<u8>, offset: usize, bytes: &[u8]) -> bytes::Bytes {
+    pub(super) fn patched(mut file: Vec<u8>, offset: usize, bytes: &[u8]) -> bytes::Bytes {
         file[offset..offset + bytes.len()].copy_from_slice(bytes);
-        seal(&mut file);
+        update_checksum(&mut file);
         file.into()
     }
 

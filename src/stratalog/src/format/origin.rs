@@ -10,7 +10,8 @@
 
 use super::field::Field;
 use super::{
-    FORMAT_VERSION, FormatError, HeaderError, HeaderLogId, ORIGIN_MAGIC, check_header, new_header, seal,
+    FORMAT_VERSION, FormatError, HeaderError, HeaderLogId, ORIGIN_MAGIC, check_header, new_header,
+    update_checksum,
 };
 use crate::ids::{LogId, SeqId};
 
@@ -49,7 +50,7 @@ impl OriginFile {
         CopyId::set(&mut header, self.copy_id);
         LastSeq::set(&mut header, self.last_seq);
         UnixMicros::set(&mut header, self.unix_micros);
-        seal(&mut header);
+        update_checksum(&mut header);
         header
     }
 
@@ -70,7 +71,7 @@ impl OriginFile {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{assert_detects_corruption, resealed};
+    use super::super::tests::{assert_detects_corruption, patched};
     use super::*;
 
     const ORIGIN: OriginFile =
@@ -82,7 +83,7 @@ mod tests {
         assert_detects_corruption(&ORIGIN.encode(), |bytes| OriginFile::decode(bytes).is_ok());
         let longer = [&ORIGIN.encode()[..], &[0]].concat();
         assert!(OriginFile::decode(&longer).is_err());
-        let out_of_range = resealed(ORIGIN.encode().to_vec(), 48, &u64::MAX.to_le_bytes());
+        let out_of_range = patched(ORIGIN.encode().to_vec(), 48, &u64::MAX.to_le_bytes());
         assert!(OriginFile::decode(&out_of_range).is_err());
     }
 }

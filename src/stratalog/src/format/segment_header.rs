@@ -13,7 +13,7 @@
 use super::field::Field;
 use super::{
     COMPACTED_VERSION, FormatError, HeaderError, HeaderLogId, MAX_NEXT, MAX_SEGMENT_SEQS,
-    SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, Version, check_header, new_header, seal,
+    SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, Version, check_header, new_header, update_checksum,
 };
 use crate::ids::{LogId, SeqId};
 
@@ -71,7 +71,7 @@ impl SegmentHeader {
             Version::set(&mut bytes, COMPACTED_VERSION);
         }
         End::set(&mut bytes, self.end);
-        seal(&mut bytes);
+        update_checksum(&mut bytes);
         bytes
     }
 
@@ -208,11 +208,11 @@ mod tests {
     fn rejects_flags_inconsistent_with_version() {
         let mut compacted = compacted().encode();
         compacted[8] = 1;
-        seal(&mut compacted);
+        update_checksum(&mut compacted);
         assert!(matches!(SegmentHeader::decode(&compacted), Err(HeaderError::Invalid(_))));
         let mut plain = header().encode();
         plain[8] = 2;
-        seal(&mut plain);
+        update_checksum(&mut plain);
         assert!(matches!(SegmentHeader::decode(&plain), Err(HeaderError::Invalid(_))));
     }
 }

@@ -928,8 +928,8 @@ impl Log {
         (state.next_log_offset > 1).then(|| StreamStats::from_state(stream, state))
     }
 
-    /// Atomically continues the empty streams in `starts`, and returns the others. The caller must have
-    /// validated the offsets and cursor names.
+    /// Atomically sets the next log offset of each empty stream in `starts`, and returns the non-empty ones.
+    /// The caller must have validated the offsets and cursor names.
     pub(crate) fn continue_streams(
         &self,
         starts: &BTreeMap<StreamId, CollectionStart>,

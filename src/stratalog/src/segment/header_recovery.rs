@@ -56,7 +56,10 @@ pub(crate) fn reconstruct(
         Some(segment_header::unchecked_salt(&bytes)).filter(|salt| ![0, u32::MAX].contains(salt));
     for salt in index_salt.into_iter().chain(header_salt) {
         // Any valid frame confirms the salt. The first frames may be corrupt as well.
-        if Scanner::new(file, name, salt)?.next_head(DATA_START, |head| head.first_seq >= base)?.is_some() {
+        if Scanner::new(file, name, salt)?
+            .next_header(DATA_START, |header| header.first_seq >= base)?
+            .is_some()
+        {
             return Ok(Some(with_salt(salt)));
         }
     }
@@ -97,8 +100,9 @@ fn correct_bit_flip(bytes: &[u8; SEGMENT_HEADER_BYTES]) -> Option<SegmentHeader>
 fn salt_of_first_frame(file: &dyn StorageFile, name: &str) -> Result<Option<(u32, u64)>> {
     let mut scanner = Scanner::new(file, name, 0)?;
     let Ok(header) = scanner.peek_header(DATA_START)? else { return Ok(None) };
-    let head = scanner.bytes(DATA_START, header.head_bytes() as u64)?;
-    let Some((stored, covered)) = head.split_first_chunk::<4>().filter(|_| head.len() >= FRAME_HEADER_BYTES)
+    let prefix = scanner.bytes(DATA_START, header.body_offset() as u64)?;
+    let Some((stored, covered)) =
+        prefix.split_first_chunk::<4>().filter(|_| prefix.len() >= FRAME_HEADER_BYTES)
     else {
         return Ok(None);
     };

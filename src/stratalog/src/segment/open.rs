@@ -250,9 +250,9 @@ impl OpenSegment {
         if let Err(error) = header.read(self.read_into(view, position, FRAME_HEADER_BYTES)?, remaining) {
             return Ok(Err(error));
         }
-        // Verify the head before trusting the frame length enough to read the body.
-        let head = self.read_into(view, position, header.head_bytes())?;
-        if let Err(error) = header.verify(head, frame::seed(self.salt(), position)) {
+        // Verify the header before trusting the frame length enough to read the body.
+        let prefix = self.read_into(view, position, header.body_offset())?;
+        if let Err(error) = header.verify(prefix, frame::seed(self.salt(), position)) {
             return Ok(Err(error));
         }
         let frame_bytes = header.frame_bytes();
@@ -263,13 +263,13 @@ impl OpenSegment {
         Ok(Ok(()))
     }
 
-    /// Resynchronizes after corruption. Returns the first frame at or after `from` that has a valid head and
-    /// SeqIds in `min_seq..end_seq`.
+    /// Resynchronizes after corruption. Returns the first frame at or after `from` that has a valid header
+    /// and SeqIds in `min_seq..end_seq`.
     pub(crate) fn next_valid_frame(&self, view: &mut View, from: u64, min_seq: u64) -> Result<Option<Frame>> {
         let end_seq = self.end_seq();
         let mut scanner = Scanner::new(self.file.as_ref(), self.name(), self.salt())?.up_to(self.limit());
-        let accept = |head: &FrameHeader| head.first_seq >= min_seq && head.next_seq() <= end_seq;
-        match scanner.next_head(from, accept)? {
+        let accept = |header: &FrameHeader| header.first_seq >= min_seq && header.next_seq() <= end_seq;
+        match scanner.next_header(from, accept)? {
             Some((position, _)) => self.frame_at(view, position).map(Result::ok),
             None => Ok(None),
         }

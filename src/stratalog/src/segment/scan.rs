@@ -22,7 +22,7 @@ const READ_AHEAD_BYTES: u64 = 256 << 10;
 /// The granularity at which zero-filled regions are skipped.
 const PAGE_BYTES: u64 = 4096;
 
-/// The distance between cached checksums. Shorter frame heads are cheap enough to verify directly.
+/// The distance between cached checksums. A shorter header and table are cheap to verify directly.
 const CHECKSUM_INTERVAL: u64 = 4096;
 
 /// Reads and validates the header of a segment.
@@ -37,9 +37,9 @@ pub(crate) fn read_header(file: &dyn StorageFile, name: &str) -> Result<SegmentH
 /// At most one byte beyond the declared size is included, which is enough to detect an oversized file.
 pub(crate) fn read_table(file: &dyn StorageFile, name: &str, mode: ReadMode) -> Result<Bytes> {
     let read = |buffer: &mut [u8]| file_ops::read(file, name, buffer, 0);
-    let mut head = [0u8; SEGMENT_HEADER_BYTES];
-    let n = read(&mut head)?;
-    let declared_len = declared_file_size(head.get(..n).unwrap_or_default());
+    let mut raw_header = [0u8; SEGMENT_HEADER_BYTES];
+    let n = read(&mut raw_header)?;
+    let declared_len = declared_file_size(raw_header.get(..n).unwrap_or_default());
     let size = file_ops::size(file, name)?.min(declared_len.saturating_add(1));
     if mode == ReadMode::Mapped
         && let Ok(Some(mapping)) = file.map(size)
@@ -109,7 +109,7 @@ impl<'a> Scanner<'a> {
         let seed = frame::seed(self.salt, position);
         Ok(match self.peek_header(position)? {
             Ok(header) => {
-                header.verify(self.bytes(position, header.head_bytes() as u64)?, seed).map(|()| header)
+                header.verify(self.bytes(position, header.body_offset() as u64)?, seed).map(|()| header)
             }
             error => error,
         })
@@ -123,7 +123,7 @@ impl<'a> Scanner<'a> {
         };
         let (table, body) = header.split(self.bytes(position, header.frame_bytes())?);
         let result = frame::verify_body(table, body);
-        Ok(result.map(|()| header).map_err(|error| error.offset_by(header.head_bytes() as u64)))
+        Ok(result.map(|()| header).map_err(|error| error.offset_by(header.body_offset() as u64)))
     }
 
     /// Returns the bytes of a frame whose header has been verified.
@@ -184,11 +184,12 @@ impl<'a> Scanner<'a> {
         header: &SegmentHeader,
     ) -> Result<u64> {
         let remaining = self.size.saturating_sub(position);
-        let head = self.bytes(position, FRAME_HEADER_BYTES as u64)?;
-        let Some((first_seq, durable_upto)) = FrameHeader::unchecked_seqs(head) else { return Ok(0) };
+        let raw_header = self.bytes(position, FRAME_HEADER_BYTES as u64)?;
+        let Some((first_seq, durable_upto)) = FrameHeader::unchecked_seqs(raw_header) else { return Ok(0) };
         let is_current = first_seq == expected_seq
             || (header.base.saturating_sub(1)..expected_seq).contains(&durable_upto);
-        let declared_len = FrameHeader::peek(head, remaining).map_or(remaining, |frame| frame.frame_bytes());
+        let declared_len =
+            FrameHeader::peek(raw_header, remaining).map_or(remaining, |frame| frame.frame_bytes());
         Ok(if is_current { declared_len } else { 0 })
     }
 
@@ -203,7 +204,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Like [`next_frame`](Self::next_frame), but does not verify the records.
-    pub(crate) fn next_head(
+    pub(crate) fn next_header(
         &mut self,
         from: u64,
         accept: impl FnMut(&FrameHeader) -> bool,
@@ -268,7 +269,7 @@ impl<'a> PrefixChecksums<'a> {
 
     /// Returns `false` if the header at `position` is known to have an invalid checksum.
     fn may_be_valid(&mut self, position: u64, header: &FrameHeader) -> Result<bool> {
-        let len = header.head_bytes() as u64;
+        let len = header.body_offset() as u64;
         if len <= CHECKSUM_INTERVAL || position < self.start {
             return Ok(true);
         }
@@ -346,7 +347,7 @@ impl<'a> FrameCursor<'a> {
 
     /// Advances to the next frame whose header is valid and satisfies `accept`.
     pub(crate) fn seek(&mut self, accept: impl FnMut(&FrameHeader) -> bool) -> Result<Option<FrameHeader>> {
-        let next = self.scanner.next_head(self.position, accept)?;
+        let next = self.scanner.next_header(self.position, accept)?;
         Ok(next.map(|(position, header)| {
             self.position = position;
             header
@@ -404,7 +405,7 @@ pub(crate) fn raw_records<'a>(
     content: &'a [u8],
 ) -> impl Iterator<Item = (u64, frame::RecordEntry, &'a [u8])> {
     let (table, mut body) = header.split(content);
-    let mut offset = header.head_bytes() as u64;
+    let mut offset = header.body_offset() as u64;
     frame::entries(table).map(move |entry| {
         let len = frame::padded(entry.len as usize);
         let (bytes, rest) = body.split_at(len.min(body.len()));

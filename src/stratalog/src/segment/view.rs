@@ -53,7 +53,7 @@ impl View {
         self.bytes.get(from..from.checked_add(len)?)
     }
 
-    /// Loads the frame at `position`. Returns `false` if its head is invalid or it is not entirely in view.
+    /// Loads the frame at `position`. Returns `false` if its header is invalid or it is not entirely in view.
     #[inline(always)]
     pub(super) fn load(&self, position: u64, frame: &mut Frame) -> bool {
         let tail = self.tail(position);
@@ -91,20 +91,21 @@ impl View {
         prefetch(self.peek(from, record_bytes as usize).unwrap_or_default());
     }
 
-    /// Prefetches a frame's head together with record `i`, to avoid two dependent cache misses. Assumes that
-    /// the `bytes` at `position` are a single frame of `records` similarly sized records.
+    /// Prefetches a frame's header together with record `i`, to avoid two dependent cache misses. Assumes
+    /// that the `bytes` at `position` are a single frame of `records` similarly sized records.
     pub(super) fn prefetch_record(&self, position: u64, bytes: u64, records: u64, i: u64) {
         let fetch =
             |from: u64, len: u64| prefetch(self.peek(position + from, len as usize).unwrap_or_default());
-        let head = (FRAME_HEADER_BYTES as u64) + records * RECORD_ENTRY_BYTES as u64;
-        let Some(record_bytes) = bytes.checked_sub(head).and_then(|body| body.checked_div(records)) else {
+        let body_offset = (FRAME_HEADER_BYTES as u64) + records * RECORD_ENTRY_BYTES as u64;
+        let Some(record_bytes) = bytes.checked_sub(body_offset).and_then(|body| body.checked_div(records))
+        else {
             return;
         };
         if bytes <= RANDOM_READ_BYTES {
             fetch(0, bytes);
         } else {
-            fetch(0, head.min(RANDOM_READ_BYTES));
-            fetch(head + i * record_bytes, record_bytes.min(RANDOM_READ_BYTES));
+            fetch(0, body_offset.min(RANDOM_READ_BYTES));
+            fetch(body_offset + i * record_bytes, record_bytes.min(RANDOM_READ_BYTES));
         }
     }
 
@@ -178,7 +179,7 @@ impl View {
     pub(crate) fn record_start(&self, frame: &Frame, i: usize) -> usize {
         let table = frame.position + FRAME_HEADER_BYTES as u64;
         let preceding = self.peek(table, i * RECORD_ENTRY_BYTES).unwrap_or_default();
-        frame.header.head_bytes() + frame::stored_bytes(preceding)
+        frame.header.body_offset() + frame::stored_bytes(preceding)
     }
 }
 

@@ -18,12 +18,12 @@ const DATA_START: u64 = 4096;
 
 /// Returns the bits of `frame` to flip: a sample, plus the whole header and table if `thorough` is set.
 fn bits_to_flip(frame: &FrameSpan, thorough: bool) -> Vec<u64> {
-    let head_end = frame.records.first().map_or(frame.end, |record| record.start);
-    let head = (frame.start * 8..head_end * 8).filter(|bit| thorough || bit % 61 == 0);
-    let body = (head_end * 8..frame.end * 8).filter(|bit| bit % 3001 == 0);
+    let body_start = frame.records.first().map_or(frame.end, |record| record.start);
+    let header_bits = (frame.start * 8..body_start * 8).filter(|bit| thorough || bit % 61 == 0);
+    let body = (body_start * 8..frame.end * 8).filter(|bit| bit % 3001 == 0);
     // The first and last bit of a record, including its padding.
     let edges = frame.records.iter().take(2).flat_map(|record| [record.start * 8, record.end * 8 - 1]);
-    head.chain(body).chain(edges).collect()
+    header_bits.chain(body).chain(edges).collect()
 }
 
 /// Returns whether `error` points to a position within `range` of `file`.

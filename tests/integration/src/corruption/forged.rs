@@ -131,7 +131,7 @@ fn forge_first_control(storage: &MemoryStorage, change: impl Fn(&mut [u8])) -> u
         {
             let (body, seq) = (forge::body(&bytes, position), forge::u64_at(&bytes, position + 16));
             change(&mut bytes[body..]);
-            forge::seal_frame(&mut bytes, position);
+            forge::update_frame_checksums(&mut bytes, position);
             write(storage, &name, &bytes);
             return seq;
         }
@@ -276,7 +276,7 @@ fn frame_with_wrong_log_offset_is_removed() {
         let position = frame.start as usize;
         let log_offset = forge::u64_at(&bytes, position + 48);
         forge::put(&mut bytes, position + 48, [log_offset + 1, 1 << 62, log_offset + 9][k % 3]);
-        forge::seal_frame(&mut bytes, position);
+        forge::update_frame_checksums(&mut bytes, position);
         write(&storage, &frame.file, &bytes);
         assert!(!verify(&storage).is_clean(), "{frame:?}");
         repair(&storage).unwrap();
@@ -294,7 +294,7 @@ fn header_with_wrong_base_loses_nothing() {
             let storage = original.copy().unwrap();
             let mut bytes = read_file(&storage, &name);
             forge::put(&mut bytes[..128], 32, base);
-            forge::seal(&mut bytes[..128]);
+            forge::update_checksum(&mut bytes[..128]);
             write(&storage, &name, &bytes);
             let context = format!("{name} with base {base}");
             assert!(!verify(&storage).is_clean(), "{context}");

@@ -13,13 +13,13 @@ use super::support::{
 
 /// Returns a payload of repeated frame headers that each claim the maximum record count.
 fn fake_frame_headers(bytes: usize) -> Vec<u8> {
-    let mut head = [0u8; 64];
-    head[4] = 1;
-    head[8..12].copy_from_slice(&(1u32 << 20).to_le_bytes());
-    head[12..16].copy_from_slice(&8u32.to_le_bytes());
-    head[16..24].copy_from_slice(&9u64.to_le_bytes());
-    head[24..32].copy_from_slice(&8u64.to_le_bytes());
-    head.repeat(bytes / 64)
+    let mut header = [0u8; 64];
+    header[4] = 1;
+    header[8..12].copy_from_slice(&(1u32 << 20).to_le_bytes());
+    header[12..16].copy_from_slice(&8u32.to_le_bytes());
+    header[16..24].copy_from_slice(&9u64.to_le_bytes());
+    header[24..32].copy_from_slice(&8u64.to_le_bytes());
+    header.repeat(bytes / 64)
 }
 
 /// A crafted payload must not make recovery take quadratic time.

@@ -80,8 +80,10 @@ fn bit_flip_in_last_commit_is_quarantined(sweep: &Sweep) {
     let (storage, records) = recycled_log(|_| LEN);
     let last = segments(&storage).pop().unwrap();
     let frame = frames_in(&storage, &last).pop().unwrap();
-    let head = (frame.start + 80) * 8;
-    for bit in sweep.sample((frame.start * 8..head).chain((head..frame.end * 8).step_by(61))) {
+    let body_start_bit = (frame.start + 80) * 8;
+    for bit in
+        sweep.sample((frame.start * 8..body_start_bit).chain((body_start_bit..frame.end * 8).step_by(61)))
+    {
         let corrupt = copy_with_flip(&storage, &last, bit);
         let report = verify(&corrupt);
         assert!(!report.findings.is_empty(), "bit {bit}");

@@ -120,19 +120,20 @@ impl<'a> SegmentScan<'a> {
     /// Skips the frames before SeqId `from`, which were scanned before compaction moved them to this file.
     fn skip_to(&mut self, from: u64) -> Result<()> {
         while from > self.header.base
-            && let Ok(head) = self.cursor.scanner.header_at(self.cursor.position)?
-            && head.next_seq() <= from
+            && let Ok(header) = self.cursor.scanner.header_at(self.cursor.position)?
+            && header.next_seq() <= from
         {
-            self.cursor.position += head.frame_bytes();
+            self.cursor.position += header.frame_bytes();
         }
         Ok(())
     }
 
     /// Returns whether the rest of a compacted segment duplicates the next segment.
     fn reached_next_segment(&mut self) -> Result<bool> {
-        let head = self.cursor.scanner.header_at(self.cursor.position)?;
-        Ok(head
-            .is_ok_and(|head| self.scan_point(FrameProbe::Empty, 0).belongs_to_next_segment(head.first_seq)))
+        let header = self.cursor.scanner.header_at(self.cursor.position)?;
+        Ok(header.is_ok_and(|header| {
+            self.scan_point(FrameProbe::Empty, 0).belongs_to_next_segment(header.first_seq)
+        }))
     }
 
     /// Rereads the frame at the cursor, and returns whether a concurrent writer has since completed it.
@@ -459,9 +460,10 @@ impl<'a> SegmentScan<'a> {
             self.result.streams.add_corrupt_header(header);
         }
         let bound = self.next_base.unwrap_or(self.header.base.saturating_add(MAX_SEGMENT_SEQS));
-        let next = self.cursor.seek(|head| head.first_seq >= expected_seq && head.next_seq() <= bound)?;
+        let next =
+            self.cursor.seek(|header| header.first_seq >= expected_seq && header.next_seq() <= bound)?;
         let seq = match &next {
-            Some(head) => head.first_seq,
+            Some(header) => header.first_seq,
             None => {
                 self.cursor.position = self.cursor.scanner.size();
                 self.next_base.unwrap_or(self.result.end.durable + 1).max(expected_seq)

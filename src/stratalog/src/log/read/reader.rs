@@ -975,7 +975,7 @@ impl CurrentFrame {
         }
         self.ends_range = end <= u64::from(header.count);
         self.stop = end.min(u64::from(header.count)) as usize;
-        (self.next, self.start) = (0, header.head_bytes());
+        (self.next, self.start) = (0, header.body_offset());
         self.skip(view, scope, next_seq);
     }
 

@@ -298,21 +298,21 @@ pub(crate) fn inspect_freed_segment(
     let mut scanner = Scanner::new(file.as_ref(), &name, header.salt)?;
     let (mut expected_seq, mut position, mut is_contiguous) = (base, DATA_START, true);
     while expected_seq < end {
-        let next =
-            scanner.next_head(position, |head| head.first_seq >= expected_seq && head.first_seq < end)?;
-        let Some((frame_position, head)) = next else { break };
-        is_contiguous &= frame_position == position && (head.first_seq == expected_seq || header.rewritten);
-        let (stream, seq) = (head.stream, head.next_seq() - 1);
-        if head.kind == Kind::Batch
-            && state.live_ranges(&stream).overlaps(head.first_log_offset, Point::end_of(&head))
+        let next = scanner
+            .next_header(position, |frame| frame.first_seq >= expected_seq && frame.first_seq < end)?;
+        let Some((frame_position, frame)) = next else { break };
+        is_contiguous &= frame_position == position && (frame.first_seq == expected_seq || header.rewritten);
+        let (stream, seq) = (frame.stream, frame.next_seq() - 1);
+        if frame.kind == Kind::Batch
+            && state.live_ranges(&stream).overlaps(frame.first_log_offset, Point::end_of(&frame))
         {
             return Ok(FreedContents::Live { stream, seq, position: frame_position });
         }
-        (expected_seq, position) = (head.next_seq(), frame_position + head.frame_bytes());
+        (expected_seq, position) = (frame.next_seq(), frame_position + frame.frame_bytes());
     }
     // After an interrupted merge, a compacted file overlaps the following segments.
     let overlaps_next =
-        header.compacted && scanner.header_at(position)?.is_ok_and(|head| head.first_seq >= end);
+        header.compacted && scanner.header_at(position)?.is_ok_and(|frame| frame.first_seq >= end);
     let is_torn =
         expected_seq < end && !overlaps_next && scanner.torn_tail_bytes(position, expected_seq, &header)? > 0;
     Ok(if is_contiguous && !is_torn { FreedContents::Purged } else { FreedContents::Unknown })

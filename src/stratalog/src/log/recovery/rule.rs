@@ -273,7 +273,7 @@ mod tests {
 
     /// Durable data is never truncated, and data without a witness never prevents the log from opening.
     #[test]
-    fn only_unwitnessed_data_is_truncated() {
+    fn only_unconfirmed_data_is_truncated() {
         for_each_case(|point, lookahead, decision| {
             let witnessed = point.durable >= EXPECTED
                 || point.checkpoint_after

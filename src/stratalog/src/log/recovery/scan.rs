@@ -386,8 +386,8 @@ impl<'a> Scan<'a> {
 
 /// Returns `true` if the data at the scan position could be the start of a frame.
 fn has_partial_frame(current: &mut CurrentSegment<'_>, expected_seq: u64) -> Result<bool> {
-    let head = current.scanner.bytes(current.position, FRAME_HEADER_BYTES as u64)?;
-    if head.iter().all(|byte| *byte == 0) {
+    let raw_header = current.scanner.bytes(current.position, FRAME_HEADER_BYTES as u64)?;
+    if raw_header.iter().all(|byte| *byte == 0) {
         return Ok(false);
     }
     Ok(!current.header.recycled
@@ -570,9 +570,9 @@ pub(crate) fn gap_before(storage: &dyn Storage, base: u64) -> Result<Option<u64>
         Ok(_) | Err(Error::Corrupt(_) | Error::UnsupportedVersion { .. }) => return Ok(None),
         Err(error) => return Err(error),
     };
-    let mut head = [0; FRAME_HEADER_BYTES];
-    file_ops::read(file.as_ref(), &name, &mut head, DATA_START)?;
-    if !FrameHeader::peek(&head, u64::MAX).is_ok_and(|head| head.kind == Kind::Control) {
+    let mut raw_header = [0; FRAME_HEADER_BYTES];
+    file_ops::read(file.as_ref(), &name, &mut raw_header, DATA_START)?;
+    if !FrameHeader::peek(&raw_header, u64::MAX).is_ok_and(|header| header.kind == Kind::Control) {
         return Ok(None);
     }
     let mut scanner = Scanner::new(file.as_ref(), &name, salt)?;

@@ -151,10 +151,10 @@ impl<'a> SnapshotBuilder<'a> {
         let listing = DirectoryListing::read(source)?;
         let newest = load(source, self.log.context.read_mode, &listing)?.newest;
         self.log.refresh(ScanMode::Poll)?;
-        let has_unwitnessed = self.log.last_visible_seq() < self.last_seq;
+        let has_unconfirmed = self.log.last_visible_seq() < self.last_seq;
         let mut end = self.find_end(newest.as_ref())?;
-        if has_unwitnessed {
-            self.include_unwitnessed(&mut end)?;
+        if has_unconfirmed {
+            self.include_unconfirmed(&mut end)?;
         }
         let segments = DirectoryListing::read(source)?.segments;
         let unchanged =
@@ -195,7 +195,7 @@ impl<'a> SnapshotBuilder<'a> {
     }
 
     /// Extends `end` over the frames that recovery would keep but that readers do not see yet.
-    fn include_unwitnessed(&self, end: &mut SnapshotEnd) -> Result<()> {
+    fn include_unconfirmed(&self, end: &mut SnapshotEnd) -> Result<()> {
         let scanned = scan_tail(self.log)?.replay.segments;
         let Some(last) = scanned.last().filter(|last| (last.base, last.end_position) > end.location) else {
             return Ok(());

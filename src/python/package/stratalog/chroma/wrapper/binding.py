@@ -22,7 +22,7 @@ class Binding:
     """Maps catalog keys to Chroma's collection IDs, which differ from them after a rebuild."""
 
     def __init__(self, database: Database, catalog: Catalog, progress: Progress, timeout: float) -> None:
-        """If ``database`` is an up-to-date rebuild, this moves the log to it."""
+        """If ``database`` is an up-to-date rebuild, this attaches the log to it."""
         self._database = database
         self._catalog = catalog
         self._progress = progress
@@ -55,7 +55,7 @@ class Binding:
         """Raise if the log belongs to another database, which would miss the writes applied to this one."""
         if self._progress.state.generation != self._generation:
             raise ConflictError(
-                "the log has moved to a rebuilt database; close this client and wrap that one"
+                "the log now belongs to a rebuilt database; close this client and wrap that one"
             )
         if self.verified:
             return
@@ -87,7 +87,7 @@ class Binding:
         for key, count in self._counts().items():
             if count != state.counts.get(key, count) and self._progress.refresh() is state:
                 raise ConflictError(
-                    f"collection {self.models()[key].name!r} was changed without the log: it has {count} "
+                    f"collection {self.models()[key].name!r} was changed outside the log: it has {count} "
                     f"records instead of {state.counts[key]}; {ADVICE}"
                 )
 

@@ -64,7 +64,7 @@ def wrap(
         takeover_after: After how many seconds to presume that an applier on another host or container has
             died in the middle of a batch. Defaults to never, because a paused applier could resume and
             overwrite newer data.
-        resync: Whether to accept a database that was replaced or changed without the log.
+        resync: Whether to accept a database that was replaced, or changed by writes that bypassed the log.
 
     Raises:
         ConflictError: The database does not match the log.

@@ -44,7 +44,7 @@ def rebuild(
     """Recreate the collections, with their configuration and records, from a log that keeps history.
 
     If the rebuild fails, the collections that it created are deleted. After a rebuild without ``until``,
-    ``wrap(client, log)`` moves the log to the new database.
+    ``wrap(client, log)`` attaches the log to the new database.
 
     Args:
         client: An unwrapped client of an empty database, with the original's tenant and database names.
@@ -74,7 +74,7 @@ def rebuild(
         ids: dict[str, str] = {}
         names: dict[str, str] = {}
         for key, entry in reversed(catalog.existing().items()):
-            # A name occurs twice if the older collection was deleted without the log.
+            # A name occurs twice if the older collection was deleted through an unwrapped client.
             name = f"{entry.name[:400]}-{key}" if entry.name in names else entry.name
             undo.callback(_delete, stock, name)
             ids[key] = names[name] = _create(database, name, entry)

@@ -218,7 +218,7 @@ class Session:
             self._applier.stop()
 
     def _reconcile(self) -> None:
-        """Record the changes to collections that a crash interrupted, or that were made without the log."""
+        """Record the changes to collections that a crash interrupted, or that bypassed the log."""
         catalog, options = self._catalog, self._options
         if options.resync:
             self.wait_for(self.newest())

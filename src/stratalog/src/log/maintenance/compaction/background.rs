@@ -38,7 +38,8 @@ const STEP_BYTES: u64 = 2 << 20;
 /// Time spent analyzing segments per step.
 const SCAN_TIME_BUDGET: Duration = Duration::from_millis(1);
 
-/// A draining segment becomes eligible for compaction once its live size has not changed for this long.
+/// A segment is *draining* if upcoming purges are expected to free most of its live records. It becomes
+/// eligible for compaction once its live size has not changed for this long.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause after a step, as a multiple of the step's duration.

@@ -139,7 +139,7 @@ pub(crate) fn pick_groups(
 /// Returns `true` if there is data after the last frame. It can come from a failed write, from frames that
 /// recovery copied to another segment, or from the previous use of a recycled file.
 fn has_trailing_data(mut scanner: Scanner<'_>, mut end: u64) -> Result<bool> {
-    while let Some(witness) = scanner.header_at(end)?.ok().filter(|head| head.kind == Kind::Witness) {
+    while let Some(witness) = scanner.header_at(end)?.ok().filter(|header| header.kind == Kind::Witness) {
         end += witness.frame_bytes();
     }
     Ok(scanner.written_bytes(end)? > 0)
