@@ -184,12 +184,6 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Address>> {
     entries.into_iter().map(|(name, url)| Address::parse(name, url)).collect()
 }
 
-/// Returns whether `text` looks like a PostgreSQL address rather than a directory or service URL.
-#[must_use]
-pub fn is_address(text: &str) -> bool {
-    split_name(text.trim_start()).is_some()
-}
-
 /// Splits `NAME=URL`, in which the name is optional.
 fn split_name(text: &str) -> Option<(&str, &str)> {
     let is_name = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_');

@@ -41,7 +41,6 @@ mod store;
 mod tls;
 mod watch;
 
-pub use address::is_address;
 pub use options::PostgresOptions;
 use stratalog::ingest::{Ingest, Result};
 

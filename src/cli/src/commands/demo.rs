@@ -237,7 +237,7 @@ impl Demo {
         )?;
         out.flush()?;
 
-        let status = self.start_consumer()?.wait().map_err(command_failed)?;
+        let status = self.start_consumer(BATCH)?.wait().map_err(command_failed)?;
         check_stop(&self.stop)?;
         ensure(status.success(), format!("the consumer failed to resume ({status})"))?;
         ensure(self.cat()? == self.read_output()?, "the consumer's file differs from the log".to_owned())?;
@@ -250,7 +250,8 @@ impl Demo {
         let target = self.cat()?.len() as u64 / 3;
         for _ in 0..MAX_ATTEMPTS {
             let written = || fs::metadata(&self.output_file).map_or(0, |metadata| metadata.len());
-            let status = kill_when(self.start_consumer()?, || {
+            // Small batches slow the consumer down, which leaves more time to kill it.
+            let status = kill_when(self.start_consumer(2)?, || {
                 check_stop(&self.stop)?;
                 Ok(written() >= target)
             })?;
@@ -272,9 +273,9 @@ impl Demo {
         fs::remove_file(&self.output_file).map_err(CliError::io("remove", &self.output_file))
     }
 
-    fn start_consumer(&self) -> Result<Child, CliError> {
+    fn start_consumer(&self, batch: u64) -> Result<Child, CliError> {
         let mut command = subcommand("subscribe", &self.log)?;
-        command.args(["--collection", COLLECTION, "--cursor", CURSOR, "--batch", &BATCH.to_string()]);
+        command.args(["--collection", COLLECTION, "--cursor", CURSOR, "--batch", &batch.to_string()]);
         command.arg("--output").arg(&self.output_file);
         command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().map_err(command_failed)
     }

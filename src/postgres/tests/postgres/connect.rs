@@ -68,13 +68,6 @@ fn schema_names_are_escaped() {
 }
 
 #[test]
-fn is_address_accepts_only_postgres_urls() {
-    let inputs =
-        ["postgres://h/d", "postgresql://h/d", "a=postgres://h/d b=postgres://h/e", "http://h", "a=b", ""];
-    assert_eq!(inputs.map(stratalog_postgres::is_address), [true, true, true, false, false, false]);
-}
-
-#[test]
 fn slow_login_is_limited_only_by_connect_timeout() {
     // On the shared server, signals caused by other tests would interrupt the delay.
     let server = PrivateServer::start();

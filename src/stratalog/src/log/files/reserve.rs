@@ -18,7 +18,7 @@ use crate::format::MIN_SEGMENT_BYTES;
 use crate::log::files::allocator;
 use crate::segment::Segment;
 use crate::segment::names::RESERVE;
-use crate::storage::{self, Access, Space, Storage, file_ops};
+use crate::storage::{self, Access, Space, Storage, file_ops, max_file_bytes};
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, Ordering};
 
@@ -77,7 +77,8 @@ impl SpaceReserve {
         let mut reserve = SpaceReserve::disabled(storage, segment_bytes);
         let Some(Space { total_bytes, .. }) = reserve.storage.space() else { return reserve };
         reserve.volume_bytes = Some(total_bytes);
-        let limit = round_down(total_bytes / SEGMENTS_PER_VOLUME).max(MIN_SEGMENT_BYTES);
+        let limit =
+            round_down(max_file_bytes().min(total_bytes / SEGMENTS_PER_VOLUME)).max(MIN_SEGMENT_BYTES);
         reserve.segment_bytes = segment_bytes.min(limit);
         reserve.set_checkpoint_bytes(checkpoint_bytes);
         {
@@ -92,7 +93,7 @@ impl SpaceReserve {
         reserve
     }
 
-    /// Returns the configured segment size, limited to a fraction of the volume.
+    /// Returns the configured segment size, limited to a fraction of the volume and to the maximum file size.
     pub(crate) fn segment_bytes(&self) -> u64 {
         self.segment_bytes
     }
