@@ -2,6 +2,7 @@
 
 mod commands;
 mod logging;
+mod process;
 
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
@@ -11,7 +12,6 @@ use std::time::Duration;
 
 use clap::Parser;
 use clap::error::{ContextKind, ContextValue};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use stratalog::ingest::{Ingest, IngestOptions};
 use stratalog::{Durability, Options, SeqId};
 use stratalog_service::config::{self, ConfigError, LogFormat};
@@ -104,7 +104,7 @@ fn run_daemon(cli: &Cli) -> Result<()> {
     if config.token_file.is_none() && std::env::var_os("STRATALOG_TOKEN").is_some() {
         warn!("STRATALOG_TOKEN applies only to clients; set token_file to require a token");
     }
-    raise_descriptor_limit();
+    process::configure();
     let positions = cli.positions.as_deref().map(read_positions).transpose()?;
     stratalog_service::install_metrics_recorder();
     let runtime = tokio::runtime::Runtime::new()?;
@@ -178,12 +178,6 @@ async fn reload_on_signal(mut signal: Signal, credentials: Credentials) {
             Err(error) => error!("kept the previous tokens and certificates: {error}"),
         }
     }
-}
-
-/// Raises the soft limit on open files, which is often 1,024. The server warns if it is still too low.
-fn raise_descriptor_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
 /// Runs [`open`] and imports `positions` on the blocking pool, since both may wait for a failover. Also

@@ -47,7 +47,7 @@ impl Budget {
         self.limit.saturating_sub(self.reserved())
     }
 
-    /// Returns the size of the largest reservation allowed, which leaves room for the headroom and idle calls.
+    /// Returns the maximum size of a reservation, which leaves room for the headroom and idle calls.
     pub(crate) fn max_reservation(&self) -> u64 {
         self.limit / 3 * 2
     }

@@ -60,7 +60,6 @@ pub(super) fn pull(state: &State, request: &PullLogsRequest) -> RpcResult<PullLo
     let available = end.min(stored.end.0).saturating_sub(start);
     let Page { records, memory, error } =
         Page::read(state, id, LogOffset(start), available as usize, limit, PageFormat::Operations)?;
-    CallResources::current().hold(memory);
     let capacity = count_within(&records, limit);
     // Clients concatenate ranges without checking for gaps, so omitting a stored record must be an error.
     if (capacity as u64) < available {
@@ -73,6 +72,7 @@ pub(super) fn pull(state: &State, request: &PullLogsRequest) -> RpcResult<PullLo
             format!("{available} records exceed {limit} bytes; reduce batch_size to {capacity} or less");
         return Err(Status::resource_exhausted(message).into());
     }
+    CallResources::current().hold(memory);
     let records = records
         .iter()
         .take(capacity)

@@ -77,6 +77,7 @@ impl Admission {
     }
 
     async fn run(self: Arc<Self>, request: Request, next: Next) -> Result<Response, Status> {
+        let gauge = self.state.metrics.track_request();
         let call = Arc::new(self.admit(&request)?);
         let (head, body) = request.into_parts();
         let request = Request::from_parts(head, RequestBody::limit(body, Arc::clone(&call)).await?);
@@ -84,7 +85,7 @@ impl Admission {
         let timeout = if call.method.role == Some(Role::Admin) { Duration::MAX } else { HANDLER_TIMEOUT };
         let response = time::timeout(timeout, call.resources.clone().scope(next.run(request))).await;
         let response = response.map_err(|_| Status::deadline_exceeded("timed out waiting for the log"))?;
-        Ok(response.map(|body| ResponseBody::limit(body, call)))
+        Ok(response.map(|body| ResponseBody::limit(body, call, gauge)))
     }
 
     /// Decides from the headers whether a call may proceed.
@@ -95,7 +96,8 @@ impl Admission {
         if let Some(role) = method.role {
             self.credentials.check(authorization, role).inspect_err(|status| {
                 if let Some(suppressed) = self.warnings.admit() {
-                    warn!(peer = %peer.address, method = path, suppressed, "access denied: {}", status.message());
+                    let reason = status.message();
+                    warn!(peer = %peer.address, method = path, suppressed, "access denied: {reason}");
                 }
             })?;
             self.peers.establish(peer)?;

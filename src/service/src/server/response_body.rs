@@ -15,6 +15,7 @@ use super::admission::Call;
 use super::methods::CALL_BYTES;
 use super::peers::UnsentGuard;
 use crate::limits::Reservation;
+use crate::telemetry::metrics::GaugeGuard;
 
 pub(super) struct ResponseBody {
     inner: Body,
@@ -23,16 +24,18 @@ pub(super) struct ResponseBody {
     current: Option<(Bytes, Arc<Reservation>)>,
     /// Covers tonic's send buffer, which keeps the size of the largest frame.
     buffer: Arc<Reservation>,
+    _gauge: GaugeGuard,
 }
 
 impl ResponseBody {
     /// Applies the limits to `inner`.
-    pub(super) fn limit(inner: Body, call: Arc<Call>) -> Body {
+    pub(super) fn limit(inner: Body, call: Arc<Call>, _gauge: GaugeGuard) -> Body {
         // An error consists only of headers, which must end the stream.
         if inner.is_end_stream() {
             return inner;
         }
-        let body = ResponseBody { inner, current: None, buffer: call.budget().charge(0).into(), call };
+        let body =
+            ResponseBody { inner, current: None, buffer: call.budget().charge(0).into(), call, _gauge };
         Body::new(StreamBody::new(stream::unfold(Some(body), |body| async {
             let mut body = body?;
             Some(match body.next_frame().await.transpose()? {

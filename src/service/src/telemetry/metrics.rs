@@ -52,6 +52,7 @@ pub(crate) struct Metrics {
     recorder: PrometheusRecorder,
     pub(super) total_requests: AtomicU64,
     pub(super) failed_requests: AtomicU64,
+    pub(super) active_requests: Arc<AtomicU64>,
     pub(super) connections: Arc<AtomicU64>,
     pub(super) subscriptions: Arc<AtomicU64>,
     /// Open streams, indexed by [`StreamKind`].
@@ -77,10 +78,15 @@ impl Metrics {
             recorder,
             total_requests: AtomicU64::new(0),
             failed_requests: AtomicU64::new(0),
+            active_requests: Arc::default(),
             connections: Arc::default(),
             subscriptions: Arc::default(),
             streams: Default::default(),
         }
+    }
+
+    pub(crate) fn track_request(&self) -> GaugeGuard {
+        GaugeGuard::new(&self.active_requests, 1)
     }
 
     pub(crate) fn track_connection(&self) -> GaugeGuard {

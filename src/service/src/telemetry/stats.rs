@@ -50,6 +50,8 @@ pub(super) struct Stats {
     /// The largest compaction backlogs.
     backlogs: Vec<BacklogStats>,
     connections: u64,
+    active_requests: u64,
+    reserved_memory_bytes: u64,
     subscriptions: u64,
     streams: BTreeMap<&'static str, u64>,
     requests: u64,
@@ -167,6 +169,8 @@ impl Stats {
         set("newest_seq_id", "Newest committed SeqId", self.newest_seq_id);
         set("collections", "Collections that hold records", self.collections);
         set("records", "Unpurged records", self.records);
+        set("active_requests", "Requests and streams in progress", self.active_requests);
+        set("reserved_memory_bytes", "Used part of limits.max_memory_bytes", self.reserved_memory_bytes);
         set("connections", "Open connections", self.connections);
         set("subscriptions", "Subscriptions of connected clients", self.subscriptions);
         set("uncompacted_collections", "Collections awaiting compaction", self.uncompacted_collections);
@@ -274,6 +278,8 @@ impl StatsCollector {
         Stats {
             ready: readiness == Readiness::Ready,
             status: readiness.describe(),
+            active_requests: metrics.active_requests.load(Ordering::Relaxed),
+            reserved_memory_bytes: self.state.budget.reserved(),
             connections: metrics.connections.load(Ordering::Relaxed),
             subscriptions: metrics.subscriptions.load(Ordering::Relaxed),
             streams: metrics.open_streams(),

@@ -12,16 +12,16 @@ use stratalog_service::v1;
 use stratalog_service::v1::ingest_client::IngestClient;
 use testkit::wrapped;
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 use tonic::Request;
 
 use crate::support::*;
 
-/// The callers' deadline during an outage. It exceeds the backends' maximum retry backoff.
+/// The callers' deadline. The outage lasts until every call has ended, so the result does not depend on it.
 const DEADLINE: Duration = Duration::from_millis(500);
 
-/// The service shares the test's thread, so it handles a cancellation before the test resumes from a sleep.
+/// On one thread, the service cannot report a request as ended while it is still cancelling it.
 fn run_on_one_thread(test: impl Future<Output = ()>) {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test);
 }
@@ -34,6 +34,11 @@ fn with_deadline<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(DEADLINE);
     request
+}
+
+async fn wait_for_zero(service: &TestServer, metric: &'static str) {
+    let address = service.status_address.unwrap();
+    spawn_blocking(move || wait_for_metric(address, metric, 0)).await.unwrap();
 }
 
 /// Abandons every kind of write during an outage, and returns the record IDs in the log afterwards.
@@ -90,15 +95,19 @@ async fn abandon_writes(
         true
     });
     assert_eq!(calls.join_all().await, [true; 4]);
-    sleep(DEADLINE).await;
+    // These invalid requests follow the abandoned ones on their connections, so those have now arrived.
+    service.push("", 1).await.unwrap_err();
+    stub.clone().submit(v1::SubmitRequest::default()).await.unwrap_err();
+    wait_for_zero(service, "active_requests").await;
 
     end_outage();
+    // A request holds memory until its blocking task has finished.
+    wait_for_zero(service, "reserved_memory_bytes").await;
     service
         .client
         .push_logs(PushLogsRequest { records: batch_with_id("after"), ..push_request(id) })
         .await
         .unwrap();
-    sleep(DEADLINE).await;
     let ingest = service.ingest.clone();
     let records =
         spawn_blocking(move || ingest.read_log(collection, LogOffset(1), 100, u64::MAX)).await.unwrap();
@@ -111,7 +120,7 @@ fn writes_cancelled_during_disk_stall_are_dropped() {
         let gate = wrapped::Gate::default();
         let options = IngestOptions::new().log(Options::new().queue_bytes(4096));
         let log = options.open_storage(gate.before("write", &MemoryStorage::with_system_clock())).unwrap();
-        let (mut service, id) = (TestServer::with_ingest(log.clone(), |_| ()).await, new_id());
+        let (mut service, id) = (TestServer::with_ingest(log.clone(), enable_status).await, new_id());
         let stall = async |_: &TestServer| {
             gate.close();
             for name in ["in flight", "queued"] {
@@ -155,7 +164,7 @@ fn writes_cancelled_during_postgres_outage_are_dropped() {
         .connect(&url)
         .unwrap();
     run_on_one_thread(async {
-        let (mut service, id, fork) = (TestServer::with_ingest(log, |_| ()).await, new_id(), new_id());
+        let (mut service, id, fork) = (TestServer::with_ingest(log, enable_status).await, new_id(), new_id());
         let stop = async |service: &TestServer| {
             set_down.send_replace(true);
             let (mut pusher, mut compactor) = (service.client.clone(), service.client.clone());
@@ -182,6 +191,7 @@ fn writes_cancelled_during_postgres_outage_are_dropped() {
                 })),
             );
             assert!(matches!(results, (Err(_), Err(_), Err(_), Err(_))), "{results:?}");
+            deleter.submit(v1::SubmitRequest::default()).await.unwrap_err();
         };
         let written = abandon_writes(&mut service, &id, stop, || set_down.send(false).unwrap()).await;
         assert_eq!(written, ["before", "after"]);

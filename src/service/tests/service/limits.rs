@@ -183,22 +183,23 @@ async fn abusive_clients_stay_within_budget(divisor: usize) {
         ClientOptions::new().token(TOKEN).deadline(3 * TIMEOUT).connect(&format!("http://{address}")).unwrap()
     };
     let pull = fill(&connect(), 30 / divisor);
+    // Among the other abusers, this push may be rejected before it is read.
+    let empty_records = Bytes::from([0x12, 0].repeat(39 * unit / 2));
+    let (_, result) = RawClient::call_once(address, PUSH, empty_records.clone()).await;
+    assert_rejected(result, Code::ResourceExhausted, "use smaller batches");
 
     let silent = tokio::spawn(flood(address, 4_096 / divisor));
     let mut abusers = JoinSet::new();
-    for method in [HEALTH, PUSH] {
-        abusers.spawn(async move {
-            let (mut client, _) = RawClient::call_once(address, method, Bytes::new()).await;
-            let message = Bytes::from(vec![0; 4 * unit - 1]);
-            // The pushes leave part of the budget to the other abusers.
-            for _ in 0..if method == HEALTH { 256 } else { 2 } {
-                let _ = client.send(method, message.clone(), 4 * unit).await;
-            }
-            client
-        });
-    }
-    let empty_records = Bytes::from([0x12, 0].repeat(39 * unit / 2));
-    for (method, message, count) in [(PUSH, empty_records, 1), (PULL, pull, 40), (SNAPSHOT, Bytes::new(), 20)]
+    let send_unfinished = move |method| async move {
+        let (mut client, _) = RawClient::call_once(address, method, Bytes::new()).await;
+        for message in vec![Bytes::from(vec![0; 4 * unit - 1]); 256] {
+            let _ = client.send(method, message, 4 * unit).await;
+        }
+        client
+    };
+    abusers.spawn(send_unfinished(HEALTH));
+    for (method, message, count) in
+        [(PUSH, empty_records, 1), (PULL, pull.clone(), 40), (SNAPSHOT, Bytes::new(), 20)]
     {
         for message in vec![message; count] {
             abusers.spawn(async move { RawClient::call_once(address, method, message).await.0 });
@@ -225,6 +226,14 @@ async fn abusive_clients_stay_within_budget(divisor: usize) {
     };
     spawn_blocking(ordinary_client).await.unwrap();
     let _connections = (silent.await.unwrap(), abusers.join_all().await, producers.join_all().await);
+    // Concurrent pulls crowd each other out, so repeat them one at a time until the budget is full.
+    let mut readers = Vec::new();
+    while readers.len() < 40
+        && let (reader, Ok(())) = RawClient::call_once(address, PULL, pull.clone()).await
+    {
+        readers.push(reader);
+    }
+    let _writer = send_unfinished(PUSH).await;
     spawn_blocking(ordinary_client).await.unwrap();
     check_health(address).await;
 
@@ -282,6 +291,7 @@ async fn stalled_clients_time_out() {
         let _ = timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await.unwrap();
     }
     testkit::wait_until("the snapshot is removed", || snapshot_count(&log) == 0);
+    wait_for_metric(service.status_address.unwrap(), "reserved_memory_bytes", 0);
     drop(writer);
     service.shutdown().await;
 }
