@@ -16,14 +16,43 @@ use stratalog_proto::v1::SnapshotRequest;
 
 use crate::rpc::{RpcClient, backoff, describe, is_transport_error};
 
+const EXTENSION_PREFIX: &str = "received-";
+
 /// Downloads the files and takes a local snapshot of them, which verifies them before `target` is replaced.
 pub(crate) fn fetch(rpc: &Arc<RpcClient>, target: &Path) -> Result<SnapshotReport> {
     let download_dir = create_download_directory(target)?;
+    // The lock marks the download as active. Without support for locks, no download counts as abandoned.
+    let _lock = lock(&download_dir);
     let (client, path) = (Arc::clone(rpc), download_dir.clone());
     let result = rpc.runtime.run(async move { download(&client, &path).await }).flatten();
     let report = result.and_then(|()| Ok(Log::open_read_only(&download_dir)?.snapshot(target)?));
     let _ = fs::remove_dir_all(&download_dir);
-    report
+    // The files that the snapshot shares with the download were written too.
+    let mut report = report?;
+    report.written_bytes = report.bytes;
+    Ok(report)
+}
+
+fn lock(directory: &Path) -> Option<File> {
+    File::open(directory).ok().filter(|file| file.try_lock().is_ok())
+}
+
+/// Removes the downloads of killed processes whose paths differ from `path` only in the random suffix.
+fn remove_abandoned(path: &Path) {
+    let Ok(path) = std::path::absolute(path) else { return };
+    let Some(Ok(entries)) = path.parent().map(fs::read_dir) else { return };
+    for entry in entries.flatten() {
+        let other = entry.path();
+        let suffix =
+            other.extension().and_then(|extension| extension.to_str()?.strip_prefix(EXTENSION_PREFIX));
+        if other.file_stem() == path.file_stem()
+            && suffix.is_some_and(|suffix| suffix.len() == 16 && u64::from_str_radix(suffix, 16).is_ok())
+            && entry.file_type().is_ok_and(|kind| kind.is_dir())
+            && let Some(_lock) = lock(&other)
+        {
+            let _ = fs::remove_dir_all(&other);
+        }
+    }
 }
 
 /// Creates a private directory next to `target`, so that its files can be linked rather than copied.
@@ -31,8 +60,11 @@ pub(crate) fn fetch(rpc: &Arc<RpcClient>, target: &Path) -> Result<SnapshotRepor
 /// Falls back to the system's temporary directory if `target` exists but its parent is not writable.
 fn create_download_directory(target: &Path) -> Result<PathBuf> {
     let mut name = target.file_name().unwrap_or_default().to_owned();
-    name.push(format!(".received-{:016x}", uuid::Uuid::new_v4().as_u64_pair().1));
-    let create = |path: &Path| DirBuilder::new().mode(0o700).create(path);
+    name.push(format!(".{EXTENSION_PREFIX}{:016x}", uuid::Uuid::new_v4().as_u64_pair().1));
+    let create = |path: &Path| {
+        remove_abandoned(path);
+        DirBuilder::new().mode(0o700).create(path)
+    };
     let is_denied = |error: &io::Error| {
         matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem)
     };

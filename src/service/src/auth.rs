@@ -40,7 +40,7 @@ impl Role {
                 | "GetAllCollectionInfoToCompact"
                 | "InspectDirtyLog"
                 | "InspectLogState" => Role::Read,
-                "PushLogs" | "ForkLogs" | "UpdateCollectionLogOffset" => Role::Write,
+                "PushLogs" | "ForkLogs" => Role::Write,
                 _ => Role::Admin,
             },
             _ => Role::Admin,
@@ -162,13 +162,13 @@ impl Credentials {
         self.loaded.borrow().tls.clone()
     }
 
-    /// Checks that an `authorization` header grants the `required` role.
-    pub(crate) fn check(&self, header: Option<&HeaderValue>, required: Role) -> Result<(), Status> {
-        let Some(tokens) = &self.loaded.borrow().tokens else { return Ok(()) };
+    /// Checks that an `authorization` header grants the `required` role, and returns the token's role.
+    pub(crate) fn check(&self, header: Option<&HeaderValue>, required: Role) -> Result<Role, Status> {
+        let Some(tokens) = &self.loaded.borrow().tokens else { return Ok(Role::Admin) };
         let header = header.ok_or_else(|| Status::unauthenticated("missing bearer token"))?;
         match tokens.iter().find(|token| token.matches(header.as_bytes())) {
             None => Err(Status::unauthenticated("invalid bearer token")),
-            Some(token) if token.role >= required => Ok(()),
+            Some(token) if token.role >= required => Ok(token.role),
             Some(token) => Err(Status::permission_denied(format!(
                 "this request requires {} rights, but the token has {} rights",
                 required.name(),

@@ -281,7 +281,8 @@ impl Config {
             ("limits.compact_after_seconds", limits.compact_after_seconds, 0, 1 << 32),
             ("retention.compacted_seconds", self.retention.compacted_seconds, 0, 1 << 32),
             ("retention.deleted_seconds", self.retention.deleted_seconds, 0, 1 << 32),
-            ("retention.producer_seconds", self.retention.producer_seconds, 1, 1 << 32),
+            // The minimum outlasts the retries of a client with the default deadline.
+            ("retention.producer_seconds", self.retention.producer_seconds, 120, 1 << 32),
             (
                 "retention.up_to_cursors.max_age_seconds",
                 self.retention.up_to_cursors.max_age_seconds,

@@ -13,6 +13,7 @@ use stratalog::{Batch, Cursor, Error as LogError, Location, Log, LogOffset, Stre
 use tracing::warn;
 
 use crate::markers;
+use crate::server::producers::is_clock_cursor;
 
 /// Limits on each batch of copied records.
 const BATCH_RECORDS: usize = 10_000;
@@ -174,8 +175,7 @@ impl Collection {
         let mut all: Collections =
             listed.map(|info| (info.id, new(info.id, info.name, info.status.log_offsets))).collect();
         // The clock that expires producers consists of SeqIds, which mean nothing in another log.
-        for cursor in status.cursors.into_iter().filter(|cursor| !cursor.name.starts_with("producer-clock:"))
-        {
+        for cursor in status.cursors.into_iter().filter(|cursor| !is_clock_cursor(&cursor.name)) {
             let id = cursor.stream;
             all.entry(id).or_insert_with(|| new(id, None, LogOffset(1)..LogOffset(1))).cursors.push(cursor);
         }

@@ -19,11 +19,14 @@ use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
+use tracing::{field, info};
 
 use self::idempotency::IdempotencyCache;
+use crate::auth::Role;
 use crate::error::{RpcError, RpcResult, invalid_argument};
 use crate::limits::CallResources;
-use crate::markers::{MAX_POSITION, Markers};
+use crate::markers::{MAX_POSITION, Markers, is_chroma_cursor};
+use crate::server::producers::is_clock_cursor;
 use crate::state::State;
 use crate::v1::locate_request::At;
 use crate::v1::*;
@@ -206,6 +209,7 @@ impl ingest_server::Ingest for IngestService {
     }
 
     async fn advance_cursor(&self, request: Request<MoveCursorRequest>) -> Reply<Cursor> {
+        authorize_cursor(&request, &request.get_ref().name)?;
         self.handle(request, |state, request| {
             let id = touch_collection(state, &request.collection)?;
             Ok(state.ingest.advance_cursor(id, &request.name, SeqId(request.seq_id))?.into())
@@ -214,6 +218,7 @@ impl ingest_server::Ingest for IngestService {
     }
 
     async fn rollback_cursor(&self, request: Request<MoveCursorRequest>) -> Reply<Cursor> {
+        authorize_cursor(&request, &request.get_ref().name)?;
         self.handle_once(request, |state, request| {
             let id = touch_collection(state, &request.collection)?;
             Ok(state.ingest.rollback_cursor(id, &request.name, SeqId(request.seq_id))?.into())
@@ -222,6 +227,7 @@ impl ingest_server::Ingest for IngestService {
     }
 
     async fn drop_cursor(&self, request: Request<DropCursorRequest>) -> Reply<DropCursorResponse> {
+        authorize_cursor(&request, &request.get_ref().name)?;
         self.handle_once(request, |state, request| {
             let id = touch_collection(state, &request.collection)?;
             Ok(DropCursorResponse { existed: state.ingest.drop_cursor(id, &request.name)? })
@@ -276,7 +282,9 @@ impl ingest_server::Ingest for IngestService {
                 .max_stream_bytes(request.max_collection_bytes)
                 .max_log_bytes(request.max_log_bytes);
             let id = parse_optional_collection(&request.collection)?;
-            Ok(ApplyRetentionResponse { purged_records: state.ingest.apply_retention(&retention, id)? })
+            let purged_records = state.ingest.apply_retention(&retention, id)?;
+            info!(collection = id.map(field::display), purged_records, "a client purged by age or size");
+            Ok(ApplyRetentionResponse { purged_records })
         })
         .await
     }
@@ -340,6 +348,16 @@ fn to_status(state: &State, error: RpcError) -> Status {
             stratalog_proto::status::to_status(&error)
         }
     }
+}
+
+/// Reserves the service's own cursors for admins, because they trigger purges and the expiry of producers.
+fn authorize_cursor<T>(request: &Request<T>, name: &str) -> Result<(), Status> {
+    let is_reserved = is_chroma_cursor(name) || is_clock_cursor(name);
+    if is_reserved && request.extensions().get::<Role>() != Some(&Role::Admin) {
+        let message = format!("cursor \"{name:.128}\" is reserved; changing it requires admin rights");
+        return Err(Status::permission_denied(message));
+    }
+    Ok(())
 }
 
 fn parse_collection(id: &str) -> Result<StreamId, Status> {

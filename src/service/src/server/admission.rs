@@ -76,9 +76,9 @@ impl Admission {
         Arc::new(Admission { state, peers, methods, credentials, warnings: Throttle::default() })
     }
 
-    async fn run(self: Arc<Self>, request: Request, next: Next) -> Result<Response, Status> {
+    async fn run(self: Arc<Self>, mut request: Request, next: Next) -> Result<Response, Status> {
         let gauge = self.state.metrics.track_request();
-        let call = Arc::new(self.admit(&request)?);
+        let call = Arc::new(self.admit(&mut request)?);
         let (head, body) = request.into_parts();
         let request = Request::from_parts(head, RequestBody::limit(body, Arc::clone(&call)).await?);
         call.resources.set_slot(call.method.acquire_slot().await?);
@@ -88,18 +88,20 @@ impl Admission {
         Ok(response.map(|body| ResponseBody::limit(body, call, gauge)))
     }
 
-    /// Decides from the headers whether a call may proceed.
-    fn admit(self: Arc<Self>, request: &Request) -> Result<Call, Status> {
+    /// Decides from the headers whether a call may proceed, and adds its [`Role`] to the extensions.
+    fn admit(self: Arc<Self>, request: &mut Request) -> Result<Call, Status> {
         let peer: &Arc<Peer> = request.extensions().get().ok_or_else(|| internal("unknown connection"))?;
         let (path, authorization) = (request.uri().path(), request.headers().get(AUTHORIZATION));
         let method = self.methods.get(path).ok_or_else(|| Status::unimplemented("unknown method"))?;
+        let mut granted = None;
         if let Some(role) = method.role {
-            self.credentials.check(authorization, role).inspect_err(|status| {
+            let role = self.credentials.check(authorization, role).inspect_err(|status| {
                 if let Some(suppressed) = self.warnings.admit() {
                     let reason = status.message();
                     warn!(peer = %peer.address, method = path, suppressed, "access denied: {reason}");
                 }
             })?;
+            granted = Some(role);
             self.peers.establish(peer)?;
             self.state.instance.admit(request.headers())?;
         }
@@ -112,6 +114,9 @@ impl Admission {
             None
         };
         let (resources, authorization) = (CallResources::default(), authorization.cloned());
+        if let Some(role) = granted {
+            request.extensions_mut().insert(role);
+        }
         Ok(Call { method, resources, guard, authorization, _overhead: overhead, admission: self })
     }
 }

@@ -21,6 +21,10 @@ const SMALL_TABLE: u64 = 256;
 /// Expiring producers rewrites their table, so each multiple of this size delays a scan by one tick.
 const ENTRIES_PER_TICK: u64 = 1 << 16;
 
+pub(crate) fn is_clock_cursor(name: &str) -> bool {
+    name.starts_with(PREFIX)
+}
+
 #[derive(Debug)]
 pub(super) struct IdleProducers {
     log: Log,

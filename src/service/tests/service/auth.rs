@@ -130,7 +130,7 @@ async fn every_method_enforces_its_role() {
     .await;
     let (main, chroma) = (channel(service.address), channel(service.chroma_address.unwrap()));
     let reads = ["Get", "Inspect", "List", "Locate", "Pull", "Read", "Scout", "Subscribe", "Verify", "Watch"];
-    let writes = ["Cursor", "Fork", "Name", "Push", "Submit", "Update"];
+    let writes = ["Cursor", "Fork", "Name", "Push", "Submit"];
     for path in methods() {
         let is_any = |names: &[&str]| names.iter().any(|name| path.contains(name));
         let code = async |channel, token| {
@@ -147,6 +147,30 @@ async fn every_method_enforces_its_role() {
         let expected =
             if path.starts_with("/chroma.") { code(&main, "a").await } else { Some(Code::Unimplemented) };
         assert_eq!(code(&chroma, "x").await, expected, "{path}");
+    }
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reserved_cursors_require_admin_rights() {
+    let file = temp_file("write w\nadmin a\n");
+    let service = TestServer::with_config(|config| config.token_file = Some(file.path().to_owned())).await;
+    let id = StreamId::from_u128(1);
+    service.ingest.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
+    let (owner, timer) = (format!("chroma:{id}"), format!("chroma-compacted:{id}:{}", u64::MAX));
+    for token in ["w", "a"] {
+        let client =
+            ClientOptions::new().token(token).connect(&format!("http://{}", service.address)).unwrap();
+        for name in ["index", "compaction", "producer-clock:1", &owner, &timer] {
+            for error in [
+                client.advance_cursor(id, name, SeqId(1)).err(),
+                client.rollback_cursor(id, name, SeqId(0)).err(),
+                client.drop_cursor(id, name).err(),
+            ] {
+                assert_eq!(error.is_none(), token == "a" || name == "index", "{token} {name}: {error:?}");
+                assert!(error.is_none_or(|error| error.to_string().contains("requires admin rights")));
+            }
+        }
     }
     service.shutdown().await;
 }

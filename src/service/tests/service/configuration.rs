@@ -95,6 +95,7 @@ fn invalid_settings_are_explained() {
         ("[limits]\nmax_concurrent_requests = -1", "requests"),
         ("[limits]\nmax_message_bytes = 0", "expected 65536 to"),
         ("[limits]\nmax_memory_bytes = 100_000_000", "six times limits.max_message_bytes"),
+        ("[retention]\nproducer_seconds = 10", "expected 120 to"),
         ("[tls]\nkey = \"a\"", "certificate"),
     ];
     for (text, expected) in cases {
@@ -149,7 +150,7 @@ fn defaults_match_documentation() {
             count += 1;
         }
     }
-    assert_eq!(count, 17);
+    assert_eq!(count, 22);
 }
 
 #[test]

@@ -218,3 +218,24 @@ async fn blocking_wait_ignores_cooperative_budget() {
     drop(client);
     service.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_removes_only_abandoned_downloads() {
+    let (log, parent) = (TestLog::directory_only(), tempfile::tempdir().unwrap());
+    let service = TestServer::with_log(&log, |_| ()).await;
+    service.ingest_client().await.submit(submit_request(&new_id(), 0..10)).await.unwrap();
+    let paths = [
+        "a.b.received-00000000000000a1",
+        "a.b.received-00000000000000a2",
+        "a.c.received-00000000000000a3",
+        "a.b.received-2024",
+    ]
+    .map(|name| parent.path().join(name));
+    paths.iter().for_each(|path| std::fs::create_dir_all(path.join("data")).unwrap());
+    let active = std::fs::File::open(&paths[1]).unwrap();
+    active.lock().unwrap();
+    let report = connect(service.address).snapshot(&parent.path().join("a.b")).unwrap();
+    assert_eq!(report.written_bytes, report.bytes);
+    assert_eq!(paths.map(|path| path.exists()), [false, true, true, true]);
+    service.shutdown().await;
+}
