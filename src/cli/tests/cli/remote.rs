@@ -192,6 +192,37 @@ fn ingest_stops_at_rejected_batch() {
 }
 
 #[test]
+fn unacknowledged_batch_is_not_repeated_after_its_producer_expires() {
+    for was_written in [false, true] {
+        let (tmp, log) = (TestDir::new(), Ingest::ephemeral().unwrap());
+        let service = Service::with(log.clone(), Config::default());
+        let (url, file) = (&service.url, tmp.file("input", &numbered(0..3)));
+        let ingest = |flags: &[&str]| {
+            let mut command = stratalog();
+            command.args(["ingest", &file, "--log", url]).args(flags);
+            CliOutput::from(command.env("XDG_STATE_HOME", tmp.path("state")).output().unwrap())
+        };
+        ingest(&[]).success();
+        run_with(&format!("ingest --log {url}"), &numbered(3..4)).success();
+        // Recreate the state from before the first acknowledgement.
+        let directory = tmp.path("state/stratalog").read_dir().unwrap().next().unwrap().unwrap();
+        let path = directory.path().join("ingest.resume");
+        let mut state: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        state["runs"][0]["complete"] = false.into();
+        state["runs"][0]["acknowledged"] = 0.into();
+        if !was_written {
+            state["runs"][0]["sessions"][0]["after_seq_id"] = 3.into();
+        }
+        std::fs::write(path, state.to_string()).unwrap();
+        log.log().unwrap().forget_producers(stratalog::SeqId(4)).unwrap();
+
+        let output = ingest(&["--resume"]);
+        assert_eq!(output.stderr.contains("may have been written"), was_written, "{}", output.stderr);
+        assert_eq!(log_ids(url).len(), if was_written { 4 } else { 7 });
+    }
+}
+
+#[test]
 fn full_disk_is_freed_without_restart() {
     let disk = SimulatedStorage::new(1);
     disk.set_capacity(Some(2 << 20));

@@ -17,6 +17,7 @@ use crate::collection::{self, Names};
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, quantity};
 use crate::output;
+use crate::reader::{RecordReader, Start};
 
 /// The point at which an ingest starts writing.
 pub(super) struct StartPoint {
@@ -107,7 +108,15 @@ pub(super) fn find_start(
         if previous.acknowledged > 0 {
             return Err(missing_run_error(&previous, previous.acknowledged));
         }
-        check_new_run(&runs, &current, chunks, encoder)?;
+        if let Some(stream) = check_new_run(&runs, &current, chunks, encoder)?
+            && may_have_first_record(log, &previous, stream)?
+        {
+            let message = format!(
+                "the first batch of {} may have been written, but the log no longer has its producer ID",
+                previous.input_list()
+            );
+            return Err(unknown_progress_error(message));
+        }
         return Ok(StartPoint::new(current));
     };
     let ingested = InputPosition::record_count(sequence);
@@ -139,6 +148,26 @@ pub(super) fn find_start(
 /// Returns whether a run has written any records.
 fn has_records(log: &Ingest, run: &Run) -> Result<bool, CliError> {
     Ok(run.complete || run.acknowledged > 0 || log.last_sequence(run.producer())?.is_some())
+}
+
+/// Returns whether `stream` may have received the first record of a run that saw no acknowledgement.
+fn may_have_first_record(log: &Ingest, run: &Run, stream: StreamId) -> Result<bool, CliError> {
+    let after = run.sessions.first().map_or(0, |session| session.after_seq_id);
+    let status = log.collection(stream)?;
+    if status.newest_seq_id.0 <= after {
+        return Ok(false);
+    }
+    if status.purged.is_some_and(|point| point.seq_id.0 > after) {
+        return Ok(true);
+    }
+    let start = Start::SeqId(SeqId(after + 1));
+    let mut reader = RecordReader::open(log, Some(stream), start, Some(status.newest_seq_id))?;
+    while let Some(record) = reader.next_record()? {
+        if RecordsChecksum::single(stream, &record.payload) == run.first_checksum {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Checks that none of `runs` has loaded an input of `current`. Returns the stream of the first record.
@@ -198,6 +227,10 @@ fn missing_run_error(run: &Run, acknowledged: u64) -> CliError {
         count(acknowledged),
         run.input_list()
     );
+    unknown_progress_error(message)
+}
+
+fn unknown_progress_error(message: String) -> CliError {
     CliError::failed(message)
         .suggest("cat", "shows the records in the log")
         .help("--forget-interrupted ingests the entire input again")
