@@ -83,7 +83,7 @@ impl TestLog {
         let status = if let Some((from, to)) = self.schema.as_ref().zip(target.schema.as_ref()) {
             // Opening the log creates its tables.
             target.open().close().unwrap();
-            let tables = ["log", "collections", "batches", "cursors", "calls"];
+            let tables = ["shard", "collections", "batches", "cursors", "requests"];
             let copy =
                 |table| format!("delete from {to}.{table}; insert into {to}.{table} table {from}.{table};");
             let psql = PathBuf::from(std::env::var("TEST_POSTGRES_BIN").unwrap_or_default()).join("psql");

@@ -628,3 +628,20 @@ fn corrupt_gap_record_does_not_discredit_checkpoints() {
     let streams = open(&storage).unwrap().streams().unwrap();
     assert_eq!(streams.iter().map(|stats| stats.last_log_offset.0).collect::<Vec<_>>(), [49, 49]);
 }
+
+#[test]
+fn repair_takes_no_stream_or_offset_from_a_corrupt_fork_record() {
+    let (storage, fork) = forked_log();
+    let state = |log: &Log| {
+        let ends = log.streams().unwrap().into_iter().map(|stats| stats.last_log_offset);
+        let records = read_stream(log, stream(FORK)).0.into_iter().map(|(seq, _)| seq);
+        (ends.collect::<Vec<_>>(), records.collect::<Vec<_>>())
+    };
+    let expected = state(&open(&storage.copy().unwrap()).unwrap());
+    let frame = frames(&storage).into_iter().find(|frame| frame.seq_ids.contains(&fork)).unwrap();
+    for position in frame.records[0].clone().step_by(4) {
+        let copy = storage.copy().unwrap();
+        flip_bit(&copy, &frame.file, position * 8 + 6);
+        assert_eq!(state(&repair_and_open(&copy, "the fork")), expected, "byte {position}");
+    }
+}

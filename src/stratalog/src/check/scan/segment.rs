@@ -369,15 +369,17 @@ impl<'a> SegmentScan<'a> {
             let seq = header.first_seq + u64::from(index);
             let control = Control::decode_at(bytes, seq);
             after_gap |= declared_gap(header, control.as_ref().ok()).is_some();
-            if after_gap
-                && !frame.is_record_corrupt(index)
-                && let Ok(Control::Purge { stream, upto }) = &control
-            {
-                self.result.streams.continue_at(stream, *upto);
-            }
-            if let Ok(Control::Fork(fork)) = &control {
-                let upto = Point { seq, log_offset: fork.upto.log_offset };
-                self.result.streams.continue_at(&fork.stream, upto);
+            match &control {
+                // A corrupt record could name any stream and offset.
+                _ if frame.is_record_corrupt(index) => {}
+                Ok(Control::Purge { stream, upto }) if after_gap => {
+                    self.result.streams.continue_at(stream, *upto)
+                }
+                Ok(Control::Fork(fork)) => {
+                    let upto = Point { seq, log_offset: fork.upto.log_offset };
+                    self.result.streams.continue_at(&fork.stream, upto);
+                }
+                _ => {}
             }
             match control {
                 Ok(control) if !frame.is_record_corrupt(index) && self.result.contradicts(&control) => {
