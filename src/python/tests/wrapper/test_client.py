@@ -81,6 +81,17 @@ def test_databases_are_separate(stock, log):
     assert stock.get_collection("main").get()["ids"] == ["b"]
 
 
+def test_backlog_of_other_tenants_is_recovered(stock, ingest):
+    stock._admin_client.create_tenant("acme")
+    stock._admin_client.create_database("other", "acme")
+    with wrap(stock, ingest, apply=False) as client:
+        client.set_tenant("acme", "other")
+        client.create_collection("main").add("a", [1])
+    wrap(stock, ingest).close()
+    stock.set_tenant("acme", "other")
+    assert stock.get_collection("main").count() == 1
+
+
 def test_rejected_writes_are_kept_and_reported_once(stock, ingest):
     with wrap(stock, ingest) as client:
         good, resized, removed = map(client.create_collection, ["good", "resized", "removed"])

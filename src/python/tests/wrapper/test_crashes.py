@@ -12,10 +12,12 @@ import pytest
 import stratalog
 from stratalog.chroma.wrapper import progress
 from stratalog.chroma.wrapper.database import Database
+from stratalog.chroma.wrapper.streams import Stream
 from stratalog.errors import InvalidArgumentError, LockedError, RetryError
 
 from ..conftest import service
 from .conftest import PROCESSES, TIMEOUT, kill, persistent, rebuild, wait_until, wrap
+from .test_client import WRITES
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
 
@@ -207,6 +209,43 @@ def test_paused_applier_is_not_overtaken(ending, server, log, spawn):
             if elsewhere:
                 wrap(server.client, url, takeover_after=0.1).close()
         assert server.client.get_collection("main").get()["metadatas"] == [{"version": 2, "first": True}]
+
+
+def test_restart_in_another_container_resumes_with_default_options(server, log, spawn):
+    with service(log) as url:
+        first = spawn(pause_before_request, server.port, url, True)
+        wait_until(lambda: is_stopped(first))
+        kill(first)
+        with wrap(server.client, url) as client:
+            client._session()._progress._changed_at -= 20  # Saves waiting for the heartbeats.
+            assert client.get_collection("main").count() == 1
+
+
+@pytest.mark.parametrize("purged", [False, True])
+def test_late_request_is_repaired_or_reported(purged, server, log, spawn):
+    with service(log) as url, stratalog.connect(url) as ingest:
+        first = spawn(pause_before_request, server.port, url, True)
+        wait_until(lambda: is_stopped(first))
+        with wrap(server.client, ingest, takeover_after=0) as second:
+            second.get_collection("main").upsert("a", [1, 2], {"version": 2})
+            applied = second.flush()
+        if purged:
+            Stream(ingest, WRITES).purge(applied)
+        os.kill(first.pid, signal.SIGCONT)
+        first.join(TIMEOUT)
+        with wrap(server.client, ingest) as client:
+            reported = [letter.record["id"] for letter in client.dead_letters()]
+            version = client.get_collection("main").get()["metadatas"][0]["version"]
+        assert (first.exitcode, reported, version) == ((1, ["a"], 1) if purged else (0, [], 2))
+
+
+def test_lock_owner_sends_heartbeats(monkeypatch):
+    monkeypatch.setattr(progress, "HEARTBEAT_SECONDS", 0.01)
+    with stratalog.Ingest.ephemeral() as log:
+        stream = Stream(log, "progress")
+        with progress.Progress(stream).lock(TIMEOUT):
+            wait_until(lambda: stream.positions().next_offset > 5)
+        assert progress.Progress(stream).state.owner is None
 
 
 def write_to_embedded_database(path, url):

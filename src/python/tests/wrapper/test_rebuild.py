@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 from chromadb import Schema, StringInvertedIndexConfig
 from chromadb.errors import ChromaError
-from stratalog.chroma import IncompleteHistoryError
+from stratalog.chroma import IncompleteHistoryError, RejectedError
 from stratalog.chroma.wrapper.applier import Applier
 from stratalog.chroma.wrapper.database import Database
+from stratalog.chroma.wrapper.streams import Streams
 from stratalog.errors import ConflictError, InvalidArgumentError, RetryError
 
 from .conftest import persistent, rebuild, wrap
@@ -43,6 +44,29 @@ def test_rebuild_after_index_is_truncated(tmp_path, log, fresh, capsys):
     assert "100%" in capsys.readouterr().err
     assert contents(fresh) == expected
     assert fresh.get_collection("main").query(vectors[3], n_results=1)["ids"] == [["3"]]
+
+
+@pytest.mark.parametrize("had_history", [False, True])
+def test_damaged_collection_does_not_block_others(had_history, tmp_path, log, fresh, monkeypatch):
+    monkeypatch.setattr("stratalog.chroma.wrapper.applier.DAMAGE_GRACE_SECONDS", 0.1)
+    with persistent(tmp_path / "chroma") as stock, wrap(stock, log, history=had_history) as client:
+        bad = client.create_collection("bad", configuration={"hnsw": {"sync_threshold": 2}})
+        bad.add(list("abc"), np.eye(3))
+    os.truncate(*tmp_path.glob("chroma/*/index_metadata.pickle"), 10)
+    with persistent(tmp_path / "chroma") as stock, wrap(stock, log, history=True) as client:
+        bad, good = client.get_collection("bad"), client.create_collection("good")
+        bad.add("d", [1, 2, 3])
+        good.add("a", [1])
+        assert good.count() == 1
+        with pytest.raises(RejectedError, match="hnsw"):
+            client.flush()
+        with pytest.raises(ChromaError, match="hnsw"):
+            bad.add("e", [1, 2, 3])
+    if had_history:
+        assert rebuild(fresh, log).collections == {"bad": 4, "good": 1}
+    else:
+        with pytest.raises(IncompleteHistoryError, match="'bad'"):
+            rebuild(fresh, log)
 
 
 def test_configuration_is_restored(stock, server, log):
@@ -112,6 +136,10 @@ def test_incomplete_history_is_refused(stock, fresh, ingest, monkeypatch):
     assert_refused("purged")
     wrap(stock, ingest, resync=True).close()
     assert rebuild(fresh, ingest).collections == {"main": 2}
+    catalog = Streams.of(ingest, stock.tenant, stock.database).catalog
+    catalog.purge(catalog.positions().newest)
+    fresh.reset()
+    assert_refused("catalog was purged")
 
 
 def test_change_without_log_requires_resync(stock, fresh, log):

@@ -15,16 +15,19 @@ from ..._native import LogRecord, Records
 from ...errors import ClosedError, ConflictError, Error, InvalidArgumentError, PermanentError, RetryError
 from ...ingest import Subscription
 from ...records import OperationRecord
-from .batching import Request, steps
+from .batching import INSERTS, Request, steps
 from .binding import Binding
 from .catalog import Base, Catalog
-from .database import Database, is_rejection
+from .checkpoint import Checkpoint
+from .database import Database, is_damage, is_rejection
 from .dead_letters import DeadLetters
 from .options import Options
 from .progress import Progress
-from .streams import Streams
+from .streams import Streams, split_id
 
 COPY_PAGE = 500
+DAMAGE_GRACE_SECONDS = 10.0
+"""How long an unreadable index may hold up the writes to other collections."""
 EMBEDDED_PURGE_DELAY = 1.0
 SERVER_PURGE_DELAY = 300.0
 """A client cannot sync a server's files. By default, Linux starts writing them back within 35 seconds."""
@@ -54,6 +57,16 @@ class Applier:
         self._options = options
         self._restart_lock = threading.Lock()
         self._checked_at = time.monotonic()
+        self._damaged_since: dict[str, float] = {}
+        self._unconfirmed: Request | None = None
+        """The last request, until it is known to have ended while this client held the lock."""
+        self._checkpoint = None
+        if database.directory:
+            self._checkpoint = Checkpoint(database.directory, streams.writes, progress)
+            with self._turn():
+                self._checkpoint.recover(catalog.history and options.history is not False, options.resync)
+                database.sync()
+                progress.save(checkpoint_id=self._checkpoint.id)
         self._subscription = self._subscribe()
 
     def wait_for(self, seq_id: int, timeout: float) -> None:
@@ -72,6 +85,25 @@ class Applier:
 
     def stop(self) -> None:
         self._subscription.unsubscribe()
+
+    def check_index(self, key: str) -> None:
+        """Raise Chroma's error if a write to the collection would only become a dead letter."""
+        if self._is_abandoned(key):
+            self._database.check_index(self._binding.id(key))
+            self._damaged_since.pop(key, None)
+
+    def repair(self) -> None:
+        """Undo the effect of a request that may have reached Chroma after another applier took over."""
+        if self._unconfirmed and not self._progress.wait_unlocked(self._options.timeout):
+            raise RetryError("Chroma has not responded to this client's last request")
+        if self._unconfirmed is None:
+            return
+        with self._turn():
+            if (late := self._unconfirmed) and not self._replay_from(late):
+                message = "ConflictError: a paused applier may have repeated this write after later ones"
+                for record in late.records:
+                    self._dead_letters.add(record, message)
+            self._unconfirmed = None
 
     def copy(self, key: str) -> None:
         """Start a collection's history with a copy of the records that Chroma has."""
@@ -98,6 +130,45 @@ class Applier:
                 self._progress.save()  # Tells waiting clients that the lock's owner is making progress.
             base = Base(position=self._progress.state.position, after=after, last=last)
             self._catalog.update(key, lambda entry: entry._replace(base=base))
+
+    def _replay_from(self, late: Request) -> bool:
+        """Repeat a request and the later writes to its IDs. Returns whether that restored their state."""
+        writes, first, position = self._streams.writes, late.records[0], self._progress.state.position
+        starts = {record.id: record.seq_id for record in late.records}
+        if position <= first.seq_id:
+            return True
+        if writes.positions().purged >= first.seq_id:
+            return False
+
+        def affected() -> Iterator[LogRecord]:
+            for batch in writes.batches(first.seq_id - 1, position):
+                for record in batch:
+                    is_filter = split_id(record) == (late.key, None)
+                    if is_filter or record.seq_id >= starts.get(record.id, position + 1):
+                        yield record
+
+        # `Step` explains why a filter, or an update followed by an insert, cannot be repeated exactly.
+        exact = True
+        for record in affected():
+            if split_id(record)[1] is None:
+                return False
+            exact &= first.operation != "update" or record.operation not in INSERTS
+        try:
+            for step in steps(affected(), self._database.max_batch_size):
+                for request in step.requests:
+                    self._database.write(self._binding.id(late.key), request.records)
+                    self._progress.check_owner()
+        except Exception as error:
+            if isinstance(error, Error) or not (is_rejection(error) or is_damage(error)):
+                raise
+            return False
+        return exact
+
+    def _is_abandoned(self, key: str) -> bool:
+        """Return whether the collection's index is damaged and retrying would hold up other collections."""
+        if (since := self._damaged_since.get(key)) is None:
+            return False
+        return time.monotonic() - since >= DAMAGE_GRACE_SECONDS and len(self._catalog.existing()) > 1
 
     def _subscribe(self) -> Subscription:
         writes = self._streams.writes
@@ -143,6 +214,7 @@ class Applier:
             # The position is stored separately, so giving up on close does not acknowledge anything.
             with suppress(ClosedError):
                 if not self._progress.closing.is_set():
+                    self.repair()
                     self._apply(records)
         except PermanentError:
             self.error = None
@@ -172,13 +244,23 @@ class Applier:
         if entry is not None and entry.state == "deleted":
             return
         try:
-            if self.error is not None:
+            if self.error is not None or request.key in self._damaged_since:
                 # Chroma queues a write before it finds its index damaged, so retries would fill its disk.
-                self._database.collection(id).get(limit=1, include=["embeddings"])
+                self._database.check_index(id)
+                self._damaged_since.pop(request.key, None)
             self._progress.check_owner()
-            self._database.write(id, request.records)
+            self._unconfirmed = request
+            try:
+                self._database.write(id, request.records)
+            finally:
+                self._progress.check_owner()
+                self._unconfirmed = None
         except Exception as error:
-            if isinstance(error, Error) or not is_rejection(error):
+            if is_damage(error):
+                self._damaged_since.setdefault(request.key, time.monotonic())
+                if not self._is_abandoned(request.key):
+                    raise
+            elif isinstance(error, Error) or not is_rejection(error):
                 raise
             if isinstance(error, NotFoundError) and entry is not None:
                 self._catalog.refresh()
@@ -197,6 +279,10 @@ class Applier:
     def _advance(self, last: LogRecord, release: bool) -> None:
         state, now = self._progress.state, time.time()
         changes: dict[str, Any] = {"position": last.seq_id, "offset": last.log_offset}
+        if self._checkpoint:
+            self._checkpoint.save(last.seq_id, last.unix_micros)
+        else:
+            changes["checkpoint_id"] = None  # A server may be running on a formerly embedded database.
         if release:
             changes["owner"] = None
         if not self._catalog.history and now >= state.purge_time:

@@ -8,8 +8,9 @@ from chromadb.errors import ChromaError
 from chromadb.types import Collection as Model
 
 from ...errors import ConflictError
-from .catalog import Catalog
+from .catalog import Catalog, Rebuild
 from .database import Database
+from .options import Options
 from .progress import Progress
 
 ADVICE = (
@@ -21,25 +22,44 @@ ADVICE = (
 class Binding:
     """Maps catalog keys to Chroma's collection IDs, which differ from them after a rebuild."""
 
-    def __init__(self, database: Database, catalog: Catalog, progress: Progress, timeout: float) -> None:
+    def __init__(self, database: Database, catalog: Catalog, progress: Progress, options: Options) -> None:
         """If ``database`` is an up-to-date rebuild, this attaches the log to it."""
         self._database = database
         self._catalog = catalog
         self._progress = progress
         self._generation = progress.state.generation
-        self.verified = False
+        self.verified = options.resync
         catalog.refresh()
         present = database.models()
+        current = catalog.generations[self._generation]["ids"]
+        if options.resync and any(current.get(id, id) != id for id in present):
+            # This is a backup from before a rebuild, so its collections have their first IDs.
+            state, ids = progress.state, {id: id for id in present}
+            catalog.add_generation(
+                Rebuild(position=state.position, offset=state.offset, revision=catalog.revision, ids=ids)
+            )
         for index, rebuild in enumerate(catalog.generations):
             is_current = index > self._generation and rebuild["revision"] == catalog.revision
             if is_current and not present.keys().isdisjoint(rebuild["ids"].values()):
-                with progress.lock(timeout):
+                with progress.lock(options.timeout):
                     if progress.state.generation < index:
-                        position, offset = rebuild["position"], rebuild["offset"]
-                        progress.save(generation=index, position=position, offset=offset, purge_position=0)
+                        progress.save(
+                            generation=index,
+                            position=rebuild["position"],
+                            offset=rebuild["offset"],
+                            purge_position=0,
+                            checkpoint_id=None,
+                        )
                 self._generation = index
         self._ids = catalog.generations[self._generation]["ids"]
         self._keys = {id: key for key, id in self._ids.items()}
+        for id, model in present.items():
+            entry = catalog.entries.get(self.key(id))
+            if entry and entry.state == "deleted" and not options.resync:
+                raise ConflictError(
+                    f"the database is older than the log: it has the deleted collection {model.name!r}; "
+                    f"{ADVICE}"
+                )
 
     def id(self, key: str) -> str:
         return self._ids.get(key, key)

@@ -93,6 +93,10 @@ class Catalog:
             lambda: None if key in self.entries else {"key": key, "entry": Entry.of(model)._asdict()}
         )
 
+    def reset(self, key: str, model: Model) -> None:
+        """Discard what is known about a collection, including its history and any deletion."""
+        self._commit(lambda: {"key": key, "entry": Entry.of(model)._asdict()})
+
     def update(self, key: str, change: Callable[[Entry], Entry]) -> None:
         """Replace an entry atomically. ``change`` runs again if another client changes the catalog first."""
 

@@ -42,7 +42,7 @@ def wrap(
     max_backlog: int = 100_000,
     timeout: float = 30.0,
     apply: bool = True,
-    takeover_after: float | None = None,
+    takeover_after: float | None = 20.0,
     resync: bool = False,
 ) -> WrappedClient:
     """Return a Chroma client whose writes return once they are durable in ``log``.
@@ -61,9 +61,9 @@ def wrap(
             exceed it by one batch.
         timeout: A waiting call raises ``RetryError`` if nothing is applied for this many seconds.
         apply: Whether this client applies writes, or leaves that to another client of the same log.
-        takeover_after: After how many seconds to presume that an applier on another host or container has
-            died in the middle of a batch. Defaults to never, because a paused applier could resume and
-            overwrite newer data.
+        takeover_after: After how many seconds without a heartbeat to presume that an applier on another host
+            or container has died in the middle of a batch. Heartbeats are 2 seconds apart. ``None`` waits
+            indefinitely.
         resync: Whether to accept a database that was replaced, or changed by writes that bypassed the log.
 
     Raises:
@@ -124,6 +124,7 @@ class WrappedClient(Client):
                 resources.enter_context(lock_directory(directory))
             self._logged = LoggedServer(client, resources.enter_context(open_log(log)), options)
             self._server = cast(ServerAPI, self._logged)
+            self._logged.recover_others(self.tenant, self.database)
             self._session()
             self._resources = resources.pop_all()
         self._close_lock = threading.RLock()

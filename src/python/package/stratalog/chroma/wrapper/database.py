@@ -62,6 +62,12 @@ def is_rejection(error: Exception) -> bool:
     )
 
 
+def is_damage(error: Exception) -> bool:
+    """Return whether Chroma is running but cannot read a collection's vector index."""
+    symptoms = ("hnsw segment reader", "Error getting embedding")
+    return isinstance(error, errors.InternalError) and any(symptom in str(error) for symptom in symptoms)
+
+
 class Database:
     """One database of a Chroma instance."""
 
@@ -91,6 +97,10 @@ class Database:
         except Exception:
             return False
         return True
+
+    def check_index(self, id: str) -> None:
+        """Raise if Chroma cannot read the collection's vector index."""
+        self.collection(id).get(limit=1, include=["embeddings"])
 
     def write(self, id: str, records: Sequence[LogRecord]) -> None:
         """Send the records of one ``Request`` to the collection ``id``."""

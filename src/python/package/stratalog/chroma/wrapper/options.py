@@ -32,8 +32,8 @@ class Options:
         check_number("timeout", self.timeout)
         if self.takeover_after is not None:
             check_number("takeover_after", self.takeover_after)
-        if not self.apply and (self.resync or self.takeover_after is not None):
-            raise InvalidArgumentError("resync and takeover_after require apply=True")
+        if not self.apply and self.resync:
+            raise InvalidArgumentError("resync requires apply=True")
 
 
 def check_number(name: str, value: object, minimum: int = 0) -> None:

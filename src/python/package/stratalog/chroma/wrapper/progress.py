@@ -1,7 +1,7 @@
 """The applied position, and the lock that lets one client at a time write to Chroma.
 
-Chroma has no conditional writes, so it cannot reject a request from an applier whose lease expired while it
-was paused. The lock therefore does not expire. It is held for one batch and taken over if its owner has died.
+The lock is held for one batch, and is taken over if its owner has died. An owner on another host or container
+is presumed dead when its heartbeats stop; ``Applier.repair`` handles the case that it was only paused.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
 from uuid import uuid4
 
-from ...errors import ClosedError, ConflictError, OffsetConflictError, PurgedError, RetryError
+from ...errors import ClosedError, ConflictError, Error, OffsetConflictError, PurgedError, RetryError
 from .streams import Stream
 
 POLL_SECONDS = 0.005
+HEARTBEAT_SECONDS = 2.0
 TAKEOVER_GRACE_SECONDS = 1.0
 """How long a server gets to finish or abandon the last request of an applier that died."""
 PURGE_EVERY = 256
@@ -76,12 +77,20 @@ class State(NamedTuple):
     """The Unix time from which the writes through ``purge_position`` may be purged."""
     counts: dict[str, int] | None = None
     """The size of each collection when a client closed, if nothing was applied afterwards."""
+    checkpoint_id: str | None = None
+    """Identifies this log in the database's ``Checkpoint``, if it has one."""
 
 
 class Progress:
     """The newest ``State`` in the progress stream, which every client updates by compare-and-swap."""
 
-    def __init__(self, stream: Stream, exclusive: bool, remote: bool, takeover_after: float | None) -> None:
+    def __init__(
+        self,
+        stream: Stream,
+        exclusive: bool = False,
+        remote: bool = False,
+        takeover_after: float | None = None,
+    ) -> None:
         """Set ``exclusive`` if a file lock excludes other appliers, and ``remote`` for a Chroma server."""
         self.state = State()
         self.closing = threading.Event()
@@ -136,10 +145,15 @@ class Progress:
     def lock(self, timeout: float) -> Iterator[None]:
         """Hold the right to write to Chroma, or raise ``RetryError`` if its owner makes no progress."""
         with self._thread_lock:
+            released = threading.Event()
             try:
                 self._acquire(timeout)
+                if not self._exclusive:
+                    with suppress(RuntimeError):  # Python 3.12 cannot start threads in an exit handler.
+                        threading.Thread(target=self._send_heartbeats, args=[released], daemon=True).start()
                 yield
             finally:
+                released.set()
                 if self.refresh().owner == self._identity:
                     self.save(owner=None)
 
@@ -152,10 +166,7 @@ class Progress:
     def check_owner(self) -> State:
         """Raise unless this client holds the lock."""
         if (state := self.refresh()).owner != self._identity:
-            raise ConflictError(
-                "another applier took over after takeover_after expired, so this client's last request may "
-                "have reached Chroma out of order; rebuild the database"
-            )
+            raise ConflictError("another applier took over while this client was unresponsive")
         return state
 
     def save(self, **changes: Any) -> None:
@@ -168,7 +179,7 @@ class Progress:
         owner = self.state.owner
         if owner is None or owner == self._identity:
             return None
-        advice = "resume or kill it" if is_alive(owner) else "if it is gone, wrap with takeover_after="
+        advice = "resume or kill it" if is_alive(owner) else "it is replaced when takeover_after expires"
         return f"process {owner['pid']} on {owner['host']} has not finished its batch; {advice}"
 
     def _acquire(self, timeout: float) -> None:
@@ -185,6 +196,11 @@ class Progress:
                 raise RetryError(f"cannot apply writes: {self.obstacle()}")
             if self.closing.wait(poll_interval(started)):
                 raise ClosedError("the client was closed")
+
+    def _send_heartbeats(self, released: threading.Event) -> None:
+        while not released.wait(HEARTBEAT_SECONDS):
+            with suppress(Error):  # The thread that holds the lock reports these failures.
+                self.save()
 
     def _is_gone(self, owner: Owner) -> bool:
         alive = not self._exclusive and is_alive(owner)

@@ -69,6 +69,8 @@ def rebuild(
             )
         streams = Streams.of(resources.enter_context(open_log(log)), database.tenant, database.name)
         end, end_offset = _find_end(streams.writes, until)
+        if streams.catalog.positions().purged:
+            raise IncompleteHistoryError(f"{streams.catalog.name} was purged; use a backup of the log")
         catalog = Catalog(streams, end)
         bases = _complete_bases(streams, catalog)
         ids: dict[str, str] = {}
@@ -168,9 +170,10 @@ def _replay(
     end: int,
     progress: bool,
 ) -> None:
-    # A write that failed only because its collection was lost belongs in the rebuilt collection.
-    rejected = {letter.seq_id for letter in dead_letters if not letter.error.startswith("NotFoundError")}
-    applied = Progress(streams.progress, False, False, None).state.position
+    # These writes were valid, but their collection was lost or damaged, or they arrived out of order.
+    valid = ("NotFoundError", "InternalError", "ConflictError")
+    rejected = {letter.seq_id for letter in dead_letters if not letter.error.startswith(valid)}
+    applied = Progress(streams.progress).state.position
 
     def is_needed(record: LogRecord) -> bool:
         base = bases.get(split_id(record)[0])

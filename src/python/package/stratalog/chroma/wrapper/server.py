@@ -5,8 +5,10 @@ Chroma's own code has normalized the arguments and run the embedding functions b
 
 from __future__ import annotations
 
+import logging
 import threading
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partialmethod
 from typing import Any
 from uuid import UUID
@@ -18,10 +20,14 @@ from chromadb.types import Collection as Model
 from ...errors import ClosedError
 from ...ingest import Ingest
 from ...records import Operation
-from .database import Database
+from .database import Database, directory_of
 from .options import Options
+from .progress import Progress
 from .session import Session
+from .streams import Streams, databases
 from .validation import to_records
+
+logger = logging.getLogger("stratalog")
 
 
 class LoggedServer:
@@ -48,6 +54,24 @@ class LoggedServer:
                     target = Database(self._client, tenant, database)
                     self._sessions[tenant, database] = Session(self._log, target, self._options)
         return self._sessions[tenant, database]
+
+    def recover_others(self, tenant: str, database: str) -> None:
+        """Apply the backlog of every other database, unless it may have an applier of its own."""
+        if not self._options.apply or (self._options.shared and not directory_of(self._client)):
+            return
+        options = replace(self._options, history=None, resync=False)
+        for scope in databases(self._log) - {(tenant, database)}:
+            try:
+                streams = Streams.of(self._log, *scope)
+                newest = streams.writes.positions().newest
+                if Progress(streams.progress).state.position < newest:
+                    session = Session(self._log, Database(self._client, *scope), options)
+                    try:
+                        session.wait_for(newest)
+                    finally:
+                        session.stop()
+            except Exception as error:
+                logger.warning("the writes to database %s/%s remain in the log: %r", *scope, error)
 
     def sessions(self) -> list[Session]:
         return list(self._sessions.values())

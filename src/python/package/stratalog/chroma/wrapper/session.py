@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
 import threading
 import time
@@ -21,12 +22,14 @@ from ...records import OperationRecord
 from .applier import Applier
 from .binding import Binding
 from .catalog import Catalog, Entry
-from .database import Database, is_rejection
+from .database import Database, is_damage, is_rejection
 from .dead_letters import DeadLetters
 from .options import Options
 from .progress import Progress, poll_interval
 from .streams import Streams
 from .validation import to_records
+
+logger = logging.getLogger("stratalog")
 
 MAX_DELETE_BATCH = 100_000
 
@@ -46,8 +49,7 @@ class Session:
             stream.protect()
         exclusive = not options.shared or (options.apply and database.directory is not None)
         self._progress = Progress(streams.progress, exclusive, database.remote, options.takeover_after)
-        self._binding = Binding(database, self._catalog, self._progress, options.timeout)
-        self._binding.verified = options.resync
+        self._binding = Binding(database, self._catalog, self._progress, options)
         self._binding.check()
         if history and options.apply and not options.resync:
             self._binding.check_counts()
@@ -83,6 +85,8 @@ class Session:
         entry = self._catalog.entries.get(key)
         if entry is None or entry.state == "deleted":
             raise chroma.NotFoundError(f"Collection [{id}] does not exist.")
+        if self._applier:
+            self._applier.check_index(key)
         self._wait_for_room(len(records))
         if (embedding := records[0].get("embedding")) is not None:
             self._check_dimension(key, len(embedding))
@@ -145,7 +149,12 @@ class Session:
             self._catalog.add(key, model)
             self._binding.verified = True
         if self._catalog.history and self._applier and self._catalog.entries[key].base is None:
-            self._applier.copy(key)
+            try:
+                self._applier.copy(key)
+            except chroma.InternalError as error:
+                if not is_damage(error):
+                    raise
+                logger.error("rebuild will fail until collection %r is deleted: %s", model.name, error)
         return model
 
     def lookup(self, name: str) -> Model | None:
@@ -197,6 +206,7 @@ class Session:
         """Apply the backlog before closing. A client that only writes leaves that to the applier."""
         if self._applier:
             self.wait_for(self.newest(), timeout)
+            self._applier.repair()
             position = self._progress.state.position
             self._catalog.refresh()
             if self._catalog.history:
@@ -228,11 +238,9 @@ class Session:
                 catalog.update(key, lambda entry: entry._replace(state="deleted"))
             elif entry.state == "deleting" or (key in models and entry.updated(models[key]) != entry):
                 self.describe(key)
-            if options.resync:
-                catalog.update(key, lambda entry: entry._replace(base=None))
         # Every collection is listed before history starts, so an interrupted copy is known to be incomplete.
         for key, model in models.items():
-            catalog.add(key, model)
+            (catalog.reset if options.resync else catalog.add)(key, model)
         self._binding.check()
         if options.history is not None:
             copies = self._streams.copies.positions()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, NamedTuple
@@ -37,6 +38,12 @@ def open_log(log: LogSource) -> AbstractContextManager[Ingest]:
     if isinstance(log, str):
         return Ingest.connect(log)
     raise InvalidArgumentError(f"log: expected a directory, a URL or an Ingest, found {type(log).__name__}")
+
+
+def databases(log: Ingest) -> set[tuple[str, str]]:
+    """Return the tenant and name of each database that has been written through ``log``."""
+    matches = (re.fullmatch("chroma/([^/]+)/(.+)/writes", name) for name in log.stream_names().values())
+    return {(match[1], match[2]) for match in matches if match}
 
 
 def split_id(record: LogRecord) -> tuple[str, str | None]:
@@ -82,7 +89,10 @@ class Stream:
             yield batch
         if after < last:
             if (purged := self.positions().purged) > after:
-                raise PurgedError(f"stream {self.name} was purged through SeqId {purged}; restore a backup")
+                raise PurgedError(
+                    f"stream {self.name} was purged through SeqId {purged}; turn off retention past cursors, "
+                    "and restore the log from a backup or use a new log"
+                )
             raise RetryError(f"could not read stream {self.name} after SeqId {after}")
 
     def records(self, after: int) -> Iterator[LogRecord]:
