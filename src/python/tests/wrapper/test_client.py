@@ -15,6 +15,7 @@ from stratalog.chroma import RejectedError
 from stratalog.chroma.wrapper import applier, database
 from stratalog.errors import ClosedError, ConflictError, InvalidArgumentError, RetryError
 
+from ..conftest import service
 from .conftest import TIMEOUT, kill, rebuild, wait_until, wrap
 from .workload import FULL_SIZE, contents, execute, operations, predict
 
@@ -157,6 +158,16 @@ def test_log_is_purged_only_after_index_is_synced(stock, tmp_path, monkeypatch):
         assert not list(log.read(WRITES))
     files = set(tmp_path.glob("chroma/*/*"))
     assert files and files <= synced
+
+
+def test_token_that_cannot_purge(stock, log, tmp_path, monkeypatch, caplog):
+    token = "w" * 32
+    (tmp_path / "tokens").write_text(f"write {token}")
+    monkeypatch.setenv("STRATALOG_TOKEN_FILE", str(tmp_path / "tokens"))
+    with service(log) as url, stratalog.connect(url, token=token) as ingest, wrap(stock, ingest) as client:
+        client.create_collection("main").add("a", [1, 2])
+    assert stock.get_collection("main").count() == 1
+    assert caplog.text.count("cannot purge") == 1
 
 
 def test_other_database_is_refused(stock, fresh, log):

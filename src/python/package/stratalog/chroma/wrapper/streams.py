@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -10,9 +11,11 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, NamedTuple
 
 from ..._native import LogRecord, Records, check_path
-from ...errors import CursorDirectionError, InvalidArgumentError, PurgedError, RetryError
+from ...errors import CursorDirectionError, Error, InvalidArgumentError, PurgedError, RetryError
 from ...ingest import Ingest
 from ...records import OperationRecord
+
+logger = logging.getLogger("stratalog")
 
 LogSource = str | os.PathLike[str] | Ingest
 
@@ -64,6 +67,7 @@ class Stream:
     def __init__(self, log: Ingest, name: str) -> None:
         self.log = log
         self.name = name
+        self._purge_failed = False
 
     def positions(self) -> Positions:
         return Positions(*self.log._store.positions(self.name))
@@ -115,7 +119,14 @@ class Stream:
     def purge(self, seq_id: int) -> None:
         """Purge through ``seq_id``, or as far as the cursors of other consumers allow."""
         self.advance("keep", seq_id)
-        self.log.purge(self.name)
+        try:
+            self.log.purge(self.name)
+            self._purge_failed = False
+        except Error as error:
+            # A service requires admin rights for this. The cursor lets its retention remove the records.
+            if not self._purge_failed:
+                logger.warning("cannot purge %s, so it grows unless retention is set: %s", self.name, error)
+            self._purge_failed = True
 
 
 class Streams(NamedTuple):
