@@ -91,9 +91,10 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
     policies.iter().try_for_each(|policy| policy.limits.validate())?;
     let (shards, redacted) = parse_shards(address, options)?;
     let runtime = Runtime::new("stratalog-postgres")?;
-    let (create, timeout) = (options.create, options.deadline);
+    let allowed = open::AllowedChanges { create: options.create, upgrade: options.create };
+    let timeout = options.deadline;
     let (log_id, mut shards) =
-        runtime.run(async move { (open::open(&shards, create, timeout).await, shards) })?;
+        runtime.run(async move { (open::open(&shards, allowed, timeout).await, shards) })?;
     let log_id = log_id?;
     if !shards.iter().all(open::is_open) {
         // Requests use new pools, which accept a database only once it has this log's ID and version.
@@ -102,7 +103,7 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
             shard.pool.config.log_id.get_or_init(|| log_id);
             shard.availability.set(open::is_open(original));
         }
-        runtime.spawn(open::open_remaining(unverified, timeout));
+        runtime.spawn(open::open_remaining(unverified, allowed, timeout));
     }
     let store = Arc::new(Store::new(runtime, shards, options.deadline));
     let info = BackendInfo {
@@ -392,7 +393,9 @@ impl Backend for PostgresBackend {
     }
 
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
-        self.store.run(|store| Fork { store, source, target, from }.run())
+        // The copy has a much longer time limit, which must not be spent waiting for an outage to end.
+        self.collection(target)?;
+        self.store.run_on(self.store.shard(source), true, |store| Fork { store, source, target, from }.run())
     }
 
     fn continue_at(&self, id: StreamId, next: LogOffset) -> Result<()> {

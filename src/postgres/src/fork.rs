@@ -50,8 +50,10 @@ impl Fork {
         if source == target {
             return Err(LogError::StreamExists { stream: target }.into());
         }
+        // This fails if the source has lost records, which the fork would otherwise silently lack.
+        let source_state = store.collection(source).await?;
         if !Arc::ptr_eq(store.shard(source), store.shard(target)) {
-            return self.run_across_shards().await;
+            return self.run_across_shards(source_state).await;
         }
         let query = |caller, number| {
             let params = params![uuid(source), uuid(target), caller, number, to_bigint(from.0.max(1))];
@@ -71,10 +73,9 @@ impl Fork {
         }
     }
 
-    async fn run_across_shards(&self) -> Result<LogOffset> {
+    async fn run_across_shards(&self, source: Collection) -> Result<LogOffset> {
         let shard = self.store.shard(self.target);
         let address = shard.address().to_owned();
-        let source = self.store.collection(self.source).await?;
         let deadline = self.store.deadline() + COPY_TIMEOUT;
         let timed_out = |_| Failure::Indeterminate("timed out".to_owned());
         let copy = async {

@@ -44,6 +44,13 @@ pub(crate) const STANDBYS: &str = "
     select count(*) from pg_stat_replication
     where state is null or state = 'streaming' and sync_state in ('quorum', 'sync')";
 
+/// The schema changes that opening a log may make.
+#[derive(Clone, Copy)]
+pub(crate) struct AllowedChanges {
+    pub(crate) create: bool,
+    pub(crate) upgrade: bool,
+}
+
 /// The row of the `shard` table.
 struct ShardInfo {
     version: i32,
@@ -109,11 +116,11 @@ impl ShardInfo {
 /// Verifies that `shards` are the shards of one log, and creates or upgrades it. Returns the log's ID.
 ///
 /// A shard that is unavailable is skipped, and [`is_open`] stays false for it.
-pub(crate) async fn open(shards: &[Shard], may_create: bool, timeout: Duration) -> Result<Uuid> {
+pub(crate) async fn open(shards: &[Shard], allowed: AllowedChanges, timeout: Duration) -> Result<Uuid> {
     let names = &shards.iter().map(|shard| shard.name.as_str()).collect::<Vec<_>>().join(" ");
     let (available, exists) = find_available(shards, names, Instant::now() + timeout).await?;
     if !exists {
-        if let Some(shard) = shards.first().filter(|_| !may_create) {
+        if let Some(shard) = shards.first().filter(|_| !allowed.create) {
             let (address, schema) = (shard.address(), &shard.pool.config.schema);
             return Err(invalid(format!("{address}: no log in schema {schema}; check the address")));
         }
@@ -146,6 +153,16 @@ pub(crate) async fn open(shards: &[Shard], may_create: bool, timeout: Duration) 
     if infos.iter().any(|(_, info)| info.log_id.is_some_and(|id| id != log_id)) {
         return Err(different_logs_error(&infos));
     }
+    if !allowed.upgrade
+        && let Some((shard, info)) = infos.iter().find(|(_, info)| info.version < VERSION)
+    {
+        return Err(invalid(format!(
+            "{}: the log has schema version {}, but this process uses version {VERSION}. Upgrading the log \
+             stops older processes; to do so, start this version of stratalogd as the schema's owner",
+            shard.address(),
+            info.version
+        )));
+    }
 
     let mut tasks = Vec::new();
     for (shard, info) in &infos {
@@ -172,9 +189,9 @@ pub(crate) fn is_open(shard: &Shard) -> bool {
 }
 
 /// Repeats [`open`] until it has verified and upgraded the shards that were unavailable.
-pub(crate) async fn open_remaining(shards: Vec<Shard>, timeout: Duration) {
+pub(crate) async fn open_remaining(shards: Vec<Shard>, allowed: AllowedChanges, timeout: Duration) {
     while !shards.iter().all(is_open) {
-        if let Err(error) = open(&shards, false, timeout).await {
+        if let Err(error) = open(&shards, AllowedChanges { create: false, ..allowed }, timeout).await {
             report_background_error("open", &error);
         }
         time::sleep(Duration::from_secs(1)).await;

@@ -95,7 +95,7 @@ impl PostgresOptions {
         self
     }
 
-    /// Sets whether to accept a server without a synchronous standby. Defaults to `false`.
+    /// Sets whether to accept a server without a synchronous standby or data checksums. Defaults to `false`.
     ///
     /// Losing such a server's storage loses acknowledged records, so this is intended for development and for
     /// replicated storage. Commits still wait for a standby whenever `synchronous_standby_names` is set.
@@ -105,7 +105,9 @@ impl PostgresOptions {
         self
     }
 
-    /// Sets whether to create the log if it does not exist. Defaults to `true`.
+    /// Sets whether to create a missing log and to upgrade an older schema. Defaults to `true`.
+    ///
+    /// An upgrade stops all older processes, so tools that inspect a log should pass `false`.
     #[must_use]
     pub fn create(mut self, create: bool) -> Self {
         self.create = create;

@@ -40,7 +40,7 @@ pub fn open(location: &str, allow_single_node: bool) -> Result<Ingest> {
     open_with(location, allow_single_node, true)
 }
 
-/// Like [`open`], but never creates a log.
+/// Like [`open`], but never creates a log or upgrades a PostgreSQL schema.
 ///
 /// # Errors
 /// Also fails if there is no log at `location`.
@@ -78,7 +78,8 @@ fn open_with(location: &str, allow_single_node: bool, create: bool) -> Result<In
 ///
 /// # Errors
 /// Fails if the source and target are the same log, the source has no collections or lacks a selected one,
-/// the target has conflicting records, or the source changes. Backend errors are also returned.
+/// the target has conflicting records or purges unconsumed ones, or the source changes. Backend errors are
+/// also returned.
 pub fn run(
     from: &Ingest,
     to: &Ingest,
@@ -110,6 +111,10 @@ pub fn run(
             on_progress(records, total);
         }
         collection.copy_metadata(to)?;
+    }
+    for copy in to.collections()? {
+        let start = copy.status.log_offsets.start;
+        collections.get(&copy.id).map_or(Ok(()), |collection| collection.check_retained(start))?;
     }
     let mut producers = from.producers()?;
     producers.retain(|producer| collections.contains_key(&producer.collection));
@@ -207,6 +212,20 @@ impl Collection {
             return Ok(());
         };
         Err(self.error(&format!("{problem}; migrate to a new directory or schema")))
+    }
+
+    /// Checks that a copy that starts at `start` still has every unconsumed record. The target's retention
+    /// limits can purge verified records before the cursors that protect them have been copied.
+    fn check_retained(&self, start: LogOffset) -> Result<()> {
+        let slowest = self.cursors.iter().map(|cursor| cursor.log_offset.next()).min();
+        let unconsumed = slowest.unwrap_or_default().max(self.offsets.start)..self.offsets.end;
+        if unconsumed.is_empty() || start <= unconsumed.start {
+            return Ok(());
+        }
+        Err(self.error(&format!(
+            "the target purged the offsets before {start} during the migration; the source is unchanged, so \
+             migrate to a new directory or schema that has no retention limits"
+        )))
     }
 
     /// Copies one batch that starts at `first`, unless the target already has that offset, and compares the

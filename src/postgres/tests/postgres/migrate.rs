@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use stratalog::ingest::{Ingest, Producer};
-use stratalog::{LogOffset, StreamId};
+use stratalog::{LogOffset, SeqId, StreamId};
 use stratalog_service::migrate;
 
 use crate::support::{address, collection, open, record, schema, sql};
@@ -68,6 +68,20 @@ fn conflicting_target_leaves_source_intact() {
     let error = migrate::run(&local, &to, &[], false, |_, _| {}).unwrap_err().to_string();
     assert!(error.contains("offset 1"), "{error}");
     assert_eq!(read(&local, collection(1)).len(), 100);
+}
+
+#[test]
+fn source_is_kept_if_the_target_purges_unconsumed_records() {
+    // Collection 1 has a cursor at offset 30. Collection 2 has none, and starts at offset 51.
+    for (n, upto, loses_records) in [(1, 30, false), (1, 31, true), (2, 51, true)] {
+        let (from, to, id) = (Ingest::ephemeral().unwrap(), open(&schema()), collection(n));
+        fill(&from, 200);
+        let result = migrate::run(&from, &to, &[id], false, |_, _| {
+            to.purge_upto(id, SeqId(upto)).unwrap();
+        });
+        assert_eq!(result.is_err_and(|error| error.to_string().contains("target purged")), loses_records);
+        assert_eq!(from.log_offsets(id).unwrap().contains(&LogOffset(upto)), loses_records);
+    }
 }
 
 /// Such a migration would find every record in the target and then delete the only copy.

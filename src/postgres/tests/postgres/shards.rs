@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::{Ingest, Producer, Result};
+use stratalog::ingest::{Error, Ingest, Producer, Result};
 use stratalog::{LogOffset, SeqId, StreamId};
 use testkit::wait_until;
 
@@ -228,4 +228,27 @@ fn late_shard_of_another_log_is_never_written() {
     south.control("start", 1);
     ingest.submit_embedding(SOUTH, &record("a")).unwrap_err();
     assert_eq!(south.sql(&format!("select count(*) from {theirs}.collections")), "0");
+}
+
+#[test]
+fn fork_on_an_unavailable_shard_fails_at_the_deadline() {
+    let south = PrivateServer::start();
+    let shards = format!("north={} south={}", address(), south.address);
+    let schema = schema();
+    options(&schema).connect(&shards).unwrap();
+    let ingest = options(&schema).deadline(Duration::from_secs(5)).connect(&shards).unwrap();
+    south.control("stop", 1);
+    let fork = thread::spawn(move || ingest.fork_log(SOUTH, collection(4), LogOffset(1)));
+    wait_until("the fork gives up", || fork.is_finished());
+    assert!(matches!(fork.join().unwrap(), Err(Error::Unreachable { .. })));
+}
+
+#[test]
+fn fork_detects_records_lost_from_its_source() {
+    let schema = schema();
+    let ingest = open(&schema);
+    ingest.submit_embedding(collection(1), &record("a")).unwrap();
+    sql(&address(), &format!("truncate {schema}.collections, {schema}.batches"));
+    let error = ingest.fork_log(collection(1), collection(2), LogOffset(1)).unwrap_err().to_string();
+    assert!(error.contains("lost acknowledged"), "{error}");
 }

@@ -235,3 +235,11 @@ fn missing_log_is_an_error_without_create() {
     open(&schema);
     connect().unwrap();
 }
+
+#[test]
+fn old_log_is_not_upgraded_without_create() {
+    let schema = version_1_with_data();
+    let error = options(&schema).create(false).connect(&address()).unwrap_err().to_string();
+    assert!(error.contains("schema version 1"), "{error}");
+    sql(&address(), &format!("set local search_path = {schema}; {}", version_1_append("e", 5)));
+}
