@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use stratalog::backend::{Backend, BackendInfo, ConditionSupport, ReadFrom, StatusCache};
+use stratalog::backend::{Backend, BackendInfo, ConditionSupport, ReadFrom, StatusCache, shard_index};
 use stratalog::ingest::{
     CollectionInfo, CollectionStatus, Condition, Error, Ingest, IngestStatus, PendingSubmit, Result,
     SubmitOptions,
@@ -42,9 +42,19 @@ struct RemoteBackend {
     max_message_bytes: u64,
     rpc: Arc<RpcClient>,
     cache: Arc<StatusCache>,
+    shards: Vec<ShardStreams>,
+}
+
+/// The streams of one shard. The service responds in order, so an unavailable shard stalls its streams.
+struct ShardStreams {
     watcher: Arc<Watcher>,
-    stream: SubmitHandle,
+    submits: SubmitHandle,
     in_flight: InFlightLimit,
+}
+
+/// Returns which of `count` sets of streams carries a collection. Shards share a set if there are too few.
+fn streams_index(shards: &[String], count: usize, id: StreamId) -> usize {
+    shard_index(shards.iter().map(String::as_str), id) % count
 }
 
 pub(crate) fn connect(address: &str, options: &ClientOptions) -> Result<Ingest> {
@@ -57,23 +67,34 @@ pub(crate) fn connect(address: &str, options: &ClientOptions) -> Result<Ingest> 
         max_batch_bytes: status.max_batch_bytes,
         timeout: options.deadline,
         conditions: ConditionSupport::All,
+        shards: status.shards,
     };
     let cache = Arc::default();
-    let (task, stream) = SubmitStream::new(&rpc);
-    rpc.runtime.spawn(task.run());
+    // Each shard keeps two streams open. Half of the connection's limit is left for other calls.
+    let count = info.shards.len().min(status.max_concurrent_requests as usize / 4).max(1);
+    let spawn_streams = |index| {
+        let (task, submits) = SubmitStream::new(&rpc);
+        rpc.runtime.spawn(task.run());
+        let names = info.shards.clone();
+        let filter = Box::new(move |id| streams_index(&names, count, id) == index);
+        let in_flight = InFlightLimit::new(&info, MAX_BATCHES, MAX_BYTES);
+        ShardStreams { watcher: Watcher::spawn(&rpc, &cache, filter), submits, in_flight }
+    };
     let backend = RemoteBackend {
-        in_flight: InFlightLimit::new(&info, MAX_BATCHES, MAX_BYTES),
-        watcher: Watcher::spawn(&rpc, &cache),
+        shards: (0..count).map(spawn_streams).collect(),
         cache: Arc::clone(&cache),
         max_message_bytes: status.max_message_bytes,
         info,
         rpc,
-        stream,
     };
     Ingest::new(Arc::new(backend), cache, options.consumers.clone())
 }
 
 impl RemoteBackend {
+    fn streams(&self, id: StreamId) -> &ShardStreams {
+        &self.shards[streams_index(&self.info.shards, self.shards.len(), id)]
+    }
+
     /// Enqueues a batch. `close` waits for it until the returned permit is dropped.
     fn send(
         &self,
@@ -85,7 +106,8 @@ impl RemoteBackend {
         let deadline = Instant::now() + self.rpc.deadline;
         let records = copy_records(batch);
         let bytes = records.iter().map(Bytes::len).sum();
-        let permit = self.in_flight.acquire(&self.rpc.runtime, bytes, options.fail_if_full)?;
+        let streams = self.streams(id);
+        let permit = streams.in_flight.acquire(&self.rpc.runtime, bytes, options.fail_if_full)?;
         let producer = match options.producer {
             Some((producer, sequence)) => BatchProducer::Explicit(producer, sequence),
             None => BatchProducer::Unassigned,
@@ -111,7 +133,7 @@ impl RemoteBackend {
         }
         let (tx, rx) = oneshot::channel();
         let batch = InFlightBatch::new(request, (tx, Arc::clone(&permit)), producer, deadline);
-        self.stream.submit(&self.rpc, batch)?;
+        streams.submits.submit(&self.rpc, batch)?;
         Ok((rx, permit))
     }
 
@@ -217,7 +239,7 @@ impl Backend for RemoteBackend {
 
     fn watch(&self, id: StreamId) -> Result<()> {
         self.rpc.history.check()?;
-        let is_new = self.watcher.add(id)?;
+        let is_new = self.streams(id).watcher.add(id)?;
         // The watch stream may lag behind writes that other clients have just completed.
         let offsets = self.collection(id)?.log_offsets;
         if is_new && !offsets.is_empty() {
@@ -232,11 +254,24 @@ impl Backend for RemoteBackend {
         self.rpc.history.check()
     }
 
-    fn list_collections(&self, mut after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
+    fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
+        self.list_collections_except(&[], after, limit)
+    }
+
+    fn list_collections_except(
+        &self,
+        shards: &[String],
+        mut after: Option<StreamId>,
+        limit: usize,
+    ) -> Result<Vec<CollectionInfo>> {
         let mut collections = Vec::new();
         while collections.len() < limit {
             let page_size = (limit - collections.len()).min(MAX_LISTED_COLLECTIONS);
-            let request = v1::ListCollectionsRequest { after: encode_id(after), limit: page_size as u32 };
+            let request = v1::ListCollectionsRequest {
+                after: encode_id(after),
+                limit: page_size as u32,
+                skip_shards: shards.to_vec(),
+            };
             let page = call!(self.rpc, ReadOnly, list_collections(request))?.collections;
             for entry in &page {
                 let id = decode_id(&entry.collection)?;
@@ -353,6 +388,7 @@ impl Backend for RemoteBackend {
         status.newest_seq_id = SeqId(response.newest_seq_id);
         status.cursors = response.cursors.into_iter().map(Cursor::try_from).collect::<Result<_>>()?;
         status.log_id = response.log_id;
+        status.unavailable_shards = response.unavailable_shards;
         if !response.copy_of.is_empty() {
             status.copy_of = Some((response.copy_of, SeqId(response.copied_upto_seq_id)));
         }
@@ -366,17 +402,18 @@ impl Backend for RemoteBackend {
     }
 
     fn close(&self) -> Result<()> {
-        let result = self.in_flight.close(&self.rpc.runtime);
-        self.watcher.stop();
+        let results: Vec<_> =
+            self.shards.iter().map(|shard| shard.in_flight.close(&self.rpc.runtime)).collect();
+        self.shards.iter().for_each(|shard| shard.watcher.stop());
         self.rpc.runtime.close();
-        result
+        results.into_iter().collect()
     }
 }
 
 impl Drop for RemoteBackend {
     fn drop(&mut self) {
         // The submit stream keeps the runtime alive until the batches in flight have completed.
-        self.watcher.stop();
+        self.shards.iter().for_each(|shard| shard.watcher.stop());
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use stratalog::ProducerId;
 
-/// The maximum number of producers per client.
+/// The maximum number of producers per submit stream.
 pub(crate) const MAX_PRODUCERS: usize = 64;
 
 /// The time allowed for a retry to reach the log, in addition to one deadline spent in the service's queue.

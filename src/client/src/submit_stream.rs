@@ -1,4 +1,4 @@
-//! Pipelines batches to the service over a single stream.
+//! Pipelines the batches of one shard to the service over a single stream.
 //!
 //! Batches are sent and acknowledged in submission order. After a disconnect, unacknowledged batches are
 //! resent, and the service deduplicates them by producer ID and sequence number. The outcome of a sent batch

@@ -15,8 +15,9 @@ use tokio::time::{self, Instant};
 
 use crate::shard::Shard;
 
-/// A shard that cannot commit within this time is unavailable.
-pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A shard that cannot commit within this time, not counting the login, is unavailable.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const LOGIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of blocking calls that may wait for an unavailable shard. Each occupies one of the caller's
 /// threads, which the other shards need too.
@@ -63,13 +64,28 @@ impl Availability {
     }
 }
 
+/// Completes after [`PROBE_TIMEOUT`], plus the time that logins take meanwhile, up to the limit of one login.
+pub(crate) async fn probe_timeout(shard: &Shard) {
+    let (start, mut login_time) = (Instant::now(), Duration::ZERO);
+    while start.elapsed() < PROBE_TIMEOUT + login_time.min(shard.pool.max_login_time()) {
+        let tick = Instant::now();
+        time::sleep(LOGIN_CHECK_INTERVAL).await;
+        if shard.pool.is_logging_in() {
+            login_time += tick.elapsed();
+        }
+    }
+}
+
 /// Probes a shard on request, and continuously while it is unavailable.
 pub(crate) async fn monitor(shard: Arc<Shard>) {
     loop {
         if shard.availability.get() {
             shard.availability.probe_requested.notified().await;
         }
-        let result = shard.barrier(Instant::now() + PROBE_TIMEOUT).await;
+        let result = tokio::select! {
+            result = shard.barrier(Instant::now() + PROBE_TIMEOUT + shard.pool.max_login_time()) => result,
+            () = probe_timeout(&shard) => Err(shard.commit_timeout_error()),
+        };
         if shard.availability.set(result.is_ok())
             && let Err(error) = result
         {

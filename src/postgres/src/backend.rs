@@ -112,6 +112,7 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
         max_batch_bytes: MAX_BATCH_BYTES,
         timeout: options.deadline,
         conditions: ConditionSupport::OffsetOnCommit,
+        shards: store.shards.iter().map(|shard| shard.name.clone()).collect(),
     };
     let size_limit = policies.iter().filter_map(|policy| policy.limits.max_bytes()).min();
     let in_flight_limit = |_| InFlightLimit::new(&info, MAX_IN_FLIGHT_BATCHES, MAX_IN_FLIGHT_BYTES);
@@ -276,11 +277,20 @@ impl Backend for PostgresBackend {
     }
 
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>> {
+        self.list_collections_except(&[], after, limit)
+    }
+
+    fn list_collections_except(
+        &self,
+        shards: &[String],
+        after: Option<StreamId>,
+        limit: usize,
+    ) -> Result<Vec<CollectionInfo>> {
         let Some(first) = after.map_or(Some(0), |id| uuid(id).as_u128().checked_add(1)) else {
             return Ok(Vec::new());
         };
         let query = Query::read(COLLECTIONS, params![Uuid::from_u128(first), to_bigint(limit as u64)]);
-        let mut page = self.store.read_all(query, |row| {
+        let mut page = self.store.read_all_except(shards, query, |row| {
             let name = get::<Option<&[u8]>>(row, 4)?.map(|name| String::from_utf8_lossy(name).into_owned());
             Ok(CollectionInfo::new(get_id(row, 3)?, name, Collection::from_row(row)?.status()))
         })?;

@@ -14,7 +14,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use stratalog::ErrorKind;
 use stratalog::ingest::{Error, Result};
@@ -23,7 +23,7 @@ use tokio::time::{self, Instant};
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use crate::availability::PROBE_TIMEOUT;
+use crate::availability::probe_timeout;
 use crate::failure::{decode_error, invalid};
 use crate::query::{Query, params};
 use crate::schema::{self, RETRY_INTERVAL, VERSION};
@@ -209,10 +209,13 @@ async fn find_available<'a>(
     for shard in shards {
         probes.push(async move { (shard, probe(shard, names, deadline).await) });
     }
-    let (mut available, mut errors, mut cutoff, mut exists) = (Vec::new(), Vec::new(), None, false);
-    while let Some((shard, result)) = match cutoff {
-        Some(cutoff) => time::timeout_at(cutoff, probes.next()).await.unwrap_or(None),
-        None => probes.next().await,
+    let (mut available, mut errors, mut can_give_up, mut exists) = (Vec::new(), Vec::new(), false, false);
+    // The timeouts start when they are first polled.
+    let mut cutoff = join_all(shards.iter().map(probe_timeout));
+    while let Some((shard, result)) = tokio::select! {
+        biased;
+        next = probes.next() => next,
+        _ = &mut cutoff, if can_give_up => None,
     } {
         match result {
             Ok(is_active) => {
@@ -221,9 +224,7 @@ async fn find_available<'a>(
             }
             Err(error) => errors.push((error.kind() == ErrorKind::Retry, &shard.name, error)),
         }
-        if exists || errors.iter().any(|(is_outage, ..)| !is_outage) {
-            cutoff.get_or_insert(Instant::now() + PROBE_TIMEOUT);
-        }
+        can_give_up = exists || errors.iter().any(|(is_outage, ..)| !is_outage);
     }
     // A configuration error takes precedence over an outage.
     match errors.into_iter().min_by_key(|(is_outage, name, _)| (*is_outage, *name)) {

@@ -43,6 +43,8 @@ pub(crate) struct Pool {
     semaphore: Arc<Semaphore>,
     state: Mutex<State>,
     maintenance: Once,
+    /// Each request that is opening a connection holds a clone.
+    logins: Arc<()>,
 }
 
 #[derive(Default)]
@@ -103,6 +105,7 @@ impl Pool {
             semaphore: Arc::new(Semaphore::new(capacity)),
             state: Mutex::default(),
             maintenance: Once::new(),
+            logins: Arc::default(),
         })
     }
 
@@ -120,11 +123,29 @@ impl Pool {
         };
         let session = match idle {
             Some((session, _)) => session,
-            None => self.connect(primary).await?,
+            None => {
+                let _login = Arc::clone(&self.logins);
+                self.connect(primary).await?
+            }
         };
         let slot =
             Slot { pool: Arc::clone(self), process: session.busy_process.clone(), permit: Some(permit) };
         Ok(PooledSession { session, slot })
+    }
+
+    /// Returns whether a request is waiting for a new connection.
+    pub(crate) fn is_logging_in(&self) -> bool {
+        Arc::strong_count(&self.logins) > 1
+    }
+
+    /// Returns the longest time that a request can spend on one login.
+    pub(crate) fn max_login_time(&self) -> Duration {
+        self.config.address.connect_timeout.min(self.request_timeout)
+    }
+
+    /// Returns the reason why the latest search for a primary failed, if it did.
+    pub(crate) fn last_failure(&self) -> Option<String> {
+        self.state.lock().last_failure.as_ref().map(ToString::to_string)
     }
 
     /// Explains why [`acquire`](Self::acquire) has not returned in time.

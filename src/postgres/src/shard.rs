@@ -1,4 +1,4 @@
-//! One database of a log: request retries, the replication barrier and collection placement.
+//! One database of a log: request retries and the replication barrier.
 //!
 //! A primary can expose commits that no standby has yet, either after a restart or because the wait for the
 //! standby was cancelled. A failover would lose them. Readers therefore follow a query with a *barrier*: a
@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use parking_lot::Mutex;
-use stratalog::StreamId;
 use stratalog::ingest::{Cancellation, Error, Result};
 use tokio::time::{self, Instant};
 use uuid::Uuid;
@@ -174,14 +173,19 @@ impl Shard {
             // A barrier changes no data, so it does not matter whether it committed.
             Ok(Err(Error::OutcomeUnknown { address, reason })) => Err(Error::Unreachable { address, reason }),
             Ok(result) => result,
-            Err(_) => Err(Error::Unreachable {
-                address: self.address().to_owned(),
-                reason: "a commit timed out; the server may be down or waiting for a synchronous standby"
-                    .to_owned(),
-            }),
+            Err(_) => Err(self.commit_timeout_error()),
         }?;
         *self.last_confirmation.lock() = Some((Instant::now(), timeline));
         Ok(timeline)
+    }
+
+    pub(crate) fn commit_timeout_error(&self) -> Error {
+        let cause = self.pool.last_failure();
+        let cause = cause.as_deref().unwrap_or("the server may be down or waiting for a synchronous standby");
+        Error::Unreachable {
+            address: self.address().to_owned(),
+            reason: format!("a commit timed out; {cause}"),
+        }
     }
 
     /// Returns whether a recent barrier confirmed that `response` came from the current primary.
@@ -224,54 +228,4 @@ pub(crate) fn commit_deadline(batches: &[Cancellation], deadline: Instant) -> In
     let batches = batches.iter().filter(|token| !token.is_cancelled()).map(Cancellation::expiry);
     let expiries = batches.chain(CANCELLATION.try_with(Cancellation::expiry)).flatten();
     expiries.map(Instant::from_std).fold(deadline, Instant::min)
-}
-
-/// Returns the index in `names` of the shard that stores a collection, using rendezvous hashing.
-pub(crate) fn shard_index<'a>(names: impl Iterator<Item = &'a str>, collection: StreamId) -> usize {
-    let scores = names.enumerate().map(|(index, name)| (score(name, collection), index));
-    scores.max().map_or(0, |(_, index)| index)
-}
-
-/// Hashes a shard name and collection ID with FNV-1a, followed by the SplitMix64 finalizer.
-///
-/// The result determines where existing data is stored, so this function must never change.
-fn score(name: &str, collection: StreamId) -> u64 {
-    let bytes = name.bytes().chain([0]).chain(*collection.as_bytes());
-    let hash = bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-    });
-    let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    hash ^ (hash >> 31)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn placements(names: &[&str]) -> Vec<usize> {
-        (0..10_000).map(|n| shard_index(names.iter().copied(), StreamId::from_u128(n << 64 | n))).collect()
-    }
-
-    #[test]
-    fn collections_are_spread_evenly() {
-        let placements = placements(&["a", "b", "c", "d"]);
-        for index in 0..4 {
-            let count = placements.iter().filter(|shard| **shard == index).count();
-            assert!((2_300..2_700).contains(&count), "shard {index} has {count} collections");
-        }
-    }
-
-    #[test]
-    fn adding_shard_moves_nothing_between_old_shards() {
-        let (old, new) = (placements(&["a", "b", "c"]), placements(&["a", "b", "c", "d"]));
-        assert!(old.iter().zip(&new).all(|(before, after)| before == after || *after == 3));
-    }
-
-    #[test]
-    fn placement_is_stable() {
-        let shards: Vec<_> =
-            (0..16).map(|n| shard_index(["north", "south"].into_iter(), StreamId::from_u128(n))).collect();
-        assert_eq!(shards, [0, 0, 1, 0, 1, 0, 0, 1, 1, 1, 1, 1, 0, 0, 1, 1]);
-    }
 }

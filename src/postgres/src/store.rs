@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
-use stratalog::backend::StatusCache;
+use stratalog::backend::{StatusCache, shard_index};
 use stratalog::ingest::{Cancellation, CollectionStatus, Error, Result};
 use stratalog::{Cursor, Error as LogError, ErrorKind, LogOffset, PurgePoint, Record, SeqId, StreamId};
 use stratalog_runtime::Runtime;
@@ -22,7 +22,7 @@ use crate::failure::decode_error;
 use crate::payload;
 use crate::query::{Query, Response, get, get_cursor_name, get_id, get_u64, params, to_bigint, uuid};
 use crate::schema::versioned;
-use crate::shard::{CANCELLATION, Shard, shard_index};
+use crate::shard::{CANCELLATION, Shard};
 
 /// `xmin` identifies the transaction that last wrote the row.
 const CURSORS: &str =
@@ -185,8 +185,20 @@ impl Store {
         query: Query,
         decode: impl Fn(&Row) -> Result<T>,
     ) -> Result<Vec<T>> {
+        self.read_all_except(&[], query, decode)
+    }
+
+    /// Like [`read_all`](Self::read_all), but skips the named shards.
+    pub(crate) fn read_all_except<T>(
+        self: &Arc<Self>,
+        skipped: &[String],
+        query: Query,
+        decode: impl Fn(&Row) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        let shards: Vec<_> =
+            self.shards.iter().filter(|shard| !skipped.contains(&shard.name)).cloned().collect();
         let responses = self.run(|store| async move {
-            try_join_all(store.shards.iter().map(|shard| shard.read_durable(&query, store.deadline()))).await
+            try_join_all(shards.iter().map(|shard| shard.read_durable(&query, store.deadline()))).await
         })?;
         responses.iter().flat_map(|response| &response.rows).map(decode).collect()
     }

@@ -49,7 +49,7 @@ async fn poll_periodically(store: Weak<Store>, shard: Arc<Shard>) {
         if refusal.is_some() {
             store.cache.in_use().into_iter().for_each(|id| store.cache.notify(id));
         }
-        store.cache.evict(CACHE_CAPACITY);
+        store.cache.evict(CACHE_CAPACITY, |_| true);
         interval = (start.elapsed() * POLL_INTERVAL_FACTOR).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
     }
 }

@@ -10,9 +10,8 @@ use std::ops::Range;
 use stratalog::backend::CollectionStart;
 use stratalog::ingest::{Condition, Error, Ingest, LogRecord, Producer as _, Result, SubmitOptions};
 use stratalog::{Batch, Cursor, Error as LogError, Location, Log, LogOffset, StreamId};
-use tracing::warn;
 
-use crate::markers;
+use crate::markers::{self, Marker};
 use crate::server::producers::is_clock_cursor;
 
 /// Limits on each batch of copied records.
@@ -78,8 +77,8 @@ fn open_with(location: &str, allow_single_node: bool, create: bool) -> Result<In
 ///
 /// # Errors
 /// Fails if the source and target are the same log, the source has no collections or lacks a selected one,
-/// the target has conflicting records or purges unconsumed ones, or the source changes. Backend errors are
-/// also returned.
+/// retention has overrun one of its cursors, the target has conflicting records or purges unconsumed ones, or
+/// the source changes. Backend errors are also returned.
 pub fn run(
     from: &Ingest,
     to: &Ingest,
@@ -94,6 +93,7 @@ pub fn run(
     }
     let mut starts = BTreeMap::new();
     for (id, collection) in &collections {
+        collection.check_cursors(from)?;
         targets.get(id).map_or(Ok(()), |target| collection.check_target(&target.offsets))?;
         starts.insert(*id, CollectionStart { next: collection.offsets.start, cursor: None });
     }
@@ -197,6 +197,26 @@ impl Collection {
         selected.iter().map(|id| Ok((*id, all.get(id).ok_or_else(|| missing(id))?.clone()))).collect()
     }
 
+    /// Rejects a cursor that retention has overrun. The target cannot place a cursor before its first record,
+    /// so the consumer would never learn of the loss. Markers have no consumer.
+    fn check_cursors(&self, from: &Ingest) -> Result<()> {
+        for Cursor { name, log_offset, seq_id, .. } in &self.cursors {
+            if log_offset.next() < self.offsets.start
+                && Marker::parse(name).is_none()
+                && let Some(purged) = from.collection(self.id)?.purged
+                && *seq_id < purged.seq_id
+            {
+                return Err(self.error(&format!(
+                    "records that cursor {name:?} has not consumed were purged, and migrating would hide \
+                     that from its consumer; to accept the loss, use `stratalog cursors` to advance it to \
+                     SeqId {} or drop it",
+                    purged.seq_id
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that a collection with the offsets `target` can be extended to a copy of this one.
     fn check_target(&self, target: &Range<LogOffset>) -> Result<()> {
         let (source, last) = (&self.offsets, target.end.previous());
@@ -267,14 +287,8 @@ impl Collection {
         if let Some(name) = &self.name {
             to.name_collection(name)?;
         }
-        let (id, start) = (self.id, self.offsets.start);
+        let id = self.id;
         for Cursor { name, log_offset, .. } in &self.cursors {
-            if log_offset.next() < start {
-                warn!(
-                    "cursor {name:?} of collection {id} is at offset {log_offset}, but retention has purged \
-                     past it; in the target, its consumer resumes at offset {start}"
-                );
-            }
             // An earlier run may have copied the cursor, and its consumer may have advanced it since.
             markers::advance_cursor(to, id, name, to.seq_id_at(id, *log_offset)?.unwrap_or_default())?;
         }

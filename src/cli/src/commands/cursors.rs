@@ -48,6 +48,8 @@ pub(crate) struct Args {
 #[derive(Debug, Serialize)]
 struct CursorList {
     cursors: Vec<CursorInfo>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unavailable_shards: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -78,12 +80,15 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
 
 fn list(args: &Args, out: &mut Output, stream: Option<StreamId>) -> Result<(), CliError> {
     let log = args.log.target().open_read_only()?;
-    let mut selected = match stream {
-        Some(stream) => log.cursors(stream)?,
-        None => log.status()?.cursors,
+    let (mut selected, unavailable_shards) = match stream {
+        Some(stream) => (log.cursors(stream)?, Vec::new()),
+        None => log.status().map(|status| (status.cursors, status.unavailable_shards))?,
     };
     selected.sort_by(|a, b| (a.stream, &a.name).cmp(&(b.stream, &b.name)));
-    let names = Names::load(&log, args.collection.as_deref())?;
+    let names = match unavailable_shards.as_slice() {
+        [] => Names::load(&log, args.collection.as_deref())?,
+        shards => Names::of(&collection::list_available(&log, shards)?),
+    };
     let mut cursors = Vec::new();
     for group in selected.chunk_by(|a, b| a.stream == b.stream) {
         let stream_end = log.log_offsets(group[0].stream)?.end.previous().0;
@@ -92,7 +97,7 @@ fn list(args: &Args, out: &mut Output, stream: Option<StreamId>) -> Result<(), C
     if let Some(name) = args.collection.as_ref().filter(|_| cursors.is_empty()) {
         collection::check_exists(&log, name)?;
     }
-    out.result(args.log.json, &CursorList { cursors })?;
+    out.result(args.log.json, &CursorList { cursors, unavailable_shards })?;
     out.flush()?;
     log_directory::note_unconfirmed(&log, args.log.target().location)
 }
@@ -152,6 +157,9 @@ impl fmt::Display for CursorInfo {
 
 impl fmt::Display for CursorList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(outage) = collection::describe_outage(&self.unavailable_shards) {
+            writeln!(f, "{}", escape_control(&outage))?;
+        }
         if self.cursors.is_empty() {
             return writeln!(f, "no cursors");
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde_json::Value;
-use stratalog::ingest::{Ingest, IngestOptions};
+use stratalog::ingest::{Ingest, IngestOptions, OperationRecord, Producer as _};
 use stratalog::storage::SimulatedStorage;
 use stratalog_service::{Config, Server};
 use tokio::runtime::Runtime;
@@ -68,6 +68,32 @@ macro_rules! on_each_backend {
 }
 
 on_each_backend!(commands_work, followers_see_new_records, ingest_resumes, ingests_run_concurrently);
+
+#[test]
+#[ignore = "needs a server from src/postgres/cluster"]
+fn postgres_reports_name_unavailable_shards() {
+    let server = std::env::var("TEST_POSTGRES").unwrap();
+    let [north, south] = [(); 2].map(|()| format!("{server}?schema=cli_{:x}", fastrand::u64(..)));
+    let options = stratalog_postgres::PostgresOptions::new().allow_single_node(true);
+    let log = options.connect(&format!("north={north} south={south}")).unwrap();
+    // The first collection is placed on `north`, and the second on `south`.
+    for id in [1, 2].map(stratalog::StreamId::from_u128) {
+        let seq_id = log.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
+        log.advance_cursor(id, "index", seq_id).unwrap();
+    }
+    let degraded = format!("north={north} south=postgres://log@127.0.0.1:1/log");
+    let mut config = Config::default();
+    config.backend = Some(degraded.clone().into());
+    let service = Service::with(options.connect(&degraded).unwrap(), config);
+    let cli = |args: &[&str]| CliOutput::from(stratalog().args(args).output().unwrap());
+    for (command, count) in [("stat", "/streams"), ("cursors", "/cursors/0/log_offset")] {
+        let report = cli(&[command, &service.url, "--json"]).json();
+        assert_eq!(report["unavailable_shards"], serde_json::json!(["south"]));
+        assert_eq!(report.pointer(count), Some(&1.into()));
+        let text = cli(&[command, &degraded, "--allow-single-node"]).text();
+        assert!(text.contains("not shown: south"), "{text}");
+    }
+}
 
 #[test]
 fn same_commands_work_on_directory() {

@@ -9,6 +9,7 @@ use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 
 pub(crate) struct Daemon {
+    pub(crate) url: String,
     client: LogServiceClient<Channel>,
     ingest: Ingest,
     runtime: Runtime,
@@ -20,10 +21,11 @@ impl Daemon {
         config.listen.set_port(0);
         config.backend = Some(ingest.address().to_owned().into());
         let server = runtime.block_on(Server::bind(ingest.clone(), config)).unwrap();
-        let endpoint = Endpoint::try_from(format!("http://{}", server.address())).unwrap();
+        let url = format!("http://{}", server.address());
+        let endpoint = Endpoint::try_from(url.clone()).unwrap();
         runtime.spawn(server.run(std::future::pending()));
         let client = LogServiceClient::new(runtime.block_on(endpoint.connect()).unwrap());
-        Daemon { client, ingest: ingest.clone(), runtime }
+        Daemon { url, client, ingest: ingest.clone(), runtime }
     }
 
     /// Pushes one record without a database name, and returns its log offset.

@@ -3,13 +3,14 @@
 use std::thread;
 use std::time::Duration;
 
-use stratalog::ingest::{Error, Ingest, Producer, Result};
+use stratalog::ingest::{Error, Ingest, Producer, Result, SubmitOptions};
 use stratalog::{LogOffset, SeqId, StreamId};
+use stratalog_client::ClientOptions;
 use testkit::wait_until;
 
 use crate::daemon::Daemon;
 use crate::servers::PrivateServer;
-use crate::support::{address, collection, create_database, open, options, record, schema, sql};
+use crate::support::{address, collection, create_database, open, options, record, schema, sql, subscribe};
 use crate::upgrade::create_version_1;
 
 /// Collections that are placed on the shards `north` and `south`.
@@ -214,6 +215,51 @@ fn service_starts_and_runs_while_a_shard_is_down() {
     check_outage("b");
     south.set("synchronous_standby_names", "");
     check_recovery("b");
+}
+
+#[test]
+fn client_uses_healthy_shards_while_one_is_down() {
+    let (south, deadline) = (PrivateServer::start(), Duration::from_secs(300));
+    let shards = format!("north={} south={}", address(), south.address);
+    let daemon = Daemon::start(&options(&schema()).deadline(deadline).connect(&shards).unwrap());
+    let client = ClientOptions::new().deadline(deadline).connect(&daemon.url).unwrap();
+    let north_records = subscribe(&client, NORTH);
+    south.control("stop", 1);
+
+    let subscriber = client.clone();
+    let south_records = thread::spawn(move || subscribe(&subscriber, SOUTH));
+    let submit =
+        |id, n: u64| client.submit_async(id, &[record(n.to_string())], &SubmitOptions::new().fail_if_full());
+    let stalled: Vec<_> = (1..).map_while(|n| submit(SOUTH, n).ok()).collect();
+    assert_eq!(client.status().unwrap().unavailable_shards, ["south"]);
+
+    // Only the watch stream can announce another client's record.
+    let timeout = Duration::from_secs(60);
+    daemon.push(NORTH, "1");
+    assert_eq!(north_records.recv_timeout(timeout), Ok((1, "1".to_owned())));
+    assert_eq!(client.submit_embedding(NORTH, &record("2")).unwrap(), SeqId(2));
+
+    south.control("start", 1);
+    let (south_records, count) = (south_records.join().unwrap(), stalled.len() as u64);
+    for n in 1..=count {
+        assert_eq!(south_records.recv_timeout(timeout), Ok((n, n.to_string())));
+    }
+    assert_eq!(client.submit_embedding(SOUTH, &record("last")).unwrap(), SeqId(count + 1));
+    client.close().unwrap();
+}
+
+#[test]
+fn slow_login_does_not_make_a_shard_unavailable() {
+    let (schema, south) = (schema(), PrivateServer::start());
+    let shards =
+        format!("north={} south={}?connect_timeout=120&application_name=slow", address(), south.address);
+    let options = options(&schema).deadline(Duration::from_secs(300));
+    options.connect(&shards).unwrap().close().unwrap();
+    let ingest = options.connect(&format!("{shards}&options=-c%20post_auth_delay%3D7")).unwrap();
+    assert_eq!(ingest.status().unwrap().unavailable_shards, [""; 0]);
+    south
+        .sql("select pg_terminate_backend(pid, 20000) from pg_stat_activity where application_name = 'slow'");
+    assert_eq!(ingest.status().unwrap().unavailable_shards, [""; 0]);
 }
 
 #[test]

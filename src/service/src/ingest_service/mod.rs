@@ -125,6 +125,9 @@ impl ingest_server::Ingest for IngestService {
                 log_id: status.log_id,
                 copied_upto_seq_id: copied_upto.0,
                 copy_of,
+                shards: ingest.shards().to_vec(),
+                unavailable_shards: status.unavailable_shards,
+                max_concurrent_requests: config.limits.max_concurrent_requests,
             })
         })
         .await
@@ -156,7 +159,8 @@ impl ingest_server::Ingest for IngestService {
                 0 => MAX_LISTED_COLLECTIONS,
                 limit => limit.min(MAX_LISTED_COLLECTIONS),
             };
-            let page = state.ingest.list_collections(parse_optional_collection(&request.after)?, limit)?;
+            let after = parse_optional_collection(&request.after)?;
+            let page = state.ingest.list_collections_except(&request.skip_shards, after, limit)?;
             let page = page
                 .into_iter()
                 .map(|entry| Collection { name: entry.name, ..Collection::new(entry.id, &entry.status) });

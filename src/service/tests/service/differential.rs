@@ -408,7 +408,11 @@ impl<'a> Call<'a> {
                 self.ingest.get_collection(GetCollectionRequest { collection, with_cursors: count > 0 })
             ),
             "ListCollections" => {
-                let request = ListCollectionsRequest { after: one_or_all, limit: count as u32 };
+                let request = ListCollectionsRequest {
+                    after: one_or_all,
+                    limit: count as u32,
+                    skip_shards: Vec::new(),
+                };
                 reply!(self.ingest.list_collections(request))
             }
             "NameCollection" => {

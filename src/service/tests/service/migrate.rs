@@ -2,10 +2,14 @@
 
 use std::panic::{self, AssertUnwindSafe};
 use std::process::Command;
+use std::time::Duration;
 
-use stratalog::ingest::{Error, Ingest, OperationRecord, Producer as _, Result, SubmitOptions};
-use stratalog::{Appended, Error as LogError, LogOffset, ProducerId, StreamId};
+use stratalog::ingest::{
+    Error, Ingest, IngestOptions, OperationRecord, Producer as _, Result, SubmitOptions,
+};
+use stratalog::{Appended, Error as LogError, LogOffset, Options, ProducerId, Retention, SeqId, StreamId};
 use stratalog_service::migrate;
+use testkit::wait_until;
 
 use crate::support::*;
 
@@ -117,4 +121,21 @@ fn mistyped_locations_create_nothing() {
     }
     migrate::open_existing(&absent, true).unwrap_err();
     assert_eq!(offsets(&log.open(), A), (1, 4));
+}
+
+#[test]
+fn overrun_cursor_is_rejected_until_it_is_advanced() {
+    let options = Options::new().retention_past_cursors(Retention::new().max_age(Duration::from_millis(20)));
+    let (from, log) = (IngestOptions::new().log(options).ephemeral().unwrap(), TestLog::new());
+    let to = log.open();
+    from.advance_cursor(A, "index", SeqId(0)).unwrap();
+    let last = submit(&from, A, 1, 1).unwrap().last_seq_id().unwrap();
+    wait_until("retention overruns the cursor", || offsets(&from, A) == (4, 4));
+    let error = migrate::run(&from, &to, &[], false, |_, _| ()).unwrap_err().to_string();
+    assert!(error.contains("\"index\"") && error.contains(&format!("SeqId {last} ")), "{error}");
+    assert_eq!((from.cursors(A).unwrap()[0].seq_id, offsets(&to, A)), (SeqId(0), (1, 1)));
+
+    from.advance_cursor(A, "index", last).unwrap();
+    migrate::run(&from, &to, &[], false, |_, _| ()).unwrap();
+    assert_eq!(to.cursors(A).unwrap()[0].log_offset, LogOffset(3));
 }

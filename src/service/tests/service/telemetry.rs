@@ -171,6 +171,21 @@ fn daemon_reports_recovery_writes_and_deletions() {
 }
 
 #[test]
+fn daemon_counts_background_errors() {
+    let (log, output) = (TestLog::directory_only(), temp_file(""));
+    let (_daemon, address, status) = Daemon::spawn_logged(&mut Daemon::command(&log), output.path());
+    wait_for_metric(status, "background_errors_total", 0);
+    // A new name is saved by a background checkpoint, which cannot replace a directory.
+    for path in ["checkpoint-0", "checkpoint-1"].map(|name| log.directory().join(name)) {
+        fs::create_dir(path).unwrap();
+    }
+    let client = connect(address);
+    client.submit_embedding(testkit::stream(1), &OperationRecord::delete("a")).unwrap();
+    client.name_collection("notes").unwrap();
+    wait_until("the failure is counted", || metric(status, "background_errors_total") > Some(0));
+}
+
+#[test]
 fn daemon_applies_retention_settings() {
     let (log, id) = (TestLog::new(), testkit::stream(1));
     for (setting, first) in [("UP_TO_CURSORS__MAX_AGE_SECONDS", 2), ("PAST_CURSORS__MAX_LOG_BYTES", 4)] {

@@ -89,14 +89,14 @@ impl StatusCache {
         self.observers.watched_streams().into_iter().collect()
     }
 
-    /// Returns the number of subscriptions and pull consumers.
+    /// Returns the number of subscriptions and pull consumers of the collections that match `filter`.
     #[must_use]
-    pub fn consumer_count(&self) -> usize {
-        self.observers.watched_streams().len()
+    pub fn consumer_count(&self, filter: impl Fn(StreamId) -> bool) -> usize {
+        self.observers.watched_streams().into_iter().filter(|id| filter(*id)).count()
     }
 
-    /// Evicts all unused collections if more than `capacity` are cached, and returns their IDs.
-    pub fn evict(&self, capacity: usize) -> Vec<StreamId> {
+    /// If the cache exceeds `capacity`, evicts and returns the unused collections that match `filter`.
+    pub fn evict(&self, capacity: usize, filter: impl Fn(StreamId) -> bool) -> Vec<StreamId> {
         let mut state = self.state.lock();
         if state.entries.len() <= capacity {
             return Vec::new();
@@ -105,7 +105,7 @@ impl StatusCache {
         let in_use = self.in_use();
         state
             .entries
-            .extract_if(|id, entry| entry.pins == 0 && !in_use.contains(id))
+            .extract_if(|id, entry| entry.pins == 0 && !in_use.contains(id) && filter(*id))
             .map(|(id, _)| id)
             .collect()
     }

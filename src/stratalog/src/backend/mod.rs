@@ -9,6 +9,7 @@ mod cache;
 mod failed_batches;
 mod feed;
 mod local;
+mod placement;
 mod repeats;
 
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ pub use cache::StatusCache;
 pub use failed_batches::FailedBatches;
 pub(crate) use feed::CachedFeed;
 pub(crate) use local::LocalBackend;
+pub use placement::shard_index;
 
 use crate::ingest::{
     CollectionInfo, CollectionStatus, Error, IngestStatus, PendingSubmit, Result, SubmitOptions,
@@ -50,6 +52,8 @@ pub struct BackendInfo {
     pub timeout: Duration,
     /// The conditions that the backend evaluates itself.
     pub conditions: ConditionSupport,
+    /// The names of the shards, among which [`shard_index`] places collections. Empty for a local log.
+    pub shards: Vec<String>,
 }
 
 impl BackendInfo {
@@ -137,6 +141,16 @@ pub trait Backend: Send + Sync {
 
     /// Lists up to `limit` collections that have ever held a record, in order of ID, starting after `after`.
     fn list_collections(&self, after: Option<StreamId>, limit: usize) -> Result<Vec<CollectionInfo>>;
+
+    /// Like [`list_collections`](Self::list_collections), but does not contact the named shards.
+    fn list_collections_except(
+        &self,
+        _shards: &[String],
+        after: Option<StreamId>,
+        limit: usize,
+    ) -> Result<Vec<CollectionInfo>> {
+        self.list_collections(after, limit)
+    }
 
     /// Stores the name of the collection [`StreamId::named(name)`](StreamId::named). The name is valid and is
     /// not a UUID.

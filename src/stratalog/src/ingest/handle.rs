@@ -347,6 +347,23 @@ impl Ingest {
         self.backend()?.list_collections(after, limit)
     }
 
+    /// Like [`list_collections`](Self::list_collections), but omits the collections on the named shards, so
+    /// it succeeds while those are [unavailable](IngestStatus::unavailable_shards).
+    pub fn list_collections_except(
+        &self,
+        shards: &[String],
+        after: Option<StreamId>,
+        limit: usize,
+    ) -> Result<Vec<CollectionInfo>> {
+        self.backend()?.list_collections_except(shards, after, limit)
+    }
+
+    /// Returns the names of the log's shards. A log that is not sharded has at most one.
+    #[must_use]
+    pub fn shards(&self) -> &[String] {
+        &self.0.backend.info().shards
+    }
+
     /// Registers a name for listings and returns its ID, [`StreamId::named(name)`](StreamId::named).
     ///
     /// This does not create the collection, and deleting the collection does not remove its name. A name that

@@ -82,13 +82,17 @@ impl<'a> Report<'a> {
     fn read(args: &'a Args, log: &Ingest) -> stratalog::Result<Self> {
         let target = args.log.target();
         let directory = log.log().map(|local| DirectoryReport::read(local, target.location)).transpose()?;
-        let collections = log.collections()?;
+        let skipped = if log.shards().len() > 1 { log.status()?.unavailable_shards } else { Vec::new() };
+        let collections = collection::list_available(log, &skipped)?;
         let streams = log.log().filter(|_| args.streams).map(|local| local.streams()).transpose()?;
+        // Cursors are read after purge points, so that one that has just advanced does not look overrun.
+        let mut status = log.status()?;
+        status.unavailable_shards.retain(|shard| !skipped.contains(shard));
+        status.unavailable_shards.extend(skipped);
         Ok(Report {
             args,
             location: target.describe(log),
-            // Cursors are read after purge points, so that one that has just advanced does not look overrun.
-            status: log.status()?,
+            status,
             names: Names::of(&collections),
             collections,
             directory,
@@ -138,6 +142,9 @@ impl Serialize for Report<'_> {
         object["committed"] = status.newest_seq_id.0.into();
         object["streams"] = collections.len().into();
         object["cursors"] = status.cursors.len().into();
+        if !status.unavailable_shards.is_empty() {
+            object["unavailable_shards"] = json!(status.unavailable_shards);
+        }
         object["overrun_cursors"] = json!(self.overrun_cursors());
         object["purge_points"] = purge_points.collect();
         object["copy_of"] =
@@ -160,6 +167,9 @@ impl fmt::Display for Report<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Report { status, collections, names, .. } = self;
         row(f, "log", &self.location)?;
+        if let Some(outage) = collection::describe_outage(&status.unavailable_shards) {
+            row(f, "INCOMPLETE", outage)?;
+        }
         if let Some((log, last)) = &status.copy_of {
             row(f, "copy of", format!("log {log} up to SeqId {}", count(last.0)))?;
         }
