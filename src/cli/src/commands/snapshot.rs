@@ -75,6 +75,8 @@ impl fmt::Display for CopySummary<'_> {
         let (seq_id, segments) = (count(report.seq_id.0), quantity(report.segments, "segment"));
         writeln!(f, "copied   everything up to SeqId {seq_id} to {}", self.directory.display())?;
         let (total, written) = (bytes(report.bytes), bytes(report.written_bytes));
-        writeln!(f, "size     {total} in {segments} ({written} written)")
+        let rest =
+            if report.written_bytes < report.bytes { ", the rest shared with existing files" } else { "" };
+        writeln!(f, "size     {total} in {segments} ({written} written{rest})")
     }
 }
