@@ -64,7 +64,7 @@ impl Availability {
     }
 }
 
-/// Completes after [`PROBE_TIMEOUT`], plus the time that logins take meanwhile, up to the limit of one login.
+/// Completes after [`PROBE_TIMEOUT`], extended by the time spent logging in (at most one login timeout).
 pub(crate) async fn probe_timeout(shard: &Shard) {
     let (start, mut login_time) = (Instant::now(), Duration::ZERO);
     while start.elapsed() < PROBE_TIMEOUT + login_time.min(shard.pool.max_login_time()) {

@@ -205,7 +205,7 @@ impl Options {
     /// latency. Recycled files need no zero-filling, so each byte is written only once. The option has no
     /// effect in the other durability modes.
     ///
-    /// The log keeps at most four files, and always fewer than it has segments. Purged and deleted records
+    /// The log keeps up to four free files, but fewer than its segment count. Purged and deleted records
     /// remain in a recycled file until they are overwritten, so leave this disabled if they must be erased
     /// promptly.
     ///

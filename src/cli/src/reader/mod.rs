@@ -28,7 +28,7 @@ pub(crate) enum Start {
 /// A reader that can continue after it has reported purged or lost records.
 pub(crate) struct RecordReader {
     source: Source,
-    /// The number of records by which the source starts too early.
+    /// The number of leading records to skip.
     omit: u64,
 }
 

@@ -52,7 +52,7 @@ impl Budget {
         self.limit / 3 * 2
     }
 
-    /// Returns the memory that a reservation must leave free, so that it cannot lock out smaller ones.
+    /// Returns the memory that a reservation must leave free, so that it cannot starve smaller ones.
     fn headroom(&self, bytes: u64) -> u64 {
         bytes.saturating_mul(4).min(self.limit / 4)
     }
@@ -86,7 +86,7 @@ impl Budget {
         self.shortage.notified().await;
     }
 
-    /// Completes when a client that stalls now has used up its time.
+    /// Completes after the client timeout, or after the grace period if there is memory pressure.
     pub(crate) async fn stalled(&self) {
         let _ = time::timeout(self.client_timeout, self.needed()).await;
     }

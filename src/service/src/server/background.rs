@@ -26,7 +26,7 @@ const REMOTE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) async fn monitor_backend(state: &Arc<State>, health: &HealthReporter) -> Infallible {
     let is_local = state.ingest.is_nonblocking();
     loop {
-        // A remote backend was checked on connecting, but a log also opens on a full disk.
+        // A remote backend was checked on connecting, but a local log opens even on a full disk.
         if !is_local {
             time::sleep(REMOTE_CHECK_INTERVAL).await;
         }

@@ -220,7 +220,7 @@ impl Drop for CallGuard {
     }
 }
 
-/// Causes the connection to be closed unless it is dropped within the client timeout.
+/// Tracks an unsent response chunk until dropped, so that [`Peers::close_stalled`] can time it out.
 pub(super) struct UnsentGuard {
     peer: Arc<Peer>,
     id: u64,

@@ -24,7 +24,7 @@ const MAX_LISTED: usize = 50;
 /// The maximum number of cursor names to report. Those with the least lag are summed under [`OTHER_CURSORS`].
 const MAX_CURSOR_NAMES: usize = 200;
 const OTHER_CURSORS: &str = "(other)";
-/// Statistics are reused for one second per this many collections, which bounds the cost of frequent scrapes.
+/// The cache TTL in seconds is the collection count divided by this value, which bounds the cost of scrapes.
 const COLLECTIONS_PER_SECOND: u64 = 10_000;
 /// The time that a scrape waits for the backend before falling back to cached statistics.
 const BACKEND_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,7 +1,7 @@
 //! The system calls that differ between operating systems.
 //!
 //! [`posix`] defines the interface using only calls that both Linux and macOS have. `linux` replaces it with
-//! faster or more precise calls. Compiling with `--cfg portable` selects the POSIX version on Linux, for tests.
+//! faster or more precise calls. `--cfg portable` selects the POSIX version on Linux, for tests.
 //!
 //! Syncing needs no code here. On macOS, `fsync` does not flush the drive's cache, but `File::sync_data` and
 //! `File::sync_all` use `F_FULLFSYNC`, which does. All syncs must therefore go through those two methods.

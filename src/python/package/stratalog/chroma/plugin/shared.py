@@ -96,7 +96,7 @@ class SharedLog:
         is_removed = self.is_removed()
         self._database.close()
         if is_removed:
-            with suppress(Error):  # The final checkpoint has no directory to go to.
+            with suppress(Error):  # The final checkpoint fails because the directory was removed.
                 self.store.close()
         else:
             self.erase_purged()

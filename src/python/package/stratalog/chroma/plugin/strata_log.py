@@ -227,7 +227,7 @@ class StrataLog(Producer, Consumer):
                 subscription.start()
                 break
             except PurgedError as error:
-                # min_seqid() means the oldest remaining record, but a segment is incomplete without them all.
+                # min_seqid() means the oldest remaining record, but a segment also needs the purged ones.
                 if position != 0 or isinstance(getattr(consume_fn, "__self__", None), SegmentImplementation):
                     raise
                 if end is not None and end <= error.seq_id:

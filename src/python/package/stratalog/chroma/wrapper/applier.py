@@ -211,7 +211,7 @@ class Applier:
 
     def _consume(self, records: Records) -> None:
         try:
-            # The position is stored separately, so giving up on close does not acknowledge anything.
+            # The position is stored separately, so returning early during a close acknowledges nothing.
             with suppress(ClosedError):
                 if not self._progress.closing.is_set():
                     self.repair()

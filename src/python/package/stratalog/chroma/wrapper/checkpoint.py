@@ -20,7 +20,7 @@ FORMAT = struct.Struct("<16sQq")
 
 
 class Checkpoint:
-    """It is saved after Chroma's files and before the log's position. Callers hold ``Progress.lock``."""
+    """The checkpoint file, saved after Chroma's files and before ``Progress``. Requires ``Progress.lock``."""
 
     def __init__(self, directory: Path, writes: Stream, progress: Progress) -> None:
         self._path = directory / f"stratalog-{uuid5(NAMESPACE_URL, writes.name).hex}.checkpoint"

@@ -143,7 +143,7 @@ class Progress:
 
     @contextmanager
     def lock(self, timeout: float) -> Iterator[None]:
-        """Hold the right to write to Chroma, or raise ``RetryError`` if its owner makes no progress."""
+        """Hold the lock for writing to Chroma, or raise ``RetryError`` if its owner makes no progress."""
         with self._thread_lock:
             released = threading.Event()
             try:
