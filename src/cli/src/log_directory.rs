@@ -185,7 +185,7 @@ impl ReplacementCheck {
 }
 
 /// Gives the writer time to confirm its last commit. Returns whether more records became readable.
-pub(crate) fn wait_for_witness(log: &Ingest) -> Result<bool, CliError> {
+pub(crate) fn wait_for_last_commit(log: &Ingest) -> Result<bool, CliError> {
     let Some(log) = log.log() else { return Ok(false) };
     if log.unconfirmed_records()? == 0 {
         return Ok(false);

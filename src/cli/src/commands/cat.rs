@@ -56,7 +56,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     while remaining > 0 {
         if printer.next(out)? {
             remaining -= 1;
-        } else if printer.is_finished() || waited || !log_directory::wait_for_witness(&log)? {
+        } else if printer.is_finished() || waited || !log_directory::wait_for_last_commit(&log)? {
             break;
         } else {
             waited = true;

@@ -45,7 +45,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         match printer.reader.wait_record() {
             Ok(Some(record)) => printer.print(out, &record)?,
             Ok(None) if output::is_closed() => return Err(CliError::OutputClosed),
-            Ok(None) if printer.deadline_passed() && !log_directory::wait_for_witness(&log)? => break,
+            Ok(None) if printer.deadline_passed() && !log_directory::wait_for_last_commit(&log)? => break,
             Ok(None) => replacement.check(&log, target.location)?,
             Err(error) => {
                 let explain = |error| ReplacementCheck::explain(error, &log, target.location);

@@ -64,7 +64,7 @@ pub(super) fn resolve(
         check_gap(args, status, cursor, last, path)?;
     }
     if let Some(from) = args.from.filter(|from| *from > newest.0 + 1) {
-        log_directory::wait_for_witness(log)?;
+        log_directory::wait_for_last_commit(log)?;
         let next = log.collection(stream)?.committed.next();
         if from > next.0 {
             return Err(CliError::new(Exit::Usage, format!("expected --from {next} or lower, found {from}"))

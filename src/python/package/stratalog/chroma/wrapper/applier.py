@@ -19,7 +19,7 @@ from .batching import INSERTS, Request, steps
 from .binding import Binding
 from .catalog import Base, Catalog
 from .checkpoint import Checkpoint
-from .database import Database, is_damage, is_rejection
+from .database import Database, is_corruption, is_rejection
 from .dead_letters import DeadLetters
 from .options import Options
 from .progress import Progress
@@ -63,7 +63,7 @@ class Applier:
         self._checkpoint = None
         if database.directory:
             self._checkpoint = Checkpoint(database.directory, streams.writes, progress)
-            with self._turn():
+            with self._locked():
                 self._checkpoint.recover(catalog.history and options.history is not False, options.resync)
                 database.sync()
                 progress.save(checkpoint_id=self._checkpoint.id)
@@ -98,7 +98,7 @@ class Applier:
             raise RetryError("Chroma has not responded to this client's last request")
         if self._unconfirmed is None:
             return
-        with self._turn():
+        with self._locked():
             if (late := self._unconfirmed) and not self._replay_from(late):
                 message = "ConflictError: a paused applier may have repeated this write after later ones"
                 for record in late.records:
@@ -108,7 +108,7 @@ class Applier:
     def copy(self, key: str) -> None:
         """Start a collection's history with a copy of the records that Chroma has."""
         collection, copies = self._database.collection(self._binding.id(key)), self._streams.copies
-        with self._turn():
+        with self._locked():
             if self._catalog.entries[key].base is not None:
                 return
             after = last = copies.positions().newest
@@ -159,7 +159,7 @@ class Applier:
                     self._database.write(self._binding.id(late.key), request.records)
                     self._progress.check_owner()
         except Exception as error:
-            if isinstance(error, Error) or not (is_rejection(error) or is_damage(error)):
+            if isinstance(error, Error) or not (is_rejection(error) or is_corruption(error)):
                 raise
             return False
         return exact
@@ -181,7 +181,7 @@ class Applier:
             writes.name,
             self._consume,
             start=position,
-            dead_letter=self._divert,
+            dead_letter=self._dead_letter,
             linger=self._options.linger,
             max_batch_records=self._database.max_batch_size,
             max_attempts=None,
@@ -202,7 +202,7 @@ class Applier:
             return True
 
     @contextmanager
-    def _turn(self) -> Iterator[None]:
+    def _locked(self) -> Iterator[None]:
         self._binding.check()
         with self._progress.lock(self._options.timeout):
             self._binding.check()
@@ -228,7 +228,7 @@ class Applier:
     def _apply(self, records: Records) -> None:
         if self._progress.refresh().position >= records[-1].seq_id:
             return
-        with self._turn():
+        with self._locked():
             position = self._progress.state.position
             pending = (record for record in records if record.seq_id > position)
             for step in steps(pending, self._database.max_batch_size):
@@ -256,7 +256,7 @@ class Applier:
                 self._progress.check_owner()
                 self._unconfirmed = None
         except Exception as error:
-            if is_damage(error):
+            if is_corruption(error):
                 self._damaged_since.setdefault(request.key, time.monotonic())
                 if not self._is_abandoned(request.key):
                     raise
@@ -270,8 +270,8 @@ class Applier:
                     return
             raise PermanentError(f"{type(error).__name__}: {error}") from None
 
-    def _divert(self, record: LogRecord, message: str) -> None:
-        with self._turn():
+    def _dead_letter(self, record: LogRecord, message: str) -> None:
+        with self._locked():
             if record.seq_id > self._progress.state.position:
                 self._dead_letters.add(record, message.removeprefix("PermanentError: "))
                 self._advance(record, release=True)

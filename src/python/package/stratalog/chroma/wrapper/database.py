@@ -62,7 +62,7 @@ def is_rejection(error: Exception) -> bool:
     )
 
 
-def is_damage(error: Exception) -> bool:
+def is_corruption(error: Exception) -> bool:
     """Return whether Chroma is running but cannot read a collection's vector index."""
     symptoms = ("hnsw segment reader", "Error getting embedding")
     return isinstance(error, errors.InternalError) and any(symptom in str(error) for symptom in symptoms)

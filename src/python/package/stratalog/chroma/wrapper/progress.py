@@ -174,7 +174,7 @@ class Progress:
         while not self.replace(state := self.check_owner(), state._replace(**changes)):
             pass
 
-    def obstacle(self) -> str | None:
+    def lock_status(self) -> str | None:
         """Describe the other client that holds the lock, if any."""
         owner = self.state.owner
         if owner is None or owner == self._identity:
@@ -193,7 +193,7 @@ class Progress:
                         time.sleep(self._grace)
                     return
             elif time.monotonic() - max(started, self._changed_at) > timeout:
-                raise RetryError(f"cannot apply writes: {self.obstacle()}")
+                raise RetryError(f"cannot apply writes: {self.lock_status()}")
             if self.closing.wait(poll_interval(started)):
                 raise ClosedError("the client was closed")
 

@@ -22,7 +22,7 @@ from ...records import OperationRecord
 from .applier import Applier
 from .binding import Binding
 from .catalog import Catalog, Entry
-from .database import Database, is_damage, is_rejection
+from .database import Database, is_corruption, is_rejection
 from .dead_letters import DeadLetters
 from .options import Options
 from .progress import Progress, poll_interval
@@ -101,7 +101,7 @@ class Session:
         if any(filters.values()):
             # A filter with a limit cannot be deferred, because a replay would delete more records.
             try:
-                self.before_read(id, wait=True, patient=limit is not None)
+                self.before_read(id, wait=True, retry=limit is not None)
                 ids = self.database.collection(str(id)).get(ids, limit=limit, include=[], **filters)["ids"]
             except Exception as error:
                 if limit is not None or (self._can_read() and is_rejection(error)):
@@ -113,10 +113,10 @@ class Session:
             self.write(id, records[start : start + MAX_DELETE_BATCH])
         return len(records)
 
-    def before_read(self, id: UUID, wait: bool, patient: bool = True) -> None:
+    def before_read(self, id: UUID, wait: bool, retry: bool = True) -> None:
         """If ``wait`` is set, wait for the collection's acknowledged writes, including other clients'.
 
-        Unless ``patient`` is set, the wait fails as soon as Chroma is unreachable.
+        Unless ``retry`` is set, the wait fails as soon as Chroma is unreachable.
         """
         if not self._can_read():
             raise InvalidArgumentError(
@@ -125,11 +125,11 @@ class Session:
             )
         if wait:
             own = self._last_write.get(self._binding.key(id), self._opened_at)
-            self.wait_for(self.newest() if self._options.shared else own, patient=patient)
+            self.wait_for(self.newest() if self._options.shared else own, retry=retry)
 
-    def wait_for(self, seq_id: int, timeout: float | None = None, patient: bool = True) -> None:
+    def wait_for(self, seq_id: int, timeout: float | None = None, retry: bool = True) -> None:
         def is_applied() -> bool:
-            if not patient:
+            if not retry:
                 self.database.server.heartbeat()
             return self._progress.refresh().position >= seq_id
 
@@ -152,7 +152,7 @@ class Session:
             try:
                 self._applier.copy(key)
             except chroma.InternalError as error:
-                if not is_damage(error):
+                if not is_corruption(error):
                     raise
                 logger.error("rebuild will fail until collection %r is deleted: %s", model.name, error)
         return model
@@ -285,7 +285,7 @@ class Session:
             elif time.monotonic() >= deadline:
                 cause = self._applier.error if self._applier else None
                 idle = "Chroma has not responded" if self._applier else "no client with apply=True is running"
-                reason = self._progress.obstacle() or (repr(cause) if cause else idle)
+                reason = self._progress.lock_status() or (repr(cause) if cause else idle)
                 raise RetryError(
                     f"timed out with {self.backlog()} record(s) in the log still to be applied: {reason}"
                 ) from cause
