@@ -67,7 +67,9 @@ fn retry_succeeds_after_power_cut() {
             break;
         };
         assert!(result.is_err());
-        for seed in 0..8 {
+        // Few images keep the final rename but lose an earlier directory change, so sample more of those.
+        let is_renamed = crashed.list().unwrap().iter().any(|entry| entry.name == "ORIGIN");
+        for seed in 0..if is_renamed { 100 } else { 8 } {
             let survives = [Survives::Nothing, Survives::Everything, Survives::Chance(128)][seed % 3];
             let image = crashed.after_power_cut(survives, call * 100 + seed as u64);
             let context = format!("call {call}, {survives:?}, seed {seed}");

@@ -14,7 +14,7 @@ use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
 use parking_lot::{Condvar, Mutex};
 use stratalog::ingest::{Ingest, SubmitOptions};
-use stratalog::{AppendOptions, Appended, ProducerId, SeqId};
+use stratalog::{AppendOptions, Appended, PendingAppend, ProducerId, SeqId};
 
 use super::chunks::{Chunk, Chunks};
 use super::encoder::{Encoder, StreamBatch};
@@ -177,8 +177,13 @@ impl<'a> Pipeline<'a> {
                 // The batch is conditional on its predecessor, so both can be in flight.
                 let options =
                     AppendOptions::new().producer(self.producer, sequence).last_sequence(last_sequence);
-                let submitted = local.submit_with(batch.stream, &batch.batch, &options);
-                pending.push((submitted.map_err(|error| batch_error(batch, error))?, started));
+                match local.submit_with(batch.stream, &batch.batch, &options) {
+                    Ok(submitted) => pending.push((submitted, started)),
+                    // If a predecessor failed, its error is the cause of this one.
+                    Err(error) => {
+                        return self.wait_for_acks(batches, pending).and(Err(batch_error(batch, error)));
+                    }
+                }
             } else {
                 // A server that rejects a batch still accepts the next, so only one may be in flight.
                 let options = SubmitOptions::new().producer(self.producer, sequence);
@@ -188,12 +193,21 @@ impl<'a> Pipeline<'a> {
             last_sequence = Some(sequence);
         }
         self.pass_turn(ticket, SubmitPosition { position, last_sequence });
+        self.wait_for_acks(batches, pending)?;
+        self.recorder.lock().record_ack(self.log)?;
+        Ok(true)
+    }
+
+    fn wait_for_acks(
+        &self,
+        batches: &[StreamBatch],
+        pending: Vec<(PendingAppend, Instant)>,
+    ) -> Result<(), CliError> {
         for (batch, (pending, started)) in batches.iter().zip(pending) {
             let appended = pending.wait().map_err(|error| batch_error(batch, error))?;
             self.record_ack(batch, appended, started)?;
         }
-        self.recorder.lock().record_ack(self.log)?;
-        Ok(true)
+        Ok(())
     }
 
     fn record_ack(&self, batch: &StreamBatch, appended: Appended, started: Instant) -> Result<(), CliError> {
