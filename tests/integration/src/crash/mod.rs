@@ -7,6 +7,7 @@ mod power_cut;
 mod recovery;
 mod simulated_disk;
 mod snapshot;
+mod unsynced;
 
 use std::ops::Range;
 use std::sync::Arc;
