@@ -17,7 +17,7 @@ from chromadb.api import ClientAPI
 
 
 def search(client: ClientAPI, queries: list[list[float]]) -> list[list[str]]:
-    """Return the IDs of the three nearest neighbours of each query vector."""
+    """Return the IDs of the three nearest neighbors of each query vector."""
     collection = client.get_collection("packages", embedding_function=None)
     return collection.query(query_embeddings=np.array(queries, dtype=np.float32), n_results=3)["ids"]
 

@@ -14,7 +14,7 @@ fuzz_target!(|data: &[u8]| {
     assert_eq!(reparsed, line);
     let mut second_json = Vec::new();
     write_line(&mut second_json, reparsed.envelope(), &reparsed.record).unwrap();
-    assert_eq!(second_json, json, "equal records must serialise identically");
+    assert_eq!(second_json, json, "equal records must serialize identically");
 
     let mut payload = Vec::new();
     if line.record.encode_into(&mut payload).is_ok() {

@@ -143,7 +143,7 @@ pub(crate) async fn open(shards: &[Shard], allowed: AllowedChanges, timeout: Dur
         infos.push((shard, info));
     }
     if infos.len() < shards.len() {
-        // Verifying a pending shard takes the IDs of all shards.
+        // Verifying a pending shard requires the IDs of all shards.
         infos.retain(|(_, info)| info.log_id.is_some());
     }
     let log_id = match infos.first().and_then(|(_, info)| info.log_id) {

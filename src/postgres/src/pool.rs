@@ -165,7 +165,8 @@ impl Pool {
     /// Returns a session to the pool, or closes it if it cannot be reused.
     pub(crate) fn release(&self, mut pooled: PooledSession) {
         if pooled.session.is_reusable() {
-            // The permit leaves the slot first, because another request can make the session busy at once.
+            // Detach the permit first. Once the session is idle, another request may mark it busy, and
+            // dropping the slot would then treat this request as abandoned.
             let _permit = pooled.slot.permit.take();
             self.state.lock().idle.push((pooled.session, Instant::now()));
         }
@@ -207,7 +208,7 @@ impl Pool {
         if self.state.lock().abandoned.is_empty() {
             return Ok(());
         }
-        // Every host is asked, because the processes of a deposed primary may never finish.
+        // Every host is queried, because the processes of a deposed primary may never finish.
         let mut session = self.connect(None).await?;
         let pids: Vec<_> = self.state.lock().abandoned.iter().map(|(pid, _)| *pid).collect();
         let rows = session.execute(&Query::read(BUSY_PROCESSES, params![pids.clone()]), deadline).await?;

@@ -47,7 +47,7 @@ pub(crate) struct Query {
     pub(crate) writes: bool,
     /// Time added to the timeout of each attempt.
     pub(crate) extra_timeout: Duration,
-    /// The tokens of the batches in a group commit, which skips the cancelled ones.
+    /// The cancellation token of each batch in a group commit. Cancelled batches are skipped.
     pub(crate) tokens: Vec<Cancellation>,
 }
 

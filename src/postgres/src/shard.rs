@@ -141,7 +141,7 @@ impl Shard {
                 ),
                 None => Failure::Transient("the server or connection pooler timed out".to_owned()),
             };
-            // A short deadline says nothing about the other connections.
+            // Hitting a short request deadline is no evidence that the other connections have failed.
             if timeout <= remaining {
                 self.pool.discard(pooled);
             }

@@ -3,7 +3,7 @@
 //! Before version 3.14, Python calls `pthread_exit` in any thread that needs the GIL during finalization, and
 //! unwinding through Rust frames aborts the process. Any bytecode can release the GIL, so this crate runs
 //! Python code only through [`call`], and the package turns iterables into lists before passing them in.
-#![allow(unsafe_code, reason = "PyO3 declares these functions as unable to unwind, or not at all")]
+#![allow(unsafe_code, reason = "PyO3 omits these functions or declares them as non-unwinding")]
 
 use std::ffi::c_ulong;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -140,7 +140,7 @@ pub(crate) fn with_timeout<T: Send + 'static>(
 ) -> PyResult<Option<T>> {
     static CALLS: StaticPool = StaticPool::new(512);
 
-    // The hub avoids deadlocks by recognising the threads that are in a callback.
+    // The hub avoids deadlocks by recognizing the threads that are in a callback.
     if callback::is_running() || (timeout.is_none() && !interpreter::is_main_thread()) {
         return Ok(Some(py.detach(call)));
     }

@@ -26,7 +26,7 @@ impl PushLocks {
         if let Some(lock) = locks.get(&id).and_then(Weak::upgrade) {
             return lock;
         }
-        // Removing unused entries before the map grows bounds it by the number of concurrent pushes.
+        // Prune unused entries before growing, so the map stays proportional to the concurrent pushes.
         if locks.len() == locks.capacity() {
             locks.retain(|_, lock| lock.strong_count() > 0);
         }

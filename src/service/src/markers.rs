@@ -25,7 +25,8 @@ const FENCE: &str = "chroma-ahead";
 const COMPACTED: &str = "chroma-compacted";
 const DELETED: &str = "chroma-deleted";
 
-/// The largest position accepted from Chroma. SeqIds skip ahead to it too, and must not run out.
+/// The largest position accepted from Chroma. Skipping to a position also skips SeqIds, so this limit
+/// prevents their exhaustion.
 pub(crate) const MAX_POSITION: LogOffset = LogOffset(1 << 48);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

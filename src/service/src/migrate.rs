@@ -179,7 +179,7 @@ impl Collection {
         let listed = ingest.collections()?.into_iter();
         let mut all: Collections =
             listed.map(|info| (info.id, new(info.id, info.name, info.status.log_offsets))).collect();
-        // The clock that expires producers consists of SeqIds, which mean nothing in another log.
+        // Skip the producer expiry cursors, whose SeqIds would be meaningless in another log.
         for cursor in status.cursors.into_iter().filter(|cursor| !is_clock_cursor(&cursor.name)) {
             let id = cursor.stream;
             all.entry(id).or_insert_with(|| new(id, None, LogOffset(1)..LogOffset(1))).cursors.push(cursor);
@@ -198,7 +198,7 @@ impl Collection {
     }
 
     /// Rejects a cursor that retention has overrun. The target cannot place a cursor before its first record,
-    /// so the consumer would never learn of the loss. Markers have no consumer.
+    /// so the consumer would never learn of the loss. Markers are exempt, as they have no consumer.
     fn check_cursors(&self, from: &Ingest) -> Result<()> {
         for Cursor { name, log_offset, seq_id, .. } in &self.cursors {
             if log_offset.next() < self.offsets.start

@@ -21,7 +21,7 @@ const MAX_POSITIONS: usize = 4 << 20;
 
 /// Reads a table whose two columns are a collection ID and its position.
 ///
-/// The table may be CSV, text separated by white space, or the aligned or unaligned output of `psql`. A
+/// The table may be CSV, text separated by whitespace, or the aligned or unaligned output of `psql`. A
 /// header is optional. If `psql`'s row count is present, it must match.
 ///
 /// # Errors

@@ -14,7 +14,7 @@ use tracing::info;
 use crate::markers::{self, COMPACTION_CURSOR, Deletion, Marker, Markers, Ownership};
 use crate::state::{State, now_micros, offsets_by_id};
 
-/// After this interval, a deleted collection is listed to the compactor again to reconfirm the deletion.
+/// After this interval, a deleted collection is reported to the compactor again to reconfirm the deletion.
 const RECONFIRM_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The retention period of a deleted collection restarts if Chroma does not reconfirm within this time.
@@ -42,7 +42,8 @@ pub(crate) fn cancel(ingest: &Ingest, id: StreamId) -> Result<()> {
     Markers::read(ingest, id)?.remove(ingest, is_timer)
 }
 
-/// Schedules the compactions that have no timer, because of a crash or because an earlier version saw them.
+/// Starts the retention period of compacted records that have no timer. A timer can be missing after a crash,
+/// or if an earlier version recorded the compaction.
 ///
 /// Returns `false` if the call must be repeated because a shard is down.
 pub(crate) fn schedule_missing(ingest: &Ingest) -> Result<bool> {

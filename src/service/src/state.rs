@@ -31,9 +31,9 @@ pub(crate) struct State {
     pub(crate) commits: Arc<CommitNotifier>,
     pub(crate) push_locks: PushLocks,
     pub(crate) metrics: Arc<Metrics>,
-    /// Unmarked collections that Chroma has scouted, which are also listed to the compactor. Earlier versions
-    /// did not mark a collection before its first compaction. Losing an entry only delays compaction until
-    /// the next query.
+    /// Unmarked collections for which Chroma has called `ScoutLogs`. They are also reported to the compactor.
+    /// Earlier versions did not mark a collection before its first compaction. Losing an entry only delays
+    /// compaction until the next query.
     pub(crate) scouted: Mutex<HashSet<StreamId>>,
     pub(crate) readiness: Mutex<Readiness>,
     /// Notified when the log can no longer accept writes.

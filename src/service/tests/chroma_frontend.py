@@ -293,7 +293,7 @@ class Cluster:
         return False
 
 
-class Checked:
+class CheckedCollection:
     """A collection and the records that it should contain."""
 
     def __init__(self, cluster: Cluster, collection: Any = None) -> None:
@@ -313,8 +313,8 @@ class Checked:
         self.expected = {id: record for id, record in self.expected.items() if id not in expected_ids}
         self.operations += len(expected_ids)
 
-    def fork(self) -> "Checked":
-        fork = Checked(self.cluster, self.collection.fork("fork"))
+    def fork(self) -> "CheckedCollection":
+        fork = CheckedCollection(self.cluster, self.collection.fork("fork"))
         fork.expected, fork.operations = dict(self.expected), self.operations
         return fork
 
@@ -353,7 +353,7 @@ def sample() -> list[Any]:
 
 
 def test_every_operation_reaches_the_log(cluster: Cluster, sample: list[Any]) -> None:
-    packages = Checked(cluster)
+    packages = CheckedCollection(cluster)
     packages.write("add", sample[:100])
     packages.write("update", [record | {"document": "naïve 文書"} for record in sample[:10]])
     packages.write("upsert", [record | {"embedding": sample[0]["embedding"]} for record in sample[90:110]])
@@ -372,7 +372,7 @@ def test_every_operation_reaches_the_log(cluster: Cluster, sample: list[Any]) ->
 
 
 def test_backpressure_lasts_until_compaction(cluster: Cluster, sample: list[Any]) -> None:
-    packages = Checked(cluster)
+    packages = CheckedCollection(cluster)
     packages.write("add", sample[:MAX_BACKLOG])
     assert packages.add_status(sample[MAX_BACKLOG:]) == 429
     cluster.workers.compact()
@@ -381,7 +381,7 @@ def test_backpressure_lasts_until_compaction(cluster: Cluster, sample: list[Any]
 
 
 def test_records_and_forks_survive_a_kill(cluster: Cluster, sample: list[Any]) -> None:
-    packages = Checked(cluster)
+    packages = CheckedCollection(cluster)
     packages.write("add", sample[:10])
     cluster.workers.compact()
     packages.write("add", sample[10:20])
@@ -397,7 +397,7 @@ def test_records_and_forks_survive_a_kill(cluster: Cluster, sample: list[Any]) -
 
 
 def test_new_log_continues_at_imported_positions(cluster: Cluster, sample: list[Any]) -> None:
-    packages = Checked(cluster)
+    packages = CheckedCollection(cluster)
     packages.write("add", sample[:10])
     cluster.workers.compact()
     cluster.kill_daemons()

@@ -9,7 +9,7 @@ use uuid::fmt::{Hyphenated, Simple};
 
 /// The sequence number of a record across all streams of a log.
 ///
-/// SeqIds start at 1, increase in commit order, and are never reused once acknowledged. Cursor updates,
+/// SeqIds start at 1, increase in commit order, and are never reused once durable. Cursor updates,
 /// purges, forks, deletions and freed segments also consume SeqIds, so readers can observe gaps.
 ///
 /// As a bound, 0 means "before the first record".
@@ -23,7 +23,7 @@ impl SeqId {
 
 /// The position of a record within its stream.
 ///
-/// Log offsets start at 1, are consecutive in commit order, and are never reused once acknowledged.
+/// Log offsets start at 1, are consecutive in commit order, and are never reused once durable.
 ///
 /// As a bound, 0 means "before the first record".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

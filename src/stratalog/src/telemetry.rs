@@ -54,7 +54,7 @@
 //! | `checkpoint_seconds` | Time to write a checkpoint |
 //! | `compacted_segments_total` | Segments rewritten or merged by compaction |
 //! | `retention_records_total` | Records purged by a retention policy |
-//! | `retention_unconsumed_records_total` | Those of them that a cursor had not reached |
+//! | `retention_unconsumed_records_total` | Records purged before a cursor had consumed them |
 //! | `recovery_seconds` | Time to open a log for writing |
 //! | `recovery_truncated_bytes_total` | Bytes of incomplete commits that recovery removed |
 //! | `background_errors_total` | Failures of background tasks |

@@ -141,7 +141,7 @@ fn cuts(options: &Eio, fault_run: &FaultRun, seed: u64) -> Vec<Cut> {
 }
 
 /// Returns the byte ranges of the journal, superblock and inode tables. Directory blocks are not included
-/// because the device recognises them by their contents.
+/// because the device recognizes them by their contents.
 fn ext4_metadata(disk: &Path) -> Result<Vec<Range<u64>>> {
     let block = |n: u64| n * BLOCK_SIZE as u64;
     let mut ranges = Vec::new();

@@ -74,13 +74,12 @@ pub(crate) fn run(options: &Syscalls, work_dir: &Path) -> Result<bool> {
         let name = calls.replace('?', "");
         let mut stats = Stats::default();
         let mut call_counts = [0, 0];
-        for (initial, call_counts) in
-            [InitialState::Empty, InitialState::Killed].into_iter().zip(&mut call_counts)
+        for (initial, count) in [InitialState::Empty, InitialState::Killed].into_iter().zip(&mut call_counts)
         {
-            *call_counts = count_calls(options, calls, initial, work_dir)
+            *count = count_calls(options, calls, initial, work_dir)
                 .with_context(|| format!("failed to count {name} calls"))?;
             for errno in ["EIO", "ENOSPC"] {
-                for nth in sample(*call_counts, options.each) {
+                for nth in sample(*count, options.each) {
                     for when in [nth.to_string(), format!("{nth}+")] {
                         let fault = format!("{calls}:error={errno}:when={when}");
                         if let Err(error) =

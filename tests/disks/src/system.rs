@@ -78,7 +78,7 @@ impl FileSystem {
 
     pub(crate) fn mkfs(self, device: &Path) -> Result<()> {
         let options: &[&str] = match self {
-            // Disable lazy initialisation so that no kernel thread adds writes to the recording. A small
+            // Disable lazy initialization so that no kernel thread adds writes to the recording. A small
             // journal wraps around often.
             FileSystem::Ext4 => {
                 let extended = "lazy_itable_init=0,lazy_journal_init=0,nodiscard";

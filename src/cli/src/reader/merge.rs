@@ -101,8 +101,8 @@ impl Merge {
                 Entry::Occupied(pages) => pages.into_mut().offsets.end = offsets.end,
                 Entry::Vacant(slot) => {
                     // Starting at a purged record is an error only when reading a single collection.
-                    let floor = if self.only.is_some() { LogOffset(1) } else { offsets.start };
-                    let first = first_offset(&self.log, id, &status, self.start)?.max(floor);
+                    let min_offset = if self.only.is_some() { LogOffset(1) } else { offsets.start };
+                    let first = first_offset(&self.log, id, &status, self.start)?.max(min_offset);
                     slot.insert(Pages::new(first..offsets.end));
                 }
             }

@@ -248,7 +248,7 @@ fn tls_settings() {
 
 /// The commands in PostgreSQL's manual create certificates that web clients reject.
 #[test]
-fn homemade_certificates() {
+fn self_signed_and_v1_certificates() {
     let fixture = Fixture::start();
     fixture.enable_tls();
     fixture.set_file("ssl_cert_file", "server-v1.pem");

@@ -1,6 +1,6 @@
 """Converts between records and the arrays of NumPy, pandas, polars and pyarrow.
 
-Only NumPy is a dependency. The other libraries are recognised without importing them.
+Only NumPy is a dependency. The other libraries are recognized without importing them.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 @dataclass(frozen=True)
 class SparseVector:
-    """A vector that stores only its non-zero values. ``indices`` must be strictly increasing."""
+    """A vector that stores only its nonzero values. ``indices`` must be strictly increasing."""
 
     indices: Sequence[int]
     values: Sequence[float]

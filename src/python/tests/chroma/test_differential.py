@@ -89,7 +89,7 @@ CREATE_OPTIONS = [
 
 
 @pytest.mark.parametrize("open_client", [*ENTRY_POINTS, open_in_memory])
-def test_index_settings_are_honoured(tmp_path: Path, open_client: Any) -> None:
+def test_index_settings_are_honored(tmp_path: Path, open_client: Any) -> None:
     def observe(collection: Any) -> Any:
         return normalize([collection.query([[1, 0]]), collection.metadata, collection.configuration["hnsw"]])
 

@@ -60,7 +60,7 @@ fn start_offset(state: &State, id: StreamId, start: Option<Start>) -> RpcResult<
         None => Ok(state.ingest.log_offsets(id)?.start),
         Some(Start::FromLogOffset(offset)) => Ok(LogOffset(offset)),
         Some(Start::AfterSeqId(seq_id)) => {
-            // The lookup clamps to the purge point, so a concurrent purge must be checked for afterward.
+            // The lookup clamps to the purge point, so a concurrent purge must be checked for afterwards.
             let last = state.ingest.log_offset_at(id, SeqId(seq_id))?;
             let purged = state.ingest.collection(id)?.purged.filter(|point| seq_id < point.seq_id.0);
             // Starting at a purged offset makes the read fail instead of silently skipping records.

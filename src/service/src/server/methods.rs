@@ -50,7 +50,8 @@ impl Methods {
                     | "GetAllCollectionInfoToCompact"
                     | "InspectDirtyLog"
                     | "ScrubLog" => Concurrency::Queue(slots(MAX_CONCURRENT_SCANS)),
-                    // Idle streams never time out, so those of one method get only a part of the budget.
+                    // Idle streams never time out, so limit each method's streams to a fraction of the
+                    // budget.
                     _ if method.server_streaming() && role.is_some() => Concurrency::Reject(
                         slots(limits.max_memory_bytes / if is_builtin { 32 } else { 4 } / CALL_BYTES),
                         "limits.max_memory_bytes allows no more streams of this kind",

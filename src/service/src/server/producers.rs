@@ -18,7 +18,8 @@ const PREFIX: &str = "producer-clock:";
 
 /// Samples are stored only if there are more producers than this, so that an idle log stays unchanged.
 const SMALL_TABLE: u64 = 256;
-/// Expiring producers rewrites their table, so each multiple of this size delays a scan by one tick.
+/// An expiry scan rewrites the producer table, so the interval between scans grows with the table: by one
+/// tick per `ENTRIES_PER_TICK` producers.
 const ENTRIES_PER_TICK: u64 = 1 << 16;
 
 pub(crate) fn is_clock_cursor(name: &str) -> bool {

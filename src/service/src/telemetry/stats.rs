@@ -109,7 +109,7 @@ impl Stats {
         sizes.sort_unstable_by_key(|(id, records)| (Reverse(*records), *id));
 
         let mut backlogs = compaction::backlogs(state)?;
-        // Deleted collections are listed to the compactor now and then, but will never be compacted.
+        // Deleted collections are reported to the compactor periodically, but will never be compacted.
         let markers = Markers::by_collection(&status.cursors);
         let deletion = |id| markers.get(&id)?.deletion(offsets.get(&id)?.end);
         backlogs.retain(|backlog| deletion(backlog.stream).is_none());

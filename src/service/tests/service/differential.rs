@@ -213,7 +213,7 @@ impl<'a> Call<'a> {
     }
 
     fn producer(&mut self) -> bytes::Bytes {
-        // Each shard tracks producers on its own, so there a producer keeps to one collection.
+        // Shards track producers separately, so in a sharded log each producer writes to one collection.
         if self.is_sharded { self.id.as_bytes().to_vec().into() } else { vec![self.rng.u8(1..3); 16].into() }
     }
 

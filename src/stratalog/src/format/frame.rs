@@ -3,7 +3,7 @@
 //! ```text
 //! frame  = header (64) | table (8 per record) | body
 //! header = checksum u32 | kind u8 | flags u8 | 0 u16 | count u32 | body_bytes u32
-//!          first SeqId u64 | durable_upto u64 | stream 16 | first log_offset u64 | unix us i64
+//!          first SeqId u64 | durable_upto u64 | stream 16 | first log_offset u64 | unix_micros i64
 //! table  = count x ( record bytes u32 | record checksum u32 ), [ entry for the producer sequence ]
 //! body   = count x ( record, zeros up to a multiple of 8 ), [ producer sequence ]
 //! ```
@@ -133,7 +133,7 @@ pub(crate) fn checksum(seed: u32, covered: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Returns the contribution of the checksum `prefix` to the checksum after another `len` bytes.
+/// Shifts the CRC `prefix` past `len` bytes, like zlib's `crc32_combine(prefix, 0, len)`.
 pub(crate) fn shift_checksum(prefix: u32, len: u64) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(prefix);
     hasher.combine(&crc32fast::Hasher::new_with_initial_len(0, len));

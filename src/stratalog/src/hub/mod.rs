@@ -110,9 +110,10 @@ impl Hub {
     /// that blocks does not delay other subscriptions, unless it is [inline](Delivery::Inline) or the hub has
     /// reached [`max_threads`](HubOptions::max_threads).
     ///
-    /// If the callback fails or panics, the same batch is retried with exponential backoff. Records are never
-    /// skipped: the subscription stops if it runs out of attempts, the callback returns [`PermanentError`],
-    /// or a record is corrupt or missing. [`status`](Hub::status) then reports the error.
+    /// If the callback fails or panics, the same batch is retried with exponential backoff. The subscription
+    /// stops if it runs out of attempts, the callback returns [`PermanentError`], or a record is corrupt or
+    /// missing. [`status`](Hub::status) then reports the error. Records are never skipped, except those
+    /// passed to a [`dead_letter`](SubscribeOptions::dead_letter) hook.
     ///
     /// # Errors
     /// On error, `consume` is dropped and no cursor is created.

@@ -108,7 +108,7 @@ pub(super) enum CancelOutcome {
 
 pub(super) struct Scheduler {
     state: OrderedMutex<State>,
-    /// Signalled when a subscription stops running, an awaited position advances or a thread exits.
+    /// Signaled when a subscription stops running, an awaited position advances or a thread exits.
     changed: Condvar,
     timer_woken: Condvar,
     /// Set, under the lock, when the hub or the log is closed.

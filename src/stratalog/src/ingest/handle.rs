@@ -31,8 +31,8 @@ use crate::{
     SubscribeOptions, SubscriptionId, SubscriptionStatus,
 };
 
-/// The number of collections that a backend continues at once. A local log must fit their purge points and
-/// cursors in one frame.
+/// The maximum number of collections in one call to [`Backend::continue_all`]. A local log must fit their
+/// purge points and cursors in one frame.
 const CONTINUE_CHUNK: usize = 1 << 17;
 
 /// The maximum number of names that a handle remembers having registered.
@@ -102,6 +102,9 @@ impl Ingest {
     }
 
     /// Creates an in-memory log, whose contents are lost when it is closed.
+    ///
+    /// # Errors
+    /// Fails if memory or a background thread cannot be allocated.
     pub fn ephemeral() -> crate::Result<Self> {
         IngestOptions::new().ephemeral()
     }
@@ -195,6 +198,9 @@ impl Ingest {
     }
 
     /// Like [`submit_with`](Self::submit_with), for records encoded with [`OperationRecord::encode_into`].
+    ///
+    /// # Errors
+    /// See [`submit_with`](Self::submit_with).
     pub fn submit_batch(
         &self,
         collection: StreamId,
@@ -213,6 +219,9 @@ impl Ingest {
     }
 
     /// Like [`submit_async`](Self::submit_async), for records encoded with [`OperationRecord::encode_into`].
+    ///
+    /// # Errors
+    /// See [`submit_async`](Self::submit_async).
     pub fn submit_batch_async(
         &self,
         collection: StreamId,
@@ -467,7 +476,7 @@ impl Ingest {
         self.backend()?.backlog(collection, name)
     }
 
-    /// Lists the collections whose [backlog](Self::backlog) is non-zero and at least `min_records`.
+    /// Lists the collections whose [backlog](Self::backlog) is nonzero and at least `min_records`.
     ///
     /// Collections on [unavailable shards](IngestStatus::unavailable_shards) are omitted.
     pub fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {
@@ -593,6 +602,9 @@ impl Ingest {
     }
 
     /// Checks, without writing a record, that the backend, or at least one of its shards, can commit.
+    ///
+    /// # Errors
+    /// Returns the reason why it cannot, such as a full volume or an unreachable server.
     pub fn check_ready(&self) -> Result<()> {
         self.0.backend.check_ready()
     }
@@ -632,7 +644,10 @@ impl Ingest {
 
     /// Ends all subscriptions, waits for batches in flight and closes the backend.
     ///
-    /// This is idempotent. The backend is closed even if an error is returned.
+    /// This is idempotent.
+    ///
+    /// # Errors
+    /// Returns the error that prevented a clean shutdown. The backend is closed regardless.
     pub fn close(&self) -> Result<()> {
         self.0.subscriptions.close();
         let result = self.0.backend.close();

@@ -1,4 +1,4 @@
-//! The ingest API for a vector database, modelled on Chroma's.
+//! The ingest API for a vector database, modeled on Chroma's.
 //!
 //! [`Ingest`] is the entry point. It implements [`Producer`] and [`Consumer`] on a local log or any other
 //! [backend](crate::backend). Each collection is stored as one stream.

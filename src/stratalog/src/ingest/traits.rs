@@ -49,8 +49,10 @@ pub trait Consumer: Send + Sync {
     /// Calls `consume` with the committed records for which `start < SeqId <= end`.
     ///
     /// Records arrive in order, at least once, and one batch at a time, with no gap between existing and new
-    /// records. A subscription never skips a record: it stops, with the error in its status, if the callback
-    /// keeps failing or a record cannot be decoded. A rejected subscription does not create its cursor.
+    /// records. A subscription stops, with the error in its status, if the callback keeps failing or a record
+    /// cannot be decoded. It never skips a record, except by passing it to a
+    /// [`dead_letter`](SubscribeOptions::dead_letter) hook. A rejected subscription does not create its
+    /// cursor.
     ///
     /// # Errors
     /// * [`OutOfRange`](crate::Error::OutOfRange) if `start >= end`.

@@ -131,7 +131,7 @@ impl<'a> Scanner<'a> {
         self.bytes(position, header.frame_bytes())
     }
 
-    /// Returns the distance from `position` to the end of the last non-zero byte.
+    /// Returns the distance from `position` to the end of the last nonzero byte.
     pub(crate) fn written_bytes(&mut self, position: u64) -> Result<u64> {
         let (mut offset, mut end) = (position, position);
         while offset < self.size {

@@ -44,7 +44,7 @@ impl LiveRanges {
         self.forks.get(i).filter(|range| range.first <= last).map(|range| range.fork)
     }
 
-    /// Returns the first log offset from `from` on that the stream or one of its forks can still read.
+    /// Returns the first log offset at or after `from` that the stream or one of its forks can still read.
     pub(crate) fn first_live(&self, from: u64) -> u64 {
         let i = self.forks.partition_point(|range| range.last < from);
         let inherited = self.forks.get(i).map_or(u64::MAX, |range| range.first);

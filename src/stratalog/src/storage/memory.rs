@@ -190,7 +190,7 @@ impl Buffer {
     /// Allocates zeroed memory, which the operating system only commits once it is written.
     fn zeros(len: usize) -> io::Result<Self> {
         let layout = Layout::array::<u8>(len.max(1)).map_err(io::Error::other)?;
-        // SAFETY: The layout has a non-zero size.
+        // SAFETY: The layout has a nonzero size.
         let base = unsafe { alloc_zeroed(layout) };
         if base.is_null() {
             return Err(io::Error::new(

@@ -234,7 +234,7 @@ fn repair_rejects_newer_segment_version() {
     for name in segments(&storage) {
         let corrupt = storage.copy().unwrap();
         flip_bit(&corrupt, &name, 8 * 8 + 1);
-        // Change the checksum too, or the new version would be recognised as a flipped bit.
+        // Change the checksum too, or the new version would be recognized as a flipped bit.
         flip_bit(&corrupt, &name, 12 * 8);
         assert_reported(&corrupt, &[&name], &name);
         let before = image(&corrupt);

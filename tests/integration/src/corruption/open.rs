@@ -1,4 +1,4 @@
-//! Opening a directory: recognising a log, excluding other writers and handling limited file systems.
+//! Opening a directory: recognizing a log, excluding other writers and handling limited file systems.
 
 use std::fs;
 use std::path::Path;

@@ -33,12 +33,12 @@ impl Sweep {
     }
 }
 
-/// Returns the number of seeds for a randomised test. Set `CORRUPTION_SEEDS` for a longer run.
+/// Returns the number of seeds for a randomized test. Set `CORRUPTION_SEEDS` for a longer run.
 pub(super) fn seed_count(default: u64) -> u64 {
     std::env::var("CORRUPTION_SEEDS").map_or(default, |seeds| seeds.parse().unwrap())
 }
 
-/// Serialises the tests that change the working directory. All other tests use absolute paths.
+/// Serializes the tests that change the working directory. All other tests use absolute paths.
 pub(super) static CURRENT_DIRECTORY: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
 
 pub(super) fn options() -> Options {

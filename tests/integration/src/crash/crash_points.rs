@@ -386,7 +386,7 @@ fn fingerprint(disk: &SimulatedStorage) -> u64 {
     hasher.finish()
 }
 
-fn is_unbounded() -> bool {
+fn is_thorough() -> bool {
     std::env::var_os("EVERY").is_some()
 }
 
@@ -422,7 +422,7 @@ fn check_program(program: &[Step], stride: usize, min_coverage: [u64; 3]) {
         points += 1;
         steps_cut.insert(acknowledged);
         let items = disk.unsynced();
-        let (subsets, is_complete) = subsets(items, if is_unbounded() { 12 } else { 5 });
+        let (subsets, is_complete) = subsets(items, if is_thorough() { 12 } else { 5 });
         sampled += u64::from(!is_complete);
         let mut fingerprints = BTreeSet::new();
         let mut images = Vec::new();
@@ -459,7 +459,7 @@ fn interrupt_recoveries(
     acknowledged: u64,
     point: usize,
 ) -> u64 {
-    let (first, step) = if is_unbounded() { (1, 1) } else { (1 + point % 11, 11) };
+    let (first, step) = if is_thorough() { (1, 1) } else { (1 + point % 11, 11) };
     let mut cuts = 0;
     for call in (first..).step_by(step) {
         let (image, context) = &disks[call * 7 % disks.len()];

@@ -1,4 +1,4 @@
-//! Behaviour of the local backend that the conformance suite does not cover.
+//! Behavior of the local backend that the conformance suite does not cover.
 
 use std::sync::{Arc, mpsc};
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -18,7 +18,7 @@ fn retry_returns_original_result_without_writing() {
     assert_eq!((first.first_seq_id, first.first_log_offset, first.count), (SeqId(4), LogOffset(4), 2));
     assert_eq!(log.append_with(stream(1), &batch(3, 2, 50), &append_options).unwrap(), first);
     log.append(stream(1), &batch(5, 1, 50)).unwrap();
-    // The retry is recognised after a crash, a checkpoint and a clean close.
+    // The retry is recognized after a crash, a checkpoint and a clean close.
     let crashed = open(&small_options(), &storage.copy().unwrap());
     assert_eq!(crashed.append_with(stream(1), &batch(3, 2, 50), &append_options).unwrap(), first);
     log.checkpoint().unwrap();

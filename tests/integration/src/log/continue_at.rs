@@ -254,7 +254,7 @@ fn skipping_ahead_cannot_exhaust_seq_ids() {
         }
         log.continue_stream_at(stream(n), LogOffset(limit)).unwrap();
         assert_eq!(log.append(stream(n), &batch(0, 5, 9)).unwrap().first_log_offset, LogOffset(limit));
-        // Naming the next offset skips nothing, so it is allowed above the limit.
+        // Passing the current next offset skips nothing, so it is allowed above the limit.
         log.continue_stream_at(stream(n), LogOffset(limit + 5)).unwrap();
     }
     assert!(log.committed().0 < limit + 100);

@@ -67,7 +67,7 @@ fn io_error_includes_directory() {
 }
 
 #[test]
-fn lock_error_recognises_current_process() {
+fn lock_error_recognizes_current_process() {
     let dir = tempfile::tempdir().unwrap();
     let log = Log::open(dir.path()).unwrap();
     let error = Log::open(dir.path()).unwrap_err().to_string();

@@ -171,7 +171,7 @@ pub(super) fn callback_can_advance_cursor(ingest: &Client) -> TestResult {
     Ok(())
 }
 
-/// The number of attempts to poll a submit before it has completed.
+/// The maximum number of submits to try in order to find one that is still pending when polled.
 const MAX_ATTEMPTS: usize = 10_000;
 
 type Task = Box<dyn FnOnce() + Send>;

@@ -164,7 +164,7 @@ pub(super) fn purges_survive_restart(backend: &mut dyn Backend) -> TestResult {
 /// Checks that advancing a cursor purges an empty remote backend that was opened with `purge_on_advance`.
 ///
 /// # Errors
-/// Describes the violation.
+/// Returns a description of the violation if the check fails.
 pub fn check_purge_on_advance(backend: &dyn Backend) -> TestResult {
     let ingest = Client::new(backend);
     let seq_ids = ingest.submit(1, 0..5)?;

@@ -73,7 +73,8 @@ pub(super) fn resolve(
     }
     let position = cursor.map(|cursor| cursor.seq_id).max(last.map(|last| last.seq_id));
     let requested = match args.since.map(|since| log.first_log_offset_since(stream, since)).transpose()? {
-        // Purged records may be newer than that time too, so they are a gap after a saved position.
+        // The requested time may precede purged records. Do not skip ahead, so that a gap after the saved
+        // position is still reported.
         Some(first) if first <= status.log_offsets.start => None,
         Some(first) => log.seq_id_at(stream, first.previous())?,
         None => args.from.map(|first| SeqId(first - 1)),

@@ -288,7 +288,7 @@ impl<'a> SegmentScan<'a> {
         Ok(point.decide(Some(&lookahead)))
     }
 
-    /// Returns the position after a witness frame that a checkpoint covers but a power cut erased.
+    /// Returns the position after a witness frame that a checkpoint covers but a power loss erased.
     ///
     /// Such a frame is never synced, because everything before it already was. Writes are lost in whole
     /// sectors, so at least one of its sectors reads as zeros.

@@ -153,7 +153,7 @@ fn is_dead(log: &LogInner, segment: &Segment) -> Result<bool> {
 
 /// Deletes or recycles the files of freed segments. Segments that fail stay in `pending`.
 ///
-/// No directory sync is needed, because recovery deletes a freed file that reappears after a power failure.
+/// No directory sync is needed, because recovery deletes a freed file that reappears after a power loss.
 fn remove_files(log: &LogInner, pending: &mut Vec<Arc<Segment>>) -> Result<()> {
     let mut result = Ok(());
     let max_recycled = if log.options.recycles() { recycle_limit(log.segments().len()) } else { 0 };

@@ -82,7 +82,7 @@ pub(crate) fn import(log: &Log, states: &[ProducerState]) -> Result<()> {
             producers.set(ProducerEntry { id, stream, first_seq, first_log_offset, count });
         }
     }
-    // No frame names these producers, so both checkpoint files must hold them.
+    // Recovery cannot rebuild these producers from frames, so write them to both checkpoint files.
     inner.checkpoint(false)?;
     inner.checkpoint(false)
 }

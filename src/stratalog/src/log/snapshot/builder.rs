@@ -35,7 +35,7 @@ const MAX_ATTEMPTS: u32 = 10;
 const CHUNK_BYTES: u64 = 4 << 20;
 
 /// The chunk size for the active segment. Its copy always competes with appends, so each sync should take
-/// about as long as one of theirs.
+/// about as long as an append's sync.
 const ACTIVE_CHUNK_BYTES: u64 = 256 << 10;
 
 /// Writes a snapshot of a log to a target storage.
@@ -200,7 +200,7 @@ impl<'a> SnapshotBuilder<'a> {
         let Some(last) = scanned.last().filter(|last| (last.base, last.end_position) > end.location) else {
             return Ok(());
         };
-        // Sync the source, or a power failure could make it lose these records and reuse their SeqIds.
+        // Sync the source, or it could lose these records in a power loss and reuse their SeqIds.
         for segment in scanned.iter().filter(|segment| segment.base >= end.location.0) {
             let name = names::segment(segment.base);
             match file_ops::open(self.transfer.source, &name)?.sync() {

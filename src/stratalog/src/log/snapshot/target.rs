@@ -339,7 +339,7 @@ pub(crate) fn remove_all(storage: &dyn Storage, files: &[String]) -> Result<()> 
             file_ops::remove(storage, &name)?;
         }
     }
-    // Files that survived a power cut without the marker would be mistaken for a log.
+    // Files that survived a power loss without the marker would be mistaken for a log.
     file_ops::sync_directory(storage)?;
     file_ops::remove(storage, &marker)
 }

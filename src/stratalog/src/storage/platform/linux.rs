@@ -53,7 +53,7 @@ pub(crate) fn entry(directory: &File, name: impl Arg + Copy) -> Result<(FileId, 
     }
 }
 
-/// On Linux 5.8 and later, this also recognises bind mounts within one file system (see `statx(2)`).
+/// On Linux 5.8 and later, this also recognizes bind mounts within one file system (see `statx(2)`).
 pub(crate) fn is_mount_point(directory: &File) -> Result<bool, Errno> {
     match statx(directory, c"", StatxFlags::empty())? {
         Some(status) if status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) => Ok(true),

@@ -1,7 +1,7 @@
-"""Makes ``SegmentAPI`` honour or reject the inputs that it would silently ignore.
+"""Makes ``SegmentAPI`` honor or reject the inputs that it would silently ignore.
 
 ``SegmentAPI`` is the only local Chroma API with a replaceable log, but it predates many client arguments.
-The reference for correct behaviour is the default ``PersistentClient`` of chromadb 1.5.9.
+The reference for correct behavior is the default ``PersistentClient`` of chromadb 1.5.9.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from .strata_log import StrataLog
 
 _MAX_GET_ATTEMPTS = 10
 _CATALOG_LOCK = RLock()
-"""Serialises the creation and deletion of collections, which take several transactions each."""
+"""Serializes the creation and deletion of collections, which take several transactions each."""
 
 
 class CheckedAPI(SegmentAPI):

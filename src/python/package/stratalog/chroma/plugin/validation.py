@@ -77,7 +77,7 @@ def resolve_configuration(
                 f"HNSW {name} is {value!r} in configuration but {hnsw[name]!r} in metadata"
             )
     resolved: Any = {**configuration, "hnsw": hnsw}
-    # Serialising fills in the embedding function's default space.
+    # Serializing fills in the embedding function's default space.
     resolved["hnsw"] = _HNSW_DEFAULTS | create_collection_configuration_to_json(resolved)["hnsw"]
     for name, value in resolved["hnsw"].items():
         _check_hnsw_parameter(name, value)

@@ -61,9 +61,9 @@ def wrap(
             exceed it by one batch.
         timeout: A waiting call raises ``RetryError`` if nothing is applied for this many seconds.
         apply: Whether this client applies writes, or leaves that to another client of the same log.
-        takeover_after: After how many seconds without a heartbeat to presume that an applier on another host
-            or container has died in the middle of a batch. Heartbeats are 2 seconds apart. ``None`` waits
-            indefinitely.
+        takeover_after: The number of seconds without a heartbeat after which an applier on another host or
+            container is presumed to have died in the middle of a batch. Heartbeats are 2 seconds apart.
+            ``None`` waits indefinitely.
         resync: Whether to accept a database that was replaced, or changed by writes that bypassed the log.
 
     Raises:

@@ -4,7 +4,7 @@
 //!
 //! 1. Capture the live ranges of purged streams and free the segments that have no live records.
 //! 2. Analyze a few segments per step. The results are cached until the next purge.
-//! 3. Pick the segments worth rewriting, along with their small neighbours.
+//! 3. Pick the segments worth rewriting, along with their small neighbors.
 //! 4. Copy and sync one chunk per step, and install each new segment after its last chunk.
 //!
 //! The pause after a step is proportional to its duration, which limits the impact on appends.

@@ -16,7 +16,7 @@ use crate::segment::scan::Scanner;
 use crate::segment::{LiveRanges, Segment};
 use crate::storage::{Storage, file_ops};
 
-/// A segment with at most this many live bytes is cheap to merge into a neighbour that is being rewritten.
+/// A segment with at most this many live bytes is cheap to merge into a neighbor that is being rewritten.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// The threshold for rewriting a segment that has no purged records, only overhead such as control records.
