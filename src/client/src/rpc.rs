@@ -180,7 +180,8 @@ impl RpcClient {
     pub(crate) fn rejection(&self, status: &Status) -> Error {
         let message = match status.code() {
             Code::Unimplemented => format!(
-                "{} does not implement stratalog.v1.Ingest; connect to stratalogd, not Chroma's log service",
+                "{} does not implement stratalog.v1.Ingest; use stratalogd's `listen` address, not a port for \
+                 Chroma",
                 self.address
             ),
             _ => format!("{}: {}", self.address, status.message()),

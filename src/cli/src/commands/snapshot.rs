@@ -15,6 +15,9 @@ use crate::log_directory;
 use crate::output::Output;
 use crate::target::LogFlag;
 
+/// The size of a snapshot's `ORIGIN` file, which its report counts as present but not as written.
+const ORIGIN_FILE_BYTES: u64 = 128;
+
 /// Take a consistent snapshot of a log, even while it is being written.
 ///
 /// Every command works on a snapshot, and `restore` creates a new log from it. On the same file system,
@@ -75,8 +78,8 @@ impl fmt::Display for CopySummary<'_> {
         let (seq_id, segments) = (count(report.seq_id.0), quantity(report.segments, "segment"));
         writeln!(f, "copied   everything up to SeqId {seq_id} to {}", self.directory.display())?;
         let (total, written) = (bytes(report.bytes), bytes(report.written_bytes));
-        let rest =
-            if report.written_bytes < report.bytes { ", the rest shared with existing files" } else { "" };
+        let is_shared = report.written_bytes + ORIGIN_FILE_BYTES < report.bytes;
+        let rest = if is_shared { ", the rest shared with existing files" } else { "" };
         writeln!(f, "size     {total} in {segments} ({written} written{rest})")
     }
 }

@@ -57,6 +57,16 @@ fn snapshot_of_live_log_can_be_restored() {
 }
 
 #[test]
+fn independent_copy_is_not_reported_as_shared() {
+    let tmp = TestDir::new();
+    let log = small_segments().open(tmp.path("log")).unwrap();
+    // The only segment is still being written, so it must be copied.
+    fill(&log, 1);
+    let text = run(&format!("snapshot --dir {} {}", tmp.arg("log"), tmp.arg("backup"))).text();
+    assert!(!text.contains("shared"), "{text}");
+}
+
+#[test]
 fn occupied_destination_is_rejected() {
     let tmp = TestDir::new();
     let (dir, target) = (tmp.arg("log"), tmp.arg("backup"));

@@ -148,6 +148,9 @@ async fn every_method_enforces_its_role() {
             if path.starts_with("/chroma.") { code(&main, "a").await } else { Some(Code::Unimplemented) };
         assert_eq!(code(&chroma, "x").await, expected, "{path}");
     }
+    let error =
+        stratalog_client::connect(&format!("http://{}", service.chroma_address.unwrap())).unwrap_err();
+    assert!(error.to_string().contains("`listen` address"), "{error}");
     service.shutdown().await;
 }
 
