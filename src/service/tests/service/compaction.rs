@@ -191,10 +191,20 @@ async fn dirty_ids(service: &mut TestServer) -> Vec<String> {
     ids
 }
 
-async fn purge_compacted(service: &mut TestServer, id: &str) {
-    // Each round purges up to one reported position.
-    for _ in 0..2 {
-        service.collect_garbage(id).await;
+/// Collects garbage until the collections have the `expected` numbers of records.
+///
+/// Each round purges up to one reported position, and the background purge can add a timer for an older one.
+async fn purge_compacted(service: &mut TestServer, ids: &[String], expected: &[u64]) {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        for id in ids.iter().chain(ids) {
+            service.collect_garbage(id).await;
+        }
+        let counts: Vec<_> = ids.iter().map(|id| record_count(service, id)).collect();
+        if counts == expected {
+            return;
+        }
+        assert!(Instant::now() < deadline, "expected {expected:?}, found {counts:?}");
     }
 }
 
@@ -232,9 +242,8 @@ async fn ownership_survives_migration() {
     for id in &ids {
         service.scout(id).await;
         service.update(id, 3).await.unwrap();
-        purge_compacted(&mut service, id).await;
     }
-    assert_eq!(ids.each_ref().map(|id| record_count(&service, id)), [2, 2, 5, 5, 5]);
+    purge_compacted(&mut service, &ids, &[2, 2, 5, 5, 5]).await;
     confirm_deleted(&mut service, &ids).await;
     assert_eq!(ids.each_ref().map(|id| record_count(&service, id)), [0, 0, 5, 5, 5]);
 
@@ -274,9 +283,8 @@ async fn unmarked_collections_are_still_compacted() {
         for position in [3, 4] {
             service.update(id, position).await.unwrap();
         }
-        purge_compacted(&mut service, id).await;
     }
-    assert_eq!(ids.map(|id| record_count(&service, &id)), [1, 1, 1, 2]);
+    purge_compacted(&mut service, &ids, &[1, 1, 1, 2]).await;
     service.shutdown().await;
 }
 

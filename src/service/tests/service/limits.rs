@@ -221,7 +221,12 @@ async fn abusive_clients_stay_within_budget(divisor: usize) {
         let (client, id) = (connect(), new_id().parse().unwrap());
         for batch in 0..10 {
             client.submit_embeddings(id, &vec![document(2_048); 100]).unwrap();
-            assert_eq!(client.read_log(id, LogOffset(1 + 100 * batch), 1_000, 1 << 20).unwrap().len(), 100);
+            // Pages are shorter while memory is short.
+            let mut next = LogOffset(1 + 100 * batch);
+            while next.0 <= 100 * (batch + 1) {
+                next = client.read_log(id, next, 1_000, 1 << 20).unwrap().last().unwrap().log_offset.next();
+            }
+            assert_eq!(next, LogOffset(101 + 100 * batch));
         }
     };
     spawn_blocking(ordinary_client).await.unwrap();

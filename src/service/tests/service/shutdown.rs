@@ -141,11 +141,10 @@ const CLIENTS: u64 = 8;
 /// There are fewer collections than clients, so that some clients share one.
 const COLLECTIONS: u64 = 3;
 
-/// Starts the daemon without waiting for it, so that it can also be killed during recovery.
-fn start(log: &TestLog, address: SocketAddr) -> Daemon {
+fn command(log: &TestLog, address: SocketAddr) -> Command {
     let mut command = Command::new(STRATALOGD);
     command.args(["--listen", &address.to_string()]).args(log.arguments());
-    Daemon(command.stdout(Stdio::null()).spawn().unwrap())
+    command
 }
 
 fn collection(client: u64) -> StreamId {
@@ -189,7 +188,7 @@ testkit::sampled_tests!(sigkill_neither_loses_nor_duplicates_records, sample = 3
 fn sigkill_neither_loses_nor_duplicates_records(kills: u64) {
     let kills = std::env::var("KILLS").map_or(kills, |kills| kills.parse().unwrap());
     let log = TestLog::new();
-    let (mut service, address) = Daemon::spawn(&mut Daemon::command(&log));
+    let (mut service, address) = Daemon::spawn(&mut command(&log, private_address()));
     let (stop, client) = (Arc::new(AtomicBool::new(false)), connect(address));
     let subscribe = |n| {
         let (subscriber, (tx, rx)) = (connect(address), mpsc::channel());
@@ -210,7 +209,8 @@ fn sigkill_neither_loses_nor_duplicates_records(kills: u64) {
     for kill in 0..kills {
         thread::sleep(Duration::from_millis(100 + kill * 37 % 150));
         drop(service);
-        service = start(&log, address);
+        // The test does not wait for the daemon, so that it can also be killed during recovery.
+        service = Daemon(command(&log, address).stdout(Stdio::null()).spawn().unwrap());
     }
     stop.store(true, Ordering::Relaxed);
     let mut acknowledged = vec![Vec::new(); COLLECTIONS as usize];

@@ -92,8 +92,7 @@ fn resources_level_off_and_records_are_written_once() {
         let output = fs::read_to_string(&output).unwrap();
         assert!(!output.contains("ERROR"), "{output}");
     };
-    // Outgoing connections use 127.0.0.1, so none of them can take this port during a restart.
-    let (mut daemon, address, mut status) = spawn("127.0.0.2:0");
+    let (mut daemon, address, mut status) = spawn(&private_address().to_string());
     let connect = |token: &str| {
         ClientOptions::new()
             .deadline(Duration::from_secs(60))

@@ -317,6 +317,14 @@ impl Drop for Daemon {
     }
 }
 
+/// Returns a listen address for a service that will be stopped while its clients keep running.
+///
+/// On Linux, the IP address is private, so other tests and outgoing connections cannot take the freed port.
+pub(crate) fn private_address() -> SocketAddr {
+    let private = [127, fastrand::u8(1..), fastrand::u8(..), fastrand::u8(1..255)];
+    (if cfg!(target_os = "linux") { private } else { [127, 0, 0, 1] }, 0).into()
+}
+
 pub(crate) fn channel(address: SocketAddr) -> Channel {
     Channel::from_shared(format!("http://{address}")).unwrap().connect_lazy()
 }
@@ -337,10 +345,25 @@ pub(crate) fn enable_status(config: &mut Config) {
 
 /// Returns the whole HTTP response, including its status line.
 pub(crate) fn http_get(address: SocketAddr, path: &str) -> String {
-    let (mut connection, mut response) = (std::net::TcpStream::connect(address).unwrap(), String::new());
-    write!(connection, "GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
-    connection.read_to_string(&mut response).unwrap();
+    let (request, mut response) = (format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n"), String::new());
+    // On a slow machine, a short client timeout can close the connection first.
+    wait_until("the status listener responds", || {
+        let mut connection = std::net::TcpStream::connect(address).unwrap();
+        response.clear();
+        let sent = connection.write_all(request.as_bytes());
+        matches!(sent.and_then(|()| connection.read_to_string(&mut response)), Ok(1..))
+    });
     response
+}
+
+/// Scrapes all metrics. A scrape that fell back to cached values because the backend was slow is repeated.
+pub(crate) fn current_metrics(status: SocketAddr) -> String {
+    let mut metrics = String::new();
+    wait_until("the metrics are current", || {
+        metrics = http_get(status, "/metrics");
+        metrics.contains("stratalog_backend{name=\"ready\"} 1")
+    });
+    metrics
 }
 
 /// Scrapes the series `stratalog_{name}`.

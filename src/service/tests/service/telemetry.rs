@@ -40,7 +40,7 @@ async fn metrics_and_status_page_report_activity() {
     let mut responses = client.submit_all(requests).await.unwrap().into_inner();
     while responses.message().await.unwrap().is_some() {}
     let status = service.status_address.unwrap();
-    let metrics = http_get(status, "/metrics");
+    let metrics = current_metrics(status);
     for line in [
         "stratalog_requests_total{method=\"Submit\",code=\"Ok\"} 2",
         "stratalog_requests_total{method=\"Submit\",code=\"InvalidArgument\"} 1",
@@ -94,14 +94,14 @@ async fn metrics_follow_subscriptions_purges_and_deletions() {
     wait_for_metric(status, "subscriptions", 14);
     client.close().unwrap();
     wait_for_metric(status, "subscriptions", 0);
-    assert!(http_get(status, "/status.json").contains("\"name\":\"notes-"));
+    wait_until("names are listed", || http_get(status, "/status.json").contains("\"name\":\"notes-"));
 
     service.ingest.delete_log(ids[0]).unwrap();
     service.ingest.purge_log(ids[1]).unwrap();
     wait_for_metric(status, "collections", count - 1);
     wait_for_metric(status, "records", 3 * (count - 1) - 1);
     wait_for_metric(status, "cursor_lag_records{name=\"indexer\"}", 2 * (count - 1));
-    let metrics = http_get(status, "/metrics");
+    let metrics = current_metrics(status);
     let lags = metrics.lines().filter(|line| line.starts_with("stratalog_cursor_lag_records"));
     let lags: Vec<u64> = lags.map(|line| line.rsplit(' ').next().unwrap().parse().unwrap()).collect();
     assert_eq!((lags.len() as u64, lags.iter().sum()), (count.min(201), 3 * (count - 1)));
@@ -149,7 +149,7 @@ fn daemon_reports_recovery_writes_and_deletions() {
         metric(status, "log_bytes").unwrap_or(0).abs_diff(files.map(|file| file.len()).sum()) < 256
     });
 
-    let metrics = http_get(status, "/metrics");
+    let metrics = current_metrics(status);
     let mut types = BTreeSet::new();
     assert!(metrics.lines().filter(|line| line.starts_with("# TYPE")).all(|line| types.insert(line)));
     // Every metric that the dashboard and the alerts use must exist.
