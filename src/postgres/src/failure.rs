@@ -4,6 +4,7 @@ use std::fmt;
 
 use stratalog::ErrorKind;
 use stratalog::ingest::Error;
+use tokio_postgres::error::{DbError, Severity};
 
 /// The text in the error with which the server rolls back a late write.
 pub(crate) const DEADLINE_EXPIRED: &str = "the deadline expired before the commit";
@@ -83,7 +84,12 @@ impl Failure {
 
 impl From<tokio_postgres::Error> for Failure {
     fn from(error: tokio_postgres::Error) -> Self {
-        Failure::classify(&error)
+        match error.as_db_error().and_then(DbError::parsed_severity) {
+            // Such an error ends the session, possibly after the commit. For example, a server that panics
+            // because it cannot sync its WAL may replay the commit when it restarts.
+            Some(Severity::Fatal | Severity::Panic) => Failure::Indeterminate(describe(&error)),
+            _ => Failure::classify(&error),
+        }
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use stratalog::ingest::{Cancellation, Condition, Error, Ingest, OperationRecord, Producer, SubmitOptions};
 use stratalog::{Error as LogError, LogOffset, ProducerId};
 
@@ -210,6 +211,58 @@ fn delayed_attempt_of_cancelled_batch_writes_nothing() {
         withheld.recv_timeout(Duration::from_secs(60)).unwrap()();
         let records = ingest.read_log(id, LogOffset(1), 10, u64::MAX).unwrap();
         assert_eq!(record_ids(&records), ["acknowledged"]);
+    }
+}
+
+/// Starts a proxy that replaces the response to the first statement containing [`ABANDONED`] with an error,
+/// and then closes the connection.
+fn start_failing_proxy(severity: &str, code: &str) -> String {
+    let fields = format!("S{severity}\0V{severity}\0C{code}\0Minjected\0\0");
+    let error = [b"E", &(fields.len() as u32 + 4).to_be_bytes()[..], fields.as_bytes()].concat();
+    let error = Arc::new(Mutex::new(Some(error)));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let host = address().split(['@', '/']).nth(3).unwrap().to_owned();
+    let url = address().replace(&host, &listener.local_addr().unwrap().to_string());
+    thread::spawn(move || {
+        for client in listener.incoming() {
+            let (mut client, mut server) = (client.unwrap(), TcpStream::connect(&host).unwrap());
+            let (mut from, mut to) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+            let ((tx, rx), error) = (mpsc::channel(), Arc::clone(&error));
+            thread::spawn(move || -> io::Result<()> {
+                let mut buffer = vec![0; 1 << 16];
+                while let length @ 1.. = client.read(&mut buffer)? {
+                    if String::from_utf8_lossy(&buffer[..length]).contains(ABANDONED)
+                        && let Some(error) = error.lock().take()
+                    {
+                        tx.send(error).unwrap();
+                    }
+                    server.write_all(&buffer[..length])?;
+                }
+                server.shutdown(Shutdown::Both)
+            });
+            thread::spawn(move || -> io::Result<()> {
+                let mut buffer = vec![0; 1 << 16];
+                while let length @ 1.. = from.read(&mut buffer)? {
+                    if let Ok(error) = rx.try_recv() {
+                        to.write_all(&error)?;
+                        break;
+                    }
+                    to.write_all(&buffer[..length])?;
+                }
+                to.shutdown(Shutdown::Both)
+            });
+        }
+    });
+    format!("{url}?sslmode=disable")
+}
+
+#[test]
+fn write_is_retried_after_an_error_that_ends_the_session() {
+    // A failed sync of the WAL, and `idle_in_transaction_session_timeout`.
+    for (severity, code) in [("PANIC", "58030"), ("FATAL", "25P03")] {
+        let ingest = options(&schema()).connect(&start_failing_proxy(severity, code)).unwrap();
+        ingest.submit_embedding(collection(1), &record(ABANDONED)).unwrap();
+        assert_eq!(ingest.log_offsets(collection(1)).unwrap().end, LogOffset(2));
     }
 }
 
