@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use stratalog::ingest::Ingest;
-use stratalog::{LogOffset, StreamId};
+use stratalog::{Location, LogOffset, StreamId};
 use stratalog_service::advance::{self, Replay};
 use stratalog_service::config::{ConfigError, LogFormat};
 use stratalog_service::migrate;
@@ -150,7 +150,7 @@ pub(crate) struct MigrateArgs {
     /// Source log directory or PostgreSQL URL
     #[arg(long, value_name = "DIR_OR_URL")]
     from: SecretUrl,
-    /// Target log directory or PostgreSQL URL
+    /// Target log directory, whose parent must exist, or PostgreSQL URL
     #[arg(long, value_name = "DIR_OR_URL")]
     to: SecretUrl,
     /// Name or UUID of a collection to migrate; may be repeated [default: all]
@@ -168,6 +168,14 @@ impl MigrateArgs {
     fn run(&self) -> Result<()> {
         if self.from == self.to {
             return Err(ConfigError("--from and --to must be different logs".to_owned()).into());
+        }
+        // An address that lacks its scheme, such as `log@db/log`, is also a valid path.
+        if let Ok(Location::Directory(path)) = Location::parse(self.to.expose_secret())
+            && path.parent().is_some_and(|parent| parent != Path::new("") && !parent.is_dir())
+        {
+            let message = "--to: the parent directory does not exist; create it, or start a PostgreSQL \
+                           address with postgres://";
+            return Err(ConfigError(message.to_owned()).into());
         }
         let from = migrate::open_existing(self.from.expose_secret(), self.allow_single_node)
             .map_err(|error| format!("--from: {error}"))?;

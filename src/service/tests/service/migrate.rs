@@ -110,6 +110,8 @@ fn mistyped_locations_create_nothing() {
     for (from, to) in [
         (&from, "host=db port=none password=hunter2"),
         (&from, "postgress://log:hunter2@db/log"),
+        (&from, "postgres//db/log"),
+        (&from, "log@db/log"),
         (&from, "http://127.0.0.1:1"),
         (&from, ""),
         (&absent, "target"),
