@@ -75,6 +75,10 @@ impl PrivateServer {
         self.sql(&format!("alter system set {setting} = '{value}'"));
         self.sql("select pg_reload_conf()");
         wait_until("the setting is applied", || self.sql(&format!("show {setting}")) == value);
+        if setting == "synchronous_standby_names" {
+            // Commits ignore the change until the checkpointer has reloaded the configuration.
+            self.sql("checkpoint");
+        }
     }
 }
 

@@ -3,6 +3,8 @@
 use std::collections::HashSet;
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use stratalog::LogOffset;
 use stratalog::ingest::{Ingest, Producer};
 use stratalog_client::ClientOptions;
 use stratalog_service::{Config, Server};
+use testkit::wait_until;
 
 use crate::support::{address, collection, open, options, record, record_ids, schema};
 
@@ -70,41 +73,40 @@ impl Drop for Service {
 /// If the service dies between the commit and the response, the client's retry must be deduplicated.
 #[test]
 fn killed_service_writes_each_batch_once() {
-    const BATCHES: u64 = 150;
+    const KILLS: usize = 8;
     let schema = schema();
     let reader = open(&schema);
     let free_port = || TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let mut services = [free_port(), free_port()].map(|port| Service::start(port, &schema));
     let clients: Vec<_> = (0..8).map(|n| services[n % 2].client()).collect();
-    let writers: Vec<_> = (0u64..)
-        .zip(clients)
-        .map(|(writer, client)| {
-            thread::spawn(move || {
-                for n in 0..BATCHES {
-                    let batch: Vec<_> = (0..5).map(|k| record(format!("{writer} {n} {k}"))).collect();
-                    client.submit_embeddings(collection(1), &batch).unwrap();
-                }
-            })
+    // The number of batches that each service has acknowledged.
+    let (acks, is_stopped) = (Arc::new([0, 0].map(AtomicUsize::new)), Arc::new(AtomicBool::new(false)));
+    let start_writer = |(writer, client): (usize, Ingest)| {
+        let (acks, is_stopped) = (Arc::clone(&acks), Arc::clone(&is_stopped));
+        thread::spawn(move || {
+            for n in (0..).take_while(|_| !is_stopped.load(Ordering::SeqCst)) {
+                let batch: Vec<_> = (0..5).map(|k| record(format!("{writer} {n} {k}"))).collect();
+                client.submit_embeddings(collection(1), &batch).unwrap();
+                acks[writer % 2].fetch_add(1, Ordering::SeqCst);
+            }
         })
-        .collect();
-    let mut kills = 0;
-    while !writers.iter().all(thread::JoinHandle::is_finished) {
-        let service = &mut services[kills % 2];
-        thread::sleep(Duration::from_millis(150));
-        service.kill();
-        service.restart();
-        kills += 1;
-        // Give the service time to start and its clients time to reconnect.
-        thread::sleep(Duration::from_millis(300));
+    };
+    let writers: Vec<_> = clients.into_iter().enumerate().map(start_writer).collect();
+    for index in (0..KILLS).map(|kill| kill % 2) {
+        let target = acks[index].load(Ordering::SeqCst) + 40;
+        wait_until("the service is busy", || acks[index].load(Ordering::SeqCst) >= target);
+        services[index].kill();
+        services[index].restart();
     }
+    is_stopped.store(true, Ordering::SeqCst);
     writers.into_iter().for_each(|writer| writer.join().unwrap());
     let records = reader.read_log(collection(1), LogOffset(1), 1 << 20, 1 << 30).unwrap();
     let ids = record_ids(&records);
     let unique: HashSet<_> = ids.iter().collect();
-    assert_eq!((ids.len(), unique.len()), (8 * 5 * BATCHES as usize, ids.len()), "after {kills} kills");
+    let expected = 5 * acks.iter().map(|count| count.load(Ordering::SeqCst)).sum::<usize>();
+    assert_eq!((ids.len(), unique.len()), (expected, expected));
     for batch in ids.chunks(5) {
         let (prefix, _) = batch[0].rsplit_once(' ').unwrap();
         assert!(batch.iter().enumerate().all(|(k, id)| *id == format!("{prefix} {k}")), "{batch:?}");
     }
-    assert!(kills > 2, "the writers finished after only {kills} kills");
 }

@@ -114,7 +114,7 @@ impl TestLog {
 
 fn postgres_url() -> String {
     let Ok(url) = std::env::var("TEST_POSTGRES") else {
-        panic!("TEST_POSTGRES is not set; run the tests under `src/postgres/cluster --entry`");
+        panic!("TEST_POSTGRES is not set; run the tests under `src/postgres/cluster --one`");
     };
     url
 }

@@ -158,7 +158,8 @@ impl Client {
         options: SubscribeOptions,
     ) -> Result<(Subscriber, mpsc::Sender<()>)> {
         let (gate, rx) = mpsc::channel();
-        let timeout = self.timeout;
+        // A test may keep the callback blocked for as long as the whole case is allowed to take.
+        let timeout = 3 * self.timeout;
         let block = move || {
             let _ = rx.recv_timeout(timeout);
             Ok(())
