@@ -18,10 +18,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [lint macos, test extended, portable, postgres failover, python wheel, model mutants, schedules miri, fuzz, counts]
+        stages: [lint macos, test extended, portable, postgres failover, python wheel, parquet package, model mutants, schedules miri, fuzz, counts]
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95.0
+      - if: contains(matrix.stages, 'lint')
+        uses: taiki-e/install-action@cargo-deny
       - run: .ci/run ${{ matrix.stages }}
 
   disks:

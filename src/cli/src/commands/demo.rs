@@ -23,10 +23,7 @@ use crate::output::Output;
 use crate::stop_signal::StopSignal;
 
 /// Sample records, embedded so that the demo needs no other files.
-const SAMPLE: &[u8] = include_bytes!(concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../../tests/data/debian-packages-minilm-1000.jsonl.gz"
-));
+const SAMPLE: &[u8] = include_bytes!("../../sample.jsonl.gz");
 const COLLECTION: &str = "demo";
 const CURSOR: &str = "demo-consumer";
 /// Limits the reruns of a consumer that finishes before it can be killed, as it may on a busy machine.

@@ -3,12 +3,15 @@
 mod bench;
 mod cat;
 mod compact;
+mod completions;
 mod cursors;
 mod delete;
 mod demo;
+mod export;
 mod fork;
 mod ingest;
 mod inspect;
+mod man;
 mod purge;
 mod recover;
 mod repair;
@@ -30,6 +33,7 @@ pub(crate) enum Command {
     Ingest(ingest::Args),
     Cat(cat::Args),
     Tail(tail::Args),
+    Export(export::Args),
     Subscribe(subscribe::Args),
     Cursors(cursors::Args),
     Purge(purge::Args),
@@ -46,6 +50,8 @@ pub(crate) enum Command {
     Serve(serve::Args),
     Bench(bench::Args),
     Demo(demo::Args),
+    Completions(completions::Args),
+    Man(man::Args),
 }
 
 impl Command {
@@ -60,6 +66,9 @@ impl Command {
             }
             Self::Tail(args) => {
                 (tail::run(args, out), args.read.log.target().location, args.read.collection.as_ref())
+            }
+            Self::Export(args) => {
+                (export::run(args, out), args.log.target().location, args.collection.as_ref())
             }
             Self::Subscribe(args) => {
                 (subscribe::run(args, out), args.log.target().location, Some(&args.collection))
@@ -85,6 +94,8 @@ impl Command {
             Self::Serve(args) => return serve::run(args),
             Self::Bench(args) => return bench::run(args, out),
             Self::Demo(args) => return demo::run(args, out),
+            Self::Completions(args) => return completions::run(args, out),
+            Self::Man(args) => return man::run(args),
         };
         result.map_err(|error| match collection {
             Some(name) => error.in_collection(name).in_log(location),

@@ -62,7 +62,7 @@ impl ConnectionArgs {
     #[cfg(not(feature = "remote"))]
     pub(super) fn connect(&self, _location: Location<'_>, _create: bool) -> Result<Ingest, CliError> {
         Err(CliError::new(Exit::Usage, "this build of stratalog cannot open a URL or connection string")
-            .help("install the full version: cargo install --locked --path src/cli --features remote"))
+            .help("install the full version: cargo install --locked --path src/cli --all-features"))
     }
 }
 

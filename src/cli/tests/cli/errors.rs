@@ -238,3 +238,20 @@ fn connection_string_is_rejected_without_leaking_password() {
         }
     }
 }
+
+/// `tests/test_parquet.py` tests a build that has the feature.
+#[test]
+#[cfg(not(feature = "parquet"))]
+fn parquet_names_the_missing_feature() {
+    let dir = TestDir::new();
+    let (file, log) = (dir.file("input", b"PAR1"), dir.arg("log"));
+    run(&format!("ingest {file} --log {log}")).fails_with(2, "`parquet` feature");
+    run(&format!("export {log} --output {file}")).fails_with(2, "`parquet` feature");
+    assert!(!dir.path("log").exists());
+}
+
+#[test]
+fn column_options_require_parquet() {
+    let line = format!("ingest --log {} --id-column key", TestDir::new().arg("log"));
+    run(&line).fails_with(2, "only to Parquet files");
+}

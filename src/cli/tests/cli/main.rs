@@ -9,6 +9,7 @@ mod demo;
 mod errors;
 mod fork;
 mod guides;
+mod help;
 mod ingest;
 #[cfg(target_os = "linux")]
 mod limits;

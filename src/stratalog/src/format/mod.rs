@@ -238,7 +238,7 @@ mod tests {
 
     /// Returns the value of a constant as listed in the format specification.
     fn documented(name: &str) -> &'static str {
-        let text = include_str!("../../../../docs/internals/format.md");
+        let text = include_str!("../../FORMAT.md");
         let row = text.lines().find_map(|line| line.strip_prefix(&format!("| `{name}` | ")));
         row.and_then(|rest| rest.split(" |").next()).unwrap_or_default()
     }

@@ -49,7 +49,7 @@ pub use condition::Condition;
 pub use error::{Error, Result};
 pub use handle::Ingest;
 #[cfg(feature = "json")]
-pub use json::{Envelope, JsonError, JsonLine, parse_line, write_line};
+pub use json::{Envelope, JsonError, JsonLine, parse_line, parse_metadata, write_line, write_metadata};
 pub use log_record::{LogRecord, NotARecord};
 pub use options::{ConsumerOptions, IngestOptions, SubmitOptions};
 pub use pending::PendingSubmit;

@@ -4,7 +4,6 @@
 //! signal even while a read from a pipe is blocked.
 
 use std::collections::VecDeque;
-use std::ffi::OsString;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -96,12 +95,11 @@ struct PendingChunk {
 impl Chunks {
     /// Starts the reader thread. Chunks hold up to `max_lines` lines and wait up to `linger` to fill.
     pub(super) fn start(
-        names: &[OsString],
-        control: Arc<ReadControl>,
+        lines: Lines,
         max_lines: usize,
         linger: Option<Duration>,
     ) -> Result<Chunks, CliError> {
-        let lines = Lines::new(names, Arc::clone(&control));
+        let control = lines.control();
         let shared =
             Arc::new(Shared { control, max_lines, pending: Mutex::default(), changed: Condvar::new() });
         let reader = Arc::clone(&shared);
@@ -123,7 +121,9 @@ impl Chunks {
         let mut pending = shared.pending.lock();
         loop {
             let stopped = shared.control.stopped();
-            if pending.end.as_ref().is_some_and(Result::is_err) && !shared.control.is_interrupted() {
+            // A full chunk precedes the line that failed, so it is still returned.
+            let has_failed = !pending.full && pending.end.as_ref().is_some_and(Result::is_err);
+            if has_failed && !shared.control.is_interrupted() {
                 return pending.end.take().unwrap_or(Ok(())).map(|()| None);
             }
             let expired =

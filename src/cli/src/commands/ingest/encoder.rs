@@ -9,7 +9,8 @@ use stratalog::{Batch, StreamId};
 use super::chunks::Chunk;
 use super::input::Location;
 use super::position::RecordsChecksum;
-use crate::error::{CliError, Exit};
+use super::rows;
+use crate::error::CliError;
 use crate::{collection, parse};
 
 /// The largest record that `ingest` appends.
@@ -29,7 +30,7 @@ pub(super) struct StreamBatch {
     pub(super) last: Location,
 }
 
-/// Converts JSON lines to the payloads stored in the log.
+/// Converts input lines to the payloads stored in the log.
 #[derive(Debug, Clone)]
 pub(crate) struct Encoder {
     /// Whether `--collection` overrides the collection named by each line.
@@ -59,29 +60,31 @@ impl Encoder {
         location: &Location,
         payload: &mut Vec<u8>,
     ) -> Result<StreamId, CliError> {
-        let invalid = |reason: String| {
-            CliError::new(Exit::BadInput, format!("{location}: {reason}"))
-                .help("fix this line; its batch was not written")
-        };
-        let parsed = parse_line(line).map_err(|error| invalid(error.to_string()))?;
-        if parsed.seq_id.is_some() || parsed.log_offset.is_some() || parsed.unix_micros.is_some() {
-            self.saw_assigned_fields.store(true, Ordering::Relaxed);
-        }
+        let invalid = |reason: String| location.invalid(reason);
         let start = payload.len();
-        parsed.record.encode_into(payload).map_err(|error| invalid(error.to_string()))?;
+        let parsed;
+        let collection = if location.is_row {
+            let (collection, record) = rows::split_line(line);
+            payload.extend_from_slice(record);
+            collection
+        } else {
+            parsed = parse_line(line).map_err(|error| invalid(error.to_string()))?;
+            if parsed.seq_id.is_some() || parsed.log_offset.is_some() || parsed.unix_micros.is_some() {
+                self.saw_assigned_fields.store(true, Ordering::Relaxed);
+            }
+            parsed.record.encode_into(payload).map_err(|error| invalid(error.to_string()))?;
+            parsed.collection.as_deref().unwrap_or(collection::DEFAULT)
+        };
         let size = payload.len() - start;
         if size > MAX_RECORD_BYTES {
             return Err(invalid(format!(
                 "expected a record of at most {MAX_RECORD_BYTES} bytes, found {size}"
             )));
         }
-        if !self.fixed_collection {
-            let name = parsed.collection.as_deref().unwrap_or(collection::DEFAULT);
-            if self.last.0 != name {
-                let validated =
-                    parse::name(name).map_err(|reason| invalid(format!("collection: {reason}")))?;
-                self.last = (validated, StreamId::named(name));
-            }
+        if !self.fixed_collection && self.last.0 != collection {
+            let validated =
+                parse::name(collection).map_err(|reason| invalid(format!("collection: {reason}")))?;
+            self.last = (validated, StreamId::named(collection));
         }
         Ok(self.last.1)
     }

@@ -1,4 +1,6 @@
 //! Reads lines from files or standard input, detecting gzip and zstd compression by magic number.
+//!
+//! The rows of a Parquet file are passed on as lines too; see [`Rows`](super::rows::Rows).
 
 use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
@@ -10,7 +12,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use flate2::bufread::GzDecoder;
 
+use super::rows::Rows;
 use crate::error::{CliError, Exit};
+use crate::parquet::{self, ColumnArgs};
 use crate::stop_signal::StopSignal;
 
 /// The name of standard input.
@@ -55,6 +59,15 @@ impl ReadControl {
 
     pub(super) fn read_bytes(&self) -> u64 {
         self.read_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether to stop reading, and if so records that the input was cut short.
+    fn interrupt_if_stopped(&self) -> bool {
+        let stopped = self.stopped();
+        if stopped {
+            self.interrupted.store(true, Ordering::SeqCst);
+        }
+        stopped
     }
 
     pub(super) fn stopped(&self) -> bool {
@@ -147,6 +160,9 @@ fn read_error(error: &io::Error, context: String) -> CliError {
 fn decompress(mut raw: impl Read + Send + 'static) -> io::Result<(&'static str, Box<dyn BufRead + Send>)> {
     let mut magic = Vec::with_capacity(4);
     raw.by_ref().take(4).read_to_end(&mut magic)?;
+    if magic == parquet::MAGIC {
+        return Err(invalid("Parquet can be read only by `ingest`, and not from a pipe".to_owned()));
+    }
     for (prefix, format, command) in UNSUPPORTED_FORMATS {
         if magic.starts_with(prefix) {
             return Err(invalid(format!(
@@ -184,8 +200,7 @@ struct InterruptibleReader<R> {
 impl<R: Read> Read for InterruptibleReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.control.waiting.store(true, Ordering::SeqCst);
-        if self.control.stopped() {
-            self.control.interrupted.store(true, Ordering::SeqCst);
+        if self.control.interrupt_if_stopped() {
             return Ok(0);
         }
         let result = self.raw.read(buffer);
@@ -201,7 +216,14 @@ impl<R: Read> Read for InterruptibleReader<R> {
 pub(crate) struct Lines {
     names: VecDeque<OsString>,
     control: Arc<ReadControl>,
-    current: Option<Input>,
+    /// The options for Parquet files, if they are accepted.
+    columns: Option<ColumnArgs>,
+    current: Option<Source>,
+}
+
+enum Source {
+    Text(Input),
+    Parquet(Box<Rows>),
 }
 
 /// The location of an input line.
@@ -210,17 +232,46 @@ pub(crate) struct Location {
     pub(super) file: Arc<str>,
     /// The line number, starting at 1.
     pub(super) line: u64,
+    /// Whether the line is a row of a Parquet file.
+    pub(super) is_row: bool,
+}
+
+impl Location {
+    /// Returns the error for an invalid record at this location.
+    pub(super) fn invalid(&self, reason: impl std::fmt::Display) -> CliError {
+        let unit = if self.is_row { "row" } else { "line" };
+        CliError::new(Exit::BadInput, format!("{self}: {reason}"))
+            .help(format!("fix this {unit}; its batch was not written"))
+    }
 }
 
 impl std::fmt::Display for Location {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}:{}", self.file, self.line)
+        write!(f, "{}{}{}", self.file, if self.is_row { ", row " } else { ":" }, self.line)
     }
 }
 
 impl Lines {
     pub(crate) fn new(names: &[OsString], control: Arc<ReadControl>) -> Self {
-        Lines { names: names.iter().cloned().collect(), control, current: None }
+        Lines { names: names.iter().cloned().collect(), control, columns: None, current: None }
+    }
+
+    /// Also accepts Parquet files. Their lines are binary, and only an `Encoder` can interpret them.
+    pub(super) fn with_parquet(self, columns: &ColumnArgs) -> Self {
+        Lines { columns: Some(columns.clone()), ..self }
+    }
+
+    pub(super) fn control(&self) -> Arc<ReadControl> {
+        Arc::clone(&self.control)
+    }
+
+    fn open(&self, name: &OsStr) -> Result<Source, CliError> {
+        if let Some(columns) = &self.columns
+            && let Some(rows) = Rows::open(name, columns)?
+        {
+            return Ok(Source::Parquet(Box::new(rows)));
+        }
+        Input::open(name, Arc::clone(&self.control)).map(Source::Text)
     }
 
     /// Appends the next non-blank line to `text` and returns its location. Returns `None` at the end of the
@@ -232,12 +283,22 @@ impl Lines {
         let start = text.len();
         loop {
             let input = match &mut self.current {
-                Some(input) => input,
+                Some(Source::Text(input)) => input,
+                Some(Source::Parquet(_)) if self.control.interrupt_if_stopped() => return Ok(None),
+                Some(Source::Parquet(rows)) => {
+                    let location = rows.next_line(text, &self.control.read_bytes)?;
+                    if location.is_some() {
+                        return Ok(location);
+                    }
+                    self.current = None;
+                    continue;
+                }
                 None if self.control.is_interrupted() => return Ok(None),
-                None => match self.names.pop_front() {
-                    None => return Ok(None),
-                    Some(name) => self.current.insert(Input::open(&name, Arc::clone(&self.control))?),
-                },
+                None => {
+                    let Some(name) = self.names.pop_front() else { return Ok(None) };
+                    self.current = Some(self.open(&name)?);
+                    continue;
+                }
             };
             let result = input.reader.by_ref().take(MAX_LINE_BYTES + 1).read_until(b'\n', text);
             let line = text.get(start..).unwrap_or_default();
@@ -250,7 +311,7 @@ impl Lines {
                 continue;
             }
             input.lines_read += 1;
-            let location = Location { file: Arc::clone(&input.name), line: input.lines_read };
+            let location = Location { file: Arc::clone(&input.name), line: input.lines_read, is_row: false };
             if line.len() as u64 > MAX_LINE_BYTES {
                 let mib = MAX_LINE_BYTES >> 20;
                 let message = format!("{location}: line exceeds the limit of {mib} MiB");

@@ -9,10 +9,12 @@ pub(super) mod input;
 mod pipeline;
 mod position;
 mod resume;
+mod rows;
 pub(super) mod state;
 mod state_directory;
 mod summary;
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -28,6 +30,7 @@ use super::recover::RecoverySummary;
 use crate::error::{CliError, Exit};
 use crate::formatting::quantity;
 use crate::output::{self, Output};
+use crate::parquet::ColumnArgs;
 use crate::stop_signal::StopSignal;
 use crate::target::LogFlag;
 use crate::{log_directory, parse, progress};
@@ -35,6 +38,7 @@ use chunks::Chunks;
 use encoder::Encoder;
 use input::{Lines, ReadControl, STDIN};
 use pipeline::Pipeline;
+use rows::Rows;
 use state::{IngestState, InputFile, Recorder};
 use state_directory::StateDirectory;
 use summary::Summary;
@@ -42,9 +46,12 @@ use summary::Summary;
 /// The default linger time when reading from a pipe.
 const PIPE_LINGER: Duration = Duration::from_millis(200);
 
-/// Append records from JSON Lines, creating the log if necessary.
+/// Append records from JSON Lines or Parquet, creating the log if necessary.
 ///
 /// Each non-blank line is one record. gzip and zstd compression are detected automatically.
+///
+/// With the `parquet` feature, each row of a Parquet file is one record. Columns named after the fields of
+/// a line supply those fields, and the others become metadata. The default operation is ADD.
 ///
 /// The log always holds a prefix of the input, in order, even with several producers. Batches are atomic,
 /// and end early at the end of a file, on a change of collection or after 16 MiB. If a line is invalid,
@@ -93,12 +100,14 @@ pub(crate) struct Args {
     /// Print one JSON object at the end instead of text
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    columns: ColumnArgs,
 }
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let names = args.names()?;
     let mut encoder = Encoder::new(args.collection.as_deref());
-    let inputs = check_inputs(&names, &mut encoder)?;
+    let inputs = check_inputs(args, &names, &mut encoder)?;
     let open_acks = |path: &PathBuf| {
         File::options().create(true).append(true).open(path).map_err(CliError::io("open", path))
     };
@@ -121,7 +130,8 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     };
     let progress = progress::start(template, total_bytes);
     let linger = args.linger.or(total_bytes.is_none().then_some(PIPE_LINGER));
-    let mut chunks = Chunks::start(&names, Arc::new(ReadControl::new(stop)), args.batch as usize, linger)?;
+    let lines = Lines::new(&names, Arc::new(ReadControl::new(stop))).with_parquet(&args.columns);
+    let mut chunks = Chunks::start(lines, args.batch as usize, linger)?;
     let start = resume::find_start(args, &log, &mut state, inputs, &mut chunks, &mut encoder, &progress)?;
     if let (Some(first), Some(name), 0) = (args.first_log_offset, &args.collection, start.skipped_records()) {
         log.continue_log(StreamId::named(name), LogOffset(first))?;
@@ -197,19 +207,36 @@ impl Args {
 }
 
 /// Checks that every input can be opened, before the log is created or modified.
-fn check_inputs(names: &[OsString], encoder: &mut Encoder) -> Result<Vec<InputFile>, CliError> {
+fn check_inputs(args: &Args, names: &[OsString], encoder: &mut Encoder) -> Result<Vec<InputFile>, CliError> {
+    let (mut has_parquet, mut replaced) = (false, BTreeSet::new());
     let check = |name: &OsString| {
         let bytes = input::check(name)?;
+        if let Some(rows) = Rows::open(name, &args.columns)? {
+            has_parquet = true;
+            replaced.extend(rows.replaced_columns(args.collection.is_some()));
+        }
         // An unreadable line is reported when the ingest reaches it.
         let first_checksum = bytes.and_then(|_| {
             let mut line = Vec::new();
-            let location =
-                Lines::new(std::slice::from_ref(name), Arc::default()).next_line(&mut line).ok()??;
+            let mut lines =
+                Lines::new(std::slice::from_ref(name), Arc::default()).with_parquet(&args.columns);
+            let location = lines.next_line(&mut line).ok()??;
             encoder.identify(&line, &location).map(|(_, checksum)| checksum)
         });
         Ok(InputFile { name: input::display_name(name), bytes, first_checksum })
     };
-    names.iter().map(check).collect()
+    let inputs = names.iter().map(check).collect::<Result<_, CliError>>()?;
+    if !has_parquet && args.columns != ColumnArgs::default() {
+        return Err(CliError::new(Exit::Usage, "the column options apply only to Parquet files")
+            .help("omit them; Parquet cannot be read from a pipe"));
+    }
+    if !replaced.is_empty() {
+        output::note(format_args!(
+            "the records get new values for {}; --metadata-columns keeps the old ones",
+            Vec::from_iter(replaced).join(", ")
+        ));
+    }
+    Ok(inputs)
 }
 
 fn connect(args: &Args) -> Result<(Ingest, IngestState), CliError> {

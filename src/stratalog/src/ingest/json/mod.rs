@@ -32,8 +32,8 @@
 mod parse;
 mod write;
 
-pub use parse::parse_line;
-pub use write::write_line;
+pub use parse::{parse_line, parse_metadata};
+pub use write::{write_line, write_metadata};
 
 use super::record::OperationRecord;
 

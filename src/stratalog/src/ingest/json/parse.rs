@@ -52,6 +52,14 @@ pub fn parse_line(line: &[u8]) -> Result<JsonLine, JsonError> {
     read_line(Span::line(line)?)
 }
 
+/// Parses a JSON object in the format of a line's `metadata` field.
+///
+/// # Errors
+/// Fails if the text is not a single JSON object, a key is repeated or a value is invalid.
+pub fn parse_metadata(text: &str) -> Result<Metadata, JsonError> {
+    read_metadata(Span { line: text, text, name: Label::Field("metadata") })
+}
+
 fn read_line<'a>(line: Span<'a>) -> Result<JsonLine, JsonError> {
     let fields: Fields<'_> = line.object()?;
     let span = |name, raw: &'a RawValue| line.subspan(raw.get()).with_name(Label::Field(name));

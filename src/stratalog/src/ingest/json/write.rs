@@ -72,7 +72,11 @@ pub fn write_line<W: io::Write>(
     out.write_all(b"}\n")
 }
 
-fn write_metadata<W: io::Write>(out: &mut W, metadata: &Metadata) -> io::Result<()> {
+/// Writes metadata as the JSON object that [`write_line`] puts in the `metadata` field.
+///
+/// # Errors
+/// Returns any error from `out`, in which case a partial object may have been written.
+pub fn write_metadata<W: io::Write>(out: &mut W, metadata: &Metadata) -> io::Result<()> {
     out.write_all(b"{")?;
     for (index, (key, value)) in metadata.iter().enumerate() {
         out.write_all(if index == 0 { b"" } else { b"," })?;

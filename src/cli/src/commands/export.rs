@@ -1,0 +1,159 @@
+//! The `export` command.
+
+use std::path::PathBuf;
+
+use crate::parse;
+use crate::target::ReportArgs;
+
+/// Write records to a Parquet file that `ingest` can read.
+///
+/// Each record becomes one row, with the fields that `cat` prints as columns. Metadata is a JSON string, and
+/// integer vectors are in the column embedding_int32. The file appears only once it is complete.
+///
+/// This command is read-only and can run alongside a writer. It requires the `parquet` feature.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    pub(crate) log: ReportArgs,
+    /// Parquet file to create
+    #[arg(long, short, value_name = "FILE")]
+    output: PathBuf,
+    /// Only this collection, by name or UUID
+    #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
+    pub(crate) collection: Option<String>,
+    /// Replace the file if it exists
+    #[arg(long)]
+    force: bool,
+}
+
+#[cfg(feature = "parquet")]
+pub(crate) use enabled::run;
+
+#[cfg(not(feature = "parquet"))]
+pub(crate) fn run(_: &Args, _: &mut crate::output::Output) -> Result<crate::Exit, crate::CliError> {
+    Err(crate::parquet::missing_feature())
+}
+
+#[cfg(feature = "parquet")]
+mod enabled {
+    use std::fmt;
+    use std::fs::{File, Permissions};
+    use std::os::unix::fs::PermissionsExt;
+
+    use serde::Serialize;
+    use stratalog::ingest::{Ingest, RecordView};
+    use stratalog::{Error, StreamId};
+
+    use super::Args;
+    use crate::collection::{self, Names};
+    use crate::error::{CliError, Exit};
+    use crate::formatting::{bytes, quantity};
+    use crate::output::{self, Output};
+    use crate::parquet::write::RowWriter;
+    use crate::reader::{self, RecordReader, Start};
+    use crate::stop_signal::StopSignal;
+    use crate::{log_directory, progress};
+
+    #[derive(Serialize)]
+    struct Summary {
+        file: String,
+        records: u64,
+        /// The size of the file.
+        bytes: u64,
+    }
+
+    impl fmt::Display for Summary {
+        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            let records = quantity(self.records, "record");
+            writeln!(f, "exported {records} to {} ({})", self.file, bytes(self.bytes))
+        }
+    }
+
+    pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
+        let path = &args.output;
+        if let Ok(existing) = path.symlink_metadata() {
+            let refuse = |reason| CliError::new(Exit::Usage, format!("{} {reason}", path.display()));
+            if !existing.is_file() {
+                return Err(refuse("is not a regular file").help("give the name of a new file"));
+            }
+            if !args.force {
+                return Err(refuse("already exists").help("pass --force to replace it"));
+            }
+        }
+        let log = args.log.target().open_read_only()?;
+        let stop = StopSignal::install()?;
+        let dir = log_directory::parent_dir(path);
+        // Dropping the temporary file deletes it. The umask applies to these permissions.
+        let file = tempfile::Builder::new()
+            .prefix(".stratalog-export-")
+            .permissions(Permissions::from_mode(0o666))
+            .tempfile_in(dir)
+            .map_err(CliError::io("create", path))?;
+        let records = write_records(args, &log, file.as_file(), &stop)?;
+        file.as_file().sync_all().map_err(CliError::io("sync", path))?;
+        let bytes = file.as_file().metadata().map_err(CliError::io("read", path))?.len();
+        let result = if args.force { file.persist(path) } else { file.persist_noclobber(path) };
+        result.map_err(|error| CliError::io("create", path)(error.error))?;
+        File::open(dir).and_then(|dir| dir.sync_all()).map_err(CliError::io("sync", dir))?;
+        out.result(args.log.json, &Summary { file: path.display().to_string(), records, bytes })?;
+        Ok(Exit::Success)
+    }
+
+    /// Writes a complete Parquet file and returns its number of rows.
+    fn write_records(args: &Args, log: &Ingest, file: &File, stop: &StopSignal) -> Result<u64, CliError> {
+        let write_error = |error| {
+            CliError::failed(format!("failed to write {}: {error}", args.output.display()))
+                .help("nothing was exported; fix the cause and run the command again")
+        };
+        let name = args.collection.as_deref();
+        let total = match name {
+            Some(name) => collection::live_records(&collection::check_exists(log, name)?),
+            None => log.collections()?.iter().map(|entry| collection::live_records(&entry.status)).sum(),
+        };
+        let progress = progress::start("{bar:10} {human_pos}/{human_len} records, {eta} left", Some(total));
+        let mut names = Names::load(log, name)?;
+        let mut reader = RecordReader::open(log, name.map(StreamId::named), Start::Oldest, None)?;
+        let mut writer = RowWriter::new(file).map_err(write_error)?;
+        let (mut records, mut waited, mut last_gap) = (0, false, String::new());
+        loop {
+            if stop.received() {
+                return Err(
+                    CliError::new(Exit::Interrupted, "stopped by a signal").help("nothing was exported")
+                );
+            }
+            let record = match reader.next_record() {
+                Ok(Some(record)) => record,
+                Ok(None) if waited => break,
+                Ok(None) if log_directory::wait_for_last_commit(log)? => {
+                    waited = true;
+                    continue;
+                }
+                Ok(None) => break log_directory::note_unconfirmed(log, args.log.target().location)?,
+                Err(Error::Purged { .. }) if records == 0 => continue,
+                // A repeated error means that the reader cannot advance.
+                Err(error)
+                    if (reader::is_lost(&error) || matches!(error, Error::Purged { .. }))
+                        && error.to_string() != last_gap =>
+                {
+                    last_gap = error.to_string();
+                    progress.suspend(|| output::note(&error));
+                    continue;
+                }
+                Err(error) => return Err(CliError::from(error).help("nothing was exported")),
+            };
+            let view = RecordView::decode(record.payload.clone()).map_err(|error| {
+                CliError::failed(format!("SeqId {}: {error}", record.seq_id))
+                    .help("nothing was exported; `cat --raw` prints payloads that are not operation records")
+            })?;
+            // A remote listing includes unnamed collections, so one that is missing was created since.
+            if log.log().is_none() && !names.contains(record.stream) {
+                names = Names::load(log, None)?;
+            }
+            writer.push(record, view, &names).map_err(write_error)?;
+            records += 1;
+            progress.set_position(records);
+        }
+        writer.finish(&names).map_err(write_error)?;
+        Ok(records)
+    }
+}

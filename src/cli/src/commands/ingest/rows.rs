@@ -1,0 +1,101 @@
+//! Presents the rows of a Parquet file as input lines, so that they are batched and resumed like JSON Lines.
+//!
+//! A line holds the length of the collection's name as a `usize`, the name and the encoded record.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::path::Path;
+use std::sync::atomic::AtomicU64;
+
+use super::input::{Location, STDIN, display_name};
+use crate::error::CliError;
+use crate::parquet::{self, ColumnArgs};
+
+/// Returns the collection and the encoded record of a line from [`Rows::next_line`].
+pub(super) fn split_line(line: &[u8]) -> (&str, &[u8]) {
+    let split = || {
+        let (length, rest) = line.split_first_chunk()?;
+        let (collection, record) = rest.split_at_checked(usize::from_ne_bytes(*length))?;
+        Some((str::from_utf8(collection).ok()?, record))
+    };
+    split().unwrap_or_default()
+}
+
+/// Opens an input if it is a Parquet file.
+fn open_parquet(name: &OsStr) -> Result<Option<File>, CliError> {
+    let path = Path::new(name);
+    // Opening a named pipe would consume it.
+    if name == STDIN || !path.is_file() {
+        return Ok(None);
+    }
+    Ok(Some(File::open(path).map_err(CliError::io("open", path))?).filter(parquet::is_parquet))
+}
+
+/// An open Parquet file.
+#[cfg(feature = "parquet")]
+pub(super) struct Rows {
+    reader: parquet::read::RowReader,
+    name: std::sync::Arc<str>,
+    file_bytes: u64,
+    /// The share of `file_bytes` that has been reported as read.
+    reported_bytes: u64,
+}
+
+#[cfg(feature = "parquet")]
+impl Rows {
+    /// Opens an input and checks its columns. Returns `None` if it is not a Parquet file.
+    pub(super) fn open(name: &OsStr, columns: &ColumnArgs) -> Result<Option<Rows>, CliError> {
+        let Some(file) = open_parquet(name)? else { return Ok(None) };
+        let file_bytes = file.metadata().map_err(CliError::io("read", Path::new(name)))?.len();
+        let name: std::sync::Arc<str> = display_name(name).into();
+        let reader = parquet::read::RowReader::open(file, name.clone(), columns)?;
+        Ok(Some(Rows { reader, name, file_bytes, reported_bytes: 0 }))
+    }
+
+    /// Returns the names of the columns whose values are not stored.
+    pub(super) fn replaced_columns(&self, has_collection: bool) -> Vec<String> {
+        self.reader.replaced_columns(has_collection)
+    }
+
+    /// Appends the next row to `line`, and adds its share of the file's size to `read_bytes`.
+    pub(super) fn next_line(
+        &mut self,
+        line: &mut Vec<u8>,
+        read_bytes: &AtomicU64,
+    ) -> Result<Option<Location>, CliError> {
+        let row = self.reader.next_row()?;
+        let (read, total) = self.reader.progress();
+        let share = (u128::from(self.file_bytes) * u128::from(read)).checked_div(total.max(read).into());
+        let share = share.map_or(self.file_bytes, |share| share as u64);
+        read_bytes.fetch_add(share - self.reported_bytes, std::sync::atomic::Ordering::Relaxed);
+        self.reported_bytes = share;
+
+        let Some(row) = row else { return Ok(None) };
+        let location = Location { file: self.name.clone(), line: read, is_row: true };
+        let collection = row.collection.as_deref().unwrap_or(crate::collection::DEFAULT);
+        line.extend_from_slice(&collection.len().to_ne_bytes());
+        line.extend_from_slice(collection.as_bytes());
+        row.record.encode_into(line).map_err(|error| location.invalid(error))?;
+        Ok(Some(location))
+    }
+}
+
+/// Without the `parquet` feature, no Parquet file can be open.
+#[cfg(not(feature = "parquet"))]
+pub(super) enum Rows {}
+
+#[cfg(not(feature = "parquet"))]
+impl Rows {
+    pub(super) fn open(name: &OsStr, _: &ColumnArgs) -> Result<Option<Rows>, CliError> {
+        let error = || parquet::missing_feature().context(format!("cannot read {}", display_name(name)));
+        open_parquet(name)?.map_or(Ok(None), |_| Err(error()))
+    }
+
+    pub(super) fn replaced_columns(&self, _: bool) -> Vec<String> {
+        match *self {}
+    }
+
+    pub(super) fn next_line(&mut self, _: &mut Vec<u8>, _: &AtomicU64) -> Result<Option<Location>, CliError> {
+        match *self {}
+    }
+}

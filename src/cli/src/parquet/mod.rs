@@ -1,0 +1,57 @@
+//! Parquet files of operation records. Only the options and format detection are built without the
+//! `parquet` feature.
+//!
+//! Rows are converted with the `parquet` crate's column readers and writers. Its Arrow interface would
+//! add six crates to the build.
+
+#[cfg(feature = "parquet")]
+mod column;
+#[cfg(feature = "parquet")]
+pub(crate) mod read;
+#[cfg(feature = "parquet")]
+pub(crate) mod write;
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+#[cfg(not(feature = "parquet"))]
+use crate::error::{CliError, Exit};
+
+/// The first bytes of a Parquet file.
+pub(crate) const MAGIC: &[u8; 4] = b"PAR1";
+
+const HEADING: &str = "Parquet options";
+
+/// Options that map the columns of a Parquet file to the fields of a record.
+#[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
+pub(crate) struct ColumnArgs {
+    /// Column of string or integer IDs; defaults to "id"
+    #[arg(long, value_name = "NAME", help_heading = HEADING)]
+    id_column: Option<String>,
+    /// Column of vectors; defaults to "embedding"
+    #[arg(long, value_name = "NAME", help_heading = HEADING)]
+    embedding_column: Option<String>,
+    /// Column of documents; defaults to "document"
+    #[arg(long, value_name = "NAME", help_heading = HEADING)]
+    document_column: Option<String>,
+    /// Store these columns as metadata even if they are named after a field, such as "operation"
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', help_heading = HEADING)]
+    metadata_columns: Vec<String>,
+    /// Leave out these columns
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', help_heading = HEADING)]
+    exclude_columns: Vec<String>,
+}
+
+/// Returns whether `file` is a regular file in the Parquet format. Does not move its position.
+pub(crate) fn is_parquet(file: &File) -> bool {
+    let mut magic = [0; 4];
+    file.metadata().is_ok_and(|metadata| metadata.is_file())
+        && file.read_exact_at(&mut magic, 0).is_ok()
+        && magic == *MAGIC
+}
+
+#[cfg(not(feature = "parquet"))]
+pub(crate) fn missing_feature() -> CliError {
+    CliError::new(Exit::Usage, "this build of stratalog lacks the `parquet` feature")
+        .help("install the full version: cargo install --locked --path src/cli --all-features")
+}

@@ -1,0 +1,293 @@
+"""Exchanges Parquet files between the CLI and pyarrow, polars, pandas and DuckDB.
+
+`.ci/run parquet` runs these tests. STRATALOG is the path of a binary with the `parquet` feature, and SAMPLE
+optionally names other sample records.
+"""
+
+import datetime as dt
+import decimal
+import gzip
+import json
+import os
+import random
+import resource
+import signal
+import subprocess
+import uuid
+from pathlib import Path
+
+import duckdb
+import numpy as np
+import polars as pl
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+STRATALOG = os.path.abspath(os.environ["STRATALOG"])
+SAMPLE = os.environ.get("SAMPLE", Path(__file__).parents[1] / "sample.jsonl.gz")
+INGEST = "ingest in.parquet --log log"
+
+
+@pytest.fixture(autouse=True)
+def in_temporary_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture(scope="module")
+def sample():
+    with gzip.open(SAMPLE) as lines:
+        return [json.loads(line) for line in lines]
+
+
+def run(line, code=0, **options):
+    result = subprocess.run([STRATALOG, *line.split()], capture_output=True, timeout=300, **options)
+    assert result.returncode == code, result.stderr.decode()
+    return (result.stderr if code else result.stdout).decode()
+
+
+def cat(log="log", fields="id,operation,encoding,embedding,document,uri,metadata"):
+    return [json.loads(line) for line in run(f"cat {log} --fields {fields}").splitlines()]
+
+
+def write(columns, **options):
+    pq.write_table(pa.table(columns), "in.parquet", **options)
+
+
+def ingest(columns, flags="", **options):
+    write(columns, **options)
+    run(f"{INGEST} {flags}")
+    return cat()
+
+
+def flat_table(sample):
+    keys = dict.fromkeys(key for record in sample for key in record["metadata"])
+    return pa.table(
+        {
+            "id": [record["id"] for record in sample],
+            "embedding": pa.array([record["embedding"] for record in sample], pa.list_(pa.float32())),
+            "document": [record["document"] for record in sample],
+            **{key: [record["metadata"].get(key) for record in sample] for key in keys},
+        }
+    )
+
+
+WRITERS = {
+    "pyarrow": lambda table: pq.write_table(table, "in.parquet"),
+    "polars": lambda table: pl.from_arrow(table).write_parquet("in.parquet"),
+    "pandas": lambda table: table.to_pandas().to_parquet("in.parquet"),
+    "duckdb": lambda table: duckdb.from_arrow(table).write_parquet("in.parquet"),
+}
+
+
+@pytest.mark.parametrize("writer", WRITERS)
+def test_sample_survives_ingest_and_export(sample, writer):
+    WRITERS[writer](flat_table(sample))
+    run(INGEST)
+    run("export log --output out.parquet")
+    rows = duckdb.sql("select id, operation, document, metadata, embedding from 'out.parquet'").fetchall()
+    assert len(rows) == len(sample)
+    for (id, operation, document, metadata, embedding), record in zip(rows, sample):
+        assert (id, operation, document) == (record["id"], "ADD", record["document"])
+        # Compared as text, because 1 == 1.0 == True.
+        assert json.dumps(json.loads(metadata), sort_keys=True) == json.dumps(record["metadata"], sort_keys=True)
+        assert np.float32(embedding).tobytes() == np.float32(record["embedding"]).tobytes()
+
+
+@pytest.mark.parametrize("writer", [None, "pyarrow", "polars", "duckdb"])
+def test_export_round_trips(writer):
+    lines = r"""
+    {"id":"a","operation":"ADD","embedding":[-0.0,1e-45,{"#type":"f32_bits","bits":"7fc00001"}],"uri":"u"}
+    {"id":"","operation":"UPSERT","encoding":"INT32","embedding":[-2147483648,16777217],"document":""}
+    {"id":"b","operation":"UPDATE","embedding":[],"metadata":{"k":null,"id":1.0,"l":[1,2],"\u0000":"é"}}
+    {"id":"c","operation":"DELETE","encoding":"FLOAT32","collection":"other"}
+    {"id":"d","operation":"BACKFILL_FN","encoding":"INT32","embedding":[],"metadata":{}}
+    {"id":"e","operation":"ADD","metadata":{"k":1,"l":{"#type":"bool_list","values":[]}}}
+    {"id":"f","operation":"ADD","metadata":{"k":{"#type":"sparse_vector","indices":[1],"values":[0.5]}}}
+    """
+    run("ingest --log source", input=lines.encode())
+    run("export source -o in.parquet")
+    if writer:
+        WRITERS[writer](pq.read_table("in.parquet"))
+    run(INGEST)
+    fields = "--fields collection,id,operation,encoding,embedding,document,uri,metadata"
+    assert run(f"cat log {fields}") == run(f"cat source {fields}")
+
+
+@pytest.mark.parametrize(
+    "kind, options",
+    [
+        (pa.list_(pa.float32()), {"compression": "gzip", "row_group_size": 1}),
+        (pa.large_list(pa.float64()), {"compression": "zstd", "data_page_version": "2.0"}),
+        (pa.list_(pa.float16(), 2), {"compression": "lz4"}),
+        (pa.list_(pa.field("item", pa.float32(), False)), {"use_compliant_nested_type": False}),
+    ],
+)
+def test_vector_types(kind, options):
+    vectors = [[0.5, -2.0], [1.25, 65504.0], [0.0, 3.0]]
+    records = ingest({"id": [1, 2, 3], "embedding": pa.array(vectors).cast(kind)}, **options)
+    assert [record["embedding"] for record in records] == vectors
+
+
+def test_metadata_types():
+    moment = dt.datetime(1969, 12, 31, 23, 59, 59, 250000)
+    cases = {
+        "int8": (pa.array([-3, None], pa.int8()), -3),
+        "uint32": (pa.array([2**32 - 1, None], pa.uint32()), 2**32 - 1),
+        "float": (pa.array([0.5, None], pa.float32()), 0.5),
+        "bool": ([True, None], True),
+        "category": (pa.array(["x", None]).dictionary_encode(), "x"),
+        "date": ([moment.date(), None], "1969-12-31"),
+        "local": (pa.array([moment, None], pa.timestamp("ns")), "1969-12-31T23:59:59.25"),
+        "utc": (pa.array([moment, None], pa.timestamp("ms", "UTC")), "1969-12-31T23:59:59.25Z"),
+        "uuid": (pa.array([uuid.UUID(int=1).bytes, None], pa.uuid()), str(uuid.UUID(int=1))),
+        "tags": ([["a", "b"], None], ["a", "b"]),
+        "empty": (pa.array([[], None], pa.list_(pa.string())), {"#type": "string_list", "values": []}),
+    }
+    columns = {name: column for name, (column, _) in cases.items()}
+    columns |= {"id": pa.array([2**64 - 1, 0], pa.uint64()), "uri": [None, None]}
+    columns |= {"metadata": [{"page": 3}, None], "author": [{"names": ["n"]}, {"names": None}]}
+    expected = {name: value for name, (_, value) in cases.items()} | {"page": 3, "author.names": ["n"]}
+    assert ingest(columns) == [
+        {"id": str(2**64 - 1), "operation": "ADD", "metadata": expected},
+        {"id": "0", "operation": "ADD"},
+    ]
+
+
+def test_legacy_timestamps():
+    [record] = ingest({"id": [1], "t": [dt.datetime(2500, 1, 2, 3)]}, use_deprecated_int96_timestamps=True)
+    assert record["metadata"] == {"t": "2500-01-02T03:00:00"}
+
+
+def test_column_options():
+    columns = {"key": ["a"], "id": [7], "vector": [[1.0]], "text": ["t"], "operation": ["x"], "raw": [b""]}
+    flags = "--id-column key --embedding-column vector --document-column text"
+    [record] = ingest(columns, f"{flags} --metadata-columns operation --exclude-columns raw")
+    metadata = {"id": 7, "operation": "x"}
+    assert record == {"id": "a", "operation": "ADD", "embedding": [1.0], "document": "t", "metadata": metadata}
+
+
+@pytest.mark.parametrize(
+    "columns, flags, code, message",
+    [
+        ({"x": [b""]}, "", 3, '"x" has the unsupported type BINARY'),
+        ({"x": [decimal.Decimal("1.5")]}, "", 3, '"x" has the unsupported type DECIMAL'),
+        ({"x": [dt.time(1)]}, "", 3, '"x" has the unsupported type TIME'),
+        ({"x": [[[1]]]}, "", 3, '"x" has the unsupported type LIST'),
+        ({"x": [[{"a": 1}]]}, "", 3, '"x" has the unsupported type LIST'),
+        ({"x": pa.array([[("k", 1)]], pa.map_(pa.string(), pa.int8()))}, "", 3, "unsupported type MAP"),
+        ({"x": [[0.5]]}, "", 2, "--embedding-column x"),
+        ({"x": [1]}, "--document-column y", 2, 'no column "y"; the columns are x, id'),
+        ({"x": [1]}, "--exclude-columns y", 2, 'no column "y"'),
+        ({"x": [1]}, "--exclude-columns id", 2, "--id-column"),
+        ({"x": [1]}, "--id-column x --document-column x", 2, 'two options name the column "x"'),
+    ],
+)
+def test_schema_is_checked_before_the_log_is_created(columns, flags, code, message):
+    write(columns | {"id": ["a"]})
+    assert message in run(f"{INGEST} {flags}", code)
+    assert not Path("log").exists()
+    run(f"{INGEST} --exclude-columns x")
+    assert cat() == [{"id": "a", "operation": "ADD"}]
+
+
+@pytest.mark.parametrize("row", [5, 6])
+@pytest.mark.parametrize(
+    "name, good, bad, kind",
+    [
+        ("id", "a", None, None),
+        ("embedding", [1.0], [1.0, None], None),
+        ("embedding", [1.0], [None], None),
+        ("embedding", [1.0], [1e300], None),
+        ("embedding", [1], [2**31], None),
+        ("document", None, 1, None),
+        ("operation", "ADD", "PUT", None),
+        ("metadata", "{}", "[]", None),
+        ("count", 1, 2**63, pa.uint64()),
+        ("time", 1, 2**63 - 1, pa.timestamp("ms")),
+    ],
+)
+def test_bad_value_stops_before_its_batch(row, name, good, bad, kind):
+    write({"id": range(row), name: pa.array([good] * (row - 1) + [bad], kind)}, row_group_size=3)
+    assert f'in.parquet, row {row}, column "{name}"' in run(f"{INGEST} --batch 2", 3)
+    assert len(cat()) == 4
+
+
+def test_resume_after_fixing_a_row():
+    ids = [str(n) for n in range(250)]
+    write({"id": ids[:230] + [None] * 20})
+    run(INGEST, 3)
+    write({"id": ids}, row_group_size=70)
+    run(INGEST, 2)
+    Path("more.jsonl").write_text('{"id":"last","operation":"ADD"}')
+    summary = json.loads(run(f"{INGEST} more.jsonl --resume --json"))
+    assert (summary["skipped_records"], summary["records"]) == (200, 51)
+    assert [record["id"] for record in cat()] == ids + ["last"]
+
+
+def test_signal_stops_ingest():
+    write({"id": np.arange(200_000)})
+    os.mkfifo("acks")
+    command = [STRATALOG, *f"{INGEST} --batch 1 --durability buffered --acks acks".split()]
+    # The acknowledgements do not fit in the pipe, so the ingest cannot finish before the signal.
+    with subprocess.Popen(command) as process, open("acks") as acks:
+        acks.readline()
+        process.send_signal(signal.SIGINT)
+        count = 1 + len(acks.readlines())
+    assert process.returncode == 130
+    assert [record["id"] for record in cat()] == [str(n) for n in range(count)]
+
+
+def test_corrupt_files_are_rejected_without_crashing():
+    write({"id": ["a", "b"], "embedding": [[0.5], None], "n": [1, None]}, compression="none", store_schema=False)
+    data = Path("in.parquet").read_bytes()
+    Path("in.parquet").write_bytes(data[:-1])
+    assert "truncated" in run(INGEST, 3)
+    generator = random.Random(1)
+    for index in range(int(os.environ.get("ROUNDS", 30))):
+        damaged = bytearray(data)
+        damaged[generator.randrange(4, len(data))] = generator.randrange(256)
+        Path("in.parquet").write_bytes(damaged)
+        command = [STRATALOG, "ingest", "in.parquet", "--log", f"log{index}"]
+        assert subprocess.run(command, timeout=300).returncode in (0, 2, 3), index
+
+
+def test_page_checksums_are_verified():
+    write({"id": ["abcdef"]}, compression="none", write_page_checksum=True)
+    Path("in.parquet").write_bytes(Path("in.parquet").read_bytes().replace(b"abcdef", b"abcxef"))
+    assert 'row 1, column "id"' in run(INGEST, 3)
+
+
+def test_pipe_is_rejected():
+    write({"id": [1]})
+    assert "not from a pipe" in run("ingest --log log", 3, input=Path("in.parquet").read_bytes())
+
+
+def test_export_selects_live_records():
+    ingest({"id": [1, 2, 3], "collection": ["a", "b", "a"]})
+    run("fork log --collection a --to c")
+    run("delete log --collection b --yes")
+    for flags, expected in [("", ["a1", "a3", "c1", "c3"]), ("--collection c", ["c1", "c3"]), ("--collection b", [])]:
+        run(f"export log -o out.parquet --force {flags}")
+        assert sorted(pl.read_parquet("out.parquet").select(pl.col("collection") + pl.col("id"))[:, 0]) == expected
+    assert "no collection" in run("export log -o none.parquet --collection d", 1)
+
+
+def test_export_writes_several_row_groups():
+    count, text = 70, "x" * 2**20
+    write({"id": range(count), "document": [text] * count})
+    run(INGEST)
+    run("export log -o out.parquet")
+    assert pq.read_metadata("out.parquet").num_row_groups == 2
+    assert pq.read_table("out.parquet", columns=["id"])["id"].to_pylist() == [str(n) for n in range(count)]
+
+
+def test_failed_export_keeps_the_old_file():
+    ingest({"id": [1]})
+    Path("out.parquet").write_text("old")
+    assert "--force" in run("export log -o out.parquet", 2)
+    os.mkfifo("pipe")
+    assert "not a regular file" in run("export log -o pipe --force", 2)
+    limit = lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (100, 100))
+    assert "failed to write out.parquet" in run("export log -o out.parquet --force", 1, preexec_fn=limit)
+    assert sorted(os.listdir()) == ["in.parquet", "log", "out.parquet", "pipe"]
+    assert Path("out.parquet").read_text() == "old"
