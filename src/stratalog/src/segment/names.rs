@@ -6,7 +6,7 @@ use crate::storage::lock_file;
 /// The writer's lock file.
 pub(crate) const LOCK: &str = lock_file::NAME;
 /// The two checkpoint files, which are written alternately.
-pub(crate) const CHECKPOINTS: [&str; 2] = ["checkpoint-0", "checkpoint-1"];
+pub(crate) const CHECKPOINTS: [&str; 2] = lock_file::CHECKPOINTS;
 /// The preallocated file for the next segment.
 pub(crate) const SPARE: &str = "spare";
 /// Space reserved for purges and recovery on a full volume.

@@ -8,6 +8,8 @@ use std::io;
 use super::{Access, Storage, read_full};
 
 pub(crate) const NAME: &str = "LOCK";
+/// The log's checkpoint files, from which a new lock file takes its permissions.
+pub(crate) const CHECKPOINTS: [&str; 2] = ["checkpoint-0", "checkpoint-1"];
 /// The start of the contents. Earlier versions wrote only the process ID.
 const PREFIX: &str = "stratalog, process ";
 const SEPARATOR: &str = " in ";

@@ -19,6 +19,7 @@ mod group_commit;
 mod in_memory;
 mod manual_maintenance;
 mod options;
+mod permissions;
 mod preallocate;
 mod producers;
 mod purge;

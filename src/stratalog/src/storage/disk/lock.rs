@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::directory::Directory;
 use super::permissions::Permissions;
 use crate::error::{Error, Result};
-use crate::storage::lock_file::{self, BYTES, Creator, NAME};
+use crate::storage::lock_file::{self, BYTES, CHECKPOINTS, Creator, NAME};
 use crate::storage::platform::pid_namespace;
 use crate::storage::{ForkGuard, StorageLock};
 use crate::sync::Mutex;
@@ -61,7 +61,7 @@ impl DirectoryLock {
         for _ in 0..MAX_ATTEMPTS {
             let file = match directory.create_new_file(NAME) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => directory.open_file(NAME, true),
-                result => result.and_then(|file| inherit_owner(&file, directory).map(|()| file)),
+                result => result.and_then(|file| inherit_permissions(&file, directory).map(|()| file)),
             };
             let file = match file {
                 Err(error) if error.kind() == io::ErrorKind::NotFound && is_linked(directory) => continue,
@@ -85,10 +85,8 @@ impl DirectoryLock {
                 directory.remove(NAME).map_err(io_error("remove"))?;
                 continue;
             }
-            // Files that root creates in another user's log must stay accessible to that user.
-            if let Some(owner) = Permissions::to_inherit(&file.file).map_err(io_error("stat"))? {
-                directory.file_permissions.get_or_init(|| owner.with_mode(owner.mode & 0o666));
-            }
+            let permissions = file_permissions(&file.file, directory).map_err(io_error("stat"))?;
+            directory.file_permissions.get_or_init(|| permissions);
             directory.clear_sync_failure();
             file.write_holder(directory).map_err(io_error("write"))?;
             return Ok(DirectoryLock { directory: directory_lock, file });
@@ -121,10 +119,40 @@ impl DirectoryLock {
     }
 }
 
-/// If this process runs as root, changes the owner of a new lock file to the owner of the directory.
-fn inherit_owner(file: &File, directory: &Directory) -> io::Result<()> {
-    let Some(owner) = Permissions::to_inherit(directory.handle())? else { return Ok(()) };
-    owner.with_mode(Permissions::from_file(file)?.mode).apply(file)
+/// Gives a new lock file the permissions of the log's checkpoints, which a snapshot or a copy already has. If
+/// this process runs as root, the owner of the directory takes precedence.
+fn inherit_permissions(file: &File, directory: &Directory) -> io::Result<()> {
+    let owner = Permissions::to_inherit(directory.handle())?;
+    let permissions = match checkpoint_permissions(directory).next() {
+        Some(checkpoint) => Permissions { uid: owner.unwrap_or(checkpoint).uid, ..checkpoint },
+        None => {
+            let Some(owner) = owner else { return Ok(()) };
+            owner.with_mode(Permissions::from_file(file)?.mode)
+        }
+    };
+    permissions.with_mode(file_mode(permissions.mode)).apply(file)
+}
+
+/// Returns the permissions of new files, which are those of the lock file whatever the user and the umask
+/// are. Otherwise maintenance could expose a private log's records, or lock out the users of a shared one.
+///
+/// The checkpoints can only restrict the mode. They are replaced regularly, unlike the lock file, so they
+/// reflect the umask with which an earlier version last wrote the log.
+fn file_permissions(lock_file: &File, directory: &Directory) -> io::Result<Permissions> {
+    let lock = Permissions::from_file(lock_file)?;
+    let mode = checkpoint_permissions(directory).fold(lock.mode, |mode, checkpoint| mode & checkpoint.mode);
+    Ok(lock.with_mode(file_mode(mode)))
+}
+
+/// Skips the checkpoints that cannot be opened, which recovery reports.
+fn checkpoint_permissions(directory: &Directory) -> impl Iterator<Item = Permissions> {
+    let permissions = |name| Permissions::from_file(&directory.open_file(name, false).ok()?).ok();
+    CHECKPOINTS.into_iter().filter_map(permissions)
+}
+
+/// Removes the executable bits, and restores the owner's access to a write-protected backup.
+fn file_mode(mode: u32) -> u32 {
+    (mode & 0o666) | 0o600
 }
 
 fn lock_lost_error() -> io::Error {

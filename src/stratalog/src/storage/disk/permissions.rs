@@ -1,4 +1,4 @@
-//! File ownership and modes, which are preserved in snapshots and when root writes to another user's log.
+//! File ownership and modes, which are preserved in snapshots and in the files that a writer creates.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

@@ -1,0 +1,87 @@
+//! Tests that the files which maintenance creates are no more and no less accessible than those they replace.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::Path;
+use std::sync::Arc;
+
+use stratalog::storage::DiskStorage;
+use stratalog::{CompactOptions, Log, check};
+use testkit::unprivileged::{NOBODY, set_mode};
+use testkit::{batch, files, manual_options, stream};
+
+fn write_two_streams(log: &Log) {
+    for n in 0..40 {
+        log.append(stream(u128::from(n % 2)), &batch(n, 1, 4_000)).unwrap();
+    }
+}
+
+/// Creates a log whose files have `mode` and, if this process may set it, another group. Returns the group.
+fn create(directory: &Path, mode: u32) -> u32 {
+    let log = manual_options().open(directory).unwrap();
+    write_two_streams(&log);
+    log.close().unwrap();
+    for name in files(directory).keys() {
+        let _ = chown(directory.join(name), None, Some(NOBODY));
+        set_mode(directory.join(name), mode);
+    }
+    fs::metadata(directory.join("LOCK")).unwrap().gid()
+}
+
+/// Runs every kind of maintenance, and checks the mode and group of all files after each.
+fn maintain(directory: &Path, mode: u32, group: u32) {
+    let check = |after: &str| {
+        for name in files(directory).keys() {
+            let metadata = fs::metadata(directory.join(name)).unwrap();
+            assert_eq!((metadata.mode() & 0o7777, metadata.gid()), (mode, group), "{name} after {after}");
+        }
+    };
+    let log = manual_options().recycle(true).open(directory).unwrap();
+    log.delete_stream(stream(0)).unwrap();
+    assert!(log.compact(&CompactOptions::new()).unwrap().rewritten > 0);
+    check("a compaction");
+    write_two_streams(&log);
+    (0..2).for_each(|n| log.delete_stream(stream(n)).unwrap());
+    log.run_maintenance().unwrap();
+    write_two_streams(&log);
+    check("recycling");
+    log.close().unwrap();
+    fs::write(directory.join("checkpoint-0"), "corrupt").unwrap();
+    check::repair(Arc::new(DiskStorage::existing(directory).unwrap())).unwrap();
+    check("a repair");
+}
+
+#[test]
+fn maintenance_keeps_mode_and_group() {
+    for mode in [0o600, 0o660] {
+        let dir = tempfile::tempdir().unwrap();
+        let group = create(dir.path(), mode);
+        maintain(dir.path(), mode, group);
+    }
+}
+
+/// A restored log has no lock file until it is opened for writing.
+#[test]
+fn restored_log_keeps_mode_and_group() {
+    for mode in [0o600, 0o660] {
+        let dir = tempfile::tempdir().unwrap();
+        let (source, restored) = (dir.path().join("source"), dir.path().join("restored"));
+        let group = create(&source, mode);
+        Log::restore(&source, &restored).unwrap();
+        maintain(&restored, mode, group);
+    }
+}
+
+/// An earlier version that ran with a stricter umask left the lock file more accessible than the newest
+/// files.
+#[test]
+fn new_files_are_no_more_accessible_than_checkpoints() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), 0o600);
+    set_mode(dir.path().join("LOCK"), 0o644);
+    let log = manual_options().open(dir.path()).unwrap();
+    write_two_streams(&log);
+    for name in files(dir.path()).keys().filter(|name| *name != "LOCK") {
+        assert_eq!(fs::metadata(dir.path().join(name)).unwrap().mode() & 0o7777, 0o600, "{name}");
+    }
+}
