@@ -35,7 +35,8 @@ impl Log {
     /// * [`Error::InvalidDestination`] if `target` contains anything but a replaceable snapshot of this log.
     /// * [`Error::Locked`] if another process is writing to `target`.
     /// * [`Error::Corrupt`] if the log is corrupt.
-    /// * [`Error::Io`] if a file operation fails.
+    /// * [`Error::Io`] if a file operation fails, or if the writer replaces segments faster than they can be
+    ///   opened.
     ///
     /// After an error, an earlier snapshot in `target` is kept, and the log remains usable unless a sync
     /// failed.

@@ -407,8 +407,6 @@ fn concurrent_snapshot_is_consistent() {
                 append_interleaved(&log, 4, 12);
                 log.delete_stream(stream(2 + n % 3)).unwrap();
                 log.compact(&CompactOptions::new()).unwrap();
-                // A snapshot fails if the segments change during every attempt.
-                thread::sleep(Duration::from_millis(60));
             }
             stop.store(true, Ordering::Relaxed);
         });

@@ -28,6 +28,7 @@ mod races;
 mod recycling;
 mod retention;
 mod snapshot;
+mod snapshot_concurrency;
 mod snapshot_integrity;
 mod snapshot_isolation;
 mod snapshot_target;

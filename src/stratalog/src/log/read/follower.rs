@@ -27,7 +27,7 @@ use crate::storage::file_ops;
 
 /// Maximum number of attempts per refresh. To cause a retry, the writer has to write two checkpoints and
 /// remove a segment during a single attempt.
-pub(crate) const MAX_REFRESH_ATTEMPTS: u32 = 10;
+const MAX_REFRESH_ATTEMPTS: u32 = 10;
 
 /// The starting point and result of a scan.
 type CompletedScan = (ScanStart, Replay);
@@ -259,8 +259,8 @@ impl Follower<'_> {
     ) -> Result<()> {
         let start = ScanStart::from_checkpoint(newest);
         let mut new_state = checkpoint_control_state(newest);
-        // The writer may have freed segments since the checkpoint. Unless that is known, their files look like
-        // the deleted sources of a merge.
+        // The writer may have freed segments since the checkpoint. Unless that is known, their files look
+        // like the deleted sources of a merge.
         let visible = replay.end.durable.max(replay.end.committed);
         for (_, control) in replay.controls.iter().take_while(|(seq, _)| *seq <= visible) {
             new_state.apply(control);

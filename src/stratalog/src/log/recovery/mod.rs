@@ -19,6 +19,7 @@ pub(crate) mod listing;
 pub(crate) mod rule;
 pub(crate) mod scan;
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -45,7 +46,7 @@ use crate::log::metadata::streams::Streams;
 use crate::log::metadata::{Metadata, StreamHints};
 use crate::log::notify::{AtomicWatermarks, MaintenanceSignal};
 use crate::log::observers::Observers;
-use crate::log::read::follower::{Follower, MAX_REFRESH_ATTEMPTS};
+use crate::log::read::follower::Follower;
 use crate::log::recovery::apply::RecoveryReport;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
@@ -59,6 +60,12 @@ use crate::segment::{LogContext, LogFiles, Segment, names};
 use crate::storage::{Access, DiskStorage, Storage, file_ops};
 use crate::sync::{Mutex, OrderedMutex};
 use crate::telemetry::{self, Timer};
+
+/// The maximum number of attempts in [`retry_conflicts`].
+const MAX_CONFLICTS: u32 = 50;
+
+/// The number of identical errors in a row that rules out a concurrent writer as their cause.
+const PERSISTENT_ERROR_REPEATS: u32 = 10;
 
 /// The files and checkpoints of a log that has not been scanned yet.
 struct DiscoveredLog {
@@ -179,17 +186,32 @@ fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     Ok(Log { owner: Arc::new(LogOwner { inner, threads: Mutex::new(threads) }) })
 }
 
-/// Opens a read-only log, retrying errors that a concurrent writer can cause by freeing segments.
-fn open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
-    let mut result = Err(Error::Closed);
-    for _ in 0..MAX_REFRESH_ATTEMPTS {
-        result = try_open_follower(options.clone(), Arc::clone(&storage));
-        let is_retryable = |error: &Error| error.is_corruption() || error.is_not_found();
-        if !result.as_ref().is_err_and(is_retryable) {
-            break;
+/// Repeats `attempt` while it returns `None` or an error that a concurrent writer can cause by freeing or
+/// replacing segments.
+///
+/// Such an error looks like corruption, but concerns a different file or position each time. It is therefore
+/// returned only if it recurs unchanged.
+pub(crate) fn retry_conflicts<T>(
+    storage: &dyn Storage,
+    mut attempt: impl FnMut() -> Result<Option<T>>,
+) -> Result<T> {
+    let (mut last_error, mut repeats) = (String::new(), 0);
+    for _ in 0..MAX_CONFLICTS {
+        match attempt() {
+            Ok(Some(value)) => return Ok(value),
+            Ok(None) => {}
+            Err(error) if error.is_corruption() || error.is_not_found() => {
+                let previous = std::mem::replace(&mut last_error, error.to_string());
+                repeats = if previous == last_error { repeats + 1 } else { 1 };
+                if repeats == PERSISTENT_ERROR_REPEATS {
+                    return Err(error);
+                }
+            }
+            Err(error) => return Err(error),
         }
     }
-    result
+    let message = "the writer replaced segments during every attempt; try again";
+    Err(Error::io("read", storage.name(), io::Error::new(io::ErrorKind::ResourceBusy, message)))
 }
 
 fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
@@ -410,7 +432,8 @@ impl Options {
     /// See [`Log::open_read_only`].
     pub fn open_storage_read_only(&self, storage: Arc<dyn Storage>) -> Result<Log> {
         self.validate()?;
-        let result = open_follower(self.clone(), Arc::clone(&storage));
+        let attempt = || try_open_follower(self.clone(), Arc::clone(&storage)).map(Some);
+        let result = retry_conflicts(storage.as_ref(), attempt);
         result.map_err(|error| error.in_directory(|| storage.name()))
     }
 }

@@ -1,12 +1,20 @@
 //! Copies a consistent state of a log while it is being written.
 //!
-//! The builder holds no locks, so it also works when the writer is another process. It transfers the sealed
-//! segments first and captures the metadata afterwards. A segment that is freed in between is harmless,
-//! because the snapshot already has its file. A segment that is rewritten, however, could lack records that
-//! the metadata considers live. The builder therefore checks every segment again after capturing the
-//! metadata, and retries if one has changed, reusing the files that it has already transferred.
+//! The builder holds no locks, so it also works when the writer is another process. An attempt has four
+//! steps:
+//!
+//! 1. Transfer the durable sealed segments. This is most of the work, and the writer may replace any of them.
+//! 2. Load the newest checkpoint, and open the segments that the target still lacks. An open file stays
+//!    readable after the writer has freed or replaced it.
+//! 3. Find the end of the log, and open the segments that were added since step 2. A compacted file lacks
+//!    only records that were purged before it was opened, so the snapshot includes those purges.
+//! 4. Transfer the open files, and replay them from the checkpoint.
+//!
+//! The attempt fails if the writer compacts or frees a segment after the checkpoint before it has been
+//! opened. Steps 2 and 3 normally write nothing, so this is rare. The next attempt reuses the transferred
+//! files.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::{Arc, OnceLock};
 
@@ -21,15 +29,15 @@ use crate::log::inner::LogInner;
 use crate::log::maintenance::checkpoint::load;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
-use crate::log::recovery::{RecoveredState, random_log_id, recover_state};
+use crate::log::recovery::{RecoveredState, random_log_id, recover_state, retry_conflicts};
 use crate::log::snapshot::{self, SnapshotReport, target};
 use crate::segment::scan::read_header;
 use crate::segment::{LogFiles, names};
 use crate::storage::atomic_file::{self, AtomicFile};
 use crate::storage::{Storage, StorageFile, file_ops};
 
-/// Maximum number of attempts when a concurrent writer keeps replacing segments.
-const MAX_ATTEMPTS: u32 = 10;
+/// The maximum number of segments that are held open. Any others are transferred as soon as they are found.
+const MAX_OPEN_SEGMENTS: usize = 16;
 
 /// Bytes copied between syncs. This limits how long a sync can delay appends to the same disk.
 const CHUNK_BYTES: u64 = 4 << 20;
@@ -41,12 +49,10 @@ const ACTIVE_CHUNK_BYTES: u64 = 256 << 10;
 /// Writes a snapshot of a log to a target storage.
 pub(crate) struct SnapshotBuilder<'a> {
     log: &'a LogInner,
-    log_id: Option<LogId>,
+    handle: &'a Log,
     /// The result of [`last_seq`] when the snapshot was requested.
     last_seq: u64,
     transfer: Transfer<'a>,
-    /// The bases of the segments transferred so far.
-    segments: BTreeSet<u64>,
     /// The base of the last segment, if only a prefix of it was copied.
     partial_segment: Option<u64>,
 }
@@ -59,8 +65,18 @@ struct SnapshotEnd {
     salt: Option<u32>,
     /// The highest durable SeqId. Only files that are entirely durable can be hard-linked.
     durable: u64,
-    /// Whether everything up to `location` is durable.
-    is_durable: bool,
+    /// The last SeqId before `location`, or `None` if it is unconfirmed.
+    last_seq: Option<u64>,
+}
+
+/// The segments that an attempt has found.
+#[derive(Default)]
+struct SourceSegments {
+    /// The files by base. A file that is already in the target is `None`.
+    files: BTreeMap<u64, Option<Arc<dyn StorageFile>>>,
+    open_files: usize,
+    /// The highest SeqId at which one of the compacted segments ends.
+    compacted_end: u64,
 }
 
 /// The metadata as of the end of the snapshot.
@@ -77,9 +93,9 @@ impl<'a> SnapshotBuilder<'a> {
         target: &'a dyn Storage,
         previous: Option<&'a dyn Storage>,
     ) -> Self {
-        let (log_id, log) = (log.id(), log.inner().as_ref());
+        let (handle, log) = (log, log.inner().as_ref());
         let transfer = Transfer { source: log.storage(), target, previous, written_bytes: 0 };
-        SnapshotBuilder { log, log_id, last_seq, transfer, segments: BTreeSet::new(), partial_segment: None }
+        SnapshotBuilder { log, handle, last_seq, transfer, partial_segment: None }
     }
 
     /// Copies the log and the application's `files`. The snapshot is marked complete only if `verify` passes.
@@ -94,7 +110,7 @@ impl<'a> SnapshotBuilder<'a> {
         // A log that lost its last segments and its checkpoints still looks valid, so check its length too.
         let snapshot = self.log.origin.filter(|origin| !origin.was_opened_for_writing());
         let required_seq = self.log.last_visible_seq().max(snapshot.map_or(0, |origin| origin.last_seq));
-        let mut state = retry(self.transfer.source, || self.try_capture())?;
+        let mut state = retry_conflicts(self.transfer.source, || self.try_capture())?;
         let (next_seq, _) = state.recovered.next_seq_and_time();
         if next_seq <= required_seq {
             let found =
@@ -109,7 +125,7 @@ impl<'a> SnapshotBuilder<'a> {
         for name in state.segments.iter().map(|base| names::index(*base)) {
             // The source's index of a partly copied segment may cover frames that the snapshot lacks.
             let is_partial = self.partial_segment.is_some_and(|base| name == names::index(base));
-            if is_partial || self.transfer.link_or_copy(&name, true)? == TransferOutcome::Missing {
+            if is_partial || !self.transfer.link_or_copy_named(&name)? {
                 file_ops::remove(target, &name).map_err(target_error)?;
             }
         }
@@ -126,7 +142,8 @@ impl<'a> SnapshotBuilder<'a> {
         verify(target).map_err(target_error)?;
         let bytes = target::size(target).map_err(target_error)?;
         let origin = OriginFile {
-            source: self.log_id.unwrap_or_default(),
+            // A follower that was opened on an empty log only learns the ID during the copy.
+            source: self.handle.id().unwrap_or_default(),
             copy_id: LogId::default(),
             last_seq: next_seq - 1,
             unix_micros: self.transfer.source.unix_micros(),
@@ -140,146 +157,172 @@ impl<'a> SnapshotBuilder<'a> {
         })
     }
 
-    /// Transfers the segments and captures the metadata. Returns `None` if a segment was replaced.
+    /// Transfers the segments and captures the metadata. Returns `None` if the writer interfered.
     fn try_capture(&mut self) -> Result<Option<SnapshotState>> {
-        let source = self.transfer.source;
-        let durable = self.find_end(None)?.durable;
-        let listing = DirectoryListing::read(source)?;
-        self.segments.clear();
-        self.transfer_sealed(&listing.segments, |next| next - 1 <= durable, |_| true)?;
-
-        let listing = DirectoryListing::read(source)?;
-        let newest = load(source, self.log.context.read_mode, &listing)?.newest;
+        let (source, read_mode) = (self.transfer.source, self.log.context.read_mode);
+        self.log.check_open()?;
         self.log.refresh(ScanMode::Poll)?;
-        let has_unconfirmed = self.log.last_visible_seq() < self.last_seq;
-        let mut end = self.find_end(newest.as_ref())?;
-        if has_unconfirmed {
-            self.include_unconfirmed(&mut end)?;
+        let durable = self.sync_writer()?;
+        let bases = DirectoryListing::read(source)?.segments;
+        for (base, _) in bases.iter().zip(bases.iter().skip(1)).filter(|(_, next)| **next - 1 <= durable) {
+            self.transfer.link_or_copy_named(&names::segment(*base))?;
         }
-        let segments = DirectoryListing::read(source)?.segments;
-        let unchanged =
-            self.transfer_sealed(&segments, |next| next <= end.location.0, |next| next - 1 <= end.durable)?;
-        if !unchanged || !segments.is_empty() && !self.transfer_last(&end)? {
+
+        let load_newest =
+            || Ok::<_, Error>(load(source, read_mode, &DirectoryListing::read(source)?)?.newest);
+        let newest = load_newest()?;
+        let scan_base = newest.as_ref().map_or(0, |newest| newest.header.scan_base);
+        let mut segments = SourceSegments::default();
+        self.open_segments(&mut segments, 0, durable)?;
+        let visible_end = self.find_end(newest.as_ref())?;
+        let first_unsynced = visible_end.location.0;
+        let mut end = self.include_unconfirmed(visible_end)?;
+        self.open_segments(&mut segments, scan_base, durable)?;
+        // Compaction drops control records, which only a later checkpoint has.
+        let generation = |checkpoint: &Checkpoint| checkpoint.header.generation;
+        if segments.compacted_end > scan_base
+            && load_newest()?.as_ref().map(generation) != newest.as_ref().map(generation)
+        {
             return Ok(None);
         }
-        self.replay_snapshot(newest.as_ref(), &end).map(Some)
+
+        let mut files = segments.files;
+        files.retain(|base, _| *base <= end.location.0);
+        end.durable = end.durable.max(self.sync_writer()?);
+        if end.last_seq.is_none() {
+            // Otherwise the source could lose these records in a power loss and reuse their SeqIds.
+            files.range(first_unsynced..).try_for_each(|(base, _)| sync_segment(source, *base))?;
+        }
+        let bases: Vec<u64> = files.keys().copied().collect();
+        let last = files.remove(&end.location.0).flatten();
+        if !bases.is_empty() && !self.transfer_last(last, &end)? {
+            return Ok(None);
+        }
+        for ((base, file), next) in files.into_iter().zip(bases.iter().skip(1)) {
+            if let Some(file) = file {
+                self.transfer.link_or_copy(file.as_ref(), &names::segment(base), next - 1 <= end.durable)?;
+            }
+        }
+        self.replay_snapshot(bases, newest.as_ref(), &end).map(Some)
     }
 
-    /// Returns the end of the committed records. A writable log is synced, and a follower is refreshed.
-    fn find_end(&self, newest: Option<&Checkpoint>) -> Result<SnapshotEnd> {
-        let log = self.log;
-        log.check_open()?;
-        self.log.refresh(ScanMode::Poll)?;
-        let (location, committed) = (log.segments.end(), log.last_visible_seq());
-        // Ignore the salt of an empty segment, whose file may be replaced by one with the same base.
-        let last =
-            log.segments().last().filter(|last| last.base() == location.0 && !last.is_empty()).cloned();
-        let salt = last.and_then(|last| last.open_uncached().ok()).map(|open| open.salt());
+    /// Syncs the log if it is writable. Returns the highest durable SeqId.
+    fn sync_writer(&self) -> Result<u64> {
         if self.log.follower.is_none() {
             self.log.appender.check_running()?;
             self.log.sync_all()?;
             // A missing index would never be added to the snapshot. That only slows reads, so ignore errors.
-            let _ = log.segments.store_indexes();
+            let _ = self.log.segments.store_indexes();
         }
-        let durable = log.watermarks.durable();
-        let visible_end = SnapshotEnd { location, salt, durable, is_durable: committed <= durable };
+        Ok(self.log.watermarks.durable())
+    }
+
+    /// Adds the segments from `first_base` on that `segments` does not have yet.
+    ///
+    /// The newest goes first. A merge replaces its first source before it deletes the others, so the records
+    /// of a segment that has disappeared are in a file that is opened later.
+    fn open_segments(&mut self, segments: &mut SourceSegments, first_base: u64, durable: u64) -> Result<()> {
+        let Transfer { source, target, .. } = self.transfer;
+        let bases = DirectoryListing::read(source)?.segments;
+        for (index, base) in bases.iter().enumerate().rev().take_while(|(_, base)| **base >= first_base) {
+            if segments.files.contains_key(base) {
+                continue;
+            }
+            let name = names::segment(*base);
+            let Some(file) = file_ops::find(source, &name)? else { continue };
+            let header = read_header(file.as_ref(), &name)?;
+            if header.compacted {
+                segments.compacted_end = segments.compacted_end.max(header.end);
+            }
+            let identity = FileIdentity::read(file.as_ref(), &name)?;
+            let file = match bases.get(index + 1) {
+                Some(_) if find_identical(target, &name, &identity)?.is_some() => None,
+                Some(next) if segments.open_files >= MAX_OPEN_SEGMENTS => {
+                    self.transfer.link_or_copy(file.as_ref(), &name, next - 1 <= durable)?;
+                    None
+                }
+                _ => Some(file),
+            };
+            segments.open_files += usize::from(file.is_some());
+            segments.files.insert(*base, file);
+        }
+        Ok(())
+    }
+
+    /// Returns the end of the committed records. A follower is refreshed.
+    fn find_end(&self, newest: Option<&Checkpoint>) -> Result<SnapshotEnd> {
+        let log = self.log;
+        log.refresh(ScanMode::Poll)?;
+        let (location, last_seq) = (log.segments.end(), Some(log.last_visible_seq()));
+        // Ignore the salt of an empty segment, whose file may be replaced by one with the same base.
+        let last =
+            log.segments().last().filter(|last| last.base() == location.0 && !last.is_empty()).cloned();
+        let salt = last.and_then(|last| last.open_uncached().ok()).map(|open| open.salt());
         // In a follower, the checkpoint can be ahead of the visible frames.
         let checkpoint_end =
             newest.map(|newest| (newest, (newest.header.scan_base, newest.header.scan_position)));
         Ok(match checkpoint_end.filter(|(_, end)| *end > location) {
             Some((newest, location)) => {
-                SnapshotEnd { location, salt: None, durable: newest.header.next_seq - 1, is_durable: true }
+                let durable = newest.header.next_seq - 1;
+                SnapshotEnd { location, salt: None, durable, last_seq: Some(durable) }
             }
-            None => visible_end,
+            None => SnapshotEnd { location, salt, durable: log.watermarks.durable(), last_seq },
         })
     }
 
     /// Extends `end` over the frames that recovery would keep but that readers do not see yet.
-    fn include_unconfirmed(&self, end: &mut SnapshotEnd) -> Result<()> {
+    fn include_unconfirmed(&self, end: SnapshotEnd) -> Result<SnapshotEnd> {
+        if self.log.last_visible_seq() >= self.last_seq {
+            return Ok(end);
+        }
         let scanned = scan_tail(self.log)?.replay.segments;
-        let Some(last) = scanned.last().filter(|last| (last.base, last.end_position) > end.location) else {
-            return Ok(());
-        };
-        // Sync the source, or it could lose these records in a power loss and reuse their SeqIds.
-        for segment in scanned.iter().filter(|segment| segment.base >= end.location.0) {
-            let name = names::segment(segment.base);
-            match file_ops::open(self.transfer.source, &name)?.sync() {
-                // Read-only media have nothing to sync, and report EROFS or EINVAL.
-                Err(e) if matches!(e.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput) => {}
-                result => result.map_err(|e| Error::io("sync", &name, e))?,
+        Ok(match scanned.last().map(|last| ((last.base, last.end_position), Some(last.salt))) {
+            Some((location, salt)) if location > end.location => {
+                SnapshotEnd { location, salt, last_seq: None, ..end }
             }
-        }
-        // These frames are copied rather than linked: after an earlier failed sync, only the page cache has
-        // them.
-        *end = SnapshotEnd {
-            location: (last.base, last.end_position),
-            salt: Some(last.salt),
-            is_durable: false,
-            ..*end
-        };
-        Ok(())
-    }
-
-    /// Transfers the sealed segments selected by `include`, hard-linking them if `can_link` allows. Both
-    /// predicates receive the base of the following segment.
-    ///
-    /// Returns `false` if a segment has disappeared or may have been rewritten since the previous pass.
-    fn transfer_sealed(
-        &mut self,
-        bases: &[u64],
-        include: impl Fn(u64) -> bool,
-        can_link: impl Fn(u64) -> bool,
-    ) -> Result<bool> {
-        let mut unchanged = true;
-        for (base, next) in bases.iter().zip(bases.iter().skip(1)).filter(|(_, next)| include(**next)) {
-            let name = names::segment(*base);
-            let outcome = self.transfer.link_or_copy(&name, can_link(*next))?;
-            let is_new = outcome != TransferOutcome::Missing && self.segments.insert(*base);
-            unchanged &= match outcome {
-                TransferOutcome::Missing => false,
-                TransferOutcome::Unchanged => true,
-                TransferOutcome::Transferred if is_new => {
-                    let file = file_ops::open(self.transfer.target, &name)?;
-                    !read_header(file.as_ref(), &name)?.rewritten
-                }
-                TransferOutcome::Transferred => false,
-            };
-        }
-        Ok(unchanged)
+            _ => end,
+        })
     }
 
     /// Transfers the last segment without its preallocated space. Returns `false` if it has been replaced.
-    fn transfer_last(&mut self, end: &SnapshotEnd) -> Result<bool> {
+    fn transfer_last(&mut self, file: Option<Arc<dyn StorageFile>>, end: &SnapshotEnd) -> Result<bool> {
         let (base, position) = end.location;
         let name = names::segment(base);
-        let Some(file) = file_ops::find(self.transfer.source, &name)? else {
+        let file = match file {
+            Some(file) => Some(file),
+            None => file_ops::find(self.transfer.source, &name)?,
+        };
+        let Some(file) = file else {
             // The caller retries, in case the segment was only freed concurrently.
             return Err(Error::corrupt(name, 0, "the last segment of the log", "no such file"));
         };
-        if end
-            .salt
-            .is_some_and(|salt| read_header(file.as_ref(), &name).is_ok_and(|header| header.salt != salt))
-        {
+        let header = read_header(file.as_ref(), &name)?;
+        if end.salt.is_some_and(|salt| salt != header.salt) {
             return Ok(false);
         }
-        self.segments.retain(|other| *other < base);
-        self.segments.insert(base);
         // A file with no space after its last frame is immutable, because the next frame starts a new
         // segment.
-        self.partial_segment = None;
-        if file_ops::size(file.as_ref(), &name)? == position {
-            return Ok(self.transfer.link_or_copy(&name, end.is_durable)? != TransferOutcome::Missing);
+        self.partial_segment = (file_ops::size(file.as_ref(), &name)? != position).then_some(base);
+        if self.partial_segment.is_some() {
+            self.transfer.copy_prefix(file.as_ref(), &name, position)?;
+        } else {
+            // Unconfirmed frames are never linked: after an earlier failed sync, only the page cache has
+            // them.
+            let is_durable = end.last_seq.is_some_and(|last_seq| last_seq <= end.durable);
+            self.transfer.link_or_copy(file.as_ref(), &name, is_durable)?;
         }
-        self.transfer.copy_prefix(file.as_ref(), &name, position)?;
-        self.partial_segment = Some(base);
         Ok(true)
     }
 
-    /// Rebuilds the metadata by running the recovery scan on the transferred segments.
-    fn replay_snapshot(&self, newest: Option<&Checkpoint>, end: &SnapshotEnd) -> Result<SnapshotState> {
+    /// Rebuilds the metadata by running the recovery scan on the transferred `segments`.
+    fn replay_snapshot(
+        &self,
+        segments: Vec<u64>,
+        newest: Option<&Checkpoint>,
+        end: &SnapshotEnd,
+    ) -> Result<SnapshotState> {
         let log_id = OnceLock::new();
         let files = LogFiles::new(self.transfer.target, &log_id);
-        let segments = self.segments.iter().copied().collect();
         let mut listing = DirectoryListing { segments, ..DirectoryListing::default() };
         let recovered = recover_state(files, &mut listing, newest, ScanMode::Recover)?;
         if let Some(actual) = recovered.end().filter(|actual| *actual != end.location) {
@@ -328,7 +371,7 @@ pub(crate) fn last_seq(log: &Log) -> Result<u64> {
     if log.follower.is_none() {
         return Ok(log.last_visible_seq());
     }
-    let (next_seq, _) = retry(log.storage(), || scan_tail(log).map(Some))?.next_seq_and_time();
+    let (next_seq, _) = retry_conflicts(log.storage(), || scan_tail(log).map(Some))?.next_seq_and_time();
     Ok(next_seq - 1)
 }
 
@@ -340,22 +383,19 @@ fn scan_tail(log: &LogInner) -> Result<RecoveredState> {
     recover_state(context.files(), &mut DirectoryListing::read(storage)?, newest.as_ref(), ScanMode::Follow)
 }
 
-/// Repeats `attempt` while it returns `None` or an error that a concurrent writer can cause by replacing
-/// segments.
-fn retry<T>(source: &dyn Storage, mut attempt: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let mut result = Ok(None);
-    for _ in 0..MAX_ATTEMPTS {
-        result = attempt();
-        match &result {
-            Ok(None) => {}
-            Err(error) if error.is_corruption() || error.is_not_found() => {}
-            _ => break,
-        }
+/// Syncs a segment of another process's log, unless the writer has freed or replaced it. The writer syncs the
+/// log before it does either.
+fn sync_segment(storage: &dyn Storage, base: u64) -> Result<()> {
+    let name = names::segment(base);
+    let Some(file) = file_ops::find(storage, &name)? else { return Ok(()) };
+    let Err(error) = file.sync() else { return Ok(()) };
+    // Read-only media have nothing to sync, and report EROFS or EINVAL.
+    if matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput)
+        || find_identical(storage, &name, &FileIdentity::read(file.as_ref(), &name)?)?.is_none()
+    {
+        return Ok(());
     }
-    result?.ok_or_else(|| {
-        let message = "segments were replaced during every attempt; take the snapshot again";
-        Error::io("copy", source.name(), std::io::Error::new(ErrorKind::ResourceBusy, message))
-    })
+    Err(Error::io("sync", &name, error))
 }
 
 /// Encodes the cursors, purge points, freed ranges and producers.
@@ -381,17 +421,6 @@ struct Transfer<'a> {
     written_bytes: u64,
 }
 
-/// The result of transferring a file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum TransferOutcome {
-    /// The source file no longer exists.
-    Missing,
-    /// The target already had the same file.
-    Unchanged,
-    /// The file was linked or copied.
-    Transferred,
-}
-
 /// Identifies the contents of a segment or index without reading all of it. The header includes a checksum
 /// and a random salt, and the file only ever changes in length.
 #[derive(PartialEq, Eq)]
@@ -409,28 +438,29 @@ impl FileIdentity {
 }
 
 impl Transfer<'_> {
-    /// Transfers an immutable segment or index. Set `can_link` only if the source file is durable.
-    fn link_or_copy(&mut self, name: &str, can_link: bool) -> Result<TransferOutcome> {
-        let Some(file) = file_ops::find(self.source, name)? else { return Ok(TransferOutcome::Missing) };
-        let identity = FileIdentity::read(file.as_ref(), name)?;
-        if find_identical(self.target, name, &identity)?.is_some() {
-            return Ok(TransferOutcome::Unchanged);
-        }
+    /// Transfers a durable, immutable segment or index. Returns `false` if it does not exist.
+    fn link_or_copy_named(&mut self, name: &str) -> Result<bool> {
+        let Some(file) = file_ops::find(self.source, name)? else { return Ok(false) };
+        self.link_or_copy(file.as_ref(), name, true).map(|()| true)
+    }
+
+    /// Transfers an immutable file, unless the target already has it. Set `can_link` only if it is durable.
+    fn link_or_copy(&mut self, file: &dyn StorageFile, name: &str, can_link: bool) -> Result<()> {
+        let identity = FileIdentity::read(file, name)?;
         let target = self.target;
         let share = |source: &dyn Storage, file: &dyn StorageFile| {
             target.share(source, file, name).map_err(|e| with_target_path(target, Error::io("link", name, e)))
         };
-        if can_link && share(self.source, file.as_ref())? {
-            return Ok(TransferOutcome::Transferred);
+        if find_identical(target, name, &identity)?.is_some() || can_link && share(self.source, file)? {
+            return Ok(());
         }
         if let Some(previous) = self.previous
             && let Some(identical) = find_identical(previous, name, &identity)?
             && share(previous, identical.as_ref())?
         {
-            return Ok(TransferOutcome::Transferred);
+            return Ok(());
         }
-        self.copy(file.as_ref(), name, identity.size)?;
-        Ok(TransferOutcome::Transferred)
+        self.copy(file, name, identity.size)
     }
 
     /// Copies the first `len` bytes of the active segment, unless the target already has them.
