@@ -382,7 +382,8 @@ impl CompactOptions {
 ///
 /// Sizes refer to batches on disk, excluding purged and deleted records. Records shared with forks count
 /// towards each stream's limit, but only once towards the limit of the log. A size limit never removes the
-/// newest batch it covers, and the limit per stream is accurate to about 1/32.
+/// newest batch it covers, and the limit per stream is accurate to about 1/32. A record that exceeds a limit
+/// while a cursor protects it may be purged as soon as the cursor moves, even if the log has shrunk since.
 ///
 /// Sizes are checked about once a second, and ages 64 times per `max_age`. Files are removed after a sync, so
 /// a log that is written faster than the disk can keep up may exceed its limits by ten seconds' worth of

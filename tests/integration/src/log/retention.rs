@@ -442,3 +442,22 @@ fn forking_expired_records_held_by_a_cursor_does_not_evict_newer_ones() {
         assert_eq!(log_offsets(&log, stream(2)).len(), 20);
     }
 }
+
+#[test]
+fn fork_of_expired_records_is_purged() {
+    for retention in [max_age_secs(10), Retention::new().max_log_bytes(21_000)] {
+        let clock = ClockedStorage::at(0);
+        let log = open(&manual_options().retention_up_to_cursors(retention), &clock);
+        fill_with_clock(&log, &clock, &[1], 10);
+        log.advance_cursor(stream(1), "slow", SeqId(1)).unwrap();
+        fill_with_clock(&log, &clock, &[2], 100);
+        log.run_maintenance().unwrap();
+        assert_eq!(read_stream(&log, stream(1)).len(), 9);
+
+        log.fork(stream(1), stream(3), LogOffset(1)).unwrap();
+        log.drop_cursor(stream(3), "slow").unwrap();
+        log.run_maintenance().unwrap();
+        assert_eq!(read_stream(&log, stream(3)).len(), 0, "{retention:?}");
+        assert_eq!(read_stream(&log, stream(1)).len(), 9);
+    }
+}

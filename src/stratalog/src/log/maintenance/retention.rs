@@ -211,6 +211,10 @@ pub(crate) fn apply_retention(log: &Log, retention: &Retention, stream: Option<S
 struct ExpiredRecords {
     /// All records before this SeqId have been marked.
     marked_end: u64,
+    /// The generation of the forks that `marked_end` accounts for.
+    fork_generation: u64,
+    /// Whether the previous round ran out of time.
+    is_unfinished: bool,
     /// The last expired record of each stream. A cursor or the time budget may delay its purge.
     purge_points: HashMap<StreamId, Point>,
     log_size: LogSize,
@@ -344,6 +348,12 @@ impl RetentionRound<'_> {
     /// Enforces `retention`, or only its age limit if `sizes` is `None`. Returns `false` if another
     /// round is needed.
     fn apply(&mut self, retention: &Retention, sizes: Option<&mut StreamSizes>) -> Result<bool> {
+        // A new fork may have inherited records that are marked only in its source, so mark them again.
+        // Waiting until the previous pass has finished guarantees progress, however often streams are forked.
+        let generation = self.log.metadata.read().forks().generation();
+        if self.expired.fork_generation != generation && !self.expired.is_unfinished {
+            (self.expired.marked_end, self.expired.fork_generation) = (0, generation);
+        }
         let mut complete = true;
         if let Some(age) = retention.max_age {
             let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
@@ -361,7 +371,8 @@ impl RetentionRound<'_> {
                 complete &= self.mark_by_log_size(limit)?;
             }
         }
-        Ok(self.purge()? && complete)
+        self.expired.is_unfinished = !complete;
+        Ok(self.purge()? && complete && self.expired.fork_generation == generation)
     }
 
     /// Brings `sizes` up to date. Returns `false` if the round ended first, which leaves the sizes too low.

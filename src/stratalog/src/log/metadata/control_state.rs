@@ -262,9 +262,15 @@ pub(crate) struct Forks {
     parts: HashMap<StreamId, Vec<StreamPart>>,
     /// For each stream, the forks that refer to its frames.
     descendants: HashMap<StreamId, Vec<StreamId>>,
+    generation: u64,
 }
 
 impl Forks {
+    /// Returns a number that increases whenever a stream inherits records.
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation
+    }
+
     /// Returns the inherited parts of a stream.
     pub(crate) fn parts(&self, stream: &StreamId) -> &[StreamPart] {
         self.parts.get(stream).map_or(&[], Vec::as_slice)
@@ -290,6 +296,7 @@ impl Forks {
     pub(crate) fn add(&mut self, fork: &Fork, purged: Point) {
         let last_offset = self.fork_point(&fork.stream).map_or(0, |last| last.log_offset);
         if fork.upto.log_offset > last_offset.max(purged.log_offset) {
+            self.generation += 1;
             self.descendants.entry(fork.source).or_default().push(fork.stream);
             let part = StreamPart { stream: fork.source, upto: fork.upto };
             self.parts.entry(fork.stream).or_default().push(part);
