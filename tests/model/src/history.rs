@@ -88,7 +88,7 @@ impl History {
                 failed.into_iter().find_map(|(_, steps)| {
                     let mut state = state.clone();
                     steps.iter().find_map(|step| {
-                        state.apply(step);
+                        state.apply_as_observed(step, observed);
                         Self::try_match(&state, observed)
                     })
                 })

@@ -12,6 +12,7 @@ mod history;
 mod observe;
 mod payload;
 mod program;
+mod retention;
 mod run;
 mod session;
 mod shrink;
@@ -20,7 +21,7 @@ mod state;
 mod violation;
 
 pub use check::{Observer, Report, check};
-pub use program::{AppendMode, Crash, Faults, Layer, Op, Program, Recovery, Retain, Session, SyncMode};
+pub use program::{AppendMode, Crash, Faults, Layer, Limits, Op, Program, Recovery, Session, SyncMode};
 pub use run::{Stats, StorageWrapper, passthrough, run};
 pub use shrink::shrink;
 pub use violation::Violation;

@@ -62,6 +62,11 @@ pub(crate) fn identify(codec: Codec, record: &Record) -> Result<(u64, Entry), Vi
 
 /// Returns the complete visible state of `log`.
 pub(crate) fn observe(log: &Log, codec: Codec) -> Result<State, ObserveError> {
+    observe_and_seek(log, codec, None)
+}
+
+/// Like [`observe`], but also checks a lookup of the timestamp `seek`.
+pub(crate) fn observe_and_seek(log: &Log, codec: Codec, seek: Option<i64>) -> Result<State, ObserveError> {
     let mut observed = State { last_seq: log.committed().0, ..State::default() };
     let mut merged = Vec::new();
     let mut by_stream = Vec::new();
@@ -131,7 +136,7 @@ pub(crate) fn observe(log: &Log, codec: Codec) -> Result<State, ObserveError> {
     }
     merged.retain(|(_, owner, offset)| *offset > observed.streams[*owner as usize].inherited);
     check_equal("P3", "a log scan to match the merged streams", &merged, &actual)?;
-    check_time_lookups(log, &observed, &times, &by_stream)?;
+    check_time_lookups(log, &observed, &times, &by_stream, seek)?;
     for cursor in log.cursors() {
         let stream = (0..STREAMS).find(|n| stream_id(*n) == cursor.stream).unwrap_or(STREAMS);
         let name = (0..3).find(|name| cursor_name(*name) == cursor.name).unwrap_or(3);
@@ -140,15 +145,16 @@ pub(crate) fn observe(log: &Log, codec: Codec) -> Result<State, ObserveError> {
     Ok(observed)
 }
 
-/// Checks timestamp lookups for the first, middle and last record, and for a time past the end.
+/// Checks timestamp lookups for the first, middle and last record, for a time past the end, and for `seek`.
 fn check_time_lookups(
     log: &Log,
     observed: &State,
     records: &[(i64, Option<u64>)],
     by_stream: &[Vec<(i64, u64)>],
+    seek: Option<i64>,
 ) -> Result<(), ObserveError> {
-    let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
-    for time in [first.0, records[records.len() / 2].0, last.0, last.0 + 1] {
+    let times = records.last().map(|last| [records[0].0, records[records.len() / 2].0, last.0, last.0 + 1]);
+    for time in times.into_iter().flatten().chain(seek) {
         let suffix = &records[records.partition_point(|(timestamp, ..)| *timestamp < time)..];
         let actual = log.first_seq_id_since(time)?.0;
         // Control records may have been written after the last record.

@@ -1,8 +1,23 @@
 //! Self-identifying record payloads.
 
+use std::io::BufRead;
+
 use bytes::Bytes;
 use stratalog::Batch;
 use stratalog::ingest::{OperationRecord, RecordView};
+
+/// Starts every raw payload. The first byte is never used as filler, which makes it fast to search for.
+const MARKER: [u8; 4] = *b"\xFErec";
+
+/// Returns the numbers of the raw payloads that start anywhere in `bytes`.
+pub(crate) fn find_records(mut bytes: &[u8]) -> Vec<u64> {
+    let mut numbers = Vec::new();
+    while bytes.skip_until(MARKER[0]).is_ok_and(|skipped| skipped > 0) {
+        let number = bytes.strip_prefix(&MARKER[1..]).and_then(<[u8]>::first_chunk);
+        numbers.extend(number.map(|number| u64::from(u32::from_le_bytes(*number))));
+    }
+    numbers
+}
 
 /// Identifies a record by its length and a number that is unique within the program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,7 +52,8 @@ impl Codec {
             // Encoding cannot fail because these records are far below the size limits.
             let _ = Codec::record(id).encode_into(&mut bytes);
         } else {
-            bytes.extend_from_slice(&id.number.to_le_bytes());
+            bytes.extend_from_slice(&MARKER);
+            bytes.extend_from_slice(&(id.number as u32).to_le_bytes());
             bytes.resize(8 + id.len as usize, (id.number % 251) as u8);
         }
         bytes
@@ -49,7 +65,7 @@ impl Codec {
             let view = RecordView::decode(bytes.clone()).ok()?;
             RecordId { number: view.id().parse().ok()?, len: view.document().map_or(0, str::len) as u32 }
         } else {
-            let number = u64::from_le_bytes(bytes.get(..8)?.try_into().ok()?);
+            let number = u32::from_le_bytes(bytes.get(MARKER.len()..8)?.try_into().ok()?).into();
             RecordId { number, len: (bytes.len() - 8) as u32 }
         };
         (self.encode(id) == bytes[..]).then_some(id)

@@ -38,8 +38,12 @@ pub struct Session {
     pub write_back: u8,
     /// Whether the clock moves backwards before the session starts.
     pub rewind_clock: bool,
-    /// The retention policy.
-    pub retain: Retain,
+    /// The retention policy that stops at cursors.
+    pub up_to_cursors: Limits,
+    /// The retention policy that ignores cursors.
+    pub past_cursors: Limits,
+    /// The size of the disk when the log is opened, until [`Op::FreeSpace`].
+    pub capacity: Option<u64>,
     /// The operations to run.
     pub ops: Vec<Op>,
     /// The faults to inject.
@@ -63,15 +67,15 @@ pub enum SyncMode {
     Periodic,
 }
 
-/// The records that retention keeps.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Retain {
-    /// All records.
-    Everything,
-    /// Records that a cursor has yet to consume.
-    Unconsumed,
-    /// No records, regardless of cursors.
-    Nothing,
+/// The limits of a retention policy. The default keeps all records.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Limits {
+    /// The maximum age, in ticks of the clock. See [`Op::Tick`].
+    pub age: Option<u64>,
+    /// The maximum size of each stream.
+    pub stream_bytes: Option<u64>,
+    /// The maximum size of the log.
+    pub log_bytes: Option<u64>,
 }
 
 /// The API layer through which a session writes.
@@ -150,12 +154,20 @@ pub enum Op {
     Checkpoint,
     /// Syncs the log.
     Sync,
-    /// Runs maintenance on the calling thread.
+    /// Runs maintenance on the calling thread. If the session has a retention policy, this follows a tick.
     Maintain,
     /// Rewrites segments without their purged records.
     Compact,
     /// Takes a snapshot and opens it.
     Snapshot,
+    /// Takes a snapshot through the follower and opens it.
+    FollowerSnapshot,
+    /// Sets the clock to one tick for each operation so far.
+    Tick,
+    /// Applies a retention policy once, to one stream or to all.
+    Retain { limits: Limits, stream: Option<u64> },
+    /// Seeks to the time `ago` ticks ago, in the log and in every stream.
+    Seek { ago: u64 },
     /// Closes or drops the log, then reopens it.
     Reopen { close: bool },
     /// Reads the whole log through every read path.
@@ -192,15 +204,19 @@ pub enum AppendMode {
 }
 
 impl Program {
-    /// Generates the program for `seed`. One in sixteen programs uses background threads.
+    /// Generates the program for `seed`. One in eighteen programs uses background threads.
     #[must_use]
     pub fn from_seed(seed: u64) -> Program {
         // Generators with adjacent seeds have correlated low bits. Forking scrambles the seed first.
-        let mut source = Source::Seed(fastrand::Rng::with_seed(seed).fork());
-        match seed % 8 {
-            // General programs rarely recycle segment files, so one in eight targets recycling.
-            3 => Program::generate_recycling(&mut source, seed),
-            _ => Program::generate(&mut source, seed, seed % 16 == 15),
+        let source = |seed| Source::Seed(fastrand::Rng::with_seed(seed).fork());
+        // General programs rarely combine forks with retention or recycle files, so one in nine targets each.
+        if seed % 9 == 8 {
+            return Program::generate_retention(&mut source(!seed), seed);
+        }
+        let index = seed - seed / 9;
+        match index % 8 {
+            3 => Program::generate_recycling(&mut source(index), index),
+            _ => Program::generate(&mut source(index), index, index % 16 == 15),
         }
     }
 
@@ -235,10 +251,35 @@ impl Program {
         Program { disk_seed: disk_seed ^ (source.below(65_536) << 40), ingest: false, sessions }
     }
 
+    /// Generates a program that mixes forks, retention, seeks, compaction and snapshots, often on a small
+    /// disk.
+    fn generate_retention(source: &mut Source<'_>, disk_seed: u64) -> Program {
+        let durability = source.below(8);
+        let capacity = source.one_in(3).then(|| (256 << 10) << source.below(3));
+        // A fork needs an unused stream, so streams come into use one at a time.
+        let mut streams = 1 + source.below(2);
+        let sessions = (0..1 + source.below(3)).map(|_| {
+            let mut session = Session::generate(source, false, durability, false);
+            session.capacity = capacity;
+            session.up_to_cursors =
+                if source.one_in(2) { Limits::generate(source) } else { Limits::default() };
+            session.past_cursors =
+                if source.one_in(4) { Limits::generate(source) } else { Limits::default() };
+            session.faults.crash_at = source.one_in(2).then(|| 1 + source.below(2_000));
+            for call in session.faults.fail.iter_mut().chain(&mut session.faults.full_from) {
+                *call = 1 + source.below(1_000);
+            }
+            let count = 20 + source.below(40);
+            session.ops = (0..count).map(|_| Op::generate_retention(source, &mut streams)).collect();
+            session
+        });
+        Program { disk_seed, ingest: false, sessions: sessions.collect() }
+    }
+
     /// Returns whether retention may purge past a cursor in any session.
     #[must_use]
     pub fn purges_past_cursors(&self) -> bool {
-        self.sessions.iter().any(|session| session.retain == Retain::Nothing)
+        self.sessions.iter().any(|session| session.past_cursors != Limits::default())
     }
 
     /// Returns the total number of operations.
@@ -263,20 +304,25 @@ impl Session {
             _ => Layer::Log,
         };
         let count = [3, 8, 16, 30, 50][source.below(5) as usize];
+        let (positioned_reads, large_segments) = (source.one_in(3), source.one_in(4));
+        let concurrent = threads && source.below(2) == 0;
+        let write_back = [0, 0, 10, 60][source.below(4) as usize];
+        let rewind_clock = source.one_in(8);
+        let retention = source.below(12);
+        // The model cannot tell when a background thread purges.
+        let expire_all = Limits { age: (!threads).then_some(0), ..Limits::default() };
         let mut session = Session {
             durability,
             layer,
-            positioned_reads: source.one_in(3),
-            large_segments: source.one_in(4),
+            positioned_reads,
+            large_segments,
             threads,
-            concurrent: threads && source.below(2) == 0,
-            write_back: [0, 0, 10, 60][source.below(4) as usize],
-            rewind_clock: source.one_in(8),
-            retain: match source.below(12) {
-                0 if !threads => Retain::Unconsumed,
-                1 if !threads => Retain::Nothing,
-                _ => Retain::Everything,
-            },
+            concurrent,
+            write_back,
+            rewind_clock,
+            up_to_cursors: if retention == 0 { expire_all } else { Limits::default() },
+            past_cursors: if retention == 1 { expire_all } else { Limits::default() },
+            capacity: None,
             ops: Vec::new(),
             faults: Faults::generate(source),
             close: source.one_in(3),
@@ -299,6 +345,16 @@ impl Session {
             session.ops.push(Op::generate(source));
         }
         session
+    }
+}
+
+impl Limits {
+    fn generate(source: &mut Source<'_>) -> Limits {
+        let kinds = [1, 2, 4, 4, 3, 5, 6, 7][source.below(8) as usize];
+        let mut bytes = || (2_000 + source.below(2_000)) << source.below(7);
+        let (stream_bytes, log_bytes) =
+            ((kinds & 2 != 0).then(&mut bytes), (kinds & 4 != 0).then(&mut bytes));
+        Limits { age: (kinds & 1 != 0).then(|| source.below(40)), stream_bytes, log_bytes }
     }
 }
 
@@ -379,6 +435,38 @@ impl Op {
                 len: generate_len(source),
                 mode: AppendMode::Unconditional,
             },
+        }
+    }
+
+    /// `streams` is the number of streams in use, which a fork increases.
+    fn generate_retention(source: &mut Source<'_>, streams: &mut u64) -> Op {
+        let (stream, name, to) = (source.below(*streams), source.below(2), source.below(256) as u8);
+        let (count, len) =
+            (1 + source.below(4), [20, 300, 600, 3_000, 3_000, 9_000][source.below(6) as usize]);
+        match source.below(48) {
+            0..=15 => Op::Append { stream, count, len, mode: AppendMode::Unconditional },
+            16 => Op::Append { stream, count, len, mode: AppendMode::Producer(name) },
+            17 => Op::Submit { stream, count, len },
+            18..=20 if *streams < STREAMS => {
+                *streams += 1;
+                Op::Fork { source: stream, stream: *streams - 1, from: if name == 0 { 0 } else { to } }
+            }
+            18..=23 => Op::Tick,
+            24..=25 => Op::Advance { stream, name, to },
+            26 => Op::DropCursor { stream, name },
+            27..=28 => Op::Purge { stream, to },
+            29..=30 => Op::Delete { stream },
+            31..=34 => Op::Maintain,
+            35..=37 => {
+                let limits = Limits::generate(source);
+                Op::Retain { limits, stream: (limits.log_bytes.is_none() && name == 0).then_some(stream) }
+            }
+            38..=39 => Op::Compact,
+            40 => Op::Snapshot,
+            41 => Op::FollowerSnapshot,
+            42 => Op::Seek { ago: source.below(40) },
+            43 => Op::Follow,
+            _ => Op::generate(source),
         }
     }
 

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::storage::{SimulatedStorage, Storage, Survives};
-use stratalog::{CompactOptions, Durability, Error, Maintenance, Options, ReadMode, Retention, check};
+use stratalog::{CompactOptions, Durability, Error, Maintenance, Options, ReadMode, check};
 
 use crate::concurrent::{self, ConcurrentHistory};
 use crate::handle::Handle;
 use crate::history::History;
 use crate::observe::{ObserveError, observe};
 use crate::payload::Codec;
-use crate::program::{Crash, Faults, Layer, Program, Retain, Session, SyncMode};
+use crate::program::{Crash, Faults, Layer, Program, Session, SyncMode};
+use crate::retention::{Batches, TICK_MICROS};
 use crate::session::SessionRunner;
 use crate::violation::Violation;
 
@@ -59,6 +60,7 @@ pub fn run(program: &Program, wrap: &StorageWrapper) -> (Stats, Result<(), Viola
         history: History::default(),
         rng: fastrand::Rng::with_seed(program.disk_seed ^ 0xC0FF_EE00),
         next_number: 1,
+        batches: Batches::default(),
         concurrent: None,
         session: 0,
         op: None,
@@ -83,6 +85,7 @@ pub(crate) struct Run<'a> {
     pub(crate) rng: fastrand::Rng,
     /// The next unused record number.
     pub(crate) next_number: u64,
+    pub(crate) batches: Batches,
     /// The history of the previous session if it was concurrent, and whether power was lost since.
     concurrent: Option<(ConcurrentHistory, bool)>,
     session: usize,
@@ -92,15 +95,9 @@ pub(crate) struct Run<'a> {
 
 pub(crate) fn options(session: &Session) -> Options {
     let scale = if session.large_segments { 2 } else { 1 };
-    let expire_all = Retention::new().max_age(Duration::from_micros(1));
-    let (up_to_cursors, past_cursors) = match session.retain {
-        Retain::Everything => (Retention::new(), Retention::new()),
-        Retain::Unconsumed => (expire_all, Retention::new()),
-        Retain::Nothing => (Retention::new(), expire_all),
-    };
     Options::new()
-        .retention_up_to_cursors(up_to_cursors)
-        .retention_past_cursors(past_cursors)
+        .retention_up_to_cursors(session.up_to_cursors.to_retention())
+        .retention_past_cursors(session.past_cursors.to_retention())
         .durability(match session.durability {
             SyncMode::Always => Durability::Sync,
             SyncMode::Buffered => Durability::Buffered,
@@ -149,6 +146,7 @@ impl Run<'_> {
 
     fn run_session(&mut self, session: &Session) -> Result<(), Violation> {
         self.storage.write_back(session.write_back);
+        self.storage.set_capacity(session.capacity);
         if session.rewind_clock {
             self.storage.set_clock(500_000);
         }
@@ -200,9 +198,11 @@ impl Run<'_> {
     }
 
     /// Advances the clock past the timestamp of every record.
-    pub(crate) fn advance_clock(&self) {
+    pub(crate) fn advance_clock(&mut self) {
         // This exceeds any earlier clock setting and grows with each operation.
-        self.storage.set_clock(1_000_000_000_000 + 1_000_000 * self.stats.operations as i64);
+        let now = 1_000_000_000_000 + TICK_MICROS * self.stats.operations as i64;
+        self.storage.set_clock(now);
+        self.batches.observe_clock(now);
     }
 
     /// Returns whether the disk has crashed or more than `injected_before` faults have been injected.

@@ -4,15 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::storage::{SimulatedStorage, Survives};
+use stratalog::storage::{Access, SimulatedStorage, Storage, Survives};
 use stratalog::{
     CompactOptions, Error, Log, LogOffset, PendingAppend, Pull, PullOptions, SeqId, Start, check,
 };
 
 use crate::handle::{AssignedIds, Conditions, Handle};
-use crate::observe::{ObserveError, identify, observe};
-use crate::payload::RecordId;
-use crate::program::{AppendMode, Op, Retain, STREAMS, Session, SyncMode};
+use crate::observe::{ObserveError, identify, observe, observe_and_seek};
+use crate::payload::{RecordId, find_records};
+use crate::program::{AppendMode, Limits, Op, STREAMS, Session, SyncMode};
+use crate::retention::{PerStream, Policy, TICK_MICROS};
 use crate::run::{Run, options};
 use crate::state::{Entry, State, Step, cursor_name, producer_id, stream_id};
 use crate::violation::{CheckResult, Violation};
@@ -34,6 +35,7 @@ pub(crate) struct SessionRunner<'a> {
     poisoned: bool,
     /// The number of faults injected before the current operation.
     injected: u64,
+    policies: Vec<Policy>,
 }
 
 impl<'a> SessionRunner<'a> {
@@ -48,6 +50,7 @@ impl<'a> SessionRunner<'a> {
             expected_deliveries: 0,
             poisoned: false,
             injected: 0,
+            policies: policies(session),
         }
     }
 
@@ -106,16 +109,13 @@ impl<'a> SessionRunner<'a> {
             }
             Op::Maintain => self.maintain(run)?,
             Op::Snapshot => self.snapshot(run)?,
-            Op::Compact => {
-                let result = self.with_handle(|handle| handle.log().compact(&CompactOptions::new()));
-                if let Some(report) = self.record_control(run, result, None)?
-                    && !report.corrupt_segments.is_empty()
-                {
-                    return Err(Violation::new("P7", "no corruption", report.corrupt_segments.join("\n  ")));
-                }
-            }
+            Op::FollowerSnapshot => self.follower_snapshot(run)?,
+            Op::Tick => run.advance_clock(),
+            Op::Retain { limits, stream } => self.retain(run, limits, stream)?,
+            Op::Seek { ago } => self.read(run, Some(run.storage.unix_micros() - ago as i64 * TICK_MICROS))?,
+            Op::Compact => self.compact(run)?,
             Op::Reopen { close } => self.reopen(run, close)?,
-            Op::Read => self.read(run)?,
+            Op::Read => self.read(run, None)?,
             Op::Follow => self.follow(run)?,
             Op::Pull { stream } => self.pull(run, stream)?,
             Op::FreeSpace => run.storage.set_capacity(None),
@@ -216,7 +216,7 @@ impl<'a> SessionRunner<'a> {
         let purged = |stream: u64| log.purge_point(stream_id(stream)).map_or(0, |point| point.log_offset.0);
         let cursor = |stream: u64, name: u64| log.cursor(stream_id(stream), cursor_name(name));
         match step {
-            Step::Batch { .. } => false,
+            Step::Batch { .. } | Step::PartialRetention { .. } => false,
             Step::Cursor { stream, name, to } => {
                 cursor(*stream, *name).is_some_and(|cursor| cursor.log_offset.0 == *to)
             }
@@ -282,10 +282,10 @@ impl<'a> SessionRunner<'a> {
         check_offset(purged.map(|point| point.log_offset.0), to)
     }
 
-    fn read(&mut self, run: &mut Run<'_>) -> CheckResult {
+    fn read(&mut self, run: &mut Run<'_>, seek: Option<i64>) -> CheckResult {
         self.settle_pending(run, true)?;
         let Some(handle) = &self.handle else { return Ok(()) };
-        match observe(handle.log(), run.codec) {
+        match observe_and_seek(handle.log(), run.codec, seek) {
             Ok(observed) if run.history.permits(&observed, self.in_doubt()) => Ok(()),
             Ok(observed) => {
                 let difference = run.history.live.difference(&observed).unwrap_or_default();
@@ -296,7 +296,6 @@ impl<'a> SessionRunner<'a> {
         }
     }
 
-    /// Checks that a snapshot survives a power cut, opens without recovery and matches the log.
     fn snapshot(&mut self, run: &mut Run<'_>) -> CheckResult {
         self.settle_pending(run, true)?;
         let target = SimulatedStorage::new(run.rng.u64(..));
@@ -305,6 +304,26 @@ impl<'a> SessionRunner<'a> {
             return Ok(());
         }
         run.history.mark_all_durable();
+        self.check_snapshot(run, &target)
+    }
+
+    fn follower_snapshot(&mut self, run: &mut Run<'_>) -> CheckResult {
+        self.settle_pending(run, true)?;
+        // After a fault, the snapshot may include frames that the writer has not acknowledged.
+        if self.fault_injected(run) {
+            return Ok(());
+        }
+        let target = SimulatedStorage::new(run.rng.u64(..));
+        let open = || options(self.session).open_storage_read_only(run.storage());
+        match self.follower.clone().map_or_else(open, Ok).and_then(|follower| follower.snapshot_to(&target)) {
+            Ok(_) => self.check_snapshot(run, &target),
+            Err(_) if self.may_fail(run) => Ok(()),
+            Err(error) => Err(Violation::new("P15", "a snapshot of a follower", error.to_string())),
+        }
+    }
+
+    /// Checks that a snapshot survives a power cut, opens without recovery and matches the log.
+    fn check_snapshot(&self, run: &Run<'_>, target: &SimulatedStorage) -> CheckResult {
         let image = target.after_power_cut(Survives::Nothing, 0);
         let unreadable = |error: Error| Violation::new("P1", "a readable snapshot", error.to_string());
         let report = check::verify(&image, &mut |_| ()).map_err(unreadable)?;
@@ -336,6 +355,7 @@ impl<'a> SessionRunner<'a> {
         drop(handle);
         self.settle_pending(run, true)?;
         self.poisoned = false;
+        self.policies = policies(self.session);
         (self.expected_deliveries, self.last_refresh_seq) = (0, None);
         self.handle = run.open(self.session)?;
         Ok(())
@@ -425,6 +445,7 @@ impl<'a> SessionRunner<'a> {
         let first = run.next_number;
         let count = count.min(1 + 200_000 / u64::from(len.max(1)));
         run.next_number += count;
+        run.batches.add(first, run.storage.unix_micros());
         (first..run.next_number).map(|number| RecordId { number, len }).collect()
     }
 
@@ -536,16 +557,78 @@ impl<'a> SessionRunner<'a> {
         Ok(())
     }
 
-    /// Runs maintenance. If retention is enabled, the clock is advanced first so that every record expires.
     fn maintain(&mut self, run: &mut Run<'_>) -> CheckResult {
-        let mut purges = Vec::new();
-        if self.session.retain != Retain::Everything {
-            self.settle_pending(run, true)?;
-            run.advance_clock();
-            purges = retention_purges(&run.history.live, self.session.retain);
+        if self.policies.is_empty() {
+            let result = self.with_handle(|handle| handle.log().run_maintenance());
+            return self.record_control(run, result, None).map(drop);
         }
-        let result = self.with_handle(|handle| handle.log().run_maintenance());
-        self.record_control(run, result, purges).map(drop)
+        run.advance_clock();
+        let mut policies = std::mem::take(&mut self.policies);
+        let result = self.enforce(run, &mut policies, Log::run_maintenance);
+        self.policies = policies;
+        result.map(drop)
+    }
+
+    fn retain(&mut self, run: &mut Run<'_>, limits: Limits, stream: Option<u64>) -> CheckResult {
+        let apply = |log: &Log| log.apply_retention(&limits.to_retention(), stream.map(stream_id));
+        match self.enforce(run, &mut [Policy::new(limits, false, stream)], apply)? {
+            Some((reported, purged)) if reported != purged => {
+                Err(Violation::new("P6", format!("a count of {purged} purged records"), reported.to_string()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that `round` purges no more than `policies` allow and, if it succeeds, no less than they
+    /// require. Returns its result and the number of purged records.
+    fn enforce<T>(
+        &mut self,
+        run: &mut Run<'_>,
+        policies: &mut [Policy],
+        round: impl FnOnce(&Log) -> stratalog::Result<T>,
+    ) -> Result<Option<(T, u64)>, Violation> {
+        self.settle_pending(run, true)?;
+        let Some(log) = self.handle.as_ref().map(|handle| handle.log().clone()) else { return Ok(None) };
+        let start_micros = run.storage.unix_micros();
+        let result = round(&log);
+        let value = self.check_write(run, result)?;
+        let mut upto = PerStream::default();
+        for policy in policies.iter_mut() {
+            let allowed = policy.may_purge(&run.history.live, &run.batches, run.storage.unix_micros());
+            upto = std::array::from_fn(|stream| upto[stream].max(allowed[stream]));
+        }
+        // A round takes several commits, and a crash can keep any prefix of them.
+        run.history.fail(vec![Step::PartialRetention { upto }]);
+        let mut purged = 0;
+        for (stream, allowed) in (0..STREAMS).zip(upto) {
+            let before = run.history.live.stream(stream).purged;
+            let to = log.purge_point(stream_id(stream)).map_or(0, |point| point.log_offset.0);
+            if !(before..=allowed).contains(&to) {
+                let expected = format!("retention to purge stream {stream} up to {before}..={allowed}");
+                return Err(Violation::new("P6", expected, format!("a purge up to {to}")));
+            }
+            if to > before {
+                purged += to - before;
+                run.history.commit(Step::Purge { stream, to });
+            }
+        }
+        let Some(value) = value else {
+            run.history.fail(vec![Step::PartialRetention { upto }]);
+            return Ok(None);
+        };
+        for policy in policies {
+            policy.check_enforced(&run.history.live, &run.batches, start_micros)?;
+        }
+        Ok(Some((value, purged)))
+    }
+
+    fn compact(&mut self, run: &mut Run<'_>) -> CheckResult {
+        let result = self.with_handle(|handle| handle.log().compact(&CompactOptions::new()));
+        let Some(report) = self.record_control(run, result, None)? else { return Ok(()) };
+        if !report.corrupt_segments.is_empty() {
+            return Err(Violation::new("P7", "no corruption", report.corrupt_segments.join("\n  ")));
+        }
+        check_erased(run, &report.quarantined)
     }
 
     fn skip_seq_ids(&mut self, run: &mut Run<'_>, gap: u64) -> CheckResult {
@@ -778,19 +861,34 @@ fn check_offset(actual: Option<u64>, expected: u64) -> CheckResult {
     }
 }
 
-/// Returns the purges that retention performs, ordered by the last SeqId of each stream.
-fn retention_purges(live: &State, retain: Retain) -> Vec<Step> {
-    let mut purges = Vec::new();
-    for (n, contents) in live.streams.iter().enumerate() {
-        let Some((last_offset, last)) = contents.visible().last() else { continue };
-        let min_cursor = live.min_cursor(n as u64).filter(|_| retain == Retain::Unconsumed);
-        let to = min_cursor.map_or(last_offset, |min_cursor| min_cursor.min(last_offset));
-        if to > contents.purged {
-            purges.push((last.seq, Step::Purge { stream: n as u64, to }));
-        }
+/// Returns the retention policies of a log that has just been opened.
+fn policies(session: &Session) -> Vec<Policy> {
+    let policies = [(session.up_to_cursors, false), (session.past_cursors, true)].into_iter();
+    let enabled = policies.filter(|(limits, _)| *limits != Limits::default());
+    enabled.map(|(limits, past_cursors)| Policy::new(limits, past_cursors, None)).collect()
+}
+
+/// Checks that only the `quarantined` files contain records that no stream can read any more.
+fn check_erased(run: &Run<'_>, quarantined: &[String]) -> CheckResult {
+    let dead = run.history.live.dead_records();
+    if dead.is_empty() {
+        return Ok(());
     }
-    purges.sort_by_key(|(seq, _)| *seq);
-    purges.into_iter().map(|(_, step)| step).collect()
+    // Reading a copy triggers no faults.
+    let storage = run.storage.after_kill();
+    let search = || -> std::io::Result<Option<String>> {
+        for entry in storage.list()?.iter().filter(|entry| !quarantined.contains(&entry.name)) {
+            let file = storage.open(&entry.name, Access::Read)?;
+            let mut bytes = vec![0; file.size()? as usize];
+            file.read_at(&mut bytes, 0)?;
+            if let Some(number) = find_records(&bytes).into_iter().find(|number| dead.contains(number)) {
+                return Ok(Some(format!("record {number} in {}", entry.name)));
+            }
+        }
+        Ok(None)
+    };
+    let found = search().unwrap_or_else(|error| Some(error.to_string()));
+    found.map_or(Ok(()), |found| Err(Violation::new("P16", "no purged records after a compaction", found)))
 }
 
 /// Checks that a record returned to a reader is committed at `offset`.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::program::{Faults, Layer, Program, Retain, Session};
+use crate::program::{Faults, Layer, Limits, Program, Session};
 use crate::run::{StorageWrapper, run};
 use crate::violation::Violation;
 
@@ -63,7 +63,7 @@ impl Shrinker<'_> {
                 program.sessions[index].recoveries.remove(recovery);
             });
         }
-        let simplifications: [fn(&mut Session); 12] = [
+        let simplifications: [fn(&mut Session); 14] = [
             |session| session.faults = Faults { crash_at: session.faults.crash_at, ..Faults::default() },
             |session| session.faults.crash_at = None,
             |session| session.faults.fail_sync = None,
@@ -71,7 +71,9 @@ impl Shrinker<'_> {
             |session| session.faults.fail.truncate(1),
             |session| session.write_back = 0,
             |session| session.rewind_clock = false,
-            |session| session.retain = Retain::Everything,
+            |session| session.up_to_cursors = Limits::default(),
+            |session| session.past_cursors = Limits::default(),
+            |session| session.capacity = None,
             |session| session.concurrent = false,
             |session| session.positioned_reads = false,
             |session| session.large_segments = false,

@@ -1,11 +1,12 @@
 //! The reference model: the contents of a log and the steps that change them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stratalog::{ProducerId, StreamId};
 
 use crate::payload::RecordId;
 use crate::program::STREAMS;
+use crate::retention::PerStream;
 use crate::violation::Violation;
 
 pub(crate) fn stream_id(stream: u64) -> StreamId {
@@ -90,6 +91,8 @@ pub(crate) enum Step {
     DropCursor { stream: u64, name: u64 },
     /// Purges a stream up to and including `to`.
     Purge { stream: u64, to: u64 },
+    /// Part of a retention round, which purges each stream by an unknown amount, at most up to its offset.
+    PartialRetention { upto: PerStream },
     /// Purges a whole stream and drops its cursors.
     Delete { stream: u64 },
     /// Creates `stream` from the records of `source`, starting at `from`.
@@ -150,6 +153,7 @@ impl State {
                 let purged = &mut self.streams[*stream as usize].purged;
                 *purged = (*purged).max(*to);
             }
+            Step::PartialRetention { .. } => {}
             Step::Delete { stream } => {
                 let last_offset = self.stream(*stream).last_offset();
                 self.streams[*stream as usize].purged = last_offset;
@@ -181,6 +185,26 @@ impl State {
                 self.last_seq = self.last_seq.max(*offset);
             }
         }
+    }
+
+    /// Applies a step that may or may not have taken effect, taking any unknown outcome from `observed`.
+    pub(crate) fn apply_as_observed(&mut self, step: &Step, observed: &State) {
+        self.apply(step);
+        if let Step::PartialRetention { upto } = step {
+            for (stream, upto) in (0..STREAMS).zip(upto) {
+                self.apply(&Step::Purge { stream, to: observed.stream(stream).purged.min(*upto) });
+            }
+        }
+    }
+
+    /// Returns the numbers of the records that were purged from every stream that had them.
+    pub(crate) fn dead_records(&self) -> BTreeSet<u64> {
+        let all = self.streams.iter().flat_map(|stream| stream.records.iter().flatten());
+        let mut dead: BTreeSet<u64> = all.map(|entry| entry.id.number).collect();
+        for (_, entry) in self.streams.iter().flat_map(Stream::visible) {
+            dead.remove(&entry.id.number);
+        }
+        dead
     }
 
     /// Describes the first difference from `observed` that is visible to a reader, if any.

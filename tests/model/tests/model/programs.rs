@@ -4,8 +4,11 @@ use stratalog_model::{Layer, Program, passthrough, run, run_bytes};
 
 #[test]
 fn runs_are_deterministic() {
-    for seed in (0..60).filter(|seed| seed % 16 != 15) {
+    for seed in 0..60 {
         let mut program = Program::from_seed(seed);
+        if program.sessions[0].threads {
+            continue;
+        }
         // The hub moves a slow or failed delivery to a worker thread, whose reads race with the program's.
         for session in program.sessions.iter_mut().filter(|session| matches!(session.layer, Layer::Hub)) {
             session.layer = Layer::Log;
@@ -49,8 +52,17 @@ fn programs_cover_all_operations_and_faults() {
         "SkipSeqIds",
         "SkipOffsets",
         "Fork",
-        "retain: Unconsumed",
-        "retain: Nothing",
+        "Compact",
+        " Snapshot",
+        "FollowerSnapshot",
+        "Tick",
+        "Retain",
+        "Seek",
+        "up_to_cursors: Limits { age: Some",
+        "past_cursors: Limits { age: Some",
+        "stream_bytes: Some",
+        "log_bytes: Some",
+        "capacity: Some",
         "WrongOffset",
         "Retry",
         "Stale(",
