@@ -13,6 +13,8 @@ import pytest
 import stratalog
 from stratalog.chroma import RejectedError
 from stratalog.chroma.wrapper import applier, database
+from stratalog.chroma.wrapper.session import Session
+from stratalog.chroma.wrapper.streams import Stream
 from stratalog.errors import ClosedError, ConflictError, InvalidArgumentError, RetryError
 
 from ..conftest import service
@@ -57,6 +59,47 @@ def test_ignored_update_does_not_affect_later_add(stock, log):
         for id in "ab":
             collection.add(id, [2, 2])
             assert collection.peek(1)["embeddings"].tolist() == [[2, 2]]
+
+
+@pytest.mark.parametrize("limit", [None, 2])
+def test_filter_spares_record_that_a_concurrent_write_changed(limit, stock, fresh, log, monkeypatch):
+    get = stock._server._get
+
+    def get_then_upsert(**arguments):
+        monkeypatch.undo()
+        found = get(**arguments)
+        collection.upsert("a", [4], {"stale": False})
+        return found
+
+    with wrap(stock, log, history=True) as client:
+        collection = client.create_collection("main")
+        collection.add(list("abc"), [[1], [2], [3]], [{"stale": True}] * 3)
+        monkeypatch.setattr(stock._server, "_get", get_then_upsert)
+        collection.delete(where={"stale": True}, limit=limit)
+        assert collection.get()["ids"] == (["a", "c"] if limit else ["a"])
+    rebuild(fresh, log)
+    assert contents(fresh) == contents(stock)
+
+
+@pytest.mark.parametrize("call", [(Session, "_wait_for_room"), (Stream, "append")])
+def test_write_that_close_missed_is_not_acknowledged(call, stock, monkeypatch):
+    original = getattr(*call)
+
+    def close_first(*arguments):
+        monkeypatch.undo()
+        client.close()
+        return original(*arguments)
+
+    with stratalog.Ingest.ephemeral() as log:
+        client = wrap(stock, log)
+        collection = client.create_collection("main")
+        collection.add("a", [1])
+        client.flush()
+        monkeypatch.setattr(*call, close_first)
+        with pytest.raises(ClosedError) as raised:
+            collection.add("b", [2])
+        wrap(stock, log).close()
+    assert stock.get_collection("main").count() == (1 if "not stored" in str(raised.value) else 2)
 
 
 def test_original_client_can_share_settings_and_close_first(tmp_path, log):

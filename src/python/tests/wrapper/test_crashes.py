@@ -6,6 +6,7 @@ import threading
 import time
 from itertools import count, islice
 from random import Random
+from unittest.mock import Mock
 
 import chromadb
 import pytest
@@ -246,6 +247,17 @@ def test_lock_owner_sends_heartbeats(monkeypatch):
         with progress.Progress(stream).lock(TIMEOUT):
             wait_until(lambda: stream.positions().next_offset > 5)
         assert progress.Progress(stream).state.owner is None
+
+
+def test_lock_left_by_closed_client_of_this_process_is_taken_over():
+    with stratalog.Ingest.ephemeral() as log:
+        first, second = (progress.Progress(Stream(log, "progress")) for _ in range(2))
+        with pytest.raises(RetryError, match="outage"), first.lock(TIMEOUT):
+            with pytest.raises(RetryError, match="has not finished"), second.lock(0):
+                pass
+            first._stream.append_json = Mock(side_effect=RetryError("outage"))
+        with second.lock(0):
+            second.check_owner()
 
 
 def write_to_embedded_database(path, url):

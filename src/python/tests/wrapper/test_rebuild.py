@@ -5,6 +5,7 @@ from datetime import datetime
 
 import numpy as np
 import pytest
+import stratalog
 from chromadb import Schema, StringInvertedIndexConfig
 from chromadb.errors import ChromaError
 from stratalog.chroma import IncompleteHistoryError, RejectedError
@@ -67,6 +68,15 @@ def test_damaged_collection_does_not_block_others(had_history, tmp_path, log, fr
     else:
         with pytest.raises(IncompleteHistoryError, match="'bad'"):
             rebuild(fresh, log)
+
+
+@pytest.mark.parametrize("limit", [{"max_batch_bytes": 1 << 16}, {"max_batch_records": 2}])
+def test_existing_records_exceed_one_log_batch(limit, stock, fresh):
+    stock.create_collection("main").add(list("abcde"), np.eye(5), uris=["x" * 30_000] * 5)
+    with stratalog.Ingest.ephemeral(**limit) as log:
+        wrap(stock, log, history=True).close()
+        rebuild(fresh, log)
+    assert contents(fresh) == contents(stock)
 
 
 def test_configuration_is_restored(stock, server, log):

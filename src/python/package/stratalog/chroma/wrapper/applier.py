@@ -116,7 +116,7 @@ class Applier:
                 page: Any = collection.get(
                     limit=COPY_PAGE, offset=offset, include=["embeddings", "metadatas", "documents", "uris"]
                 )
-                last = copies.append(
+                records = [
                     OperationRecord(
                         id=f"{key}/{id}",
                         operation="add",
@@ -126,7 +126,8 @@ class Applier:
                         uri=page["uris"][index],
                     )
                     for index, id in enumerate(page["ids"])
-                )
+                ]
+                last = copies.append_in_parts(records)
                 self._progress.save()  # Tells waiting clients that the lock's owner is making progress.
             base = Base(position=self._progress.state.position, after=after, last=last)
             self._catalog.update(key, lambda entry: entry._replace(base=base))

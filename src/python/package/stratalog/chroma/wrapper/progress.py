@@ -26,6 +26,9 @@ TAKEOVER_GRACE_SECONDS = 1.0
 """How long a server gets to finish or abandon the last request of an applier that died."""
 PURGE_EVERY = 256
 
+_LOCKING: set[str] = set()
+"""The tokens of this process's clients that are in ``Progress.lock``."""
+
 
 class Owner(TypedDict):
     token: str
@@ -147,6 +150,7 @@ class Progress:
         with self._thread_lock:
             released = threading.Event()
             try:
+                _LOCKING.add(self._identity["token"])
                 self._acquire(timeout)
                 if not self._exclusive:
                     with suppress(RuntimeError):  # Python 3.12 cannot start threads in an exit handler.
@@ -154,8 +158,11 @@ class Progress:
                 yield
             finally:
                 released.set()
-                if self.refresh().owner == self._identity:
-                    self.save(owner=None)
+                try:
+                    if self.refresh().owner == self._identity:
+                        self.save(owner=None)
+                finally:
+                    _LOCKING.discard(self._identity["token"])
 
     def wait_unlocked(self, timeout: float) -> bool:
         """Return whether this client's threads left ``lock`` within ``timeout`` seconds."""
@@ -204,6 +211,9 @@ class Progress:
 
     def _is_gone(self, owner: Owner) -> bool:
         alive = not self._exclusive and is_alive(owner)
+        if alive and owner["pid"] == self._identity["pid"]:
+            # A client cannot release the lock if it is closed while the log is unreachable.
+            return owner["token"] not in _LOCKING
         if alive is not None:
             return not alive
         return self._takeover_after is not None and time.monotonic() - self._changed_at > self._takeover_after

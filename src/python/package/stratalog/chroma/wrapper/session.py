@@ -16,7 +16,7 @@ from uuid import UUID
 from chromadb import errors as chroma
 from chromadb.types import Collection as Model
 
-from ...errors import ClosedError, InvalidArgumentError, RetryError
+from ...errors import ClosedError, InvalidArgumentError, OffsetConflictError, RetryError
 from ...ingest import Ingest
 from ...records import OperationRecord
 from .applier import Applier
@@ -39,6 +39,7 @@ class Session:
 
     def __init__(self, log: Ingest, database: Database, options: Options) -> None:
         self.database = database
+        self._draining = False
         self._options = options
         self._streams = streams = Streams.of(log, database.tenant, database.name)
         self._catalog = Catalog(streams)
@@ -75,7 +76,7 @@ class Session:
         applied = self._progress.refresh().offset
         return self._streams.writes.positions().next_offset - 1 - applied
 
-    def write(self, id: UUID, records: list[OperationRecord]) -> None:
+    def write(self, id: UUID, records: list[OperationRecord], next_offset: int | None = None) -> None:
         """Append validated records. A record without an ID is a delete by filter."""
         key = self._binding.key(id)
         if self._options.shared:
@@ -92,26 +93,36 @@ class Session:
             self._check_dimension(key, len(embedding))
         for record in records:
             record["id"] = "/".join((key, record["id"])) if "id" in record else key
-        seq_id = self._streams.writes.append(records)
+        if self._draining:
+            raise ClosedError("the client was closed, so this write was not stored")
+        seq_id = self._streams.writes.append(records, next_offset)
+        if self._draining:
+            # `drain` may have missed the write, and Chroma must have every acknowledged one after `close`.
+            raise ClosedError("the client was closed during this write, which the next wrap applies")
         with self._lock:
             self._newest = self._last_write[key] = max(self._newest, seq_id)
 
     def delete(self, id: UUID, ids: list[str] | None, limit: int | None, **filters: Any) -> int | None:
         """Delete records and return their number, or ``None`` if the filter will be evaluated later."""
-        if any(filters.values()):
+        if not any(filters.values()):
+            return self._delete_ids(id, ids or [])
+        _, newest, next_offset = self._streams.writes.positions()
+        try:
+            self.before_read(id, wait=False)
+            self.wait_for(newest, retry=limit is not None)
+            matches = self.database.collection(str(id)).get(ids, limit=limit, include=[], **filters)["ids"]
+        except Exception as error:
             # A filter with a limit cannot be deferred, because a replay would delete more records.
-            try:
-                self.before_read(id, wait=True, retry=limit is not None)
-                ids = self.database.collection(str(id)).get(ids, limit=limit, include=[], **filters)["ids"]
-            except Exception as error:
-                if limit is not None or (self._can_read() and is_rejection(error)):
-                    raise
-                self.write(id, [{"operation": "delete", "document": json.dumps({"ids": ids, **filters})}])
-                return None
-        records = to_records(self.database, "delete", ids or [])
-        for start in range(0, len(records), MAX_DELETE_BATCH):
-            self.write(id, records[start : start + MAX_DELETE_BATCH])
-        return len(records)
+            if limit is not None or (self._can_read() and is_rejection(error)):
+                raise
+            self._delete_later(id, ids, filters)
+            return None
+        try:
+            return self._delete_ids(id, matches, next_offset)
+        except OffsetConflictError:
+            # A concurrent write may have changed a match so that the filter no longer selects it.
+            self._delete_later(id, ids if limit is None else matches, filters)
+            return len(matches)
 
     def before_read(self, id: UUID, wait: bool, retry: bool = True) -> None:
         """If ``wait`` is set, wait for the collection's acknowledged writes, including other clients'.
@@ -204,6 +215,7 @@ class Session:
 
     def drain(self, timeout: float | None) -> None:
         """Apply the backlog before closing. A client that only writes leaves that to the applier."""
+        self._draining = True
         if self._applier:
             self.wait_for(self.newest(), timeout)
             self._applier.repair()
@@ -253,6 +265,16 @@ class Session:
 
     def _can_read(self) -> bool:
         return self._options.apply or self.database.remote
+
+    def _delete_ids(self, id: UUID, ids: list[str], next_offset: int | None = None) -> int:
+        records = to_records(self.database, "delete", ids)
+        for start in range(0, len(records), MAX_DELETE_BATCH):
+            offset = None if next_offset is None else next_offset + start
+            self.write(id, records[start : start + MAX_DELETE_BATCH], offset)
+        return len(records)
+
+    def _delete_later(self, id: UUID, ids: list[str] | None, filters: dict[str, Any]) -> None:
+        self.write(id, [{"operation": "delete", "document": json.dumps({"ids": ids, **filters})}])
 
     def _check_dimension(self, key: str, found: int) -> None:
         if self._catalog.entries[key].dimension is None:

@@ -6,12 +6,20 @@ import json
 import logging
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, NamedTuple
 
 from ..._native import LogRecord, Records, check_path
-from ...errors import CursorDirectionError, Error, InvalidArgumentError, PurgedError, RetryError
+from ...errors import (
+    BatchSizeError,
+    CursorDirectionError,
+    Error,
+    InvalidArgumentError,
+    LimitError,
+    PurgedError,
+    RetryError,
+)
 from ...ingest import Ingest
 from ...records import OperationRecord
 
@@ -72,14 +80,23 @@ class Stream:
     def positions(self) -> Positions:
         return Positions(*self.log._store.positions(self.name))
 
-    def append(self, records: Iterable[OperationRecord]) -> int:
-        """Append a non-empty batch and return its last SeqId."""
-        return self.log.submit(self.name, records)[-1]
+    def append(self, records: Iterable[OperationRecord], next_offset: int | None = None) -> int:
+        """Append a non-empty batch and return its last SeqId. See ``Ingest.submit`` for ``next_offset``."""
+        return self.log.submit(self.name, records, next_offset=next_offset)[-1]
+
+    def append_in_parts(self, records: Sequence[OperationRecord]) -> int:
+        """Like ``append``, but use several batches if the records exceed the log's limits for one."""
+        try:
+            return self.append(records)
+        except (BatchSizeError, LimitError):
+            if not (half := len(records) // 2):
+                raise
+        self.append_in_parts(records[:half])
+        return self.append_in_parts(records[half:])
 
     def append_json(self, value: Mapping[str, Any], next_offset: int) -> int:
         """Append ``value`` and return its SeqId. Raises ``OffsetConflictError`` if the stream has grown."""
-        record = OperationRecord(id=MARKER, document=json.dumps(value))
-        return self.log.submit(self.name, [record], next_offset=next_offset)[0]
+        return self.append([OperationRecord(id=MARKER, document=json.dumps(value))], next_offset)
 
     def batches(self, after: int, last: int) -> Iterator[Records]:
         """Yield all records after SeqId ``after``, through the record ``last``, or raise."""
