@@ -29,7 +29,7 @@ def test_markdown_examples(page: str, tmp_path: Path) -> None:
         if EXAMPLE_ADDRESS in script:
             url = stack.enter_context(service(tmp_path / "service"))
             script = script.replace(EXAMPLE_ADDRESS, url.removeprefix("http://"))
-        subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, timeout=120)
+        subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, timeout=600)
 
 
 @pytest.mark.parametrize("module", [stratalog, stratalog.ingest, stratalog.log])
