@@ -351,13 +351,13 @@ impl Backend for RemoteBackend {
             max_collection_bytes: retention.max_stream_bytes,
             max_log_bytes: retention.max_log_bytes,
         };
-        Ok(call!(self.rpc, Idempotent, apply_retention(request))?.purged_records)
+        Ok(call!(self.rpc, NonIdempotent, apply_retention(request))?.purged_records)
     }
 
     fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
         let CompactOptions { min_garbage_ratio, min_garbage_bytes, remove_quarantined, .. } = *options;
         let request = v1::CompactRequest { min_garbage_ratio, min_garbage_bytes, remove_quarantined };
-        call!(self.rpc, Idempotent, compact(request)).map(Into::into)
+        call!(self.rpc, NonIdempotent, compact(request)).map(Into::into)
     }
 
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {

@@ -42,7 +42,8 @@ pub(crate) enum Effect {
     ReadOnly,
     /// Can safely be executed twice.
     Idempotent,
-    /// Could undo later writes if executed twice, so the service deduplicates it by request ID.
+    /// Could undo later writes or report a different result if executed twice, so the service deduplicates it
+    /// by request ID.
     NonIdempotent,
 }
 

@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::ingest::Producer as _;
+use stratalog::ingest::{Cancellation, Producer as _};
 use stratalog::{CompactOptions, LogOffset, ProducerId, Retention, SeqId, StreamId};
 use stratalog_proto::MAX_LISTED_COLLECTIONS;
 use tokio::sync::mpsc;
@@ -280,13 +280,15 @@ impl ingest_server::Ingest for IngestService {
         &self,
         request: Request<ApplyRetentionRequest>,
     ) -> Reply<ApplyRetentionResponse> {
-        self.handle(request, |state, request| {
+        self.handle_once(request, |state, request| {
             let retention = Retention::new()
                 .max_age(request.max_age_micros.map(Duration::from_micros))
                 .max_stream_bytes(request.max_collection_bytes)
                 .max_log_bytes(request.max_log_bytes);
             let id = parse_optional_collection(&request.collection)?;
-            let purged_records = state.ingest.apply_retention(&retention, id)?;
+            // Retention commits in steps. If a disconnect interrupted it, the retry would report too few records.
+            let purged_records =
+                Cancellation::default().scope(|| state.ingest.apply_retention(&retention, id))?;
             info!(collection = id.map(field::display), purged_records, "a client purged by age or size");
             Ok(ApplyRetentionResponse { purged_records })
         })
@@ -294,7 +296,7 @@ impl ingest_server::Ingest for IngestService {
     }
 
     async fn compact(&self, request: Request<CompactRequest>) -> Reply<CompactResponse> {
-        self.handle(request, |state, request| {
+        self.handle_once(request, |state, request| {
             let options = CompactOptions::new()
                 .min_garbage_ratio(request.min_garbage_ratio)
                 .min_garbage_bytes(request.min_garbage_bytes)

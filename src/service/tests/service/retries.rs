@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use stratalog::ingest::{Error, OperationRecord, Producer as _, SubmitOptions};
-use stratalog::{Error as LogError, ErrorKind, LogOffset, Options, ProducerId, StreamId};
+use stratalog::{Error as LogError, ErrorKind, LogOffset, Options, ProducerId, Retention, StreamId};
 use stratalog_client::ClientOptions;
 use stratalog_proto::idempotency::RequestId;
 use stratalog_service::v1::{DeleteRequest, SubmitRequest};
@@ -91,6 +91,22 @@ async fn delete_is_not_repeated_on_another_replica() {
     for service in services {
         service.shutdown().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retried_retention_reports_every_purged_record() {
+    let service = TestServer::start().await;
+    let client = connect(proxy::flaky(service.address, 7).await);
+    let retention = Retention::new().max_age(Duration::from_millis(1));
+    for _ in 0..40 {
+        for id in 1..=2 {
+            service.ingest.submit_embedding(StreamId::from_u128(id), &OperationRecord::delete("a")).unwrap();
+        }
+        tokio::time::sleep(Duration::from_millis(3)).await;
+        assert_eq!(client.apply_retention(&retention, None).unwrap(), 2);
+    }
+    client.close().unwrap();
+    service.shutdown().await;
 }
 
 /// The log remembers only a producer's latest batch, so retries of earlier batches have an unknown outcome.
