@@ -111,6 +111,7 @@ fn main() -> Result<()> {
 
 fn run(args: &Args) -> Result<()> {
     let mut workloads = Workload::standard(&[4, 16, 64]);
+    workloads.extend([25, 50].map(|load_percent| Workload::OpenLoop { load_percent }));
     workloads.push(Workload::Recovery(crash::run_child));
     for prefix in &args.only {
         let is_known = workloads.iter().any(|workload| workload.to_string().starts_with(prefix));

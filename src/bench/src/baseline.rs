@@ -25,7 +25,7 @@ const ZERO_FILL_BYTES: usize = 1 << 20;
 /// Overwrites a zero-filled file, which is the best case for the file system.
 pub const OVERWRITE: EngineInfo = baseline(
     "baseline",
-    |workload| !matches!(workload, Workload::Open | Workload::Recovery(_)),
+    |workload| !matches!(workload, Workload::OpenLoop { .. } | Workload::Open | Workload::Recovery(_)),
     |dir, config| open(dir, config, true),
 );
 

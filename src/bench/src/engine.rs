@@ -27,9 +27,9 @@ pub struct EngineInfo {
 pub type OpenFn = fn(&Path, Config) -> Result<Box<dyn Engine>>;
 
 impl EngineInfo {
-    /// Describes an engine that needs 8 MiB of warm-up and supports all blocking workloads.
+    /// Describes an engine that needs 8 MiB of warm-up and supports all blocking, closed-loop workloads.
     pub const fn new(name: &'static str, open: OpenFn) -> Self {
-        let supports = |workload| !matches!(workload, Workload::Pipelined);
+        let supports = |workload| !matches!(workload, Workload::Pipelined | Workload::OpenLoop { .. });
         Self { name, is_baseline: false, warm_up_bytes: 8 << 20, supports, open }
     }
 }
@@ -45,7 +45,7 @@ pub struct Config {
     pub producers: usize,
     /// Upper bound on the payload bytes that will be appended.
     pub capacity_bytes: u64,
-    /// Whether every record must stay readable, which rules out recycling files.
+    /// Whether the engine is filled for a read, open or recovery workload.
     pub retain_all: bool,
 }
 

@@ -9,7 +9,7 @@ use crate::Workload;
 use crate::engine::{Config, Engine, EngineInfo, IoStats, Lookup, Producer, Visitor};
 
 /// Amount of recent data that [`RECYCLING`] retains when it purges.
-const RETAINED_BYTES: u64 = 128 << 20;
+const RETAINED_BYTES: u64 = 64 << 20;
 
 /// A log with default options.
 pub const STRATALOG: EngineInfo = EngineInfo {
@@ -21,11 +21,19 @@ pub const STRATALOG: EngineInfo = EngineInfo {
 
 /// A log that purges old records and reuses their segment files, as it would behind a consumer.
 pub const RECYCLING: EngineInfo = EngineInfo {
-    warm_up_bytes: 4 * RETAINED_BYTES,
-    // Slower workloads fill too few segments for recycling to matter.
-    supports: |workload| matches!(workload, Workload::Durable { producers: 16.. } | Workload::DurableBatches),
+    // The first recycled file becomes the active segment after about 280 MiB.
+    warm_up_bytes: 5 * RETAINED_BYTES,
+    supports: supports_recycling,
     ..EngineInfo::new("stratalog-recycling", |dir, config| open(dir, config, true))
 };
+
+/// Returns whether `workload` fills enough files for recycling to matter.
+pub fn supports_recycling(workload: Workload) -> bool {
+    matches!(
+        workload,
+        Workload::Durable { producers: 64.. } | Workload::DurableBatches | Workload::OpenLoop { .. }
+    )
+}
 
 /// Returns the ID of the stream with the given zero-based index.
 pub fn stream(index: u64) -> StreamId {

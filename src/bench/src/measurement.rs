@@ -16,6 +16,9 @@ use crate::engine::{Engine, IoStats};
 use crate::workload::MAX_IN_FLIGHT;
 use crate::{Dataset, Metric, log};
 
+/// A paced loop spins for this long before each operation, because a sleep can overshoot.
+const SPIN_TIME: Duration = Duration::from_micros(150);
+
 /// The result of a timed loop.
 pub(crate) struct Measurement {
     start: Instant,
@@ -54,12 +57,15 @@ impl Measurement {
         self
     }
 
+    /// Returns the number of records or opens per second.
+    pub(crate) fn rate(&self) -> f64 {
+        self.count as f64 / self.elapsed.as_secs_f64()
+    }
+
     pub(crate) fn metrics(&self) -> Vec<(Metric, f64)> {
         let cores = thread::available_parallelism().map_or(1, usize::from);
-        let mut metrics = vec![
-            (Metric::Rate, self.count as f64 / self.elapsed.as_secs_f64()),
-            (Metric::CpuFraction, self.busy_cores / cores as f64),
-        ];
+        let mut metrics =
+            vec![(Metric::Rate, self.rate()), (Metric::CpuFraction, self.busy_cores / cores as f64)];
         if !self.latency_nanos.is_empty() {
             let micros = |quantile| self.latency_nanos.value_at_quantile(quantile) as f64 / 1e3;
             metrics.extend(Metric::LATENCIES.map(|(metric, _, quantile)| (metric, micros(quantile))));
@@ -91,6 +97,13 @@ fn cpu_seconds() -> f64 {
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }
 
+fn wait_until(time: Instant) {
+    thread::sleep(time.saturating_duration_since(Instant::now() + SPIN_TIME));
+    while Instant::now() < time {
+        std::hint::spin_loop();
+    }
+}
+
 /// Repeats an operation, at least once, until a time limit or a record limit is reached.
 #[derive(Clone, Copy)]
 pub(crate) struct TimedLoop<'a> {
@@ -98,6 +111,8 @@ pub(crate) struct TimedLoop<'a> {
     pub(crate) duration: Duration,
     pub(crate) max_records: usize,
     pub(crate) sampling_interval: usize,
+    /// The time between the scheduled starts of operations. `None` runs them back to back.
+    pub(crate) period: Option<Duration>,
     pub(crate) is_cancelled: &'a (dyn Fn() -> bool + Sync),
 }
 
@@ -110,9 +125,14 @@ impl TimedLoop<'_> {
     /// Runs `operation`, which handles `records` records per call.
     fn run(&self, records: usize, mut operation: impl FnMut() -> Result<()>) -> Result<Measurement> {
         let mut measurement = Measurement::start()?;
+        let mut scheduled = measurement.start;
         loop {
             (1..self.sampling_interval).try_for_each(|_| operation())?;
-            let start = Instant::now();
+            let start = self.period.map_or_else(Instant::now, |period| {
+                scheduled += period;
+                wait_until(scheduled);
+                scheduled
+            });
             operation()?;
             let end = Instant::now();
             measurement.record_latency(end - start)?;
@@ -236,5 +256,29 @@ impl TimedLoop<'_> {
                 return Ok(Measurement { elapsed, ..measurement.finish() });
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paced_latency_includes_the_delay_caused_by_earlier_operations() {
+        let timed_loop = TimedLoop {
+            data: &Dataset::new(1),
+            duration: Duration::MAX,
+            max_records: 3,
+            sampling_interval: 1,
+            period: Some(Duration::from_millis(1)),
+            is_cancelled: &|| false,
+        };
+        let mut stall = Duration::from_millis(20);
+        let operation = || {
+            thread::sleep(std::mem::take(&mut stall));
+            Ok(())
+        };
+        let fastest = timed_loop.run(1, operation).unwrap().latency_nanos.min();
+        assert!(Duration::from_nanos(fastest) > Duration::from_millis(17));
     }
 }

@@ -19,8 +19,8 @@ const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:60rem;mar
 
 // Chart dimensions in pixels.
 const PANEL_WIDTH: u32 = 450;
-const LABEL_WIDTH: i32 = 140;
-const MAX_BAR_WIDTH: f64 = 220.0;
+const LABEL_WIDTH: i32 = 160;
+const MAX_BAR_WIDTH: f64 = 200.0;
 const ROW_HEIGHT: i32 = 20;
 
 pub(crate) fn text(report: &Report, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use tempfile::TempDir;
 
 use crate::engine::{Config, Engine, EngineInfo};
+use crate::log::STRATALOG;
 use crate::measurement::{Measurement, TimedLoop};
 use crate::workload::BATCH_RECORDS;
 use crate::{CrashFn, Dataset, Sample, Workload};
@@ -63,9 +64,12 @@ impl Runner<'_> {
     pub fn run(&self, workload: Workload, engines: &[EngineInfo]) -> Result<Vec<Sample>> {
         let deadline = Instant::now() + self.settings.workload_time;
         let context = |name| format!("failed to run {workload} on {name} in {}", self.dir.display());
+        let period = self.period(workload).with_context(|| context(STRATALOG.name))?;
+        let timed_loop = TimedLoop { period, ..self.timed_loop(workload) };
         let mut benchmarks = Vec::new();
         for info in engines.iter().filter(|info| (info.supports)(workload)) {
-            benchmarks.push((info.name, self.prepare(workload, info).with_context(|| context(info.name))?));
+            let benchmark = self.prepare(workload, info, timed_loop).with_context(|| context(info.name))?;
+            benchmarks.push((info.name, benchmark));
         }
         if benchmarks.is_empty() {
             return Ok(Vec::new());
@@ -96,8 +100,21 @@ impl Runner<'_> {
         Ok(samples)
     }
 
-    fn prepare<'a>(&'a self, workload: Workload, info: &'a EngineInfo) -> Result<Benchmark<'a>> {
-        let timed_loop = self.timed_loop(workload);
+    /// Returns the time between the batches of an open-loop workload. All engines get the same schedule.
+    fn period(&self, workload: Workload) -> Result<Option<Duration>> {
+        let Workload::OpenLoop { load_percent } = workload else { return Ok(None) };
+        let saturated = Workload::DurableBatches;
+        let capacity = self.measure_appends(saturated, &STRATALOG, self.timed_loop(saturated), false)?.rate();
+        let rate = capacity * f64::from(load_percent) / 100.0;
+        Ok(Some(Duration::try_from_secs_f64(BATCH_RECORDS as f64 / rate)?))
+    }
+
+    fn prepare<'a>(
+        &'a self,
+        workload: Workload,
+        info: &'a EngineInfo,
+        timed_loop: TimedLoop<'a>,
+    ) -> Result<Benchmark<'a>> {
         let records = self.records_in(self.settings.read_bytes);
         Ok(match workload {
             Workload::SequentialRead => {
@@ -121,22 +138,28 @@ impl Runner<'_> {
                 Box::new(move |_| timed_loop.open(&|| (info.open)(dir.path(), self.read_config())))
             }
             Workload::Recovery(crash) => Box::new(move |_| self.measure_recovery(info, crash)),
-            _ => Box::new(move |round| self.measure_appends(workload, info, round == 0)),
+            _ => Box::new(move |round| self.measure_appends(workload, info, timed_loop, round == 0)),
         })
     }
 
     /// Measures appends to a new, warmed-up engine, and optionally verifies the stored records.
-    fn measure_appends(&self, workload: Workload, info: &EngineInfo, verify: bool) -> Result<Measurement> {
+    fn measure_appends(
+        &self,
+        workload: Workload,
+        info: &EngineInfo,
+        timed_loop: TimedLoop<'_>,
+        verify: bool,
+    ) -> Result<Measurement> {
         let Settings { append_bytes, warm_up_time, measurement_time, .. } = self.settings;
         let (durable, producers, batch) =
             (workload.is_durable(), workload.producers(), workload.batch_records());
         let record_bytes = self.data.record_bytes;
-        let timed_loop =
-            TimedLoop { max_records: self.records_in(append_bytes), ..self.timed_loop(workload) };
+        let timed_loop = TimedLoop { max_records: self.records_in(append_bytes), ..timed_loop };
         let warm_up = TimedLoop {
             duration: warm_up_time,
             max_records: self.records_in(info.warm_up_bytes.min(append_bytes)),
             sampling_interval: 1,
+            period: None,
             ..timed_loop
         };
         let warm_up_batch = batch.min(BATCH_RECORDS).max(self.records_in(WARM_UP_BATCH_BYTES as u64));
@@ -211,6 +234,7 @@ impl Runner<'_> {
             duration: self.settings.measurement_time,
             max_records: usize::MAX,
             sampling_interval: workload.sampling_interval(),
+            period: None,
             is_cancelled: self.is_cancelled,
         }
     }

@@ -23,6 +23,12 @@ pub enum Workload {
     },
     /// One producer appends batches of 100 records and waits for each to be synced.
     DurableBatches,
+    /// One producer appends durable batches of 100 records on a fixed schedule. Latency is measured from the
+    /// scheduled time, so it includes any delay caused by earlier batches.
+    OpenLoop {
+        /// The offered rate, as a percentage of stratalog's rate in [`DurableBatches`](Self::DurableBatches).
+        load_percent: u32,
+    },
     /// One producer keeps 256 durable appends in flight. Baselines write them as one batch.
     Pipelined,
     /// One producer appends one record at a time without syncing.
@@ -40,7 +46,7 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// Returns all workloads except recovery. Durable appends run with one producer and with each count in
+    /// Returns all workloads except recovery and open-loop appends. Durable appends run with one producer and with each count in
     /// `producers`.
     pub fn standard(producers: &[usize]) -> Vec<Self> {
         let counts: std::collections::BTreeSet<_> = producers.iter().copied().chain([1]).collect();
@@ -52,7 +58,7 @@ impl Workload {
 
     /// Returns whether this workload measures synced appends.
     pub fn is_durable(self) -> bool {
-        matches!(self, Self::Durable { .. } | Self::DurableBatches | Self::Pipelined)
+        matches!(self, Self::Durable { .. } | Self::DurableBatches | Self::OpenLoop { .. } | Self::Pipelined)
     }
 
     /// Returns whether this workload measures unsynced appends.
@@ -70,7 +76,7 @@ impl Workload {
 
     pub(crate) fn batch_records(self) -> usize {
         match self {
-            Self::DurableBatches | Self::BufferedBatches => BATCH_RECORDS,
+            Self::DurableBatches | Self::OpenLoop { .. } | Self::BufferedBatches => BATCH_RECORDS,
             Self::Pipelined => MAX_IN_FLIGHT,
             _ => 1,
         }
@@ -89,6 +95,7 @@ impl fmt::Display for Workload {
             Self::Durable { producers: 1 } => "durable-1-producer",
             Self::Durable { producers } => return write!(f, "durable-{producers}-producers"),
             Self::DurableBatches => "durable-batches",
+            Self::OpenLoop { load_percent } => return write!(f, "open-loop-{load_percent}-percent"),
             Self::Pipelined => "durable-pipelined",
             Self::Buffered => "buffered",
             Self::BufferedBatches => "buffered-batches",

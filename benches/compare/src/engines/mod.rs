@@ -18,7 +18,6 @@ use stratalog_bench::{Workload, baseline, log};
 /// All engines in report order.
 pub(crate) const ALL: &[EngineInfo] = &[
     log::STRATALOG,
-    log::RECYCLING,
     okaywal::INFO,
     raft_engine::INFO,
     open_wal::INFO,
@@ -27,6 +26,9 @@ pub(crate) const ALL: &[EngineInfo] = &[
     sqlite::INFO,
     #[cfg(rocksdb)]
     rocksdb::INFO,
+    log::RECYCLING,
+    okaywal::RECYCLING,
+    raft_engine::RECYCLING,
     baseline::OVERWRITE,
     baseline::NEW_BLOCKS,
     baseline::MEMORY,

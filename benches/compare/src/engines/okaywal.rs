@@ -1,6 +1,4 @@
 //! okaywal: one entry per append and one chunk per record.
-//!
-//! Append workloads discard the log every 60 MiB, which lets okaywal recycle its 64 MiB files.
 
 #![allow(unsafe_code)]
 
@@ -14,35 +12,44 @@ use okaywal::{
 };
 use parking_lot::Mutex;
 use stratalog_bench::engine::{Config, Engine, EngineInfo, Lookup, Producer, Visitor};
+use stratalog_bench::log::supports_recycling;
 
+/// Keeps every record. okaywal can only do that by never checkpointing, so it appends to one growing file.
 pub(super) const INFO: EngineInfo = EngineInfo {
+    supports: super::allows_blocking_sync,
+    ..EngineInfo::new("okaywal", |dir, config| open(dir, config, false))
+};
+
+/// Discards the log every 60 MiB and recycles its 64 MiB files, which is how okaywal is meant to be used.
+pub(super) const RECYCLING: EngineInfo = EngineInfo {
     // Enough to cycle through the files, so that the measurement runs on recycled ones.
     warm_up_bytes: 160 << 20,
-    supports: super::allows_blocking_sync,
-    ..EngineInfo::new("okaywal", open)
+    supports: supports_recycling,
+    ..EngineInfo::new("okaywal-recycling", |dir, config| open(dir, config, true))
 };
 
 struct OkayWal {
     /// `None` while a scan reopens the log.
     wal: Option<WriteAheadLog>,
     dir: PathBuf,
-    retain_all: bool,
-    /// The position of every record, if `retain_all` is set.
-    positions: Mutex<Vec<LogPosition>>,
+    recycle: bool,
+    /// The position of every record, which only random reads need.
+    positions: Option<Mutex<Vec<LogPosition>>>,
 }
 
-fn open(dir: &Path, config: Config) -> Result<Box<dyn Engine>> {
-    let retain_all = config.retain_all;
-    let wal = Some(open_wal(dir, retain_all, Manager::default())?);
-    Ok(Box::new(OkayWal { wal, dir: dir.to_owned(), retain_all, positions: Mutex::default() }))
+fn open(dir: &Path, config: Config, recycle: bool) -> Result<Box<dyn Engine>> {
+    let wal = Some(open_wal(dir, recycle, Manager::default())?);
+    let positions = config.retain_all.then(Mutex::default);
+    Ok(Box::new(OkayWal { wal, dir: dir.to_owned(), recycle, positions }))
 }
 
-fn open_wal(dir: &Path, retain_all: bool, manager: Manager) -> io::Result<WriteAheadLog> {
-    Configuration::default_for(dir)
-        .preallocate_bytes(64 << 20)
-        .checkpoint_after_bytes(if retain_all { u64::MAX } else { 60 << 20 })
-        .buffer_bytes(1 << 20)
-        .open(manager)
+fn open_wal(dir: &Path, recycle: bool, manager: Manager) -> io::Result<WriteAheadLog> {
+    let configuration = Configuration::default_for(dir).buffer_bytes(1 << 20);
+    if recycle {
+        configuration.preallocate_bytes(64 << 20).checkpoint_after_bytes(60 << 20).open(manager)
+    } else {
+        configuration.checkpoint_after_bytes(u64::MAX).open(manager)
+    }
 }
 
 impl Engine for OkayWal {
@@ -52,8 +59,8 @@ impl Engine for OkayWal {
             let mut entry = wal.begin_entry()?;
             for record in records {
                 let chunk = entry.write_chunk(record)?;
-                if self.retain_all {
-                    self.positions.lock().push(chunk.position);
+                if let Some(positions) = &self.positions {
+                    positions.lock().push(chunk.position);
                 }
             }
             entry.commit()?;
@@ -69,7 +76,7 @@ impl Engine for OkayWal {
         let visit: *mut (dyn FnMut(&[u8]) + 'static) = unsafe { std::mem::transmute(visit) };
         let visitor = Arc::new(Mutex::new(Some(VisitorPtr(visit))));
         let manager = Manager { visitor: Arc::clone(&visitor), buffer: Vec::new() };
-        let result = open_wal(&self.dir, self.retain_all, manager);
+        let result = open_wal(&self.dir, self.recycle, manager);
         *visitor.lock() = None;
         self.wal = Some(result?);
         Ok(())
@@ -77,7 +84,7 @@ impl Engine for OkayWal {
 
     fn lookup(&self) -> Result<Lookup<'_>> {
         let wal = self.wal.as_ref().context("the log is closed")?;
-        let positions = self.positions.lock();
+        let positions = self.positions.as_ref().context("record positions were not tracked")?.lock();
         let mut buffer = Vec::new();
         Ok(Box::new(move |index, visit| {
             let mut chunk = wal.read_at(*positions.get(index as usize).context("record not found")?)?;
@@ -90,7 +97,7 @@ impl Engine for OkayWal {
     }
 
     fn discards_records(&self) -> bool {
-        !self.retain_all
+        self.recycle
     }
 
     fn close(self: Box<Self>) -> Result<()> {

@@ -1,15 +1,25 @@
 //! raft-engine: one Raft group per producer and one log batch per append.
-//!
-//! Append workloads prefill up to 1 GiB of 64 MiB files for recycling.
 
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use protobuf::descriptor::UninterpretedOption;
 use raft_engine::{LogBatch, MessageExt, ReadableSize};
+use stratalog_bench::Workload;
 use stratalog_bench::engine::{Config, Engine, EngineInfo, Lookup, Producer, Visitor};
+use stratalog_bench::log::supports_recycling;
 
-pub(super) const INFO: EngineInfo = EngineInfo::new("raft-engine", open);
+/// Keeps every record, and therefore writes to new files.
+pub(super) const INFO: EngineInfo = EngineInfo {
+    supports: |workload| !matches!(workload, Workload::Pipelined),
+    ..EngineInfo::new("raft-engine", |dir, config| open(dir, config, false))
+};
+
+/// Overwrites files that were filled before the measurement, as it would after a purge.
+pub(super) const RECYCLING: EngineInfo = EngineInfo {
+    supports: supports_recycling,
+    ..EngineInfo::new("raft-engine-recycling", |dir, config| open(dir, config, true))
+};
 
 const ENTRIES_PER_FETCH: u64 = 1_000;
 
@@ -29,8 +39,7 @@ struct RaftEngine {
     sync: bool,
 }
 
-fn open(dir: &Path, config: Config) -> Result<Box<dyn Engine>> {
-    let prefill = !config.retain_all;
+fn open(dir: &Path, config: Config, prefill: bool) -> Result<Box<dyn Engine>> {
     let engine = raft_engine::Engine::open(raft_engine::Config {
         dir: dir.to_str().context("the directory name is not valid UTF-8")?.to_owned(),
         target_file_size: ReadableSize::mb(64),

@@ -7,8 +7,13 @@ use anyhow::{Context, Result};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 use stratalog_bench::engine::{Config, Engine, EngineInfo, Lookup, Producer, Visitor};
 
-pub(super) const INFO: EngineInfo =
-    EngineInfo { supports: super::allows_blocking_sync, ..EngineInfo::new("redb", open) };
+pub(super) const INFO: EngineInfo = EngineInfo {
+    supports: |workload| {
+        super::allows_blocking_sync(workload)
+            && !matches!(workload, stratalog_bench::Workload::OpenLoop { .. })
+    },
+    ..EngineInfo::new("redb", open)
+};
 
 const TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 
