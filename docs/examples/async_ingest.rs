@@ -1,70 +1,76 @@
-//! Submits and reads records from async code.
+//! Submits and consumes records with tokio. Needs the `async` feature.
 //!
-//! One task keeps hundreds of batches in flight, so that they share syncs. Another pulls committed records at
-//! its own pace. The futures do not depend on a runtime, so any executor works; this example uses `pollster`.
+//! One task keeps hundreds of batches in flight, so that they share syncs. Another reads the committed
+//! records as a `Stream` and stores its progress in a cursor. The same code works with an `Ingest` that is
+//! connected to the service or to PostgreSQL.
 //!
 //! ```sh
 //! cargo run --example async_ingest
 //! ```
 
 use std::error::Error;
-use std::thread;
+use std::time::Duration;
 
+use futures_util::TryStreamExt;
 use stratalog::ingest::{Ingest, LogRecord, OperationRecord, SubmitOptions};
-use stratalog::{PullOptions, SeqId, StreamId};
+use stratalog::{BatchStream, PullOptions, Start, StreamId};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
 const COLLECTION: StreamId = StreamId::from_u128(0xa51c);
-const BATCHES: u64 = 500;
-const BATCH_SIZE: u64 = 8;
+const CURSOR: &str = "indexer";
+const BATCHES: usize = 500;
+const BATCH_SIZE: usize = 8;
 
-fn main() -> Result<()> {
+#[tokio::main]
+async fn main() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let ingest = Ingest::open(directory.path())?;
+    let pull = ingest.pull(COLLECTION, PullOptions::new().start(Start::cursor(CURSOR)))?;
 
-    let reader_ingest = ingest.clone();
-    let reader = thread::spawn(move || pollster::block_on(read(&reader_ingest)));
-    let before = ingest.log().ok_or("not a local log")?.stats().commits;
-    pollster::block_on(submit(&ingest))?;
-    let (records, bytes) = reader.join().map_err(|_| "the reader panicked")??;
+    let consumer = tokio::spawn(consume(ingest.clone(), pull.into_stream()));
+    produce(&ingest).await?;
+    consumer.await??;
 
-    let after = ingest.log().ok_or("not a local log")?.stats().commits;
-    println!("{BATCHES} batches of {BATCH_SIZE} submitted in {} syncs", after.syncs - before.syncs);
-    println!("{records} records read, {bytes} bytes of embeddings");
+    assert_eq!(ingest.backlog(COLLECTION, CURSOR)?, 0);
     Ok(ingest.close()?)
 }
 
-async fn submit(ingest: &Ingest) -> Result<()> {
-    let options = SubmitOptions::new();
-    let mut pending = Vec::new();
+async fn produce(ingest: &Ingest) -> Result<()> {
+    // Without this option, `submit_async` would block the executor while the write queue is full.
+    let options = SubmitOptions::new().fail_if_full();
+    let mut in_flight = Vec::new();
     for n in 0..BATCHES {
         let batch: Vec<_> = (0..BATCH_SIZE)
             .map(|k| OperationRecord::upsert(format!("{n}/{k}")).embedding(vec![n as f32; 384]))
             .collect();
-        // Batches are queued in call order. `submit_async` blocks only while the queue is full.
-        pending.push(ingest.submit_async(COLLECTION, &batch, &options)?);
+        in_flight.push(ingest.submit_async(COLLECTION, &batch, &options)?);
     }
-    let mut expected = 1;
-    for submission in pending {
-        for seq_id in submission.await?.seq_ids() {
-            assert_eq!(seq_id, SeqId(expected), "SeqIds are assigned in call order");
-            expected += 1;
-        }
+    for pending in in_flight {
+        pending.await?;
     }
     Ok(())
 }
 
-async fn read(ingest: &Ingest) -> Result<(u64, usize)> {
-    let mut pull =
-        ingest.pull(COLLECTION, PullOptions::new().start(SeqId(0)).end(SeqId(BATCHES * BATCH_SIZE)))?;
+async fn consume(ingest: Ingest, mut batches: BatchStream) -> Result<()> {
+    let mut progress = tokio::time::interval(Duration::from_secs(1));
     let (mut records, mut bytes) = (0, 0);
-    while !pull.is_finished() {
-        for record in pull.next_batch_async().await? {
+    while records < BATCHES * BATCH_SIZE {
+        // If the timer fires first, `try_next` is cancelled, which loses no records.
+        let batch = tokio::select! {
+            batch = batches.try_next() => batch?.ok_or("the stream ended early")?,
+            _ = progress.tick() => {
+                println!("{records} records so far");
+                continue;
+            }
+        };
+        for record in batch {
             let decoded = LogRecord::decode(record)?;
             records += 1;
             bytes += decoded.record.embedding().map_or(0, |embedding| embedding.as_bytes().len());
         }
+        ingest.advance_cursor_async(COLLECTION, CURSOR, batches.seq_id()).await?;
     }
-    Ok((records, bytes))
+    println!("consumed {records} records with {bytes} bytes of embeddings");
+    Ok(())
 }

@@ -61,6 +61,58 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
+//! # Async code
+//!
+//! [`Log::submit`] returns a future for an append. The `async` feature adds `BatchStream`, a subscription
+//! that implements `Stream`, and `Log::advance_cursor_async`. All of them work with any executor.
+//!
+//! ```toml
+//! [dependencies]
+//! stratalog = { version = "0.1", features = ["async"] }
+//! futures-util = "0.3"
+//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! ```
+//!
+//! ```
+//! # #[cfg(not(feature = "async"))] fn main() {}
+//! # #[cfg(feature = "async")]
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     use futures_util::TryStreamExt;
+//!     use stratalog::{Batch, Hub, HubOptions, Log, PullOptions, Start, StreamId};
+//!
+//! #   let dir = tempfile::tempdir()?;
+//!     let log = Log::open(dir.path())?;
+//!     let hub = Hub::new(log.clone(), HubOptions::new())?;
+//!     let orders = StreamId::named("orders");
+//!     let options = PullOptions::new().start(Start::cursor("billing"));
+//!     let mut batches = hub.pull(orders, options)?.into_stream();
+//!
+//!     log.submit(orders, &Batch::one(b"created"))?.await?;
+//!
+//!     while let Some(batch) = batches.try_next().await? {
+//!         for record in &batch {
+//!             println!("{:?}", record.payload);
+//!         }
+//!         log.advance_cursor_async(orders, "billing", batches.seq_id()).await?;
+//! #       break;
+//!     }
+//!     Ok(log.close()?)
+//! }
+//! ```
+//!
+//! Other methods block, including those that open and close a log or create a consumer. Call them during
+//! startup and shutdown, or through a function such as tokio's `spawn_blocking`.
+//!
+//! # Cargo features
+//!
+//! No feature is enabled by default.
+//!
+//! * `async`: streams and non-blocking cursor updates, as shown above.
+//! * `metrics` and `tracing`: report to the crates of the same names. See [`telemetry`].
+//! * `json`: converts between operation records and JSON Lines.
+//! * `test-util`: a simulated disk for crash tests.
+//!
 //! # Next steps
 //!
 //! * [`Hub`] delivers new records to subscribers.
@@ -91,6 +143,8 @@ pub mod telemetry;
 
 pub use batch::Batch;
 pub use error::{Corruption, Error, ErrorKind, Resource, Result};
+#[cfg(feature = "async")]
+pub use hub::BatchStream;
 pub use hub::{
     ConsumeError, Delivery, Hub, HubOptions, PermanentError, Pull, PullOptions, Start, SubscribeOptions,
     SubscriptionId, SubscriptionState, SubscriptionStatus,

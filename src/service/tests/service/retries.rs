@@ -1,11 +1,15 @@
 //! The client's retries and errors when requests or responses are lost.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::{FutureExt as _, StreamExt as _};
 use stratalog::ingest::{Error, OperationRecord, Producer as _, SubmitOptions};
-use stratalog::{Error as LogError, ErrorKind, LogOffset, Options, ProducerId, Retention, StreamId};
+use stratalog::{
+    Error as LogError, ErrorKind, LogOffset, Options, ProducerId, PullOptions, Retention, SeqId, StreamId,
+};
 use stratalog_client::ClientOptions;
 use stratalog_proto::idempotency::RequestId;
 use stratalog_service::v1::{DeleteRequest, SubmitRequest};
@@ -186,5 +190,29 @@ async fn clients_use_few_producers_and_are_served_when_the_table_is_full() {
     assert!(service.ingest.log().unwrap().stats().producers <= 1 + 2 * 64);
     assert_eq!(explicit(1).unwrap(), original);
     assert_eq!(service.ingest.log_offsets(COLLECTION).unwrap().end, last.next());
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn async_consumer_does_not_block_during_an_outage() {
+    let log = TestLog::new();
+    let service = TestServer::with_log(&log, |_| ()).await;
+    let upstream = Arc::new(parking_lot::Mutex::new(Some(service.address)));
+    let client = connect(proxy::switchable(Arc::clone(&upstream)).await);
+    let seq_id = client.submit_embedding(COLLECTION, &OperationRecord::delete("a")).unwrap();
+    let mut batches = client.pull(COLLECTION, PullOptions::new().start(SeqId(0))).unwrap().into_stream();
+    *upstream.lock() = None;
+    service.shutdown().await;
+
+    // A blocking call would not return before the client's deadline, and would then fail.
+    let mut advance = pin!(client.advance_cursor_async(COLLECTION, "c", seq_id));
+    assert!(advance.as_mut().now_or_never().is_none());
+    assert!(batches.next().now_or_never().is_none());
+
+    let service = TestServer::with_log(&log, |_| ()).await;
+    *upstream.lock() = Some(service.address);
+    assert_eq!(batches.next().await.unwrap().unwrap()[0].seq_id, seq_id);
+    assert_eq!(advance.await.unwrap().seq_id, seq_id);
+    client.close().unwrap();
     service.shutdown().await;
 }

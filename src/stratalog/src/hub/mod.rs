@@ -7,6 +7,8 @@
 //! queues them. A worker from [`threads`] then runs the [`delivery`] loop. For inline subscriptions, the
 //! appending thread runs that loop instead.
 
+#[cfg(feature = "async")]
+mod batch_stream;
 mod delivery;
 mod feed;
 mod options;
@@ -22,6 +24,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[cfg(feature = "async")]
+pub use batch_stream::BatchStream;
 pub(crate) use feed::{Feed, FeedReader};
 pub use options::{Delivery, HubOptions, PullOptions, Start, SubscribeOptions};
 pub use pull::Pull;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use super::lock_order;
@@ -89,10 +89,19 @@ impl Pull {
 
     /// Async version of [`next_batch`](Pull::next_batch), without a timeout. Works with any executor.
     ///
+    /// The future reads records on the thread that polls it, which blocks on a cold page cache or a remote
+    /// backend. To read on another thread, enable the `async` feature and use `into_stream`.
+    ///
     /// # Cancel safety
     /// Dropping the future before it completes loses no records.
     pub fn next_batch_async(&mut self) -> impl Future<Output = Result<Vec<Record>>> + Send + '_ {
         NextBatch { pull: self }
+    }
+
+    /// Converts this consumer into a [`Stream`](futures_core::Stream) of batches. Requires the `async` feature.
+    #[cfg(feature = "async")]
+    pub fn into_stream(self) -> super::BatchStream {
+        super::BatchStream::new(self)
     }
 
     /// Returns the SeqId of the last record returned, or the start position before the first batch.
@@ -105,6 +114,22 @@ impl Pull {
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.finished
+    }
+
+    /// Reads a batch without waiting for a commit. After `None`, use [`poll_commit`](Self::poll_commit) to wait.
+    pub(super) fn read_or_suspend(&mut self) -> Option<Result<Vec<Record>>> {
+        loop {
+            self.waker.reset();
+            let result = self.try_next_batch().transpose();
+            if result.is_some() || self.prepare_wait() {
+                return result;
+            }
+        }
+    }
+
+    /// Completes when there may be new records since the last read.
+    pub(super) fn poll_commit(&self, context: &Context<'_>) -> Poll<()> {
+        if self.waker.register(context.waker()) { Poll::Pending } else { Poll::Ready(()) }
     }
 
     /// Reads a batch without waiting. Returns `None` if caught up, or an empty batch at the end of the range.
@@ -172,17 +197,11 @@ impl Future for NextBatch<'_> {
     type Output = Result<Vec<Record>>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let pull = &mut *self.pull;
         loop {
-            pull.waker.reset();
-            match pull.try_next_batch() {
-                Ok(Some(batch)) => return Poll::Ready(Ok(batch)),
-                Err(error) => return Poll::Ready(Err(error)),
-                Ok(None) => {}
+            if let Some(result) = self.pull.read_or_suspend() {
+                return Poll::Ready(result);
             }
-            if pull.prepare_wait() && pull.waker.register(context.waker()) {
-                return Poll::Pending;
-            }
+            ready!(self.pull.poll_commit(context));
         }
     }
 }

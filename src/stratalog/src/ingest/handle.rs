@@ -444,6 +444,22 @@ impl Ingest {
         Ok(cursor)
     }
 
+    /// Like [`advance_cursor`](Self::advance_cursor), but does not block the executor. Requires the `async`
+    /// feature. Cancellation behaves as in [`Log::advance_cursor_async`].
+    ///
+    /// # Errors
+    /// Returns the same errors as [`advance_cursor`](Self::advance_cursor).
+    #[cfg(feature = "async")]
+    pub async fn advance_cursor_async(
+        &self,
+        collection: StreamId,
+        name: &str,
+        seq_id: SeqId,
+    ) -> Result<Cursor> {
+        let (ingest, name) = (self.clone(), name.to_owned());
+        blocking::unblock(move || ingest.advance_cursor(collection, &name, seq_id)).await
+    }
+
     /// Durably moves a cursor back.
     ///
     /// # Errors

@@ -649,6 +649,24 @@ impl Log {
         cursors::advance_cursor(self, stream, name, seq_id)
     }
 
+    /// Like [`advance_cursor`](Log::advance_cursor), but waits for the commit on a thread pool instead of
+    /// blocking the executor. Requires the `async` feature.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`advance_cursor`](Log::advance_cursor).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped after its first poll, the cursor may still advance, now or shortly afterwards.
+    /// It never moves back, so it is safe to advance it again. Await the future before you roll back or drop
+    /// the cursor, because a late advance would undo that change.
+    #[cfg(feature = "async")]
+    pub async fn advance_cursor_async(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
+        let (log, name) = (self.clone(), name.to_owned());
+        blocking::unblock(move || log.advance_cursor(stream, &name, seq_id)).await
+    }
+
     /// Moves a cursor back, so that its consumer receives the records after `seq_id` again.
     ///
     /// # Errors

@@ -1,5 +1,6 @@
 //! Tests for subscriptions and pull consumers.
 
+mod batch_stream;
 mod cursors;
 mod dead_letters;
 mod failures;

@@ -1,0 +1,94 @@
+//! A subscription that implements [`Stream`].
+
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures_core::future::BoxFuture;
+use futures_core::{FusedStream, Stream};
+
+use super::Pull;
+use crate::error::Result;
+use crate::ids::SeqId;
+use crate::log::Record;
+
+/// An asynchronous stream of record batches, created by [`Pull::into_stream`]. Requires the `async` feature.
+///
+/// It yields the existing records first and then new ones as they commit, in order. Batches are never empty.
+/// Reads run on the [`blocking`] crate's thread pool, so neither a slow disk nor a remote backend blocks the
+/// executor. The stream reads one batch at a time, only on demand, and uses no thread while it waits for a
+/// commit. See the [crate documentation](crate#async-code) for an example.
+///
+/// The stream ends after the [last record of its range](crate::PullOptions::end) or after yielding an error,
+/// so it never skips a record. It yields [`Error::Closed`](crate::Error::Closed) when its hub or log is closed,
+/// or when the last handle to the hub is dropped. To resume after an outage, create a new stream that starts
+/// at [`seq_id`](Self::seq_id).
+///
+/// # Cancel safety
+///
+/// Dropping a future such as `next()`, for example in `tokio::select!`, loses no records. A read in progress
+/// belongs to the stream, and the next call returns its batch.
+///
+/// Dropping the stream does not move any cursor. A read in progress finishes in the background and keeps the
+/// log open until then, so close the log explicitly before reopening it.
+#[must_use = "streams do nothing unless polled"]
+pub struct BatchStream {
+    /// `None` once the stream has ended.
+    next: Option<BoxFuture<'static, (Pull, Result<Vec<Record>>)>>,
+    position: SeqId,
+}
+
+impl BatchStream {
+    pub(super) fn new(pull: Pull) -> Self {
+        BatchStream { position: pull.seq_id(), next: Some(Box::pin(next_batch(pull))) }
+    }
+
+    /// Returns the SeqId of the last record yielded, or the start position before the first batch.
+    ///
+    /// After processing a batch, store this with [`Log::advance_cursor_async`](crate::Log::advance_cursor_async).
+    #[must_use]
+    pub fn seq_id(&self) -> SeqId {
+        self.position
+    }
+}
+
+async fn next_batch(mut pull: Pull) -> (Pull, Result<Vec<Record>>) {
+    loop {
+        let result;
+        (result, pull) = blocking::unblock(move || (pull.read_or_suspend(), pull)).await;
+        if let Some(result) = result {
+            return (pull, result);
+        }
+        // A `Pull` is not `Sync`, so the future could not be sent if it held a shared reference.
+        let waiting = &mut pull;
+        poll_fn(move |context| waiting.poll_commit(context)).await;
+    }
+}
+
+impl Stream for BatchStream {
+    type Item = Result<Vec<Record>>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Some(next) = &mut self.next else { return Poll::Ready(None) };
+        let (pull, result) = ready!(next.as_mut().poll(context));
+        self.position = pull.seq_id();
+        self.next = None;
+        if result.is_ok() && !pull.is_finished() {
+            self.next = Some(Box::pin(next_batch(pull)));
+        }
+        Poll::Ready((!result.as_ref().is_ok_and(Vec::is_empty)).then_some(result))
+    }
+}
+
+impl FusedStream for BatchStream {
+    fn is_terminated(&self) -> bool {
+        self.next.is_none()
+    }
+}
+
+impl fmt::Debug for BatchStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BatchStream").field("seq_id", &self.position).finish_non_exhaustive()
+    }
+}
