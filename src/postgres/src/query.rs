@@ -74,7 +74,7 @@ impl Response {
     pub(crate) fn outcomes(&self) -> Result<Vec<Outcome>> {
         let values = self.rows.first().and_then(|row| row.try_get::<_, Vec<i64>>(0).ok());
         let values = values.ok_or_else(|| decode_error("a result array"))?;
-        Ok(values.as_chunks().0.iter().copied().map(Outcome::decode).collect())
+        values.as_chunks().0.iter().copied().map(Outcome::decode).collect()
     }
 
     /// Decodes the result of a stored function that performs a single operation.
@@ -142,9 +142,10 @@ pub(crate) enum Outcome {
 }
 
 impl Outcome {
-    fn decode([status, first, second]: [i64; 3]) -> Outcome {
+    fn decode([status, first, second]: [i64; 3]) -> Result<Outcome> {
         let unsigned = |value| u64::try_from(value).unwrap_or(0);
-        match status {
+        Ok(match status {
+            0 => Outcome::Done(unsigned(first), unsigned(second)),
             1 => Outcome::OffsetMismatch(unsigned(first)),
             2 => Outcome::StaleSequence(first),
             3 => Outcome::NotCommitted(unsigned(first)),
@@ -154,8 +155,8 @@ impl Outcome {
             7 => Outcome::Exists,
             8 => Outcome::OtherCollection,
             9 => Outcome::RecordsLost(unsigned(first)),
-            _ => Outcome::Done(unsigned(first), unsigned(second)),
-        }
+            _ => return Err(decode_error(&format!("status code {status}"))),
+        })
     }
 }
 
@@ -177,6 +178,12 @@ pub(crate) fn decode_sequence(encoded: i64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unknown_status_code_is_not_a_success() {
+        assert!(matches!(Outcome::decode([0, 1, 2]), Ok(Outcome::Done(1, 2))));
+        assert!(Outcome::decode([10, 1, 2]).is_err() && Outcome::decode([-1, 1, 2]).is_err());
+    }
 
     #[test]
     fn sequence_encoding_preserves_order() {
