@@ -37,7 +37,7 @@ impl EngineInfo {
 /// The parameters that an engine is opened with.
 #[derive(Debug, Clone, Copy)]
 pub struct Config {
-    /// Whether acknowledged appends must survive a power failure, rather than only a process crash.
+    /// Whether acknowledged appends must survive a power loss, rather than only a process crash.
     pub durable: bool,
     /// Size of every record in bytes.
     pub record_bytes: usize,

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 const REQUEST_ID_HEADER: &str = "stratalog-call";
 /// Set on a retry to the service instances that may have executed an earlier attempt.
-const RECIPIENTS_HEADER: &str = "stratalog-made-to";
+const RECIPIENTS_HEADER: &str = "stratalog-sent-to";
 
 /// Identifies a request that must be executed at most once. All its attempts carry the same ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -57,7 +57,7 @@ fn age_limit_stops_at_slowest_cursor() {
     assert_eq!(log_offsets(&log, stream(2)), (11..=100).collect::<Vec<_>>());
     assert_eq!(log.overrun_cursors(), []);
     let stats = log.stats().retention;
-    assert_eq!((stats.dropped_records, stats.unconsumed_records), (83 + 83 + 10, 0));
+    assert_eq!((stats.purged_records, stats.unconsumed_records), (83 + 83 + 10, 0));
     log.advance_cursor(stream(2), "slow", SeqId(299)).unwrap();
     clock.advance(1000 * SECOND);
     log.run_maintenance().unwrap();
@@ -80,7 +80,7 @@ fn overrun_is_reported_until_cursor_advances() {
     log.run_maintenance().unwrap();
     assert_eq!(log_offsets(&log, stream(1)), (50..=100).collect::<Vec<_>>());
     let stats = log.stats().retention;
-    assert_eq!((stats.dropped_records, stats.unconsumed_records), (49, 39));
+    assert_eq!((stats.purged_records, stats.unconsumed_records), (49, 39));
 
     let assert_overrun = |log: &Log, context: &str| {
         let overrun = log.overrun_cursors();
@@ -212,7 +212,7 @@ fn log_size_limit_spans_streams() {
             assert!((280_000..=300_000).contains(&bytes), "{bytes}");
             assert_eq!(log.overrun_cursors().len(), 1);
             assert!(remaining.iter().filter(is_pinned).count() <= 2);
-            assert_eq!(log.stats().retention.dropped_records, 1_200 - remaining.len() as u64);
+            assert_eq!(log.stats().retention.purged_records, 1_200 - remaining.len() as u64);
         } else {
             assert_eq!(log.overrun_cursors(), []);
             assert_eq!(log_offsets(&log, stream(1)), (3..=240).collect::<Vec<_>>());
@@ -230,7 +230,7 @@ fn retention_runs_in_background() {
     let log = open(&options, &storage);
     log.append(stream(1), &batch(0, 10, 9_000)).unwrap();
     log.advance_cursor(stream(1), "none", SeqId(0)).unwrap();
-    wait_until("the records are dropped", || log.stats().retention.dropped_records == 10);
+    wait_until("the records are dropped", || log.stats().retention.purged_records == 10);
     assert_eq!(log.stats().retention.unconsumed_records, 10);
     assert_eq!(read_all(&log), []);
     assert_eq!(log.stats().background_error, None);
@@ -322,11 +322,11 @@ fn slow_disk_does_not_delay_next_round() {
     let options = small_options().retention_past_cursors(Retention::new().max_log_bytes(100_000));
     let log = options.open_storage(Arc::new(storage)).unwrap();
     for n in 0..2 {
-        let before = log.stats().retention.dropped_records;
+        let before = log.stats().retention.purged_records;
         for k in 0..200 {
             log.append(stream(1), &Batch::one(&payload(n * 200 + k, 2_000))).unwrap();
         }
-        wait_until("records are dropped", || log.stats().retention.dropped_records > before);
+        wait_until("records are dropped", || log.stats().retention.purged_records > before);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Disk space that appends may not use, so that the log can recover from a full volume.
 //!
 //! Freeing space takes space: recovery rewrites the unsynced tail, a purge writes control records and two
-//! checkpoints, and compaction copies a segment's live records. Two things provide it:
+//! checkpoints, and compaction copies a segment's live records. The log keeps space available in two ways:
 //!
 //! * The *reserve file* holds a few megabytes that other programs cannot take. An operation that runs out of
 //!   space deletes it, retries, and then allocates as much of it as fits. Its content is never read, so it

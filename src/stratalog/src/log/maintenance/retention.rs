@@ -39,7 +39,7 @@ const CHUNKS_PER_LIMIT: u64 = 32;
 #[non_exhaustive]
 pub struct RetentionStats {
     /// Number of records purged by retention.
-    pub dropped_records: u64,
+    pub purged_records: u64,
     /// Number of those records that were purged before every cursor had consumed them.
     pub unconsumed_records: u64,
 }
@@ -75,7 +75,7 @@ impl Default for RetentionEnforcer {
 impl RetentionEnforcer {
     pub(crate) fn stats(&self) -> RetentionStats {
         RetentionStats {
-            dropped_records: self.dropped.load(Ordering::Relaxed),
+            purged_records: self.dropped.load(Ordering::Relaxed),
             unconsumed_records: self.unconsumed.load(Ordering::Relaxed),
         }
     }
