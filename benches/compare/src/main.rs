@@ -29,7 +29,7 @@ struct Args {
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// Duration of one measurement
-    #[arg(long, default_value_t = 1.0)]
+    #[arg(long, default_value_t = 0.5)]
     seconds: f64,
     /// Include only workloads whose names start with one of these prefixes
     #[arg(long, value_delimiter = ',')]
@@ -37,8 +37,8 @@ struct Args {
     /// Include only these engines
     #[arg(long, value_delimiter = ',', value_parser = engines::find)]
     engines: Vec<EngineInfo>,
-    /// Record sizes in bytes
-    #[arg(long, value_delimiter = ',', default_value = "256,2048,6656",
+    /// Record sizes in bytes [default: 2048; also 256 and 6656 for durable batches, and 256 for open loops]
+    #[arg(long, value_delimiter = ',',
         value_parser = RangedU64ValueParser::<usize>::new().range(1..=262_144))]
     record_bytes: Vec<usize>,
     /// List the workloads and engines, then exit
@@ -77,9 +77,18 @@ impl Args {
         self.engines.is_empty() || self.engines.iter().any(|engine| engine.name == name)
     }
 
+    fn record_sizes(&self, workload: Workload) -> &[usize] {
+        match workload {
+            _ if !self.record_bytes.is_empty() => &self.record_bytes,
+            Workload::DurableBatches => &[256, 2048, 6656],
+            Workload::OpenLoop { .. } => &[256, 2048],
+            _ => &[2048],
+        }
+    }
+
     fn settings(&self) -> Result<Settings> {
         ensure!(self.seconds > 0.0 && self.seconds <= 3600.0, "--seconds must be between 0 and 3600");
-        let append_bytes = if self.quick { 8 << 20 } else { 1 << 30 };
+        let append_bytes = if self.quick { 8 << 20 } else { 512 << 20 };
         Ok(Settings {
             min_rounds: if self.quick { 1 } else { self.rounds.into() },
             workload_time: Duration::ZERO,
@@ -110,7 +119,7 @@ fn main() -> Result<()> {
 }
 
 fn run(args: &Args) -> Result<()> {
-    let mut workloads = Workload::standard(&[4, 16, 64]);
+    let mut workloads = Workload::standard(&[16, 64]);
     workloads.extend([25, 50].map(|load_percent| Workload::OpenLoop { load_percent }));
     workloads.push(Workload::Recovery(crash::run_child));
     for prefix in &args.only {
@@ -132,7 +141,7 @@ fn run(args: &Args) -> Result<()> {
         samples.retain(|sample| {
             args.includes_workload(&sample.workload)
                 && args.includes_engine(&sample.engine)
-                && args.record_bytes.contains(&sample.record_bytes)
+                && (args.record_bytes.is_empty() || args.record_bytes.contains(&sample.record_bytes))
         });
         ensure!(!samples.is_empty(), "{} has no matching samples", path.display());
         Report::new(None, &samples)
@@ -167,10 +176,10 @@ fn measure(args: &Args, workloads: &[Workload], engines: &[EngineInfo]) -> Resul
         }
     }
     let mut samples = Vec::new();
-    for &record_bytes in &args.record_bytes {
-        let data = Dataset::new(record_bytes);
-        let runner = Runner { dir: dir.path(), data, settings, is_cancelled: &|| false };
-        for &workload in workloads {
+    for &workload in workloads {
+        for &record_bytes in args.record_sizes(workload) {
+            let data = Dataset::new(record_bytes);
+            let runner = Runner { dir: dir.path(), data, settings, is_cancelled: &|| false };
             eprintln!("Running {workload} with {record_bytes}-byte records");
             samples.extend(runner.run(workload, engines)?);
             // Save after every workload so that an interrupted run keeps its results.
