@@ -55,7 +55,7 @@ impl PostgresOptions {
 
     /// Sets the time limit for each request, including retries.
     ///
-    /// The default of 30 seconds covers a typical failover, which takes about 20.
+    /// The default of 30 seconds covers a typical failover, which takes about 20 seconds.
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline.min(Duration::from_secs(24 * 3_600));
@@ -71,8 +71,8 @@ impl PostgresOptions {
 
     /// Sets the maximum number of connections to each database. Defaults to 32, and is at least 2.
     ///
-    /// A request that has timed out counts until its server process finishes. One connection is reserved for
-    /// monitoring such processes.
+    /// The connection of a timed-out request counts toward the limit until its server process finishes. One
+    /// connection is reserved for monitoring such processes.
     #[must_use]
     pub fn connections(mut self, connections: usize) -> Self {
         self.connections = connections.clamp(2, 10_000);
@@ -88,7 +88,7 @@ impl PostgresOptions {
 
     /// Sets the schema that holds the log, which is created if necessary. Defaults to `stratalog`.
     ///
-    /// A `?schema=` parameter in the address takes precedence. The name has 1 to 63 bytes.
+    /// A `?schema=` parameter in the address takes precedence. The name must be 1 to 63 bytes long.
     #[must_use]
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
         self.schema = schema.into();
@@ -107,14 +107,14 @@ impl PostgresOptions {
 
     /// Sets whether to create a missing log and to upgrade an older schema. Defaults to `true`.
     ///
-    /// An upgrade stops all older processes, so tools that inspect a log should pass `false`.
+    /// Older versions cannot write after an upgrade, so tools that inspect a log should pass `false`.
     #[must_use]
     pub fn create(mut self, create: bool) -> Self {
         self.create = create;
         self
     }
 
-    /// Sets a retention policy that never passes a cursor. By default, all records are kept.
+    /// Sets a retention policy that spares unconsumed records. By default, all records are kept.
     ///
     /// The handle enforces it on the whole log while it is open. A record's size is its payload plus 8 bytes,
     /// and each fork's copy counts separately. See [`stratalog::Options::retention_up_to_cursors`].

@@ -162,7 +162,7 @@ pub enum Op {
     Snapshot,
     /// Takes a snapshot through the follower and opens it.
     FollowerSnapshot,
-    /// Sets the clock to one tick for each operation so far.
+    /// Sets the clock to N ticks, where N is the number of operations so far.
     Tick,
     /// Applies a retention policy once, to one stream or to all.
     Retain { limits: Limits, stream: Option<u64> },

@@ -11,7 +11,7 @@ use crate::log_directory::{FreedSpace, usage_change};
 use crate::output::Output;
 use crate::target::ReportArgs;
 
-/// Rewrite segments to reclaim the space used by dead records.
+/// Rewrite segments to reclaim the space used by purged and deleted records.
 ///
 /// Purged records, deleted collections and obsolete metadata are erased from every segment, except those
 /// skipped by --min-garbage-ratio. Live records keep their SeqIds and log offsets.
@@ -49,7 +49,7 @@ struct Summary {
 #[serde(untagged)]
 enum Usage {
     Measured(FreedSpace),
-    /// The server's report. A database reports zeros.
+    /// The usage that a remote backend reports. PostgreSQL reports zeros.
     Reported {
         freed_segments: u64,
         bytes_before: u64,

@@ -18,8 +18,8 @@ use crate::{collection, parse};
 /// List, move or drop consumer cursors.
 ///
 /// A cursor records the last SeqId that a consumer has applied. `purge --consumed` removes the records that
-/// every cursor of a collection has passed. Listing is read-only and can run alongside a writer; moving or
-/// dropping a cursor in a directory takes the write lock.
+/// all consumers of a collection have applied. Listing is read-only and can run alongside a writer. On a
+/// directory, moving or dropping a cursor takes the write lock.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]

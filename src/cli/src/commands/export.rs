@@ -145,7 +145,7 @@ mod enabled {
                 CliError::failed(format!("SeqId {}: {error}", record.seq_id))
                     .help("nothing was exported; `cat --raw` prints payloads that are not operation records")
             })?;
-            // A remote listing includes unnamed collections, so one that is missing was created since.
+            // A remote backend lists even unnamed collections, so an unknown one is new. Reload the names.
             if log.log().is_none() && !names.contains(record.stream) {
                 names = Names::load(log, None)?;
             }

@@ -15,7 +15,7 @@ use super::ColumnArgs;
 use super::column::{Annotation, Cell, Column};
 use crate::error::{CliError, Exit};
 
-/// A record and the collection that its row names.
+/// A record and the value of its `collection` column.
 pub(crate) struct Row {
     pub(crate) collection: Option<String>,
     pub(crate) record: OperationRecord,
@@ -192,7 +192,7 @@ impl Field {
                 return Err(CliError::new(Exit::BadInput, format!("two columns are named {name:?}"))
                     .help(format!("rename one, or leave both out with `--exclude-columns {name}`")));
             }
-            // Vectors that became metadata by default would go unnoticed until a search failed.
+            // If vectors were silently stored as metadata, nobody would notice until a search failed.
             let is_default = field.role == Role::Metadata && !args.is_metadata(name);
             if is_default && field.is_float_list() && count(Role::Embedding) == 0 {
                 return Err(missing_column("embedding", &leaves).help(format!(

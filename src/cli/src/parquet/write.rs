@@ -14,8 +14,9 @@ use stratalog::ingest::{RecordView, write_metadata};
 
 use crate::collection::Names;
 
-/// The fields of `cat`. Metadata is JSON, because a key's type can differ between records and a null value
-/// differs from a missing key. It lacks the JSON annotation, which some readers treat as binary.
+/// One column for each field that `cat` prints. Metadata is JSON, because a key's type can differ between
+/// records and a null value differs from a missing key. The column is a plain string, because some readers
+/// treat the JSON logical type as binary.
 const SCHEMA: &str = "message record {
     required binary collection (STRING);
     required int64 seq_id (INTEGER(64, false));

@@ -221,7 +221,7 @@ async fn abusive_clients_stay_within_budget(divisor: usize) {
         let (client, id) = (connect(), new_id().parse().unwrap());
         for batch in 0..10 {
             client.submit_embeddings(id, &vec![document(2_048); 100]).unwrap();
-            // Pages are shorter while memory is short.
+            // Under memory pressure, a read may return fewer records than requested.
             let mut next = LogOffset(1 + 100 * batch);
             while next.0 <= 100 * (batch + 1) {
                 next = client.read_log(id, next, 1_000, 1 << 20).unwrap().last().unwrap().log_offset.next();

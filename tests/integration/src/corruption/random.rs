@@ -199,8 +199,8 @@ fn repair_keeps_intact_records_before_headerless_segment() {
     assert_eq!(remaining.iter().collect::<Vec<_>>(), kept.collect::<Vec<_>>());
 }
 
-/// Found by fuzzing: repair replaces a lost segment with an empty one. After that is freed, its records
-/// must still be reported as gone rather than corrupt.
+/// Found by fuzzing: repair replaces a lost segment with an empty one. After that segment is freed,
+/// reading the lost records must still return `Error::Gone` rather than a corruption error.
 #[test]
 fn lost_records_stay_gone_after_segment_is_freed() {
     let storage = MemoryStorage::new();

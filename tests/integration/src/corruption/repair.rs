@@ -76,7 +76,8 @@ fn assert_repair_resumes(
     }
 }
 
-/// If the tail were left in place, it would look like unpurged records once its segment is freed.
+/// If the torn tail were left in place, its frames would be mistaken for unpurged records once the segment
+/// is freed.
 #[test]
 fn repair_truncates_torn_tail() {
     let storage = crashed_log();
@@ -208,7 +209,7 @@ fn log_offsets_are_not_reused_when_lost_stream_is_unknown() {
     for n in 0..9 {
         append(&log, n);
     }
-    // Append one stream's only record and another's last, then frames that prove both durable.
+    // Append the only record of one stream and the last record of another. Later appends prove them durable.
     let only = log.append(stream(80), &Batch::one(b"alone")).unwrap();
     let last = log.append(stream(0), &Batch::one(b"the last")).unwrap();
     append(&log, 2);

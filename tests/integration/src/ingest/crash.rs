@@ -82,8 +82,8 @@ fn idempotent_producer_writes_exactly_once_across_crashes() {
         while acknowledged.load(Ordering::SeqCst) < 1 + seed * 3 {
             thread::yield_now();
         }
-        // Sampling before the crash gives a lower bound for the log, and after it an upper bound for the
-        // cursor.
+        // `before` is read before the crash, so the log must have at least that many batches. `applied` is
+        // read after it, so the cursor must not exceed it.
         let before = acknowledged.load(Ordering::SeqCst);
         let crashed = match round % 4 {
             0 => storage.after_kill(),

@@ -121,7 +121,7 @@ impl Chunks {
         let mut pending = shared.pending.lock();
         loop {
             let stopped = shared.control.stopped();
-            // A full chunk precedes the line that failed, so it is still returned.
+            // If the chunk is full, the error belongs to a later line, so return the chunk first.
             let has_failed = !pending.full && pending.end.as_ref().is_some_and(Result::is_err);
             if has_failed && !shared.control.is_interrupted() {
                 return pending.end.take().unwrap_or(Ok(())).map(|()| None);

@@ -50,8 +50,8 @@ const PIPE_LINGER: Duration = Duration::from_millis(200);
 ///
 /// Each non-blank line is one record. gzip and zstd compression are detected automatically.
 ///
-/// With the `parquet` feature, each row of a Parquet file is one record. Columns named after the fields of
-/// a line supply those fields, and the others become metadata. The default operation is ADD.
+/// With the `parquet` feature, each row of a Parquet file is one record. A column with the name of a JSON
+/// field supplies that field, and other columns become metadata. The default operation is ADD.
 ///
 /// The log always holds a prefix of the input, in order, even with several producers. Batches are atomic,
 /// and end early at the end of a file, on a change of collection or after 16 MiB. If a line is invalid,

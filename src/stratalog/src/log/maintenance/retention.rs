@@ -211,7 +211,7 @@ pub(crate) fn apply_retention(log: &Log, retention: &Retention, stream: Option<S
 struct ExpiredRecords {
     /// All records before this SeqId have been marked.
     marked_end: u64,
-    /// The generation of the forks that `marked_end` accounts for.
+    /// The fork generation when marking last restarted. A newer generation invalidates `marked_end`.
     fork_generation: u64,
     /// Whether the previous round ran out of time.
     is_unfinished: bool,
@@ -348,8 +348,8 @@ impl RetentionRound<'_> {
     /// Enforces `retention`, or only its age limit if `sizes` is `None`. Returns `false` if another
     /// round is needed.
     fn apply(&mut self, retention: &Retention, sizes: Option<&mut StreamSizes>) -> Result<bool> {
-        // A new fork may have inherited records that are marked only in its source, so mark them again.
-        // Waiting until the previous pass has finished guarantees progress, however often streams are forked.
+        // A new fork may have inherited records that are marked as expired only in its source, so restart the
+        // scan. Let an unfinished pass complete first, so that frequent forks cannot starve retention.
         let generation = self.log.metadata.read().forks().generation();
         if self.expired.fork_generation != generation && !self.expired.is_unfinished {
             (self.expired.marked_end, self.expired.fork_generation) = (0, generation);

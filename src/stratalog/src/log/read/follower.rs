@@ -259,8 +259,8 @@ impl Follower<'_> {
     ) -> Result<()> {
         let start = ScanStart::from_checkpoint(newest);
         let mut new_state = checkpoint_control_state(newest);
-        // The writer may have freed segments since the checkpoint. Unless that is known, their files look
-        // like the deleted sources of a merge.
+        // The writer may have freed segments since the checkpoint. Apply the later control records first,
+        // or those segments would be mistaken for the deleted inputs of a merge.
         let visible = replay.end.durable.max(replay.end.committed);
         for (_, control) in replay.controls.iter().take_while(|(seq, _)| *seq <= visible) {
             new_state.apply(control);

@@ -6,8 +6,8 @@
 //! 1. Transfer the durable sealed segments. This is most of the work, and the writer may replace any of them.
 //! 2. Load the newest checkpoint, and open the segments that the target still lacks. An open file stays
 //!    readable after the writer has freed or replaced it.
-//! 3. Find the end of the log, and open the segments that were added since step 2. A compacted file lacks
-//!    only records that were purged before it was opened, so the snapshot includes those purges.
+//! 3. Find the end of the log, and open the segments that were added since step 2. Any record that
+//!    compaction removed from an open file was purged before this end, so the snapshot includes its purge.
 //! 4. Transfer the open files, and replay them from the checkpoint.
 //!
 //! The attempt fails if the writer compacts or frees a segment after the checkpoint before it has been
@@ -178,7 +178,7 @@ impl<'a> SnapshotBuilder<'a> {
         let first_unsynced = visible_end.location.0;
         let mut end = self.include_unconfirmed(visible_end)?;
         self.open_segments(&mut segments, scan_base, durable)?;
-        // Compaction drops control records, which only a later checkpoint has.
+        // Compaction drops control records. Their effects are then only in a newer checkpoint.
         let generation = |checkpoint: &Checkpoint| checkpoint.header.generation;
         if segments.compacted_end > scan_base
             && load_newest()?.as_ref().map(generation) != newest.as_ref().map(generation)
@@ -190,7 +190,8 @@ impl<'a> SnapshotBuilder<'a> {
         files.retain(|base, _| *base <= end.location.0);
         end.durable = end.durable.max(self.sync_writer()?);
         if end.last_seq.is_none() {
-            // Otherwise the source could lose these records in a power loss and reuse their SeqIds.
+            // Sync the unconfirmed records, or the source could lose them in a power loss and reuse their
+            // SeqIds.
             files.range(first_unsynced..).try_for_each(|(base, _)| sync_segment(source, *base))?;
         }
         let bases: Vec<u64> = files.keys().copied().collect();
@@ -211,16 +212,17 @@ impl<'a> SnapshotBuilder<'a> {
         if self.log.follower.is_none() {
             self.log.appender.check_running()?;
             self.log.sync_all()?;
-            // A missing index would never be added to the snapshot. That only slows reads, so ignore errors.
+            // Write the indexes now so that the snapshot includes them. Errors are ignored, because a missing
+            // index only slows reads.
             let _ = self.log.segments.store_indexes();
         }
         Ok(self.log.watermarks.durable())
     }
 
-    /// Adds the segments from `first_base` on that `segments` does not have yet.
+    /// Adds the missing segments whose base is at least `first_base` to `segments`.
     ///
-    /// The newest goes first. A merge replaces its first source before it deletes the others, so the records
-    /// of a segment that has disappeared are in a file that is opened later.
+    /// Segments are opened newest first. A merge replaces its oldest input before it deletes the others, so
+    /// the records of a segment that has disappeared are in a file that is opened later.
     fn open_segments(&mut self, segments: &mut SourceSegments, first_base: u64, durable: u64) -> Result<()> {
         let Transfer { source, target, .. } = self.transfer;
         let bases = DirectoryListing::read(source)?.segments;

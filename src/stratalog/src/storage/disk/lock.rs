@@ -119,8 +119,8 @@ impl DirectoryLock {
     }
 }
 
-/// Gives a new lock file the permissions of the log's checkpoints, which a snapshot or a copy already has. If
-/// this process runs as root, the owner of the directory takes precedence.
+/// Gives a new lock file the permissions of the log's checkpoints, which exist if the log is a snapshot or a
+/// copy. If this process runs as root, the file gets the owner of the directory instead.
 fn inherit_permissions(file: &File, directory: &Directory) -> io::Result<()> {
     let owner = Permissions::to_inherit(directory.handle())?;
     let permissions = match checkpoint_permissions(directory).next() {
@@ -133,18 +133,18 @@ fn inherit_permissions(file: &File, directory: &Directory) -> io::Result<()> {
     permissions.with_mode(file_mode(permissions.mode)).apply(file)
 }
 
-/// Returns the permissions of new files, which are those of the lock file whatever the user and the umask
-/// are. Otherwise maintenance could expose a private log's records, or lock out the users of a shared one.
+/// Returns the permissions of new files, which follow the lock file regardless of the current user and
+/// umask. Otherwise maintenance could expose a private log's records, or lock out the users of a shared one.
 ///
-/// The checkpoints can only restrict the mode. They are replaced regularly, unlike the lock file, so they
-/// reflect the umask with which an earlier version last wrote the log.
+/// The mode is further restricted to that of the checkpoints. Unlike the lock file, they are replaced
+/// regularly, so they reflect the most recent umask of a log that an earlier version wrote.
 fn file_permissions(lock_file: &File, directory: &Directory) -> io::Result<Permissions> {
     let lock = Permissions::from_file(lock_file)?;
     let mode = checkpoint_permissions(directory).fold(lock.mode, |mode, checkpoint| mode & checkpoint.mode);
     Ok(lock.with_mode(file_mode(mode)))
 }
 
-/// Skips the checkpoints that cannot be opened, which recovery reports.
+/// Returns the permissions of each checkpoint. Unreadable checkpoints are skipped; recovery reports them.
 fn checkpoint_permissions(directory: &Directory) -> impl Iterator<Item = Permissions> {
     let permissions = |name| Permissions::from_file(&directory.open_file(name, false).ok()?).ok();
     CHECKPOINTS.into_iter().filter_map(permissions)

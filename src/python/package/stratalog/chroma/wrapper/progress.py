@@ -27,7 +27,7 @@ TAKEOVER_GRACE_SECONDS = 1.0
 PURGE_EVERY = 256
 
 _LOCKING: set[str] = set()
-"""The tokens of this process's clients that are in ``Progress.lock``."""
+"""The tokens of the clients in this process that are acquiring or holding ``Progress.lock``."""
 
 
 class Owner(TypedDict):

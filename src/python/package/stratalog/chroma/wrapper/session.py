@@ -97,7 +97,8 @@ class Session:
             raise ClosedError("the client was closed, so this write was not stored")
         seq_id = self._streams.writes.append(records, next_offset)
         if self._draining:
-            # `drain` may have missed the write, and Chroma must have every acknowledged one after `close`.
+            # `drain` may have missed this write. Do not acknowledge it, because every acknowledged write
+            # must be in Chroma when `close` returns.
             raise ClosedError("the client was closed during this write, which the next wrap applies")
         with self._lock:
             self._newest = self._last_write[key] = max(self._newest, seq_id)
