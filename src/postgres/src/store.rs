@@ -255,7 +255,7 @@ impl Store {
                 return Err(self.record_loss(id, before.next, current.next));
             }
             let is_replicated = current == self.cached(id) && shard.is_recently_confirmed(&response);
-            // A barrier on a newer primary proves nothing about rows read from the old one.
+            // A barrier commit confirms that these rows are replicated only if no failover happened since.
             if is_replicated || shard.barrier(deadline).await? == response.timeline {
                 self.publish(id, current);
                 *shard.poll_error.lock() = None;
@@ -295,7 +295,8 @@ impl Store {
         }
     }
 
-    /// Reads one page of whole rows, starting at `from`. The limits are approximate in both directions.
+    /// Reads one page of whole rows, starting at `from`. The result may fall short of the limits or
+    /// exceed them.
     pub(crate) async fn read_rows(
         &self,
         id: StreamId,

@@ -25,11 +25,11 @@ pub(crate) struct Handle {
     pub(crate) ingest: Ingest,
     /// A single thread that submits the asynchronous appends that may block, in the order of the calls.
     pub(crate) queue: Pool,
-    /// Has one additional reference for each append in `queue`.
+    /// Counts the appends in `queue`, each of which holds a clone.
     queued: Arc<()>,
     /// Polls the futures that may read from storage or run inline callbacks.
     pub(crate) polls: Pool,
-    /// An entry is alive while its stream has an inline subscription.
+    /// The streams with inline subscriptions. An entry expires when the last one ends.
     inline: Mutex<HashMap<StreamId, Weak<Interrupt>>>,
     /// The streams whose names are registered, which saves a request for each remote append.
     named: Mutex<HashSet<StreamId>>,

@@ -38,7 +38,7 @@ use crate::v1::ingest_server::{self, IngestServer};
 
 /// The time allowed for in-flight requests to finish once the server stops accepting new ones.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
-/// A client must transfer this much of a message, or the rest of it, within the client timeout.
+/// The minimum that a client must transfer per client timeout, unless it completes the message.
 const PROGRESS_BYTES: usize = 1 << 20;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -203,9 +203,9 @@ impl SubscribeOptions {
     ///
     /// When the callback returns a [`PermanentError`](crate::PermanentError), the batch is delivered again in
     /// smaller parts until a single record fails. The hook receives that record and the error message, at
-    /// least once, and delivery continues after it. If the hook fails, it is retried or stops the
-    /// subscription, like a callback that has no hook. Other errors never reach the hook, so an outage does
-    /// not divert any records.
+    /// least once, and delivery continues after it. If the hook fails, it is retried, or stops the
+    /// subscription if it returns a `PermanentError` or runs out of attempts. The callback's other errors
+    /// never reach the hook, so an outage does not divert any records.
     #[must_use]
     pub fn dead_letter(
         mut self,

@@ -23,7 +23,8 @@ pub trait CommitObserver: Send + Sync {
     /// Called when the log is closed.
     fn closed(&self);
 
-    /// Returns the streams that a polling backend should check for this observer, once per consumer.
+    /// Returns the streams that a polling backend should check for this observer. A stream is listed
+    /// once for each of its consumers.
     ///
     /// A local log reports commits to all streams regardless.
     fn watched_streams(&self) -> Vec<StreamId> {

@@ -30,11 +30,11 @@ DAMAGE_GRACE_SECONDS = 10.0
 """How long an unreadable index may hold up the writes to other collections."""
 EMBEDDED_PURGE_DELAY = 1.0
 SERVER_PURGE_DELAY = 300.0
-"""A client cannot sync a server's files. By default, Linux starts writing them back within 35 seconds."""
+"""In seconds. A client cannot sync a server's files, but Linux normally starts writeback within 35 s."""
 
 
 class Applier:
-    """A subscription to the writes. The appliers of several clients take turns through ``Progress.lock``."""
+    """Applies the ``writes`` stream to Chroma. ``Progress.lock`` admits one client's applier at a time."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class Applier:
         self._checked_at = time.monotonic()
         self._damaged_since: dict[str, float] = {}
         self._unconfirmed: Request | None = None
-        """The last request, until it is known to have ended while this client held the lock."""
+        """The request in flight. It stays set if this client lost the lock before the request finished."""
         self._checkpoint = None
         if database.directory:
             self._checkpoint = Checkpoint(database.directory, streams.writes, progress)
@@ -191,7 +191,7 @@ class Applier:
         )
 
     def _restart(self) -> bool:
-        """Resubscribe if other appliers purged past this one. Returns whether the subscription is running."""
+        """Resubscribe if another applier purged unread records. Returns whether this one is running."""
         with self._restart_lock:
             status = self._subscription.status
             if status["state"] != "stopped":
