@@ -39,6 +39,7 @@
 //! ```
 //!
 //! This exporter buffers histogram samples, so also call `prometheus.run_upkeep()` every few seconds.
+//! `record_metrics` lists the log's directory, so async code should call it through `spawn_blocking`.
 //!
 //! # Counters and histograms
 //!
@@ -59,7 +60,8 @@
 //! | `recovery_truncated_bytes_total` | Bytes of incomplete commits that recovery removed |
 //! | `background_errors_total` | Failures of background tasks |
 //!
-//! An append that needs no sync and finds the log idle is written without forming a group.
+//! An append that needs no sync and finds the log idle is written without forming a group. The two
+//! `commit_` histograms omit such appends, and groups without records, such as a cursor update.
 //!
 //! # Gauges
 //!

@@ -20,6 +20,9 @@ use crate::log::Record;
 /// executor. The stream reads one batch at a time, only on demand, and uses no thread while it waits for a
 /// commit. See the [crate documentation](crate#async-code) for an example.
 ///
+/// Waking many streams at once can grow that pool to 500 threads. The environment variable
+/// `BLOCKING_MAX_THREADS` changes the limit.
+///
 /// The stream ends after the [last record of its range](crate::PullOptions::end) or after yielding an error,
 /// so it never skips a record. It yields [`Error::Closed`](crate::Error::Closed) when its hub or log is closed,
 /// or when the last handle to the hub is dropped. To resume after an outage, create a new stream that starts

@@ -60,6 +60,9 @@ mod lock_order {
 /// callback that captures a clone therefore keeps the hub open. Subscribers receive every committed record,
 /// whether it was appended through the hub or directly to the log. Threads are started on demand.
 ///
+/// A hub polls a [read-only](Log::open_read_only) log for new commits, so its subscribers do not need to call
+/// [`Log::refresh`].
+///
 /// # Examples
 ///
 /// ```
