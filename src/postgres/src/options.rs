@@ -7,6 +7,10 @@ use stratalog::ingest::{ConsumerOptions, Ingest, Result};
 
 use crate::backend;
 
+const MAX_DEADLINE: Duration = Duration::from_secs(24 * 3_600);
+const MAX_CONNECTIONS: usize = 10_000;
+const MAX_BATCH_RECORDS: usize = 1 << 20;
+
 /// Options for connecting to a log in PostgreSQL.
 ///
 /// ```
@@ -38,7 +42,7 @@ impl Default for PostgresOptions {
             idle_timeout: Duration::from_secs(30),
             schema: "stratalog".to_owned(),
             allow_single_node: false,
-            max_batch_records: 1 << 20,
+            max_batch_records: MAX_BATCH_RECORDS,
             create: true,
             retention_up_to_cursors: Retention::new(),
             retention_past_cursors: Retention::new(),
@@ -53,12 +57,12 @@ impl PostgresOptions {
         PostgresOptions::default()
     }
 
-    /// Sets the time limit for each request, including retries.
+    /// Sets the time limit for each request, including retries. It is capped at one day.
     ///
     /// The default of 30 seconds covers a typical failover, which takes about 20 seconds.
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = deadline.min(Duration::from_secs(24 * 3_600));
+        self.deadline = deadline.min(MAX_DEADLINE);
         self
     }
 
@@ -69,13 +73,13 @@ impl PostgresOptions {
         self
     }
 
-    /// Sets the maximum number of connections to each database. Defaults to 32, and is at least 2.
+    /// Sets the maximum number of connections to each database, from 2 to 10,000. Defaults to 32.
     ///
     /// The connection of a timed-out request counts toward the limit until its server process finishes. One
     /// connection is reserved for monitoring such processes.
     #[must_use]
     pub fn connections(mut self, connections: usize) -> Self {
-        self.connections = connections.clamp(2, 10_000);
+        self.connections = connections;
         self
     }
 
@@ -135,7 +139,7 @@ impl PostgresOptions {
     /// Sets the maximum number of records in a batch. The default and upper limit is 1,048,576.
     #[must_use]
     pub fn max_batch_records(mut self, records: usize) -> Self {
-        self.max_batch_records = records.clamp(1, 1 << 20);
+        self.max_batch_records = records;
         self
     }
 
@@ -148,8 +152,19 @@ impl PostgresOptions {
     /// # Errors
     /// Returns [`Unreachable`](stratalog::ingest::Error::Unreachable) if no primary responds before the
     /// deadline, and [`Invalid`](stratalog::Error::Invalid) for a malformed address, a server that could lose
-    /// acknowledged writes, or a shard list that does not match the log.
+    /// acknowledged writes, or a shard list that does not match the log. Returns
+    /// [`OutOfRange`](stratalog::Error::OutOfRange) if an option is out of range.
     pub fn connect(&self, address: &str) -> Result<Ingest> {
+        for (name, value, min, max) in [
+            ("connections", self.connections, 2, MAX_CONNECTIONS),
+            ("max_batch_records", self.max_batch_records, 1, MAX_BATCH_RECORDS),
+        ] {
+            if !(min..=max).contains(&value) {
+                return Err(
+                    stratalog::Error::out_of_range(name, format_args!("{min} to {max}"), value).into()
+                );
+            }
+        }
         backend::connect(address, self)
     }
 }

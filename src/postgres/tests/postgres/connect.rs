@@ -29,6 +29,12 @@ fn rejects_single_node_by_default() {
 }
 
 #[test]
+fn rejects_options_that_are_out_of_range() {
+    assert_rejected(&options("log").connections(1), &address(), &["connections", "2 to 10000"]);
+    assert_rejected(&options("log").max_batch_records(0), &address(), &["max_batch_records", "1 to 1048576"]);
+}
+
+#[test]
 fn unreachable_server_fails_within_deadline() {
     let start = Instant::now();
     let options = options("nowhere").deadline(Duration::from_secs(1));
