@@ -215,6 +215,15 @@ pub(crate) fn parent_dir(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
+/// Rejects an output file in the directory of any log, where it could replace one of the log's files.
+pub(crate) fn check_outside_log(path: &Path) -> Result<(), CliError> {
+    if SegmentFiles::list(parent_dir(path)).is_ok_and(|files| !files.names.is_empty()) {
+        let message = format!("{} is inside a log's directory", path.display());
+        return Err(CliError::new(Exit::Usage, message).help("write the file to another directory"));
+    }
+    Ok(())
+}
+
 /// The names of a log's segment files, and their total size including indexes.
 struct SegmentFiles {
     names: BTreeSet<OsString>,

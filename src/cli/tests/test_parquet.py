@@ -248,7 +248,8 @@ def test_corrupt_files_are_rejected_without_crashing():
         damaged[generator.randrange(4, len(data))] = generator.randrange(256)
         Path("in.parquet").write_bytes(damaged)
         command = [STRATALOG, "ingest", "in.parquet", "--log", f"log{index}"]
-        assert subprocess.run(command, timeout=300).returncode in (0, 2, 3), index
+        result = subprocess.run(command, capture_output=True, timeout=300)
+        assert result.returncode in (0, 2, 3) and b"panicked" not in result.stderr, index
 
 
 def test_page_checksums_are_verified():
@@ -291,3 +292,14 @@ def test_failed_export_keeps_the_old_file():
     assert "failed to write out.parquet" in run("export log -o out.parquet --force", 1, preexec_fn=limit)
     assert sorted(os.listdir()) == ["in.parquet", "log", "out.parquet", "pipe"]
     assert Path("out.parquet").read_text() == "old"
+
+
+def test_export_cannot_damage_a_log_or_widen_permissions():
+    ingest({"id": [1]})
+    for path in [*Path("log").iterdir(), "log/new.parquet"]:
+        assert "inside a log's directory" in run(f"export log -o {path} --force", 2)
+    assert "standard output" in run("export log -o -", 2)
+    Path("out.parquet").touch(0o600)
+    run("export log -o out.parquet --force")
+    assert Path("out.parquet").stat().st_mode & 0o777 == 0o600
+    assert pq.read_metadata("out.parquet").num_rows == 1

@@ -11,7 +11,7 @@ use stratalog_bench::{Dataset, Machine, Report, Runner, Sample, Settings, Worklo
 use crate::error::{CliError, Exit};
 use crate::output::{self, Output};
 use crate::stop_signal::StopSignal;
-use crate::{parse, progress};
+use crate::{log_directory, parse, progress};
 
 const DIR_PREFIX: &str = "stratalog-bench-";
 const REQUIRED_SPACE: ByteSize = ByteSize::gib(1);
@@ -168,6 +168,7 @@ struct ReportFile<'a> {
 
 impl<'a> ReportFile<'a> {
     fn open(path: &'a Path) -> Result<Self, CliError> {
+        log_directory::check_outside_log(path)?;
         let (result, remove_on_drop) = match File::create_new(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 (File::options().write(true).open(path), false)

@@ -71,7 +71,13 @@ mod enabled {
 
     pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         let path = &args.output;
-        if let Ok(existing) = path.symlink_metadata() {
+        if path.as_os_str() == "-" {
+            let error = CliError::new(Exit::Usage, "a Parquet file cannot be written to standard output");
+            return Err(error.help("give the name of a new file"));
+        }
+        log_directory::check_outside_log(path)?;
+        let existing = path.symlink_metadata().ok();
+        if let Some(existing) = &existing {
             let refuse = |reason| CliError::new(Exit::Usage, format!("{} {reason}", path.display()));
             if !existing.is_file() {
                 return Err(refuse("is not a regular file").help("give the name of a new file"));
@@ -89,6 +95,9 @@ mod enabled {
             .permissions(Permissions::from_mode(0o666))
             .tempfile_in(dir)
             .map_err(CliError::io("create", path))?;
+        if let Some(existing) = existing {
+            file.as_file().set_permissions(existing.permissions()).map_err(CliError::io("create", path))?;
+        }
         let records = write_records(args, &log, file.as_file(), &stop)?;
         file.as_file().sync_all().map_err(CliError::io("sync", path))?;
         let bytes = file.as_file().metadata().map_err(CliError::io("read", path))?.len();

@@ -3,8 +3,8 @@
 //! The reader holds one page of each column at a time, so its memory does not grow with the row group.
 
 use std::fs::File;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::{Arc, Once};
 
 use parquet::basic::{ConvertedType, LogicalType, Repetition, Type as PhysicalType};
 use parquet::file::reader::{FileReader, SerializedFileReader};
@@ -113,9 +113,22 @@ impl RowReader {
     }
 }
 
-/// Turns a panic into an error. The `parquet` crate panics on some corrupt files.
+/// Turns a panic into an error, without printing it. The `parquet` crate panics on some corrupt files.
 fn catch_panic<T>(decode: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(decode)).unwrap_or_else(|_| Err("the data cannot be decoded".to_owned()))
+    thread_local!(static IS_DECODING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
+    static INSTALL_HOOK: Once = Once::new();
+    INSTALL_HOOK.call_once(|| {
+        let report = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            if !IS_DECODING.get() {
+                report(info);
+            }
+        }));
+    });
+    let was_decoding = IS_DECODING.replace(true);
+    let result = panic::catch_unwind(AssertUnwindSafe(decode));
+    IS_DECODING.set(was_decoding);
+    result.unwrap_or_else(|_| Err("the data cannot be decoded".to_owned()))
 }
 
 fn corrupt(message: String) -> CliError {
