@@ -86,6 +86,11 @@ pub trait Engine: Sync {
         None
     }
 
+    /// Returns the process ID of the server, if this engine is a client. Its resource usage is then reported.
+    fn server_pid(&self) -> Option<u32> {
+        None
+    }
+
     /// Shuts the engine down cleanly.
     fn close(self: Box<Self>) -> Result<()> {
         Ok(())

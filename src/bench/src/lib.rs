@@ -1,4 +1,4 @@
-//! The benchmark harness behind `stratalog bench` and `stratalog-compare`.
+//! The benchmark harness behind `stratalog bench`, `stratalog-compare` and the service's benchmark.
 //!
 //! A [`Runner`] measures a [`Workload`] on several [engines](engine::Engine) in interleaved rounds, so
 //! that drift in disk speed affects all of them alike. A [`Report`] reduces the resulting [`Sample`]s to
@@ -15,6 +15,7 @@ mod measurement;
 mod render;
 mod report;
 mod runner;
+mod server;
 mod workload;
 
 pub use dataset::Dataset;

@@ -13,11 +13,14 @@ use rustix::time::{ClockId, clock_gettime};
 use stratalog::{Batch, Log, PendingAppend};
 
 use crate::engine::{Engine, IoStats};
+use crate::server::ServerUsage;
 use crate::workload::MAX_IN_FLIGHT;
 use crate::{Dataset, Metric, log};
 
 /// A paced loop spins for this long before each operation, because a sleep can overshoot.
 const SPIN_TIME: Duration = Duration::from_micros(150);
+/// A scan of up to this many records is short enough to be reported as a latency.
+const MAX_PAGE_RECORDS: usize = 1_000;
 
 /// The result of a timed loop.
 pub(crate) struct Measurement {
@@ -29,6 +32,8 @@ pub(crate) struct Measurement {
     count: usize,
     latency_nanos: Histogram<u64>,
     io: IoStats,
+    /// The server's usage before and after the loop.
+    server: Option<(ServerUsage, ServerUsage)>,
     /// The dataset indexes that each producer appended.
     pub(crate) appended: Vec<Range<usize>>,
 }
@@ -43,6 +48,7 @@ impl Measurement {
             busy_cores: 0.0,
             count: 0,
             io: IoStats::default(),
+            server: None,
             appended: Vec::new(),
         })
     }
@@ -79,7 +85,19 @@ impl Measurement {
             metrics.push((Metric::SyncFraction, sync_time.div_duration_f64(self.elapsed)));
             metrics.push((Metric::SyncMicros, sync_time.as_secs_f64() * 1e6 / syncs as f64));
         }
+        if let Some((before, after)) = self.server {
+            let cpu_micros = self.busy_cores * self.elapsed.as_secs_f64() * 1e6;
+            metrics.push((Metric::ClientCpuMicros, cpu_micros / self.count as f64));
+            metrics.extend(after.metrics(before, self.count));
+        }
         metrics
+    }
+
+    /// Runs `measure`, and adds the resource usage of the server with the given process ID, if any.
+    pub(crate) fn with_server(pid: Option<u32>, measure: impl FnOnce() -> Result<Self>) -> Result<Self> {
+        let before = pid.and_then(ServerUsage::read);
+        let measurement = measure()?;
+        Ok(Self { server: before.zip(pid.and_then(ServerUsage::read)), ..measurement })
     }
 
     pub(crate) fn set_io_stats(&mut self, before: IoStats, after: IoStats) {
@@ -211,7 +229,8 @@ impl TimedLoop<'_> {
     }
 
     pub(crate) fn sequential_read(&self, engine: &mut dyn Engine, records: usize) -> Result<Measurement> {
-        let mut measurement = self.run(records, || {
+        let pid = engine.server_pid();
+        let scan = || {
             let mut count = 0;
             engine.scan(&mut |record| {
                 black_box(record.first().copied());
@@ -219,9 +238,11 @@ impl TimedLoop<'_> {
             })?;
             ensure!(count == records, "expected {records} records, found {count}");
             Ok(())
-        })?;
-        // The duration of a whole scan is not comparable with the other workloads' latencies.
-        measurement.latency_nanos.reset();
+        };
+        let mut measurement = Measurement::with_server(pid, || self.run(records, scan))?;
+        if records > MAX_PAGE_RECORDS {
+            measurement.latency_nanos.reset();
+        }
         Ok(measurement)
     }
 

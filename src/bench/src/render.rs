@@ -133,6 +133,9 @@ fn rate_unit(workload: &WorkloadStats) -> &'static str {
 fn rows(workload: &WorkloadStats) -> Vec<Vec<String>> {
     let mut header = vec!["engine", rate_unit(workload), "ratio"];
     header.extend(Metric::LATENCIES.map(|(_, label, _)| label));
+    let is_measured = |metric| workload.engines.iter().any(|engine| engine.metrics.contains_key(metric));
+    let resources: Vec<_> = Metric::RESOURCES.iter().filter(|(metric, _)| is_measured(metric)).collect();
+    header.extend(resources.iter().map(|(_, label)| *label));
     let mut rows = vec![header.into_iter().map(str::to_owned).collect()];
     for engine in &workload.engines {
         let cell = |metric| engine.median(metric).map_or("-".to_owned(), format_number);
@@ -140,6 +143,7 @@ fn rows(workload: &WorkloadStats) -> Vec<Vec<String>> {
             engine.ratio.map(|Summary { min, median, max }| format!("{median:.2} ({min:.2}-{max:.2})"));
         let mut row = vec![engine.name.clone(), cell(Metric::Rate), ratio.unwrap_or_default()];
         row.extend(Metric::LATENCIES.map(|(metric, ..)| cell(metric)));
+        row.extend(resources.iter().map(|(metric, _)| cell(*metric)));
         rows.push(row);
     }
     rows

@@ -37,6 +37,12 @@ pub enum Metric {
     SyncFraction,
     /// Mean duration of an `fdatasync`.
     SyncMicros,
+    /// CPU time per record in the benchmark's process, for an engine that has a server.
+    ClientCpuMicros,
+    /// CPU time per record in the server.
+    ServerCpuMicros,
+    /// The server's resident memory after the measurement, excluding mapped files.
+    ServerMemoryMib,
 }
 
 impl Metric {
@@ -47,6 +53,13 @@ impl Metric {
         (Self::P99Micros, "p99", 0.99),
         (Self::P999Micros, "p99.9", 0.999),
         (Self::MaxMicros, "max", 1.0),
+    ];
+
+    /// The metrics of engines that have a server, with their labels.
+    pub(crate) const RESOURCES: [(Self, &str); 3] = [
+        (Self::ClientCpuMicros, "client CPU µs/record"),
+        (Self::ServerCpuMicros, "server CPU µs/record"),
+        (Self::ServerMemoryMib, "server MiB"),
     ];
 }
 

@@ -178,7 +178,9 @@ impl Runner<'_> {
         let io_before = engine.io_stats();
         let mut measurement = match (workload, engine.as_log()) {
             (Workload::Pipelined, Some(log)) => timed_loop.append_pipelined(log)?,
-            _ => timed_loop.append(&*engine, producers, batch)?,
+            _ => Measurement::with_server(engine.server_pid(), || {
+                timed_loop.append(&*engine, producers, batch)
+            })?,
         };
         if durable {
             measurement.set_io_stats(io_before, engine.io_stats());

@@ -1,0 +1,96 @@
+//! Redis Streams with `appendfsync always`. See <https://redis.io/docs/latest/develop/reference/protocol-spec>.
+
+use std::io::{self, Write as _};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use stratalog_bench::engine::Visitor;
+
+use crate::connection::{Connection, Reader};
+use crate::server::{Client, PAGE_RECORDS, Process};
+
+pub(crate) struct Redis(Connection);
+
+impl Client for Redis {
+    fn start_server(dir: &Path) -> Result<(Process, String)> {
+        // Redis cannot choose a port itself.
+        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        let mut command = Command::new("redis-server");
+        command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string(), "--dir"]).arg(dir);
+        command.args(["--appendonly", "yes", "--appendfsync", "always"]);
+        // Snapshots and rewrites would slow Redis down, and a growing stream gains nothing from them.
+        command.args(["--save", "", "--auto-aof-rewrite-percentage", "0"]);
+        Ok((Process::start(&mut command, dir, "Ready to accept")?.0, address.to_string()))
+    }
+
+    fn connect(address: &str) -> Result<Self> {
+        Connection::open(address).map(Redis)
+    }
+
+    fn append(&self, records: &[&[u8]]) -> Result<()> {
+        let add = |out: &mut Vec<u8>, record| command(out, &[b"XADD", b"log", b"*", b"id", record]);
+        if let [record] = records {
+            return self.0.call(|out| add(out, record), |reader| string(reader).map(drop));
+        }
+        let encode = |out: &mut Vec<u8>| {
+            command(out, &[b"MULTI"])?;
+            records.iter().try_for_each(|record| add(out, record))?;
+            command(out, &[b"EXEC"])
+        };
+        self.0.call(encode, |reader| {
+            for _ in 0..=records.len() {
+                let line = reader.line()?;
+                ensure!(line.starts_with('+'), "Redis responded with {line:?}");
+            }
+            (0..length(reader, '*')?).try_for_each(|_| string(reader).map(drop))
+        })
+    }
+
+    fn scan(&self, visit: Visitor<'_>) -> Result<()> {
+        let (mut last_id, limit) = (b"0".to_vec(), PAGE_RECORDS.to_string());
+        loop {
+            let start = [b"(", &last_id[..]].concat();
+            let encode =
+                |out: &mut _| command(out, &[b"XRANGE", b"log", &start, b"+", b"COUNT", limit.as_bytes()]);
+            let count = self.0.call(encode, |reader| {
+                let count = length(reader, '*')?;
+                // Each entry is `[ID, [field, value]]`.
+                for _ in 0..count {
+                    length(reader, '*')?;
+                    string(reader)?.clone_into(&mut last_id);
+                    length(reader, '*')?;
+                    string(reader)?;
+                    visit(string(reader)?);
+                }
+                Ok(count)
+            })?;
+            if count < PAGE_RECORDS {
+                return Ok(());
+            }
+        }
+    }
+}
+
+fn command(out: &mut Vec<u8>, arguments: &[&[u8]]) -> io::Result<()> {
+    write!(out, "*{}\r\n", arguments.len())?;
+    for argument in arguments {
+        write!(out, "${}\r\n", argument.len())?;
+        out.extend_from_slice(argument);
+        out.extend_from_slice(b"\r\n");
+    }
+    Ok(())
+}
+
+/// Reads the header of an array (`*`) or a string (`$`).
+fn length(reader: &mut Reader, kind: char) -> Result<usize> {
+    let line = reader.line()?;
+    let length = line.strip_prefix(kind).and_then(|digits| digits.parse().ok());
+    length.with_context(|| format!("Redis responded with {line:?}"))
+}
+
+fn string(reader: &mut Reader) -> Result<&[u8]> {
+    let len = length(reader, '$')?;
+    reader.bytes(len)
+}
