@@ -64,7 +64,8 @@ impl RpcClient {
     /// Creates a client, which connects on its first request.
     pub(crate) fn new(address: &str, options: &ClientOptions) -> Result<Self> {
         let (endpoint, authorization) = (options.endpoint(address)?, options.authorization()?);
-        let runtime = Runtime::new("stratalog-client")?;
+        // The tasks of one connection mostly run in sequence, so a second worker would only add wakeups.
+        let runtime = Runtime::new("stratalog-client", 1)?;
         let client = IngestClient::new(runtime.run(async move { endpoint.connect_lazy() })?)
             .max_decoding_message_size(usize::MAX)
             .max_encoding_message_size(usize::MAX);

@@ -12,7 +12,7 @@ use stratalog_proto::MAX_WATCHED_COLLECTIONS;
 use stratalog_proto::v1::{WatchRequest, WatchResponse};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
-use tokio::time;
+use tokio::{task, time};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Code;
 
@@ -71,7 +71,7 @@ impl Watcher {
                 () = this.rpc.history.failed() => {
                     this.stop();
                     // Idle consumers notice the failure only when they are woken.
-                    this.ids().into_iter().for_each(|id| this.cache.notify(id));
+                    task::block_in_place(|| this.ids().into_iter().for_each(|id| this.cache.notify(id)));
                 }
             }
         });
@@ -157,7 +157,8 @@ impl Watcher {
             let is_open = tokio::select! {
                 response = responses.message() => match response {
                     Ok(Some(response)) => {
-                        let is_valid = self.apply(response);
+                        // This wakes consumers, whose wakers must not block the runtime's only worker.
+                        let is_valid = task::block_in_place(|| self.apply(response));
                         made_progress |= is_valid;
                         is_valid
                     }

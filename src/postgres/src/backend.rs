@@ -90,7 +90,7 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
         .map(|(limits, past_cursors)| Policy { limits, past_cursors, collection: None });
     policies.iter().try_for_each(|policy| policy.limits.validate())?;
     let (shards, redacted) = parse_shards(address, options)?;
-    let runtime = Runtime::new("stratalog-postgres")?;
+    let runtime = Runtime::new("stratalog-postgres", 2)?;
     let allowed = open::AllowedChanges { create: options.create, upgrade: options.create };
     let timeout = options.deadline;
     let (log_id, mut shards) =

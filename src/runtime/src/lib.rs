@@ -30,13 +30,13 @@ pub struct Runtime {
 }
 
 impl Runtime {
-    /// Starts a runtime with two worker threads.
+    /// Starts a runtime with `workers` worker threads, and at least one.
     ///
     /// # Errors
     /// Fails if the operating system cannot provide the required resources.
-    pub fn new(thread_name: &str) -> Result<Self> {
+    pub fn new(thread_name: &str, workers: usize) -> Result<Self> {
         let inner = Builder::new_multi_thread()
-            .worker_threads(2)
+            .worker_threads(workers.max(1))
             .max_blocking_threads(MAX_BLOCKING_THREADS)
             .thread_name(thread_name)
             .enable_all()

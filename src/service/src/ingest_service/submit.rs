@@ -3,17 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream;
 use stratalog::ingest::{
     Cancellation, Condition, Error, PendingSubmit, Producer as _, RecordView, SubmitOptions,
 };
 use stratalog::{Appended, Batch, LogOffset, ProducerId};
 use stratalog_proto::record::from_wire;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio::time::{self, Instant};
-use tokio_stream::StreamExt as _;
 use tonic::{Code, Status, Streaming};
 
-use super::{ResponseStream, columns, parse_collection, shutting_down, spawn_stream, to_status};
+use super::{ResponseStream, columns, parse_collection, shutting_down, to_status};
 use crate::error::{RpcResult, internal, invalid_argument, invalid_record};
 use crate::limits::CallResources;
 use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
@@ -40,40 +41,50 @@ pub(super) async fn submit(state: &Arc<State>, request: SubmitRequest) -> RpcRes
     with_deadline(deadline, &token, commit).await?
 }
 
-/// Pipelines a stream of batches. One task enqueues them in order, and another responds as they commit.
+/// Pipelines a stream of batches. A task enqueues them in order, and the response stream awaits each commit.
+///
+/// Batches that commit together are ready together, so tonic sends their responses in one frame. Enqueuing
+/// needs its own task because it takes locks, and the response stream is not polled while the client is slow.
 pub(super) fn submit_all(
     state: &Arc<State>,
     requests: Streaming<SubmitRequest>,
 ) -> ResponseStream<SubmitOutcome> {
     // All batches share one token: skipping one and writing the next would break a producer's sequence.
     let guard = CancelOnDrop::default();
-    let token = guard.token();
-    let (batch_tx, mut batch_rx) = mpsc::channel(MAX_IN_FLIGHT);
-    let reader = enqueue_all(Arc::clone(state), requests, guard.token(), batch_tx);
+    let (tx, batches) = mpsc::channel(MAX_IN_FLIGHT);
+    let reader = enqueue_all(Arc::clone(state), requests, guard.token(), tx);
     let reader = tokio::spawn(CallResources::current().scope(reader));
-    let responses = spawn_stream(state, |state, tx| async move {
-        while let Some(InFlight { pending, deadline, received }) = batch_rx.recv().await {
-            let commit = async { pending?.await.map_err(|error| to_status(&state, error.into())) };
-            let result = with_deadline(deadline, &token, commit).await;
-            let code = if let Ok(Err(status)) | Err(status) = &result { status.code() } else { Code::Ok };
-            state.metrics.record_request("Submit", code, received.elapsed());
-            let outcome = match result? {
-                Ok(appended) => Outcome::Submitted(to_response(&appended)),
-                // Another batch timed out. Ending the stream lets the client resend this one.
-                Err(status) if status.code() == Code::Cancelled => return Err(timed_out().into()),
-                Err(status) => Outcome::Error(status.into()),
-            };
-            if tx.send(Ok(SubmitOutcome { outcome: Some(outcome) })).await.is_err() {
-                return Ok(());
-            }
-        }
-        reader.await.map_err(internal)?
-    });
-    // The response stream owns the guard, and is dropped when the client disconnects.
-    Box::pin(responses.map(move |response| {
-        let _guard = &guard;
-        response
-    }))
+    let responder = Responder { state: Arc::clone(state), batches, reader, guard };
+    Box::pin(stream::try_unfold(responder, Responder::next))
+}
+
+/// The state of a response stream, which is dropped when the client disconnects.
+struct Responder {
+    state: Arc<State>,
+    batches: mpsc::Receiver<InFlight>,
+    reader: JoinHandle<RpcResult<()>>,
+    guard: CancelOnDrop,
+}
+
+impl Responder {
+    async fn next(mut self) -> Result<Option<(SubmitOutcome, Self)>, Status> {
+        let state = &self.state;
+        let Some(InFlight { pending, deadline, received }) = self.batches.recv().await else {
+            let result = self.reader.await.map_err(internal)?;
+            return result.map(|()| None).map_err(|error| to_status(state, error));
+        };
+        let commit = async { pending?.await.map_err(|error| to_status(state, error.into())) };
+        let result = with_deadline(deadline, &self.guard.token(), commit).await;
+        let code = if let Ok(Err(status)) | Err(status) = &result { status.code() } else { Code::Ok };
+        state.metrics.record_request("Submit", code, received.elapsed());
+        let outcome = match result? {
+            Ok(appended) => Outcome::Submitted(to_response(&appended)),
+            // Another batch timed out. Ending the stream lets the client resend this one.
+            Err(status) if status.code() == Code::Cancelled => return Err(timed_out()),
+            Err(status) => Outcome::Error(status.into()),
+        };
+        Ok(Some((SubmitOutcome { outcome: Some(outcome) }, self)))
+    }
 }
 
 async fn enqueue_all(
