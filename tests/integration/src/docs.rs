@@ -19,6 +19,8 @@ const GENERATED_DIRS: &[&str] = &["target", "fuzz/target", "fuzz/artifacts"];
 fn relative_links_resolve() {
     let mut broken = Vec::new();
     for file in markdown_files() {
+        // A symbolic link's relative links belong to the file that it points to.
+        let file = file.canonicalize().unwrap();
         for link in Document::read(&file).links {
             let (path, anchor) = link.split_once('#').unwrap_or((link.as_str(), ""));
             let target = if path.is_empty() { file.clone() } else { file.parent().unwrap().join(path) };
