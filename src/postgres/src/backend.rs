@@ -21,7 +21,7 @@ use stratalog_runtime::{InFlightLimit, Runtime};
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
-use crate::append::{AppendQueue, QueuedBatch};
+use crate::append::{AppendQueue, QueuedBatch, TARGET_ROW_BYTES};
 use crate::availability::on_available;
 use crate::failure::{decode_error, invalid};
 use crate::fork::Fork;
@@ -253,9 +253,14 @@ impl Backend for PostgresBackend {
     }
 
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>> {
-        self.store.run_on(self.store.shard(id), false, |store| async move {
+        let mut records = self.store.run_on(self.store.shard(id), false, |store| async move {
             store.read(id, first_offset(from), max_records, max_bytes).await
-        })
+        })?;
+        // A payload keeps its whole row in memory, which would let a small result far exceed `max_bytes`.
+        if records.iter().map(|record| record.payload.len()).sum::<usize>() < 2 * TARGET_ROW_BYTES {
+            records.iter_mut().for_each(|record| record.payload = record.payload.to_vec().into());
+        }
+        Ok(records)
     }
 
     fn read_page(&self, id: StreamId, from: ReadFrom) -> Result<Vec<Record>> {
