@@ -10,6 +10,7 @@ pub mod unprivileged;
 pub mod wrapped;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
@@ -93,16 +94,26 @@ pub fn file_size(storage: &dyn Storage, name: &str) -> u64 {
 }
 
 pub fn read_file(storage: &dyn Storage, name: &str) -> Vec<u8> {
-    let file = storage.open(name, Access::Read).unwrap();
-    let mut bytes = vec![0; file.size().unwrap() as usize];
-    assert_eq!(file.read_at(&mut bytes, 0).unwrap(), bytes.len());
-    bytes
+    try_read_file(storage, name).unwrap()
+}
+
+fn try_read_file(storage: &dyn Storage, name: &str) -> io::Result<Vec<u8>> {
+    let file = storage.open(name, Access::Read)?;
+    let mut bytes = vec![0; file.size()? as usize];
+    assert_eq!(file.read_at(&mut bytes, 0)?, bytes.len());
+    Ok(bytes)
 }
 
 /// Returns the contents of every file in `storage`, by name.
 pub fn read_files(storage: &dyn Storage) -> BTreeMap<String, Vec<u8>> {
-    let entries = storage.list().unwrap();
-    entries.iter().map(|entry| (entry.name.clone(), read_file(storage, &entry.name))).collect()
+    let read = |name: String| Ok((name.clone(), try_read_file(storage, &name)?));
+    loop {
+        match storage.list().unwrap().into_iter().map(|entry| read(entry.name)).collect::<io::Result<_>>() {
+            // An open log renames files in the background.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => return result.unwrap(),
+        }
+    }
 }
 
 /// Returns the names of the segment files, oldest first.

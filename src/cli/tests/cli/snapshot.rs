@@ -264,12 +264,20 @@ fn killed_snapshot_and_restore_are_atomic() {
             }
         });
         let _guard = StopOnDrop(&done);
+        let kill = |line: &str, duration: &mut Duration| {
+            let was_killed = run_and_kill(line, *duration);
+            // The run that was timed may have stalled, in which case most kills would come too late.
+            if !was_killed {
+                *duration = *duration * 9 / 10;
+            }
+            u32::from(was_killed)
+        };
         for destination in &destinations {
             let (target, restored) = (destination.path().join("copy"), destination.path().join("restored"));
             let partial = |path: &PathBuf| path.with_extension("partial");
             let snapshot = format!("snapshot --dir {} {}", source.display(), target.display());
             let restore = format!("restore {} --dir {}", target.display(), restored.display());
-            let durations = [&snapshot, &restore].map(|line| {
+            let mut durations = [&snapshot, &restore].map(|line| {
                 let started = Instant::now();
                 run(line).success();
                 started.elapsed()
@@ -277,14 +285,14 @@ fn killed_snapshot_and_restore_are_atomic() {
             std::fs::remove_dir_all(&restored).unwrap();
             let (mut killed, mut previous) = ([0; 2], check_copy(&target, &records(&log)));
             while killed.iter().any(|killed| *killed < kills) {
-                killed[0] += u32::from(run_and_kill(&snapshot, durations[0]));
+                killed[0] += kill(&snapshot, &mut durations[0]);
                 let records = records(&log);
                 let current = check_copy(&target, &records);
                 assert!(current.is_some() && current >= previous, "{current:?} after {previous:?}");
                 previous = current;
                 check_copy(&partial(&target), &records);
 
-                killed[1] += u32::from(run_and_kill(&restore, durations[1]));
+                killed[1] += kill(&restore, &mut durations[1]);
                 check_copy(&partial(&restored), &records);
                 if check_copy(&restored, &records).is_none() {
                     run(&restore).success();

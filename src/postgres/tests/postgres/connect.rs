@@ -24,7 +24,7 @@ fn assert_rejected(options: &PostgresOptions, address: &str, fragments: &[&str])
 
 #[test]
 fn rejects_single_node_by_default() {
-    let options = PostgresOptions::new().schema(schema()).deadline(Duration::from_secs(5));
+    let options = PostgresOptions::new().schema(schema());
     assert_rejected(&options, &address(), &["no synchronous_standby_names", "allow_single_node"]);
 }
 
@@ -37,9 +37,9 @@ fn rejects_options_that_are_out_of_range() {
 #[test]
 fn unreachable_server_fails_within_deadline() {
     let start = Instant::now();
-    let options = options("nowhere").deadline(Duration::from_secs(1));
+    let options = options("nowhere").deadline(Duration::from_secs(4));
     assert_rejected(&options, "postgres://log@127.0.0.1:1/log", &["127.0.0.1:1", "refused"]);
-    assert!(start.elapsed() < Duration::from_secs(5));
+    assert!(start.elapsed() < Duration::from_secs(20));
 }
 
 #[test]

@@ -9,13 +9,17 @@ use stratalog_client::ClientOptions;
 use stratalog_service::{Config, Server};
 use testkit::wait_until;
 
-use crate::support::{address, collection, open, options, record, schema, sql, traced_address};
+use crate::servers::PrivateServer;
+use crate::support::{address, collection, connect_with_deadline, open, options, record, retry, schema, sql};
 
 /// Leaves no time for a second attempt, which would use a new server process.
 const DEADLINE: Duration = Duration::from_secs(4);
 
-/// Runs `task` while the listed processes are suspended, then waits for them to handle their input.
-fn while_frozen<T>(processes: &str, task: impl FnOnce() -> T) -> T {
+/// Runs `task` while the log's server processes are suspended, then waits for them to handle their input.
+///
+/// The server is private, because a suspended process may hold a lock that every commit needs.
+fn while_frozen<T>(server: &PrivateServer, task: impl FnOnce() -> T) -> T {
+    let processes = server.sql("select pid from pg_stat_activity where application_name = 'stratalog'");
     // Some of the processes may have exited.
     let signal = |name| Command::new("kill").arg(name).args(processes.lines()).output().unwrap();
     signal("-STOP");
@@ -25,32 +29,35 @@ fn while_frozen<T>(processes: &str, task: impl FnOnce() -> T) -> T {
     signal("-CONT");
     let list = processes.replace('\n', ",");
     let busy = format!("select pid from pg_stat_activity where pid in ({list}) and state <> 'idle'");
-    wait_until("the processes are idle", || sql(&address(), &busy).is_empty());
+    wait_until("the processes are idle", || server.sql(&busy).is_empty());
     result
 }
 
-fn check_late_writes(ingest: &Ingest, processes: impl Fn() -> String) {
+fn check_late_writes(ingest: &Ingest, server: &PrivateServer) {
     let id = collection(1);
     let once = SubmitOptions::new().producer(ProducerId::from_u128(1), 1);
     wait_until("a write succeeds", || ingest.submit_with(id, &[record("in time")], &once).is_ok());
-    let result = while_frozen(&processes(), || ingest.submit_embedding(id, &record("late")));
+    let result = while_frozen(server, || ingest.submit_embedding(id, &record("late")));
     assert!(matches!(result, Err(Error::OutcomeUnknown { .. } | Error::Unreachable { .. })), "{result:?}");
-    // This prepares the statement, so that the next call can send it to the frozen server.
-    wait_until("a purge succeeds", || ingest.purge_upto(id, SeqId(0)).is_ok());
-    while_frozen(&processes(), || ingest.purge_upto(id, SeqId(1))).unwrap_err();
-    assert_eq!(ingest.log_offsets(id).unwrap(), LogOffset(1)..LogOffset(2));
+    // This prepares the statement, so that the next call can send it to the frozen server. A successful
+    // purge would start a background task, which could take the only connection.
+    wait_until("a purge is rejected", || {
+        matches!(ingest.purge_upto(id, SeqId(9)), Err(Error::Log(stratalog::Error::NotCommitted { .. })))
+    });
+    while_frozen(server, || ingest.purge_upto(id, SeqId(1))).unwrap_err();
+    assert_eq!(retry(|| ingest.log_offsets(id)), LogOffset(1)..LogOffset(2));
 }
 
 #[test]
 fn frozen_server_does_not_commit_after_deadline() {
-    let (schema, (url, processes)) = (schema(), traced_address());
-    open(&schema);
-    check_late_writes(&options(&schema).deadline(DEADLINE).connect(&url).unwrap(), processes);
+    let server = PrivateServer::start();
+    check_late_writes(&connect_with_deadline(&schema(), &server.address, DEADLINE), &server);
 }
 
 #[test]
 fn frozen_server_does_not_commit_after_deadline_of_service_client() {
-    let (url, processes) = traced_address();
+    let postgres = PrivateServer::start();
+    let url = postgres.address.clone();
     // Requests share a single connection, so none can avoid the frozen process.
     let ingest = options(&schema()).connections(2).connect(&url).unwrap();
     let mut config = Config::default();
@@ -60,7 +67,8 @@ fn frozen_server_does_not_commit_after_deadline_of_service_client() {
     let server = runtime.block_on(Server::bind(ingest, config)).unwrap();
     let address = format!("http://{}", server.address());
     runtime.spawn(server.run(std::future::pending()));
-    check_late_writes(&ClientOptions::new().deadline(DEADLINE * 3 / 4).connect(&address).unwrap(), processes);
+    let client = retry(|| ClientOptions::new().deadline(DEADLINE * 3 / 4).connect(&address));
+    check_late_writes(&client, &postgres);
     runtime.shutdown_background();
 }
 
@@ -68,7 +76,7 @@ fn frozen_server_does_not_commit_after_deadline_of_service_client() {
 fn steps_of_conditional_submit_share_one_deadline() {
     let schema = schema();
     open(&schema).submit_embedding(collection(1), &record("a")).unwrap();
-    let ingest = options(&schema).deadline(DEADLINE).connect(&address()).unwrap();
+    let ingest = connect_with_deadline(&schema, &address(), DEADLINE);
     // The scan and the write each fit in the deadline, but not both.
     let delays = "alter table S.batches rename to stored; \
         create function S.slow() returns bool language sql as $$ \

@@ -6,7 +6,9 @@ use stratalog::ingest::Producer;
 use stratalog::{ErrorKind, LogOffset, SeqId};
 
 use crate::servers::{PgBouncer, PrivateServer};
-use crate::support::{collection, direct_address, options, record, record_ids, schema, sql};
+use crate::support::{
+    collection, connect_with_deadline, direct_address, options, record, record_ids, schema, sql,
+};
 
 #[test]
 fn session_state_leaks_in_neither_direction() {
@@ -56,7 +58,7 @@ fn redirected_connection_does_not_write_to_another_log() {
     let other_log = options(&schema).connect(&other.address).unwrap();
     options(&schema).connect(&direct_address()).unwrap();
     let pooler = PgBouncer::start(&direct_address(), "");
-    let ingest = options(&schema).deadline(Duration::from_secs(5)).connect(&pooler.address).unwrap();
+    let ingest = connect_with_deadline(&schema, &pooler.address, Duration::from_secs(5));
     pooler.redirect(&other.address);
     let error = ingest.submit_embedding(collection(1), &record("a")).unwrap_err();
     assert!(error.to_string().contains("no longer holds the log"), "{error}");

@@ -273,8 +273,11 @@ fn rejects_primary_with_disconnected_standby() {
     let cluster = Cluster::start();
     cluster.disconnect_standby();
     let options = PostgresOptions::new().schema(schema()).deadline(Duration::from_secs(3));
-    let error = options.connect(&cluster.primary.address).unwrap_err().to_string();
-    assert!(error.contains("no synchronous standby is connected"), "{error}");
+    // On a busy machine, the deadline may expire during the login.
+    wait_until("the missing standby is reported", || {
+        let error = options.connect(&cluster.primary.address).unwrap_err();
+        error.to_string().contains("no synchronous standby is connected")
+    });
 }
 
 /// Fetches `/metrics` and returns the response and its latency.

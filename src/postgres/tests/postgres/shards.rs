@@ -10,7 +10,10 @@ use testkit::wait_until;
 
 use crate::daemon::Daemon;
 use crate::servers::PrivateServer;
-use crate::support::{address, collection, create_database, open, options, record, schema, sql, subscribe};
+use crate::support::{
+    address, collection, connect_with_deadline, create_database, direct_address, open, options, record,
+    schema, sql, subscribe,
+};
 use crate::upgrade::create_version_1;
 
 /// Collections that are placed on the shards `north` and `south`.
@@ -99,8 +102,9 @@ fn detects_log_replaced_while_open() {
     let [replaced, dropped] = &schemas();
     let open_as = |schema: &str, name: &str| {
         open(schema);
-        let url = format!("{}?application_name={name}", address());
-        options(schema).deadline(Duration::from_secs(5)).connect(&url).unwrap()
+        // A pooler could hand a process to another test just before it is terminated.
+        let server = if name == dropped { direct_address() } else { address() };
+        connect_with_deadline(schema, &format!("{server}?application_name={name}"), Duration::from_secs(5))
     };
     let (reader, writer) = (open_as(replaced, "reader"), open_as(replaced, "writer"));
     let (reconnected, emptied) = (open_as(replaced, dropped), open_as(dropped, dropped));
@@ -270,7 +274,7 @@ fn late_shard_of_another_log_is_never_written() {
     connect(&shards(ours, ours)).unwrap();
     connect(&shards(theirs, theirs)).unwrap();
     south.control("stop", 1);
-    let ingest = options("unused").deadline(Duration::from_secs(5)).connect(&shards(ours, theirs)).unwrap();
+    let ingest = connect_with_deadline("unused", &shards(ours, theirs), Duration::from_secs(5));
     south.control("start", 1);
     ingest.submit_embedding(SOUTH, &record("a")).unwrap_err();
     assert_eq!(south.sql(&format!("select count(*) from {theirs}.collections")), "0");
@@ -282,7 +286,7 @@ fn fork_on_an_unavailable_shard_fails_at_the_deadline() {
     let shards = format!("north={} south={}", address(), south.address);
     let schema = schema();
     options(&schema).connect(&shards).unwrap();
-    let ingest = options(&schema).deadline(Duration::from_secs(5)).connect(&shards).unwrap();
+    let ingest = connect_with_deadline(&schema, &shards, Duration::from_secs(5));
     south.control("stop", 1);
     let fork = thread::spawn(move || ingest.fork_log(SOUTH, collection(4), LogOffset(1)));
     wait_until("the fork gives up", || fork.is_finished());

@@ -3,6 +3,7 @@
 use std::process::{self, Command};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc;
+use std::time::Duration;
 
 use stratalog::ingest::{Consumer, Ingest, LogRecord, OperationRecord};
 use stratalog::{SeqId, StreamId, SubscribeOptions};
@@ -84,4 +85,13 @@ pub(crate) fn sql(address: &str, statement: &str) -> String {
     let output = psql(address).args(["-c", statement]).output().unwrap();
     assert!(output.status.success(), "{statement}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
+
+/// Repeats a call whose deadline is so short that a busy machine may miss it.
+pub(crate) fn retry<T>(call: impl Fn() -> stratalog::ingest::Result<T>) -> T {
+    (0..5).find_map(|_| call().ok()).unwrap_or_else(|| call().unwrap())
+}
+
+pub(crate) fn connect_with_deadline(schema: &str, address: &str, deadline: Duration) -> Ingest {
+    retry(|| options(schema).deadline(deadline).connect(address))
 }

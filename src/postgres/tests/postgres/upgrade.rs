@@ -7,7 +7,8 @@ use stratalog::ingest::{Producer, SubmitOptions};
 use stratalog::{LogOffset, ProducerId, Retention, SeqId};
 
 use crate::support::{
-    collection, direct_address as address, open, options, psql, record, record_ids, schema, sql,
+    collection, connect_with_deadline, direct_address as address, open, options, psql, record, record_ids,
+    schema, sql,
 };
 
 /// Creates a shard as version 1 did. `log` holds the SQL values of its row in the `log` table.
@@ -153,8 +154,7 @@ fn open_handle_stops_writing_when_the_version_rises() {
     let ingest = options(&schema).connect(&address()).unwrap();
     ingest.submit_embeddings(id, &[record("a"), record("b")]).unwrap();
     ingest.advance_cursor(id, "reader", SeqId(1)).unwrap();
-    let monitor =
-        options(&schema).deadline(Duration::from_secs(5)).connect(&crate::support::address()).unwrap();
+    let monitor = connect_with_deadline(&schema, &crate::support::address(), Duration::from_secs(5));
     let before = contents(&schema);
     sql(&address(), &format!("update {schema}.shard set version = 3"));
     let results = [

@@ -43,11 +43,18 @@ async fn lost_response_reports_unknown_outcome() {
     panic!("the batch was never written");
 }
 
+/// Waits for the port too. A child process of another test holds the socket until it calls `exec`.
+async fn stop(service: TestServer) {
+    let address = service.address;
+    service.shutdown().await;
+    wait_until("the port is closed", || std::net::TcpStream::connect(address).is_err());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_service_reports_unreachable() {
     let service = TestServer::with_config(|config| config.listen = private_address()).await;
     let client = connect_with_deadline(service.address, SHORT_DEADLINE);
-    service.shutdown().await;
+    stop(service).await;
     let error = client.submit_embedding(COLLECTION, &OperationRecord::delete("a")).unwrap_err();
     assert!(matches!(error, Error::Unreachable { .. }), "{error}");
     let error = ClientOptions::new().deadline(SHORT_DEADLINE).connect(client.address()).unwrap_err();
@@ -62,7 +69,7 @@ async fn expired_batch_is_not_sent_after_reconnect() {
     let address = service.address;
     // The deadline expires between two connection attempts, at about 640 ms and 1,280 ms.
     let client = connect_with_deadline(address, Duration::from_millis(800));
-    service.shutdown().await;
+    stop(service).await;
     let submit = |id: &str| client.submit_embedding(COLLECTION, &OperationRecord::delete(id));
     let error = submit("expired").unwrap_err();
     assert!(matches!(error, Error::Unreachable { .. }), "{error}");

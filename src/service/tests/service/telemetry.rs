@@ -249,6 +249,8 @@ async fn spans_join_callers_trace() {
     let invalid = ScoutLogsRequest { collection_id: "none".into(), database_name: "default".into() };
     service.client.scout_logs(invalid).await.unwrap_err();
     service.shutdown().await;
+    // Shutdown waits only briefly for the export.
+    testkit::wait_until("the spans arrive", || collector.0.lock().unwrap().len() >= 4);
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let spans = collector.0.lock().unwrap();
     let parents: Vec<_> = spans.iter().map(|span| (hex(&span.trace_id), hex(&span.parent_span_id))).collect();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use stratalog::storage::MemoryStorage;
 use stratalog::{Delivery, Hub, Record, SeqId, Start, SubscribeOptions, SubscriptionState};
 use testkit::wrapped::{Gate, Hook, HookedStorage, no_hook};
-use testkit::{TIMEOUT, batch, small_options, stream, wait_until};
+use testkit::{TIMEOUT, batch, manual_options, open, small_options, stream, wait_until};
 
 use super::{hub, memory_log, seq_ids, setup, subscribe_channel, wait_for_state, with_timeout};
 
@@ -33,13 +33,13 @@ fn record_calls(hub: &Hub, options: SubscribeOptions) -> Calls {
 
 #[test]
 fn append_delivers_on_calling_thread() {
-    let (_log, hub) = setup();
+    // A worker could win the race if a background thread performed the commit.
+    let hub = hub(&open(&manual_options(), &MemoryStorage::new()));
     let calls = record_calls(&hub, inline());
     for n in 0..50 {
         hub.append(stream(1), &batch(n, 1, 20)).unwrap();
         assert_eq!(calls.lock().unwrap().last().unwrap().1, [n + 1]);
     }
-    // A worker may win the race when the log's background thread performs the commit.
     let count_inline =
         |calls: &[(ThreadId, Vec<u64>)]| calls.iter().filter(|(id, _)| *id == thread::current().id()).count();
     assert!(count_inline(&calls.lock().unwrap()) >= 40);

@@ -47,6 +47,7 @@ fn max_threads_limits_concurrency() {
         let (peak, active, tx) = (Arc::clone(&peak), Arc::clone(&active), tx.clone());
         hub.subscribe(stream(1), SubscribeOptions::new(), move |_| {
             peak.fetch_max(active.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+            wait_until("two callbacks overlap", || peak.load(Ordering::SeqCst) >= 2);
             thread::sleep(Duration::from_millis(5));
             active.fetch_sub(1, Ordering::SeqCst);
             let _ = tx.send(());

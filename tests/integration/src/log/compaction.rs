@@ -84,14 +84,11 @@ fn deleted_collections_are_erased() {
 #[test]
 fn second_compaction_is_a_no_op() {
     let storage = MemoryStorage::new();
-    let log = open(&small_options(), &storage);
+    let log = open(&manual_options(), &storage);
     append_interleaved(&log, 4, 100);
     log.delete_stream(stream(2)).unwrap();
     assert!(log.compact(&CompactOptions::new()).unwrap().rewritten > 0);
-    // Ignore the spare file, which is preallocated in the background.
-    let is_stable = |name: &String| !name.starts_with("spare");
-    let names =
-        |storage: &MemoryStorage| read_files(storage).into_keys().filter(is_stable).collect::<Vec<_>>();
+    let names = |storage: &MemoryStorage| read_files(storage).into_keys().collect::<Vec<_>>();
     let before = names(&storage);
     assert_eq!(log.compact(&CompactOptions::new()).unwrap().rewritten, 0);
     assert_eq!(names(&storage), before);

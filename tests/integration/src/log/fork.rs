@@ -2,8 +2,6 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::thread;
-use std::time::Duration;
 
 use stratalog::storage::MemoryStorage;
 use stratalog::{
@@ -207,9 +205,12 @@ fn checkpoint_during_fork_of_purged_stream_is_valid() {
     let before = move |operation: &str, _file: &str| {
         if operation == "write" && !hook_fired.swap(true, Ordering::SeqCst) {
             let log = hook_log.get().unwrap().clone();
-            thread::spawn(move || log.fork(stream(1), stream(2), LogOffset(4)).unwrap());
-            // Give the fork time to be staged.
-            thread::sleep(Duration::from_millis(50));
+            // The hook runs under the log's locks, so another thread has to read the statistics.
+            testkit::with_timeout(move || {
+                let before = log.stats().watermarks.appended;
+                testkit::spawn_with(&log, |log| log.fork(stream(1), stream(2), LogOffset(4)).unwrap());
+                testkit::wait_until("the fork is staged", || log.stats().watermarks.appended > before);
+            });
         }
         Ok(())
     };

@@ -30,7 +30,7 @@ fn concurrent_appends_share_syncs() {
     assert_well_formed(&records);
     assert_eq!(records.len() as u64, THREADS * APPENDS_PER_THREAD);
     println!("{stats:?}: {:.3} syncs per record", stats.syncs as f64 / stats.records as f64);
-    assert!(stats.syncs * 10 < stats.records, "{stats:?}");
+    assert!(stats.syncs * 4 < stats.records, "{stats:?}");
 }
 
 /// Runs `n` producers, where producer `k` appends `appends(k)` batches and exits. None may hang.

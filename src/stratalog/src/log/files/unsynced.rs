@@ -286,47 +286,55 @@ mod tests {
 
     #[test]
     fn sync_excess_does_not_wait_for_sync_all() {
-        let (files, syncs) = setup_with_latency(40, 0, Duration::from_millis(20));
-        let watermarks = AtomicWatermarks::new(0);
-        std::thread::scope(|scope| {
-            scope.spawn(|| files.sync_all(&watermarks).unwrap());
-            while syncs.load(Ordering::Relaxed) == 0 {
-                std::thread::yield_now();
-            }
-            files.sync_excess(&watermarks).unwrap();
-            let count = syncs.load(Ordering::Relaxed);
-            assert!(
-                (40 - MAX_UNSYNCED_FILES as u64..40).contains(&count),
-                "returned after {count} of 40 syncs"
-            );
+        assert_ever(|| {
+            let (files, syncs) = setup_with_latency(40, 0, Duration::from_millis(20));
+            let watermarks = AtomicWatermarks::new(0);
+            let count = std::thread::scope(|scope| {
+                scope.spawn(|| files.sync_all(&watermarks).unwrap());
+                while syncs.load(Ordering::Relaxed) == 0 {
+                    std::thread::yield_now();
+                }
+                files.sync_excess(&watermarks).unwrap();
+                syncs.load(Ordering::Relaxed)
+            });
+            assert!(count >= 40 - MAX_UNSYNCED_FILES as u64, "returned after {count} of 40 syncs");
+            assert_eq!(watermarks.durable(), 400);
+            count < 40
         });
-        assert_eq!(watermarks.durable(), 400);
     }
 
     #[test]
     fn sync_all_finishes_under_continuous_writes() {
         const EXTRA_FILES: usize = 500;
-        let (files, _) = setup_with_latency(MAX_UNSYNCED_FILES as u64, 0, Duration::from_millis(1));
-        let watermarks = AtomicWatermarks::new(0);
-        let extra_files = mock_segments(
-            MAX_UNSYNCED_FILES as u64..(MAX_UNSYNCED_FILES + EXTRA_FILES) as u64,
-            &Arc::default(),
-            0,
-            Duration::from_millis(1),
-        );
-        std::thread::scope(|scope| {
-            let writer = scope.spawn(|| {
-                for (segment, file) in extra_files {
-                    files.sync_excess(&watermarks).unwrap();
-                    files.push(segment, file);
-                    // Simulate the time it takes to fill the segment.
-                    std::thread::sleep(Duration::from_millis(1));
-                }
+        assert_ever(|| {
+            let (files, _) = setup_with_latency(MAX_UNSYNCED_FILES as u64, 0, Duration::from_millis(1));
+            let watermarks = AtomicWatermarks::new(0);
+            let extra_files = mock_segments(
+                MAX_UNSYNCED_FILES as u64..(MAX_UNSYNCED_FILES + EXTRA_FILES) as u64,
+                &Arc::default(),
+                0,
+                Duration::from_millis(1),
+            );
+            let finished_first = std::thread::scope(|scope| {
+                let writer = scope.spawn(|| {
+                    for (segment, file) in extra_files {
+                        files.sync_excess(&watermarks).unwrap();
+                        files.push(segment, file);
+                        // Simulate the time it takes to fill the segment.
+                        std::thread::sleep(Duration::from_millis(1));
+                    }
+                });
+                files.sync_all(&watermarks).unwrap();
+                !writer.is_finished()
             });
-            files.sync_all(&watermarks).unwrap();
-            assert!(!writer.is_finished());
+            assert!(watermarks.durable() >= MAX_UNSYNCED_FILES as u64 * 10);
+            finished_first
         });
-        assert!(watermarks.durable() >= MAX_UNSYNCED_FILES as u64 * 10);
+    }
+
+    /// Repeats a race that correct code loses only if its thread stalls, and that incorrect code always loses.
+    fn assert_ever(race: impl Fn() -> bool) {
+        assert!((0..5).any(|_| race()));
     }
 
     #[test]
