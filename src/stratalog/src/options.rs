@@ -201,9 +201,9 @@ impl Options {
 
     /// Sets whether the files of freed segments are reused for new segments. Defaults to `false`.
     ///
-    /// Under [`Durability::Sync`], small commits periodically zero-fill part of a new file, which adds
-    /// latency. Recycled files need no zero-filling, so each byte is written only once. The option has no
-    /// effect in the other durability modes.
+    /// Under [`Durability::Sync`], the log zero-fills new files ahead of small commits and during pauses
+    /// between commits. Recycled files need no zero-filling, so each byte is written only once. The option
+    /// has no effect in the other durability modes.
     ///
     /// The log keeps up to four free files, but fewer than its segment count. Purged and deleted records
     /// remain in a recycled file until they are overwritten, so leave this disabled if they must be erased

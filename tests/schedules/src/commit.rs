@@ -9,7 +9,7 @@ use std::time::Duration;
 use shuttle::future::block_on;
 use shuttle::sync::atomic::{AtomicUsize, Ordering};
 use shuttle::thread;
-use stratalog::{AppendOptions, Durability, Error, ProducerId, SeqId};
+use stratalog::{AppendOptions, Batch, Durability, Error, ProducerId, SeqId};
 
 use crate::disk::Disk;
 use crate::harness::{
@@ -200,4 +200,19 @@ impl Wake for WakeCounter {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::SeqCst);
     }
+}
+
+#[test]
+fn idle_fill_races_with_appends_and_close() {
+    explore(|| {
+        let disk = Disk::with_pauses();
+        let log = open(&options(), &disk);
+        // The sixth batch leaves too few filled blocks for another one, so the committer starts a fill.
+        (0..6).for_each(|_| _ = log.append(stream(2), &Batch::one(&[1; 8_500])).unwrap());
+        let producers = [0, 1]
+            .map(|producer| spawn_with(&log, move |log| log.append(stream(1), &batch(producer, 0)).is_ok()));
+        log.close().unwrap();
+        let acknowledged = join_all(producers).into_iter().filter(|is_ok| *is_ok).count();
+        assert_eq!(read_all(&open(&options(), &disk.after_crash())).len(), 6 + acknowledged);
+    });
 }

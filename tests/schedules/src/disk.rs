@@ -23,6 +23,7 @@ struct State {
     syncs: u64,
     fail_at: Option<u64>,
     failed: bool,
+    has_pauses: bool,
 }
 
 #[derive(Debug, Default)]
@@ -33,6 +34,13 @@ struct Unsynced {
 }
 
 impl Disk {
+    /// Returns a disk that needs zero-filling, and whose clock makes the log see a pause before every batch.
+    pub(crate) fn with_pauses() -> Disk {
+        let disk = Disk::default();
+        disk.state.lock().unwrap().has_pauses = true;
+        disk
+    }
+
     pub(crate) fn is_durable(&self, payload: &[u8]) -> bool {
         let state = self.state.lock().unwrap();
         state.durable.iter().any(|write| write.windows(payload.len()).any(|window| window == payload))
@@ -113,7 +121,8 @@ impl Storage for Disk {
     }
 
     fn unix_micros(&self) -> i64 {
-        self.memory.unix_micros()
+        let tick = self.memory.unix_micros();
+        if self.state.lock().unwrap().has_pauses { tick % 1_000_000 * 1_000_000_000 } else { tick }
     }
 
     fn random(&self) -> u64 {
@@ -167,6 +176,10 @@ impl StorageFile for File {
         };
         yield_point();
         if fails { Err(io::Error::other("injected sync failure")) } else { Ok(()) }
+    }
+
+    fn needs_zero_fill(&self) -> bool {
+        self.state.lock().unwrap().has_pauses
     }
 
     fn map(&self, len: u64) -> io::Result<Option<Mapping>> {

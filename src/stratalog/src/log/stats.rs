@@ -75,7 +75,7 @@ pub struct CommitStats {
     pub records: u64,
     /// The number of bytes written, including frame headers.
     pub bytes: u64,
-    /// The number of segment and directory syncs.
+    /// The number of segment and directory syncs, including those that prepare space between commits.
     pub syncs: u64,
 }
 

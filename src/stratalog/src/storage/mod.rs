@@ -174,7 +174,7 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     }
 
     /// Returns `true` if the first sync of a preallocated block is slower than later ones. The log then
-    /// zero-fills blocks ahead of small synchronous writes.
+    /// zero-fills blocks ahead of synchronous writes.
     fn needs_zero_fill(&self) -> bool {
         false
     }

@@ -16,6 +16,7 @@ mod follower;
 mod fork;
 mod full_volume;
 mod group_commit;
+mod idle_fill;
 mod in_memory;
 mod manual_maintenance;
 mod options;

@@ -41,8 +41,7 @@ fn zero_fill_is_infrequent_and_never_overwrites_records() {
     let directory = tempfile::tempdir().unwrap();
     let disk = Arc::new(DiskStorage::create(directory.path()).unwrap());
     let storage = Arc::new(HookedStorage::around(disk, Arc::new(count), no_hook()));
-    let log =
-        Options::new().durability(Durability::Sync).segment_bytes(1 << 20).open_storage(storage).unwrap();
+    let log = options(Durability::Sync).segment_bytes(1 << 20).open_storage(storage).unwrap();
     let mut appended = Vec::new();
     let mut next = 0;
     for n in 0..400 {

@@ -3,7 +3,8 @@
 //! A writable log has two threads, unless the application calls [`Log::run_maintenance`] instead:
 //!
 //! * The *committer* commits batches whose callers are not blocked waiting for them. When the log becomes
-//!   idle it writes a witness, an empty frame which records that the preceding frames are durable.
+//!   idle, it zero-fills ahead of the next group and writes a witness, an empty frame which records that the
+//!   preceding frames are durable.
 //! * The *maintenance thread* preallocates segments, writes indexes and checkpoints, performs periodic syncs
 //!   and enforces retention.
 //!

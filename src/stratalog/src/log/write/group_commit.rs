@@ -531,6 +531,14 @@ impl Appender {
             state.sync_time = (state.sync_time * 7 + time) / 8;
         }
         state.target.active = active;
+        let is_request = group.records > 0 || !group.controls.is_empty();
+        let can_fill = state.target.active.as_ref().is_some_and(|active| active.zero_filler.is_enabled());
+        if is_request && can_fill && progress.sync_time.is_some() && state.is_idle() && log.has_threads() {
+            state.pauses.begin_pause(log.storage().unix_micros());
+            if state.needs_idle_fill() {
+                self.wake_committer(&mut state);
+            }
+        }
         if let Some(error @ Error::Poisoned(_)) = &state.stopped {
             // A background sync failed during the write, so nothing in this group may be acknowledged.
             progress.next_seq = 0;
@@ -589,7 +597,8 @@ impl Drop for PanicGuard<'_> {
     }
 }
 
-/// Runs the committer thread, which commits delegated groups and writes a witness when the log is idle.
+/// Runs the committer thread, which commits delegated groups. When the log is idle, it zero-fills ahead of
+/// the next group and writes a witness.
 pub(crate) fn run_committer(log: &LogInner) {
     crate::storage::minimize_timer_slack();
     let appender = &log.appender;
@@ -603,6 +612,10 @@ pub(crate) fn run_committer(log: &LogInner) {
             state = appender.drive(log, state, Caller::Committer);
         } else if log.maintenance.is_stopped() {
             return;
+        } else if state.needs_idle_fill() {
+            // Leading keeps appends away from the file, and reuses the handling of a failed sync.
+            state.group.is_idle_fill = true;
+            state = appender.lead(log, state);
         } else if state.needs_witness && state.stopped.is_none() {
             let next_seq = state.sequencer.next_seq;
             let timed_out = state.wait_for(&appender.work_available, log.options.idle_sync_delay);

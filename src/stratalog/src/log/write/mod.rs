@@ -5,6 +5,7 @@ pub(crate) mod fork;
 pub(crate) mod gap;
 pub(crate) mod group_commit;
 pub(crate) mod group_delay;
+mod pauses;
 pub(crate) mod staging;
 pub(crate) mod writer;
 

@@ -22,6 +22,7 @@ use crate::log::metadata::streams::Streams;
 use crate::log::write::completion::{GroupCompletion, Ticket};
 use crate::log::write::gap::Gap;
 use crate::log::write::group_delay::LeaderState;
+use crate::log::write::pauses::PausePredictor;
 use crate::log::write::writer::{ActiveSegment, GroupWriter, WriteFailure};
 use crate::log::write::{AppendOptions, Appended};
 use crate::options::Options;
@@ -73,6 +74,7 @@ pub(crate) struct WriteState {
     pub(crate) leader: LeaderState,
     /// An exponential moving average of the duration of a sync.
     pub(crate) sync_time: Duration,
+    pub(super) pauses: PausePredictor,
     /// Whether frames have been staged since the last [witness](super::group_commit::write_witness).
     pub(crate) needs_witness: bool,
     /// The error to return for writes if the log is closed, read-only or poisoned.
@@ -95,6 +97,7 @@ impl WriteState {
             queued_bytes: 0,
             leader: LeaderState::default(),
             sync_time: Duration::ZERO,
+            pauses: PausePredictor::default(),
             needs_witness: false,
             stopped: None,
         }
@@ -114,6 +117,22 @@ impl WriteState {
         !self.leader.has_leader() && !self.group.is_empty()
     }
 
+    /// Returns whether the committer should use the current pause to zero-fill.
+    pub(crate) fn needs_idle_fill(&self) -> bool {
+        self.pauses.expects_pause()
+            && self.is_idle()
+            && self.stopped.is_none()
+            // Without a position, the active segment may have been truncated after a failed write.
+            && self.target.position.is_some()
+            && self.target.active.as_ref().is_some_and(|active| !active.idle_fill_range().is_empty())
+    }
+
+    fn end_pause(&mut self, stamp: FrameStamp) {
+        if self.group.is_empty() {
+            self.pauses.end_pause(stamp.now_micros, self.sync_time);
+        }
+    }
+
     /// Assigns SeqIds to a batch and adds it to the group. The caller must have checked limits and
     /// conditions.
     pub(crate) fn stage(
@@ -131,6 +150,7 @@ impl WriteState {
             header.has_producer = true;
             header.body_bytes += PRODUCER_SEQUENCE_BYTES as u32;
         }
+        self.end_pause(stamp);
         let FrameHeader { first_seq, first_log_offset, .. } = header;
         let seed = self.reserve_frame(header.frame_bytes(), new_salt);
         let trailer = options.producer.map(|id| id.encode());
@@ -185,6 +205,7 @@ impl WriteState {
         stamp: FrameStamp,
         new_salt: impl FnOnce() -> u32,
     ) -> Ticket {
+        self.end_pause(stamp);
         let first_seq = self.sequencer.next_seq;
         let mut batch = Batch::new();
         for (seq, control) in (first_seq..).zip(controls) {
@@ -521,6 +542,8 @@ pub(crate) struct CommitGroup {
     /// The SeqId after the last one in the group.
     pub(crate) next_seq: u64,
     pub(crate) records: u64,
+    /// Whether this is an empty group for which the leader zero-fills instead of writing frames.
+    pub(crate) is_idle_fill: bool,
 }
 
 impl CommitGroup {
@@ -544,6 +567,7 @@ impl CommitGroup {
         self.streams.clear();
         self.controls.clear();
         self.records = 0;
+        self.is_idle_fill = false;
     }
 }
 

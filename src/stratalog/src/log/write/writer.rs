@@ -7,6 +7,7 @@
 //! * A segment's header and file name are durable before its first frame is written.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,12 +29,15 @@ const MAX_MAPPED_WRITE_BYTES: usize = 8 << 10;
 /// The maximum size of a zero-fill.
 const MAX_FILL_BYTES: usize = 256 << 10;
 
-/// The minimum size of a zero-fill. Fills grow with the segment, so that short sessions write few zeros.
+/// The size of the first zero-fill within a commit. Consecutive ones double in size, so that short sessions
+/// write few zeros, and a brief burst between pauses does not stall on a large fill.
 const MIN_FILL_BYTES: u64 = 16 << 10;
-const FILL_GROWTH_FACTOR: u64 = 4;
 
-/// Groups larger than this do not zero-fill, because it would cost more time than it saves.
+/// Groups larger than this do not zero-fill within the commit, where it costs more time than it saves.
 const LARGE_GROUP_BYTES: usize = 64 << 10;
+
+/// The minimum size of a zero-fill between commits. It is small, because the next batch may wait for it.
+const MIN_IDLE_FILL_BYTES: u64 = 64 << 10;
 
 /// Zero-fills end at a multiple of this size, to align with file system blocks.
 const BLOCK_BYTES: u64 = 4 << 10;
@@ -67,12 +71,16 @@ impl GroupWriter<'_> {
     ) -> WriteProgress {
         let next_seq = self.log.watermarks.committed() + 1;
         let mut progress = WriteProgress { next_seq, bytes: 0, sync_time: None, failure: None };
-        if group.bytes.is_empty() {
+        if group.bytes.is_empty() && !group.is_idle_fill {
             progress.next_seq = group.next_seq.max(progress.next_seq);
             return progress;
         }
         if let Err(error) = process_check {
             progress.failure = Some(WriteFailure { error, poison: true });
+            return progress;
+        }
+        if group.is_idle_fill {
+            progress.failure = active.as_mut().and_then(|active| active.fill_while_idle(self.log).err());
             return progress;
         }
         let timer = Timer::start();
@@ -281,6 +289,24 @@ impl ActiveSegment {
         Ok(())
     }
 
+    /// Returns the unwritten bytes that the next group would reach if it were as large as the last one.
+    pub(crate) fn idle_fill_range(&self) -> Range<u64> {
+        self.zero_filler.idle_range(self.position)
+    }
+
+    /// Zero-fills and syncs the [`idle_fill_range`](Self::idle_fill_range).
+    fn fill_while_idle(&mut self, log: &LogInner) -> Result<(), WriteFailure> {
+        let range = self.idle_fill_range();
+        self.zero_filler.fill_len = MIN_FILL_BYTES;
+        self.zero_filler.fill(self.file.as_ref(), range);
+        log.counters.record_syncs(1);
+        self.file.sync().map_err(|e| {
+            let error = Error::io("sync", self.segment.name(), e);
+            event!(ERROR, "failed to sync preallocated space", log = log.storage().name(), error = error);
+            WriteFailure { error, poison: true }
+        })
+    }
+
     /// Writes part of an unsynced write of `total_len` bytes, through the memory map if the total is small.
     ///
     /// All parts use the same method, because a mapped write to a page that a system call has just written
@@ -330,33 +356,63 @@ impl ActiveSegment {
 /// Zero-fills blocks ahead of the writer, so that later syncs avoid a journal commit.
 ///
 /// The first sync of a preallocated block also has to update the file system's journal. A group that reaches
-/// unwritten blocks therefore fills the following ones too, and pays that cost once for all of them.
+/// unwritten blocks therefore fills the following ones too, and pays that cost once for all of them. If
+/// producers [pause](super::pauses) between batches, the committer fills during the pauses instead.
 #[derive(Debug)]
 pub(crate) struct ZeroFiller {
     /// The file position up to which all blocks have been written.
     filled_upto: u64,
     /// The file size in bytes.
     capacity: u64,
+    /// The size of the last group in bytes.
+    last_len: u64,
+    /// The size of the next fill within a commit.
+    fill_len: u64,
 }
 
 impl ZeroFiller {
     /// A filler that writes nothing, for files that would not benefit.
-    const DISABLED: ZeroFiller = ZeroFiller { filled_upto: u64::MAX, capacity: 0 };
+    const DISABLED: ZeroFiller = ZeroFiller { filled_upto: u64::MAX, ..ZeroFiller::with_capacity(0) };
 
     /// Creates a filler for a newly allocated file of `capacity` bytes.
     pub(crate) fn new(file: &dyn StorageFile, capacity: u64) -> ZeroFiller {
-        if file.needs_zero_fill() { ZeroFiller { filled_upto: 0, capacity } } else { ZeroFiller::DISABLED }
+        if file.needs_zero_fill() { ZeroFiller::with_capacity(capacity) } else { ZeroFiller::DISABLED }
+    }
+
+    const fn with_capacity(capacity: u64) -> ZeroFiller {
+        ZeroFiller { filled_upto: 0, capacity, last_len: 0, fill_len: MIN_FILL_BYTES }
+    }
+
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.capacity > 0
     }
 
     /// Zero-fills after a group of `len` bytes that ends at `end`, if necessary.
     ///
     /// An error only disables zero-filling. The sync that follows determines whether the group succeeds.
     pub(crate) fn write(&mut self, file: &dyn StorageFile, len: usize, end: u64) {
-        let fill_len = self.next_fill(len, end) as usize;
-        let zeros = ZEROS.get(..fill_len).unwrap_or(&ZEROS);
-        if !zeros.is_empty() && file.write_at(zeros, end).is_err() {
+        self.last_len = len as u64;
+        let fill_len = self.next_fill(len, end);
+        self.fill(file, end..end + fill_len);
+    }
+
+    fn fill(&mut self, file: &dyn StorageFile, range: Range<u64>) {
+        self.filled_upto = self.filled_upto.max(range.end);
+        let zeros = ZEROS.get(..(range.end - range.start) as usize).unwrap_or(&ZEROS);
+        if !zeros.is_empty() && file.write_at(zeros, range.start).is_err() {
             *self = ZeroFiller::DISABLED;
         }
+    }
+
+    /// Returns the range to fill during a pause. It is empty if another group like the last one, starting at
+    /// `position`, would overwrite only filled blocks or would be too large to prepare for.
+    fn idle_range(&self, position: u64) -> Range<u64> {
+        let start = self.filled_upto.max(position).min(self.capacity).next_multiple_of(BLOCK_BYTES);
+        let next_end = (position + self.last_len).next_multiple_of(BLOCK_BYTES);
+        if start >= next_end.min(self.capacity) || next_end - position > MAX_FILL_BYTES as u64 {
+            return 0..0;
+        }
+        start..next_end.max(start + MIN_IDLE_FILL_BYTES).min(self.capacity)
     }
 
     /// Returns the number of zeros to write after a group, and marks them as written.
@@ -364,11 +420,8 @@ impl ZeroFiller {
         if end <= self.filled_upto {
             return 0;
         }
-        let max_len = if len > LARGE_GROUP_BYTES {
-            0
-        } else {
-            end.saturating_mul(FILL_GROWTH_FACTOR).clamp(MIN_FILL_BYTES, MAX_FILL_BYTES as u64)
-        };
+        let max_len = if len > LARGE_GROUP_BYTES { 0 } else { self.fill_len };
+        self.fill_len = (self.fill_len + max_len).min(MAX_FILL_BYTES as u64);
         self.filled_upto = ((end + max_len) / BLOCK_BYTES * BLOCK_BYTES).clamp(end, self.capacity.max(end));
         self.filled_upto - end
     }
@@ -415,6 +468,17 @@ mod tests {
         }
     }
 
+    /// A reused group keeps its `next_seq`, which is in the future if the group was rolled back.
+    #[test]
+    fn idle_fill_commits_nothing_and_fails_in_a_forked_child() {
+        let log = open_log(Durability::Sync);
+        let group = CommitGroup { is_idle_fill: true, next_seq: 1_000, ..CommitGroup::default() };
+        let writer = GroupWriter { log: log.inner() };
+        assert_eq!(writer.write_group(&mut None, &group, Ok(())).next_seq, 2);
+        let progress = writer.write_group(&mut None, &group, Err(Error::Forked { opened_by: 1 }));
+        assert!(progress.failure.unwrap().poison);
+    }
+
     #[test]
     fn publish_rejects_stale_or_unsynced_seq_ids() {
         for durability in [Durability::Sync, Durability::Buffered] {
@@ -436,7 +500,7 @@ mod tests {
     const CAPACITY: u64 = 64 << 20;
 
     fn new_filler() -> ZeroFiller {
-        ZeroFiller { filled_upto: 0, capacity: CAPACITY }
+        ZeroFiller::with_capacity(CAPACITY)
     }
 
     #[test]
@@ -464,9 +528,22 @@ mod tests {
     }
 
     #[test]
+    fn idle_fill_covers_the_next_group_and_stays_inside_the_segment() {
+        let range = |filled_upto, position, last_len| {
+            ZeroFiller { filled_upto, last_len, ..new_filler() }.idle_range(position)
+        };
+        assert_eq!(range(0, 5_000, 200_000), 8_192..208_896);
+        assert_eq!(range(8_192, 5_000, 4_000), 8_192..8_192 + MIN_IDLE_FILL_BYTES);
+        assert_eq!(range(0, CAPACITY - 5_000, 9_000), CAPACITY - 4_096..CAPACITY);
+        assert!(range(8_192, 5_000, 3_000).is_empty() && range(0, 5_000, 300_000).is_empty());
+        assert!(range(0, CAPACITY, 9_000).is_empty() && range(0, CAPACITY + 5_000, 9_000).is_empty());
+        assert!(ZeroFiller { last_len: 9_000, ..ZeroFiller::DISABLED }.idle_range(5_000).is_empty());
+    }
+
+    #[test]
     fn zero_fills_start_small() {
         let mut filler = new_filler();
-        assert!(filler.next_fill(300, BLOCK_BYTES + 300) <= FILL_GROWTH_FACTOR * (BLOCK_BYTES + 300));
-        assert!(filler.next_fill(300, 1 << 20) > MAX_FILL_BYTES as u64 - BLOCK_BYTES);
+        let kib = [1, 2, 3, 4, 5, 6].map(|mib| filler.next_fill(300, mib << 20) >> 10);
+        assert_eq!(kib, [16, 32, 64, 128, 256, 256]);
     }
 }
