@@ -26,7 +26,7 @@ struct Args {
     #[arg(long, default_value = "target/compare")]
     out: PathBuf,
     /// Number of rounds per workload
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// Duration of one measurement
     #[arg(long, default_value_t = 0.5)]

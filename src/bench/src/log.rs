@@ -1,8 +1,10 @@
 //! The [`Engine`] implementation for stratalog. Each producer appends to its own stream.
 
 use std::path::Path;
+use std::thread::{self, JoinHandle};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
+use parking_lot::Mutex;
 use stratalog::{Batch, Durability, Log, Options, SeqId, StreamId};
 
 use crate::Workload;
@@ -44,13 +46,14 @@ struct LogEngine {
     log: Log,
     /// `None` disables purging.
     retained_records: Option<u64>,
+    purges: Mutex<Vec<JoinHandle<stratalog::Result<()>>>>,
 }
 
 fn open(dir: &Path, config: Config, recycle: bool) -> Result<Box<dyn Engine>> {
     let durability = if config.durable { Durability::Sync } else { Durability::Buffered };
     let log = Options::new().durability(durability).recycle(recycle).open(dir)?;
     let retained_records = recycle.then(|| RETAINED_BYTES / config.record_bytes as u64);
-    Ok(Box::new(LogEngine { log, retained_records }))
+    Ok(Box::new(LogEngine { log, retained_records, purges: Mutex::default() }))
 }
 
 impl Engine for LogEngine {
@@ -66,7 +69,10 @@ impl Engine for LogEngine {
                 && latest > purged + 2 * retained
             {
                 purged = latest - retained;
-                self.log.purge(stream, SeqId(purged))?;
+                // A consumer purges on its own thread, so the producer does not wait for files to be freed.
+                let log = self.log.clone();
+                let purge = move || log.purge(stream, SeqId(purged)).map(drop);
+                self.purges.lock().push(thread::Builder::new().spawn(purge)?);
             }
             Ok(())
         }))
@@ -100,6 +106,9 @@ impl Engine for LogEngine {
     }
 
     fn close(self: Box<Self>) -> Result<()> {
+        for purge in self.purges.into_inner() {
+            purge.join().map_err(|_| anyhow!("a purge panicked"))??;
+        }
         Ok(self.log.close()?)
     }
 }

@@ -1,20 +1,21 @@
 //! Compares append throughput through [`Ingest`] with direct calls to the same stored function.
 //!
-//! Run it with `src/postgres/cluster cargo bench -p stratalog-postgres`. The two clients alternate in each
-//! round, and the table shows medians.
+//! Run it with `src/postgres/cluster cargo bench -p stratalog-postgres`. Each round measures both clients,
+//! and the table shows medians.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stratalog::ingest::{Ingest, OperationRecord};
 use stratalog::{Batch, StreamId};
 use stratalog_postgres::PostgresOptions;
 use tokio::runtime::Runtime;
-use tokio_postgres::NoTls;
 use tokio_postgres::types::ToSql;
+use tokio_postgres::{Client, NoTls, Statement};
 use uuid::Uuid;
 
-const ROUNDS: usize = 5;
+const ROUNDS: usize = 14;
 const APPEND: &str = "select append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, '{}', $10, $11, 1)";
 
 /// Pairs of client count and batch size. Each batch must fit in one row.
@@ -31,7 +32,7 @@ fn main() {
     let has_flag = |flag| std::env::args().any(|argument| argument == flag);
     let is_test = has_flag("--test") || !has_flag("--bench");
     let (rounds, duration) =
-        if is_test { (1, Duration::from_millis(50)) } else { (ROUNDS, Duration::from_secs(2)) };
+        if is_test { (1, Duration::from_millis(50)) } else { (ROUNDS, Duration::from_millis(700)) };
     let single_node = !address.contains(',');
     let options = PostgresOptions::new().connections(65).schema("bench").allow_single_node(single_node);
     let (ingest, runtime) = (options.connect(&address).unwrap(), Runtime::new().unwrap());
@@ -40,9 +41,19 @@ fn main() {
     for (clients, records) in WORKLOADS {
         let batch = batch(records);
         let mut rates = [Vec::new(), Vec::new(), Vec::new()];
-        for _ in 0..rounds {
-            let ingest_rate = measure_ingest(&ingest, clients, &batch, duration);
-            let sql_rate = runtime.block_on(measure_sql(&address, clients, records as i32, duration));
+        let connections = runtime.block_on(connect(&address, clients));
+        let run_ingest = || measure_ingest(&ingest, clients, &batch, duration);
+        let run_sql = || runtime.block_on(measure_sql(&connections, records as i32, duration));
+        // The warm-up fills the connection pool and the server's caches.
+        let _ = (run_ingest(), run_sql());
+        for round in 0..rounds {
+            // A measurement leaves work for the standbys and the checkpointer, so the order alternates.
+            let (ingest_rate, sql_rate) = if round % 2 == 0 {
+                (run_ingest(), run_sql())
+            } else {
+                let sql_rate = run_sql();
+                (run_ingest(), sql_rate)
+            };
             for (samples, rate) in rates.iter_mut().zip([ingest_rate, sql_rate, ingest_rate / sql_rate]) {
                 samples.push(rate);
             }
@@ -85,8 +96,7 @@ fn measure_ingest(ingest: &Ingest, clients: usize, batch: &Batch, duration: Dura
     total as f64 / start.elapsed().as_secs_f64()
 }
 
-/// Measures the baseline, in which each client has its own connection and one request in flight.
-async fn measure_sql(address: &str, clients: usize, batch_size: i32, duration: Duration) -> f64 {
+async fn connect(address: &str, clients: usize) -> Vec<(Statement, Arc<Client>)> {
     let mut connections = Vec::new();
     for _ in 0..clients {
         let mut config: tokio_postgres::Config = address.parse().unwrap();
@@ -94,14 +104,19 @@ async fn measure_sql(address: &str, clients: usize, batch_size: i32, duration: D
         let (client, connection) = config.connect(NoTls).await.unwrap();
         tokio::spawn(connection);
         client.batch_execute("set search_path to bench; set synchronous_commit to on").await.unwrap();
-        connections.push((client.prepare(APPEND).await.unwrap(), client));
+        connections.push((client.prepare(APPEND).await.unwrap(), Arc::new(client)));
     }
+    connections
+}
+
+/// Measures the baseline, in which each client has its own connection and one request in flight.
+async fn measure_sql(connections: &[(Statement, Arc<Client>)], batch_size: i32, duration: Duration) -> f64 {
     // Reuse a batch that `measure_ingest` has encoded, so that both clients write identical bytes.
     let sample = "select records from batches where record_count = $1 limit 1";
     let records: Vec<u8> = connections[0].1.query_one(sample, &[&batch_size]).await.unwrap().get(0);
     let start = Instant::now();
     let mut tasks = tokio::task::JoinSet::new();
-    for (index, (append, client)) in connections.into_iter().enumerate() {
+    for (index, (append, client)) in connections.iter().cloned().enumerate() {
         let records = records.clone();
         tasks.spawn(async move {
             let (id, caller) = (Uuid::from_bytes(*collection(index).as_bytes()), Uuid::new_v4());
