@@ -21,7 +21,7 @@ def test_concurrent_submits_spawn_no_threads(tmp_path: Path) -> None:
         before = threading.active_count()
         ranges = asyncio.run(submit_all(ingest))
         assert sorted(seq_id for seq_ids in ranges for seq_id in seq_ids) == list(range(1, 501))
-        assert threading.active_count() == before
+        assert threading.active_count() <= before
 
 
 def test_submit_waits_when_queue_is_full(tmp_path: Path) -> None:

@@ -1,7 +1,6 @@
 """Tests for interpreter exit and signals."""
 
 import asyncio
-import os
 import signal
 import subprocess
 import sys
@@ -96,17 +95,16 @@ def run(script: str, *args: object) -> subprocess.CompletedProcess[str]:
 
 @contextmanager
 def interrupted() -> Iterator[None]:
-    """Send SIGINT while the block is running, and expect it to raise ``KeyboardInterrupt``."""
-    # Python installs no SIGINT handler if its parent ignores the signal, as in a background job.
-    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
-    timer = threading.Timer(0.1, os.kill, [os.getpid(), signal.SIGINT])
+    """Deliver a signal while the block is running, and expect it to raise ``KeyboardInterrupt``."""
+    # A timer thread that sends SIGINT could fire before the block has started.
+    previous = signal.signal(signal.SIGALRM, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):
-            timer.start()
+            signal.setitimer(signal.ITIMER_REAL, 0.1)
             yield
     finally:
-        timer.cancel()
-        signal.signal(signal.SIGINT, previous)
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, previous)
 
 
 def test_daemon_threads_end_silently_at_exit(tmp_path: Path) -> None:

@@ -45,6 +45,16 @@ def grpc_stubs(tmp_path_factory: pytest.TempPathFactory) -> None:
     messages.__getattr__ = placeholder
 
 
+def has_response(data: bytes) -> bool:
+    """Return whether any of the HTTP/2 frames in ``data`` is part of a response."""
+    # A frame header has nine bytes, and starts with a three-byte length and the type.
+    while len(data) >= 9:
+        if data[3] in (DATA, HEADERS):
+            return True
+        data = data[9 + int.from_bytes(data[:3], "big") :]
+    return False
+
+
 class Proxy:
     """A TCP proxy that can drop a response by closing the connection."""
 
@@ -64,8 +74,7 @@ class Proxy:
     def _forward(self, source: socket.socket, target: socket.socket, from_server: bool) -> None:
         with suppress(OSError):
             while data := source.recv(1 << 16):
-                # Byte 3 is the HTTP/2 frame type. Other types are not part of a response.
-                if from_server and self.drop_next_response and data[3] in (DATA, HEADERS):
+                if from_server and self.drop_next_response and has_response(data):
                     self.drop_next_response = False
                     self.dropped += 1
                     break

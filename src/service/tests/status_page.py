@@ -94,8 +94,10 @@ def test_status_page_shows_live_stats(page: Page, status_url: str, width: int) -
         "Emulation.setDeviceMetricsOverride", width=width, height=900, deviceScaleFactor=1, mobile=width < 500
     )
     page.call("Page.navigate", url=status_url)
-    text = wait_for(lambda: "As of" in (body := page.evaluate("document.body.innerText") or "") and body)
-    assert "newest SeqId\n1,235" in text
+    # The page shows zeros until the first statistics have been collected.
+    newest = "newest SeqId\n1,235"
+    text = wait_for(lambda: newest in (body := page.evaluate("document.body.innerText") or "") and body)
+    assert "As of" in text
     assert "\nrecords\n1,234" in text
     # Chroma does not own the collection.
     assert "records to compact\n0" in text

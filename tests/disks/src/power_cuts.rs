@@ -10,7 +10,7 @@ use crate::derive_rng;
 use crate::device::Device;
 use crate::image::{ImageChecker, Totals};
 use crate::recording::Recording;
-use crate::system::{FileSystem, LoopDevice, Mount};
+use crate::system::{FileSystem, LoopDevice, Mount, TIMEOUT, poll_until};
 use crate::workload::WorkloadOptions;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -131,10 +131,14 @@ fn record(options: &PowerCuts, seed: u64, work_dir: &Path) -> Result<Recording> 
             without_sync: options.without_sync,
             ..WorkloadOptions::default()
         };
+        let opens = device.open_count();
         let mut child = WorkloadProcess::start(&workload)?;
         let result = if close {
             child.wait_for_success(&workload)
         } else {
+            poll_until("the log to open", TIMEOUT, || {
+                Ok((device.open_count() > opens || device.last_failure().is_some()).then_some(()))
+            })?;
             std::thread::sleep(Duration::from_millis(millis));
             child.kill()
         };

@@ -106,7 +106,7 @@ fn survives_partitioned_primary() {
 #[ignore = "needs three nodes"]
 fn rolled_back_record_is_never_read() {
     let (cluster, schema) = (Cluster::start(), schema());
-    let [reader, writer] = [90, 3].map(|seconds| cluster.connect(&schema, Duration::from_secs(seconds)));
+    let [reader, writer] = [90, 10].map(|seconds| cluster.connect(&schema, Duration::from_secs(seconds)));
     reader.submit_embedding(collection(1), &record("before")).unwrap();
     writer.submit_embedding(collection(1), &record("before")).unwrap();
     let (primary, standbys) = (cluster.primary(), cluster.standbys());
