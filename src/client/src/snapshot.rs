@@ -123,5 +123,5 @@ async fn download(rpc: &RpcClient, download_dir: &Path) -> Result<()> {
 }
 
 fn io_error(path: &Path, error: io::Error) -> Error {
-    LogError::Io { operation: "write", file: path.display().to_string(), source: Arc::new(error) }.into()
+    LogError::io("write", path.display().to_string(), error).into()
 }

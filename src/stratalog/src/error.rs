@@ -8,6 +8,8 @@ use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 /// A `Result` whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// The `operation` of the [`Error::Io`] that is returned when a file cannot be created.
+pub(crate) const CREATE: &str = "create";
 /// The `operation` of the [`Error::Io`] that is returned when only reserved space is left on the volume.
 pub(crate) const ALLOCATE_SEGMENT: &str = "allocate a segment without using the space reserved by";
 
@@ -435,7 +437,7 @@ impl Error {
     /// sync that runs out of space does not count, because its outcome is unknown.
     #[must_use]
     pub fn is_volume_full(&self) -> bool {
-        self.is_out_of_space() && matches!(self, Error::Io { operation: "create" | ALLOCATE_SEGMENT, .. })
+        self.is_out_of_space() && matches!(self, Error::Io { operation: CREATE | ALLOCATE_SEGMENT, .. })
     }
 
     /// Returns `true` if committed data is corrupt or missing.

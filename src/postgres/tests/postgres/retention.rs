@@ -98,12 +98,9 @@ fn two_shards([north, south]: &[String; 2]) -> String {
 fn size_limits_purge_the_same_records_as_a_directory() {
     let schemas = [schema(), schema()];
     let logs = [Ingest::ephemeral().unwrap(), options("unused").connect(&two_shards(&schemas)).unwrap()];
-    let mut seed = 1_u64;
+    let mut rng = fastrand::Rng::with_seed(1);
     for step in 0..400 {
-        let [action, id, n] = [16, 4, 30].map(|bound| {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (seed >> 33) % bound
-        });
+        let [action, id, n] = [16, 4, 30].map(|bound| rng.u64(..bound));
         let (id, limit) = (collection(id.into()), n * 10_000 + 8_000);
         let [expected, actual] = logs.each_ref().map(|log| {
             let start = log.log_offsets(id).unwrap().start;

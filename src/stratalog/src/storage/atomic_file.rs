@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Storage, StorageFile, file_ops};
-use crate::error::{Error, Result};
+use crate::error::{CREATE, Error, Result};
 
 /// The suffix of temporary files. Any that remain after a crash can be deleted.
 pub(crate) const TEMP_SUFFIX: &str = ".tmp";
@@ -55,7 +55,7 @@ impl<'a> AtomicFile<'a> {
             Err(error) => {
                 // Release any partially allocated space. Only the original error is worth reporting.
                 let _ = storage.remove(&temporary);
-                Err(Error::io("create", &temporary, error).in_directory(|| storage.name()))
+                Err(Error::io(CREATE, &temporary, error).in_directory(|| storage.name()))
             }
         }
     }

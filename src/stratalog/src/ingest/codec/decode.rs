@@ -102,12 +102,6 @@ impl RecordView {
         self.has(flag::DOCUMENT).then(|| self.str_field(self.id_end, self.document_end))
     }
 
-    /// Returns the document as [`Bytes`] that share the payload's buffer.
-    #[must_use]
-    pub fn document_bytes(&self) -> Option<Bytes> {
-        self.has(flag::DOCUMENT).then(|| self.payload.slice_ref(self.field(self.id_end, self.document_end)))
-    }
-
     /// Returns the URI, if present.
     #[must_use]
     pub fn uri(&self) -> Option<&str> {

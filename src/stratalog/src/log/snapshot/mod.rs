@@ -17,7 +17,7 @@
 pub(crate) mod builder;
 pub(crate) mod target;
 
-use crate::error::{Error, Result};
+use crate::error::{CREATE, Error, Result};
 use crate::format::origin::{ORIGIN_BYTES, OriginFile};
 use crate::ids::{LogId, SeqId};
 use crate::log::recovery::listing::DirectoryListing;
@@ -144,7 +144,7 @@ pub(crate) fn mark_incomplete(storage: &dyn Storage) -> Result<()> {
     let is_complete = file_ops::find(storage, ORIGIN)?.is_some();
     if is_complete || file_ops::find(storage, &marker)?.is_none() {
         let result = storage.create(&marker, ORIGIN_BYTES as u64);
-        result.map_err(|e| Error::io("create", &marker, e))?;
+        result.map_err(|e| Error::io(CREATE, &marker, e))?;
         file_ops::sync_directory(storage)?;
     }
     if is_complete {

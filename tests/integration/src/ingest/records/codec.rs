@@ -94,8 +94,8 @@ fn view_accessors_do_not_copy() {
     assert_eq!(embedding.dimensions(), 3);
     assert_eq!(embedding.bytes(), embedding.as_bytes());
     assert!(buffer.contains(&embedding.bytes().as_ptr()));
-    assert!(buffer.contains(&view.document_bytes().unwrap().as_ptr()));
-    assert_eq!(view.document_bytes().unwrap(), "text");
+    assert!(buffer.contains(&view.document().unwrap().as_ptr()));
+    assert_eq!(view.document().unwrap(), "text");
     assert!(embedding.f32s().unwrap().eq([1.0, -2.5, 0.0]));
     assert!(embedding.i32s().is_none());
     assert_eq!(Some(embedding.to_embedding()), record.embedding);
@@ -117,7 +117,7 @@ fn metadata_view_returns_typed_values() {
 
     let bare = RecordView::decode(encode(&OperationRecord::add("a"))).unwrap();
     assert!(bare.metadata_view().is_none() && bare.document().is_none() && bare.uri().is_none());
-    assert!(bare.embedding().is_none() && bare.document_bytes().is_none());
+    assert!(bare.embedding().is_none());
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn empty_embedding_and_document_are_present() {
     let view = RecordView::decode(encode(&record)).unwrap();
     assert_eq!(view.embedding().unwrap().i32s().unwrap().len(), 0);
     assert!(view.embedding().unwrap().bytes().is_empty());
-    assert!(view.document_bytes().unwrap().is_empty());
+    assert!(view.document().unwrap().is_empty());
 }
 
 #[test]
