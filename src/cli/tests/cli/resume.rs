@@ -383,6 +383,17 @@ fn resume_without_previous_run_starts_new_ingest() {
     output.success();
 }
 
+/// A migration copies the records, but not the state file.
+#[test]
+fn resume_without_state_does_not_repeat_records() {
+    let tmp = TestDir::new();
+    let (dir, file) = (tmp.arg("log"), tmp.file("input", &numbered(0..3)));
+    run(&format!("ingest {file} --dir {dir}")).success();
+    std::fs::remove_file(tmp.path("log/ingest.resume")).unwrap();
+    run(&format!("ingest {file} --dir {dir} --resume")).fails_with(2, "no record of an ingest");
+    assert_eq!(log_ids(&dir), numbered_ids(0..3));
+}
+
 #[test]
 fn invalid_state_file_can_be_discarded() {
     let tmp = TestDir::new();

@@ -85,15 +85,16 @@ pub(super) fn find_start(
             return Err(other.mismatch_error(&current));
         }
         let stream = check_new_run(&runs, &current, chunks, encoder)?;
-        // Another machine may have loaded this input into a remote log.
+        // This input may have been loaded from another machine, or into the log that this one was migrated from.
         if let Some(stream) = stream
-            && log.log().is_none()
             && !runs.iter().any(|run| run.collection == current.collection)
             && collection::exists(&log.collection(stream)?)
         {
-            let message = format!("stream {stream} exists, but this user has no record of an ingest into it");
-            return Err(CliError::new(Exit::Usage, message)
-                .help("resume on the machine that started the ingest, or omit --resume to start a new one"));
+            let message = format!("collection {stream} exists, but there is no record of an ingest into it");
+            return Err(CliError::new(Exit::Usage, message).help(
+                "nothing was written; resume with the user, machine and log that started the ingest, or omit \
+                 --resume to append all records",
+            ));
         }
         output::note("nothing to resume for these inputs; starting a new ingest");
         return Ok(StartPoint::new(current));
