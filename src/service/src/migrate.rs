@@ -76,7 +76,7 @@ fn open_with(location: &str, allow_single_node: bool, create: bool) -> Result<In
 /// Stop the writers first. A record that is written to the source during the migration stays there.
 ///
 /// # Errors
-/// Fails if the source and target are the same log, the source has no collections or lacks a selected one,
+/// Fails if the source and target are the same log, the source is empty or lacks a selected collection,
 /// retention has overrun one of its cursors, the target has conflicting records or purges unconsumed ones, or
 /// the source changes. Backend errors are also returned.
 pub fn run(
@@ -90,6 +90,16 @@ pub fn run(
     let (collections, targets) = (Collection::select(from, selected)?, Collection::list(to)?);
     if collections.is_empty() {
         return Err(invalid("the source has no collections; check its location"));
+    }
+    // Copying the offsets of a stale source would make the target reject the records of the right one.
+    if !keep_source
+        && collections.values().all(Collection::is_empty)
+        && collections.keys().any(|id| !targets.contains_key(id))
+    {
+        return Err(invalid(
+            "the source has no records or cursors, and may have been migrated already; check its location, or \
+             use --keep-source to copy only its offsets",
+        ));
     }
     let mut starts = BTreeMap::new();
     for (id, collection) in &collections {
@@ -197,6 +207,11 @@ impl Collection {
         selected.iter().map(|id| Ok((*id, all.get(id).ok_or_else(|| missing(id))?.clone()))).collect()
     }
 
+    /// Returns whether the collection has no records or cursors, as is the case after its migration.
+    fn is_empty(&self) -> bool {
+        self.offsets.is_empty() && self.cursors.is_empty()
+    }
+
     /// Rejects a cursor that retention has overrun. The target cannot place a cursor before its first record,
     /// so the consumer would never learn of the loss. Markers are exempt, as they have no consumer.
     fn check_cursors(&self, from: &Ingest) -> Result<()> {
@@ -221,8 +236,7 @@ impl Collection {
     fn check_target(&self, target: &Range<LogOffset>) -> Result<()> {
         let (source, last) = (&self.offsets, target.end.previous());
         // Once a collection has been migrated, writers may add to it in the target.
-        let is_migrated = source.is_empty() && self.cursors.is_empty();
-        let problem = if target.end > source.end && !is_migrated {
+        let problem = if target.end > source.end && !self.is_empty() {
             format!("the target ends at offset {last}, past the source at {}", source.end.previous())
         } else if target.start > source.start && !source.is_empty() {
             format!("the target has purged the offsets before {}, and they cannot be reused", target.start)

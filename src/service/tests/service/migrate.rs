@@ -90,6 +90,21 @@ fn source_is_intact_until_everything_is_copied() {
 }
 
 #[test]
+fn migrated_source_does_not_spoil_another_target() {
+    let logs = [TestLog::new(), TestLog::new(), TestLog::new()];
+    let [first, second, third] = logs.each_ref().map(TestLog::open);
+    submit(&first, A, 1, 1).unwrap();
+    migrate::run(&first, &second, &[], false, |_, _| ()).unwrap();
+    let error = migrate::run(&first, &third, &[], false, |_, _| ()).unwrap_err().to_string();
+    assert!(error.contains("migrated already"), "{error}");
+    assert_eq!(migrate::run(&second, &third, &[], false, |_, _| ()).unwrap().records, 3);
+
+    let offsets_only = Ingest::ephemeral().unwrap();
+    migrate::run(&first, &offsets_only, &[], true, |_, _| ()).unwrap();
+    assert_eq!(offsets(&offsets_only, A), (4, 4));
+}
+
+#[test]
 fn conflicting_target_is_not_extended() {
     let (from, log) = (Ingest::ephemeral().unwrap(), TestLog::new());
     let to = log.open();
