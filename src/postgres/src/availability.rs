@@ -82,8 +82,9 @@ pub(crate) async fn monitor(shard: Arc<Shard>) {
         if shard.availability.get() {
             shard.availability.probe_requested.notified().await;
         }
+        let deadline = Instant::now() + PROBE_TIMEOUT + shard.pool.max_login_time();
         let result = tokio::select! {
-            result = shard.barrier(Instant::now() + PROBE_TIMEOUT + shard.pool.max_login_time()) => result,
+            result = shard.check_writable(deadline) => result,
             () = probe_timeout(&shard) => Err(shard.commit_timeout_error()),
         };
         if shard.availability.set(result.is_ok())

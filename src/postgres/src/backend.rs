@@ -469,7 +469,7 @@ impl Backend for PostgresBackend {
 
     fn check_ready(&self) -> Result<()> {
         self.store.run(|store| async move {
-            on_available(&store.shards, |shard| shard.barrier(store.deadline())).await.map(drop)
+            on_available(&store.shards, |shard| shard.check_writable(store.deadline())).await.map(drop)
         })
     }
 

@@ -43,6 +43,11 @@ impl Failure {
                 kind: ErrorKind::InvalidArgument,
                 message: format!("{}; {PRIVILEGE_HINT}", describe(error)),
             }),
+            // An undefined column.
+            "42703" => Failure::Fatal(invalid(format!(
+                "{}; the log needs a schema of its own, whose tables are unmodified",
+                describe(error)
+            ))),
             "08P01" if describe(error).contains("statement pooling") => Failure::Fatal(invalid(
                 "the connection pooler does not allow transactions, which are needed to verify that commits \
                  are replicated; set pool_mode to transaction or session"

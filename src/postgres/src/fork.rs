@@ -79,6 +79,7 @@ impl Fork {
         let deadline = self.store.deadline() + COPY_TIMEOUT;
         let timed_out = |_| Failure::Indeterminate("timed out".to_owned());
         let copy = async {
+            let _guard = shard.incoming_fork.lock().await;
             let mut pooled = shard.pool.acquire().await?;
             self.copy(&mut pooled.session, source).await?;
             Ok(pooled)

@@ -21,6 +21,13 @@ use crate::query::{Query, Response};
 
 /// Writes a WAL record, so that the commit waits for a standby, without modifying any table.
 const BARRIER: &str = "select pg_logical_emit_message(true, 'stratalog', '')::text";
+/// Fails like a write if the database is read-only, in which case a barrier still succeeds.
+const CHECK_WRITABLE: &str = "
+    do $$ begin
+        if current_setting('transaction_read_only') = 'on' then
+            raise read_only_sql_transaction using message = 'the database is read-only';
+        end if;
+    end $$";
 /// The timeout of a first attempt, which detects a hung primary. It grows linearly with each retry.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The period after a barrier during which reads that return nothing new need no further barrier.
@@ -40,6 +47,9 @@ pub(crate) struct Shard {
     pub(crate) name: String,
     pub(crate) pool: Arc<Pool>,
     pub(crate) availability: Availability,
+    /// Held by a fork from another shard. It keeps a connection while it waits for one to its source, so
+    /// concurrent forks in both directions could otherwise take every connection and deadlock.
+    pub(crate) incoming_fork: tokio::sync::Mutex<()>,
     barriers_started: AtomicU64,
     /// The number and timeline of the last completed barrier. Locked while a barrier is in flight.
     last_barrier: tokio::sync::Mutex<(u64, u32)>,
@@ -57,6 +67,7 @@ impl Shard {
             name,
             pool,
             availability: Availability::new(),
+            incoming_fork: tokio::sync::Mutex::default(),
             barriers_started: AtomicU64::new(0),
             last_barrier: tokio::sync::Mutex::default(),
             callers: Mutex::default(),
@@ -177,6 +188,12 @@ impl Shard {
         }?;
         *self.last_confirmation.lock() = Some((Instant::now(), timeline));
         Ok(timeline)
+    }
+
+    /// Waits until the primary accepts writes and can commit them.
+    pub(crate) async fn check_writable(&self, deadline: Instant) -> Result<()> {
+        self.barrier(deadline).await?;
+        self.call(&Query::read(CHECK_WRITABLE, Vec::new()), deadline).await.map(drop)
     }
 
     pub(crate) fn commit_timeout_error(&self) -> Error {

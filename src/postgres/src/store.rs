@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::{FutureExt as _, try_join_all};
 use parking_lot::Mutex;
 use stratalog::backend::{StatusCache, shard_index};
 use stratalog::ingest::{Cancellation, CollectionStatus, Error, Result};
@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
+use crate::availability::on_available;
 use crate::failure::decode_error;
 use crate::payload;
 use crate::query::{Query, Response, get, get_cursor_name, get_id, get_u64, params, to_bigint, uuid};
@@ -373,9 +374,19 @@ impl Store {
         Ok(())
     }
 
-    /// Deletes purged rows and expired deduplication entries. A failed shard does not stop the others.
+    /// Deletes purged rows and expired deduplication entries. A failed shard does not stop the others, and an
+    /// unavailable one is reported without waiting for the deadline.
     pub(crate) async fn reclaim_all(&self) -> Result<()> {
-        join_all(self.shards.iter().map(|shard| self.reclaim_shard(shard))).await.into_iter().collect()
+        let results = on_available(&self.shards, |shard| self.reclaim_shard(shard).map(Ok)).await?;
+        self.shards.iter().try_for_each(|shard| {
+            match results.iter().find(|(other, _)| other.name == shard.name) {
+                Some((_, result)) => result.clone(),
+                None => Err(Error::Unreachable {
+                    address: shard.address().to_owned(),
+                    reason: format!("shard {} is unavailable", shard.name),
+                }),
+            }
+        })
     }
 
     async fn reclaim_shard(&self, shard: &Shard) -> Result<()> {

@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use stratalog::Location;
-use stratalog::ingest::{Ingest, IngestOptions};
+use stratalog::ingest::{Error, Ingest, IngestOptions};
 
 use crate::error::{CliError, Exit};
 use crate::log_directory::{self, FreedSpace};
+use crate::output;
 use connection::ConnectionArgs;
 
 /// The default time limit for an operation whose duration grows with the size of the log.
@@ -128,7 +129,14 @@ impl<'a> Target<'a> {
         let log = self.connection.with_default_timeout(MAINTENANCE_TIMEOUT).connect(self.parse()?, false)?;
         let result = operation(&log)?;
         // A database deletes rows in the background, which would stop when this process exits.
-        log.reclaim()?;
+        // The operation has taken effect, so an error must not prompt the user to repeat it.
+        if let Err(error) = log.reclaim() {
+            let reason = match error {
+                Error::Unreachable { reason, .. } | Error::OutcomeUnknown { reason, .. } => reason,
+                error => error.to_string(),
+            };
+            output::note(format_args!("some space was not reclaimed ({reason}); run `compact` later"));
+        }
         log.close()?;
         Ok((result, None))
     }

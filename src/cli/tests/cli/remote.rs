@@ -71,7 +71,7 @@ on_each_backend!(commands_work, followers_see_new_records, ingest_resumes, inges
 
 #[test]
 #[ignore = "needs a server from src/postgres/cluster"]
-fn postgres_reports_name_unavailable_shards() {
+fn postgres_commands_skip_unavailable_shards() {
     let server = std::env::var("TEST_POSTGRES").unwrap();
     let [north, south] = [(); 2].map(|()| format!("{server}?schema=cli_{:x}", fastrand::u64(..)));
     let options = stratalog_postgres::PostgresOptions::new().allow_single_node(true);
@@ -93,6 +93,12 @@ fn postgres_reports_name_unavailable_shards() {
         let text = cli(&[command, &degraded, "--allow-single-node"]).text();
         assert!(text.contains("not shown: south"), "{text}");
     }
+    let north = stratalog::StreamId::from_u128(1);
+    let output =
+        cli(&["delete", &degraded, "--allow-single-node", "--collection", &north.to_string(), "--yes"]);
+    assert!(output.stderr.contains("shard south is unavailable"), "{}", output.stderr);
+    output.success();
+    assert!(log.log_offsets(north).unwrap().is_empty());
 }
 
 #[test]

@@ -132,6 +132,9 @@ fn login_failure(error: &Error, host: &Host, password_hint: &str) -> Failure {
         && POOLER_REJECTIONS.iter().any(|text| reason.contains(text))
     {
         "check the address and the connection pooler's configuration"
+    } else if error.code() == Some(&SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE) {
+        // An administrator has disallowed connections to the database, typically for maintenance.
+        return Failure::Transient(reason);
     } else {
         return Failure::classify(error).before_write();
     };

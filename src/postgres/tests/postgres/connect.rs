@@ -50,6 +50,18 @@ fn rejects_missing_database() {
 }
 
 #[test]
+fn rejects_schema_with_unrelated_table() {
+    let schema = schema();
+    sql(&address(), &format!("create schema {schema}; create table {schema}.log (message text)"));
+    assert_rejected(&options(&schema), &address(), &["a schema of its own"]);
+}
+
+#[test]
+fn names_unsupported_parameter_after_password() {
+    assert_rejected(&options("log"), "host=db password=secret gsslib=gssapi", &["gsslib is not supported"]);
+}
+
+#[test]
 fn rejects_renamed_shard() {
     let (schema, address) = (schema(), address());
     open(&schema).close().unwrap();

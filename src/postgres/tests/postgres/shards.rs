@@ -221,6 +221,54 @@ fn service_starts_and_runs_while_a_shard_is_down() {
     check_recovery("b");
 }
 
+/// Managed providers make a database read-only when its disk is nearly full.
+#[test]
+fn read_only_database_is_not_ready() {
+    let (schema, south) = (schema(), PrivateServer::start());
+    let single =
+        connect_with_deadline(&schema, &format!("{}?schema=single", south.address), Duration::from_secs(3));
+    let shards = format!("north={} south={}", address(), south.address);
+    let sharded = options(&schema).deadline(Duration::from_secs(300)).connect(&shards).unwrap();
+    south.set("default_transaction_read_only", "on");
+    wait_until("readiness fails", || {
+        single.check_ready().is_err_and(|error| error.to_string().contains("read-only"))
+    });
+    wait_until("the shard is unavailable", || {
+        sharded.check_ready().unwrap();
+        sharded.status().unwrap().unavailable_shards == ["south"]
+    });
+    assert_eq!(sharded.log_offsets(SOUTH).unwrap().end, LogOffset(1));
+    south.set("default_transaction_read_only", "off");
+    wait_until("readiness recovers", || single.check_ready().is_ok());
+    wait_until("the shard is available", || sharded.status().unwrap().unavailable_shards.is_empty());
+}
+
+#[test]
+fn database_that_disallows_connections_is_unavailable() {
+    let (schema, south) = (schema(), PrivateServer::start());
+    south.sql("create database closed");
+    let shards = format!("north={} south={}?dbname=closed", address(), south.address);
+    options(&schema).connect(&shards).unwrap().close().unwrap();
+    south.sql("alter database closed allow_connections false");
+    assert_eq!(options(&schema).connect(&shards).unwrap().status().unwrap().unavailable_shards, ["south"]);
+}
+
+#[test]
+fn concurrent_forks_across_shards_do_not_exhaust_the_pools() {
+    let [north, south] = schemas();
+    let shards = format!("north={0}?schema={north} south={0}?schema={south}", address());
+    let ingest = options("unused").connections(3).connect(&shards).unwrap();
+    for source in [NORTH, SOUTH] {
+        ingest.submit_embedding(source, &record("a")).unwrap();
+    }
+    thread::scope(|scope| {
+        for (source, target) in [NORTH, SOUTH].into_iter().cycle().zip(100..132) {
+            let ingest = &ingest;
+            scope.spawn(move || ingest.fork_log(source, collection(target), LogOffset(1)).unwrap());
+        }
+    });
+}
+
 #[test]
 fn client_uses_healthy_shards_while_one_is_down() {
     let (south, deadline) = (PrivateServer::start(), Duration::from_secs(300));

@@ -529,6 +529,9 @@ impl Ingest {
     }
 
     /// Deletes the rows of purged records now, on backends that otherwise do so in the background.
+    ///
+    /// # Errors
+    /// Fails if a shard is unavailable, after deleting the rows of the other shards.
     pub fn reclaim(&self) -> Result<()> {
         self.backend()?.reclaim()
     }
