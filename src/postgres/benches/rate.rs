@@ -21,12 +21,12 @@ const APPEND: &str = "select append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, 
 /// Pairs of client count and batch size. Each batch must fit in one row.
 const WORKLOADS: [(usize, usize); 4] = [(1, 1), (64, 1), (1, 100), (16, 100)];
 
-fn main() {
+fn main() -> anyhow::Result<()> {
     // The baseline uses prepared statements, so it cannot run through a pooler.
     let Ok(address) = std::env::var("TEST_POSTGRES_DIRECT").or_else(|_| std::env::var("TEST_POSTGRES"))
     else {
         println!("skipped: run `src/postgres/cluster cargo bench -p stratalog-postgres` to provide a server");
-        return;
+        return Ok(());
     };
     // Under `cargo test`, run one short round as a smoke test.
     let has_flag = |flag| std::env::args().any(|argument| argument == flag);
@@ -35,7 +35,7 @@ fn main() {
         if is_test { (1, Duration::from_millis(50)) } else { (ROUNDS, Duration::from_millis(700)) };
     let single_node = !address.contains(',');
     let options = PostgresOptions::new().connections(65).schema("bench").allow_single_node(single_node);
-    let (ingest, runtime) = (options.connect(&address).unwrap(), Runtime::new().unwrap());
+    let (ingest, runtime) = (options.connect(&address)?, Runtime::new()?);
     println!("Records per second (2 KiB records, one collection per client)");
     println!("{:>8} {:>8} {:>10} {:>10} {:>6}", "clients", "batch", "stratalog", "direct SQL", "ratio");
     for (clients, records) in WORKLOADS {
@@ -64,6 +64,7 @@ fn main() {
         });
         println!("{clients:>8} {records:>8} {ingest_rate:>10.0} {sql_rate:>10.0} {ratio:>6.2}");
     }
+    Ok(())
 }
 
 fn batch(records: usize) -> Batch {
