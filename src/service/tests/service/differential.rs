@@ -393,12 +393,11 @@ impl<'a> Call<'a> {
                 describe(cursors)
             }
             "VerifyHistory" => {
-                let observation = Observation {
-                    collection,
-                    seq_id: self.seq_id(),
-                    log_offset: self.offset(),
-                    ..Default::default()
-                };
+                let (seq_id, log_offset) = (self.seq_id(), self.offset());
+                // Pairing a purged offset with an unrelated SeqId would expose the difference in `is_fork`.
+                let is_purged = log_offset < self.observer.log_offsets(self.id).unwrap().start.0;
+                let seq_id = if is_purged { 0 } else { seq_id };
+                let observation = Observation { collection, seq_id, log_offset, ..Default::default() };
                 let log_id = self.observer.status().unwrap().log_id;
                 let request =
                     VerifyHistoryRequest { log_id, observations: vec![observation], ..Default::default() };
