@@ -392,6 +392,12 @@ fn resume_without_state_does_not_repeat_records() {
     std::fs::remove_file(tmp.path("log/ingest.resume")).unwrap();
     run(&format!("ingest {file} --dir {dir} --resume")).fails_with(2, "no record of an ingest");
     assert_eq!(log_ids(&dir), numbered_ids(0..3));
+    // An input that starts where the collection ends repeats nothing.
+    let log = stratalog::Log::open(&dir).unwrap();
+    log.continue_stream_at(stratalog::StreamId::named("c"), stratalog::LogOffset(9)).unwrap();
+    log.close().unwrap();
+    drop(log);
+    run(&format!("ingest {file} --dir {dir} --collection c --first-log-offset 9 --resume")).success();
 }
 
 #[test]

@@ -88,12 +88,16 @@ pub(super) fn find_start(
         // This input may have been loaded from another machine, or into the log that this one was migrated from.
         if let Some(stream) = stream
             && !runs.iter().any(|run| run.collection == current.collection)
-            && collection::exists(&log.collection(stream)?)
+            && let status = log.collection(stream)?
+            && collection::exists(&status)
+            // A run that was interrupted before its first batch may have set the first offset.
+            && args.first_log_offset != Some(status.log_offsets.end.0)
         {
-            let message = format!("collection {stream} exists, but there is no record of an ingest into it");
+            let name = args.collection.clone().unwrap_or_else(|| stream.to_string());
+            let message = format!("collection {name} exists, but there is no record of an ingest into it");
             return Err(CliError::new(Exit::Usage, message).help(
-                "nothing was written; resume with the user, machine and log that started the ingest, or omit \
-                 --resume to append all records",
+                "nothing was written; resume as the user and on the machine that started the ingest. If the log \
+                 was migrated or these are new records, ingest only the missing ones, without --resume",
             ));
         }
         output::note("nothing to resume for these inputs; starting a new ingest");
