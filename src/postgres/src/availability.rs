@@ -5,6 +5,7 @@
 
 use std::future;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -13,6 +14,8 @@ use stratalog::telemetry::report_background_error;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{self, Instant};
 
+use crate::failure::READ_ONLY;
+use crate::query::{Query, params};
 use crate::shard::Shard;
 
 /// A shard that cannot commit within this time, not counting the login, is unavailable.
@@ -25,6 +28,8 @@ const MAX_WAITING_CALLS: usize = 32;
 
 pub(crate) struct Availability {
     is_available: watch::Sender<bool>,
+    /// Unset in processes that only read, whose role may be read-only on purpose.
+    must_be_writable: AtomicBool,
     probe_requested: Notify,
     waiting_calls: Semaphore,
 }
@@ -33,6 +38,7 @@ impl Availability {
     pub(crate) fn new() -> Self {
         Availability {
             is_available: watch::Sender::new(true),
+            must_be_writable: AtomicBool::new(false),
             probe_requested: Notify::new(),
             waiting_calls: Semaphore::new(MAX_WAITING_CALLS),
         }
@@ -82,11 +88,13 @@ pub(crate) async fn monitor(shard: Arc<Shard>) {
         if shard.availability.get() {
             shard.availability.probe_requested.notified().await;
         }
-        let deadline = Instant::now() + PROBE_TIMEOUT + shard.pool.max_login_time();
-        let result = tokio::select! {
-            result = shard.check_writable(deadline) => result,
+        let mut result = tokio::select! {
+            result = shard.barrier(Instant::now() + PROBE_TIMEOUT + shard.pool.max_login_time()) => result.map(drop),
             () = probe_timeout(&shard) => Err(shard.commit_timeout_error()),
         };
+        if result.is_ok() && shard.availability.must_be_writable.load(Ordering::Relaxed) {
+            result = check_writable(&shard, Instant::now() + PROBE_TIMEOUT).await;
+        }
         if shard.availability.set(result.is_ok())
             && let Err(error) = result
         {
@@ -94,6 +102,21 @@ pub(crate) async fn monitor(shard: Arc<Shard>) {
         }
         time::sleep(PROBE_INTERVAL).await;
     }
+}
+
+/// Waits until a shard can commit writes. From then on, the shard is unavailable whenever it is read-only.
+pub(crate) async fn check_ready(shard: &Shard, deadline: Instant) -> Result<()> {
+    shard.availability.must_be_writable.store(true, Ordering::Relaxed);
+    shard.barrier(deadline).await?;
+    check_writable(shard, deadline).await
+}
+
+/// Waits until the database is not read-only, which a barrier does not reveal.
+async fn check_writable(shard: &Shard, deadline: Instant) -> Result<()> {
+    // The invalid cast raises an error, so that the query is retried on a new connection as a write would be.
+    let sql =
+        "select (case current_setting('transaction_read_only') when 'on' then $1 else 'true' end)::boolean";
+    shard.call(&Query::read(sql, params![READ_ONLY.to_owned()]), deadline).await.map(drop)
 }
 
 /// Runs a task on the available shards concurrently, and returns the results of those on which it succeeds.

@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use crate::append::{AppendQueue, QueuedBatch, TARGET_ROW_BYTES};
-use crate::availability::on_available;
+use crate::availability::{self, on_available};
 use crate::failure::{decode_error, invalid};
 use crate::fork::Fork;
 use crate::pool::Pool;
@@ -90,6 +90,15 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
         .map(|(limits, past_cursors)| Policy { limits, past_cursors, collection: None });
     policies.iter().try_for_each(|policy| policy.limits.validate())?;
     let (shards, redacted) = parse_shards(address, options)?;
+    // One connection is reserved, and forks in opposite directions each hold another while they read.
+    if shards.len() > 1 && options.connections < 3 {
+        return Err(LogError::out_of_range(
+            "connections",
+            "at least 3 with several shards",
+            options.connections,
+        )
+        .into());
+    }
     let runtime = Runtime::new("stratalog-postgres", 2)?;
     let allowed = open::AllowedChanges { create: options.create, upgrade: options.create };
     let timeout = options.deadline;
@@ -469,7 +478,9 @@ impl Backend for PostgresBackend {
 
     fn check_ready(&self) -> Result<()> {
         self.store.run(|store| async move {
-            on_available(&store.shards, |shard| shard.check_writable(store.deadline())).await.map(drop)
+            on_available(&store.shards, |shard| availability::check_ready(shard, store.deadline()))
+                .await
+                .map(drop)
         })
     }
 

@@ -8,6 +8,8 @@ use tokio_postgres::error::{DbError, Severity};
 
 /// The text in the error with which the server rolls back a late write.
 pub(crate) const DEADLINE_EXPIRED: &str = "the deadline expired before the commit";
+/// The text in the error with which a readiness check fails on a read-only database.
+pub(crate) const READ_ONLY: &str = "the database is read-only";
 const PRIVILEGE_HINT: &str = "grant the missing privilege to the role";
 
 /// The failure of a single attempt to run a query.
@@ -39,6 +41,7 @@ impl Failure {
             "22P02" if describe(error).contains(DEADLINE_EXPIRED) => {
                 Failure::Transient(DEADLINE_EXPIRED.to_owned())
             }
+            "22P02" if describe(error).contains(READ_ONLY) => Failure::Transient(READ_ONLY.to_owned()),
             "42501" => Failure::Fatal(Error::Remote {
                 kind: ErrorKind::InvalidArgument,
                 message: format!("{}; {PRIVILEGE_HINT}", describe(error)),

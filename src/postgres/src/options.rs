@@ -76,7 +76,7 @@ impl PostgresOptions {
     /// Sets the maximum number of connections to each database, from 2 to 10,000. Defaults to 32.
     ///
     /// The connection of a timed-out request counts toward the limit until its server process finishes. One
-    /// connection is reserved for monitoring such processes.
+    /// connection is reserved for monitoring such processes. A log with several shards needs at least 3.
     #[must_use]
     pub fn connections(mut self, connections: usize) -> Self {
         self.connections = connections;

@@ -21,13 +21,6 @@ use crate::query::{Query, Response};
 
 /// Writes a WAL record, so that the commit waits for a standby, without modifying any table.
 const BARRIER: &str = "select pg_logical_emit_message(true, 'stratalog', '')::text";
-/// Fails like a write if the database is read-only, in which case a barrier still succeeds.
-const CHECK_WRITABLE: &str = "
-    do $$ begin
-        if current_setting('transaction_read_only') = 'on' then
-            raise read_only_sql_transaction using message = 'the database is read-only';
-        end if;
-    end $$";
 /// The timeout of a first attempt, which detects a hung primary. It grows linearly with each retry.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The period after a barrier during which reads that return nothing new need no further barrier.
@@ -188,12 +181,6 @@ impl Shard {
         }?;
         *self.last_confirmation.lock() = Some((Instant::now(), timeline));
         Ok(timeline)
-    }
-
-    /// Waits until the primary accepts writes and can commit them.
-    pub(crate) async fn check_writable(&self, deadline: Instant) -> Result<()> {
-        self.barrier(deadline).await?;
-        self.call(&Query::read(CHECK_WRITABLE, Vec::new()), deadline).await.map(drop)
     }
 
     pub(crate) fn commit_timeout_error(&self) -> Error {

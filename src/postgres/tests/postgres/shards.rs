@@ -238,6 +238,8 @@ fn read_only_database_is_not_ready() {
         sharded.status().unwrap().unavailable_shards == ["south"]
     });
     assert_eq!(sharded.log_offsets(SOUTH).unwrap().end, LogOffset(1));
+    let reader = options(&schema).deadline(Duration::from_secs(300)).connect(&shards).unwrap();
+    assert_eq!(reader.log_offsets(SOUTH).unwrap().end, LogOffset(1));
     south.set("default_transaction_read_only", "off");
     wait_until("readiness recovers", || single.check_ready().is_ok());
     wait_until("the shard is available", || sharded.status().unwrap().unavailable_shards.is_empty());
@@ -257,6 +259,7 @@ fn database_that_disallows_connections_is_unavailable() {
 fn concurrent_forks_across_shards_do_not_exhaust_the_pools() {
     let [north, south] = schemas();
     let shards = format!("north={0}?schema={north} south={0}?schema={south}", address());
+    options("unused").connections(2).connect(&shards).unwrap_err();
     let ingest = options("unused").connections(3).connect(&shards).unwrap();
     for source in [NORTH, SOUTH] {
         ingest.submit_embedding(source, &record("a")).unwrap();
