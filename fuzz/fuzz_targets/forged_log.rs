@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use libfuzzer_sys::fuzz_target;
-use stratalog::storage::MemoryStorage;
+use stratalog::storage::{MemoryStorage, Storage};
 use stratalog::{Batch, Error, Log, Options, Record, StreamId, check};
 use stratalog_fuzz::history::Model;
 use stratalog_fuzz::{files, forged, history, open, open_read_only, options, read_all};
@@ -45,14 +45,11 @@ fn assert_usable(
     model: Option<&Model>,
     repair: &dyn std::fmt::Debug,
 ) {
-    match check::verify(storage, &mut |_| {}) {
-        Ok(report) => assert!(report.is_clean(), "{repair:#?} left {:#?}", report.findings),
-        // The only file was an invalid checkpoint, so the next open creates a new log.
-        Err(Error::NotALog { .. }) => {
-            assert!(files(storage).iter().all(|(name, _)| name.ends_with(".aside")))
-        }
-        Err(error) => panic!("{error}: after {repair:#?}"),
-    }
+    // On disk, a repair leaves a lock file, which identifies the log even if all other files were removed.
+    storage.create("LOCK", 0).unwrap().write_at(b"stratalog, process 1 in pid:[1]", 0).unwrap();
+    let report =
+        check::verify(storage, &mut |_| {}).unwrap_or_else(|error| panic!("{error}: after {repair:#?}"));
+    assert!(report.is_clean(), "{repair:#?} left {:#?}", report.findings);
     let log = open(options, storage).unwrap_or_else(|error| panic!("{error}: after {repair:#?}"));
     check_reads(&log, storage, model);
     for stream in (1..5).map(StreamId::from_u128) {

@@ -154,7 +154,7 @@ pub(crate) struct RecordPrinter<'a> {
     printed: u64,
     /// Whether a record at or after `--until` has been read.
     reached_until: bool,
-    /// Whether the user chose the first record, in which case it must not have been purged.
+    /// Whether the user chose the first record, in which case no later record may be skipped.
     pub(crate) explicit_start: bool,
     pub(crate) skip_corrupt: bool,
     pub(crate) found_corruption: bool,
@@ -208,14 +208,14 @@ impl<'a> RecordPrinter<'a> {
     /// Skips purged or lost records, and corrupt ones if requested. Returns any other error.
     pub(crate) fn skip(&mut self, out: &mut Output, error: Error) -> Result<(), CliError> {
         if let Error::Purged { seq_id, log_offset, .. } = &error {
-            if self.printed > 0 {
-                output::note(&error);
-            } else if self.explicit_start {
+            if self.explicit_start {
                 let (seq_id, log_offset) = (seq_id.next(), log_offset.0 + 1);
                 return Err(CliError::from(error).help(format!(
                     "use `--from {seq_id}` or `--offset {log_offset}`, or omit both to print all remaining \
                      records"
                 )));
+            } else if self.printed > 0 {
+                output::note(&error);
             }
             return Ok(());
         }

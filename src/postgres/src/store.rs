@@ -312,7 +312,10 @@ impl Store {
         if from <= collection.purged {
             return Err(purged_error(id, collection.purged, &self.cursors(id).await?).into());
         }
-        if from >= collection.next {
+        if from > collection.next {
+            return Err(LogError::read_past_end(id, LogOffset(from), LogOffset(collection.next)).into());
+        }
+        if from == collection.next {
             return Ok(Vec::new());
         }
         let (mut records, mut next) = (Vec::new(), from);

@@ -156,6 +156,7 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
         Exhausted => "ExhaustedError",
         Closed => "ClosedError",
         Poisoned(_) => "PoisonedError",
+        SubmitFailed { .. } => "ReopenError",
         Internal(_) => "InternalError",
         Locked { directory, pid } => class!(fields, "LockedError", "directory" = directory, "pid" = pid),
         Forked { opened_by } => class!(fields, "ForkedError", "opened_by" = opened_by),

@@ -1,5 +1,6 @@
 //! Reads raw records from a local log.
 
+use std::ops;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -23,15 +24,17 @@ struct ReaderState {
 }
 
 impl Reader {
-    /// Opens a reader for the SeqIds in `(start, end]` of one stream, or of all streams.
+    /// Opens a reader for the SeqIds in `(start, end]` of one stream, or of all streams. Without a `start`, it
+    /// begins at the oldest remaining record.
     pub(crate) fn open(
         log: &stratalog::Log,
         stream: Option<StreamId>,
-        start: u64,
+        start: Option<u64>,
         end: Option<u64>,
     ) -> stratalog::Result<Reader> {
         log.refresh()?;
-        let range = SeqId(start).next()..=end.map_or(SeqId::MAX, SeqId);
+        let start = start.map_or(ops::Bound::Unbounded, |start| ops::Bound::Excluded(SeqId(start)));
+        let range = (start, ops::Bound::Included(end.map_or(SeqId::MAX, SeqId)));
         let reader = match stream {
             Some(stream) => log.stream_reader_by_seq_id(stream, range)?,
             None => log.reader(range)?,

@@ -104,7 +104,13 @@ impl Store {
     }
 
     /// Opens a reader for the raw records of one stream, or of all streams.
-    fn read(&self, py: Python<'_>, stream: Option<Stream>, start: u64, end: Option<u64>) -> PyResult<Reader> {
+    fn read(
+        &self,
+        py: Python<'_>,
+        stream: Option<Stream>,
+        start: Option<u64>,
+        end: Option<u64>,
+    ) -> PyResult<Reader> {
         let log = self.log()?;
         let stream = stream.map(|stream| stream.id);
         py.detach(|| Reader::open(log, stream, start, end)).map_err(exception)

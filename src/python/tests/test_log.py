@@ -248,3 +248,16 @@ def test_retention_options(tmp_path: Path, policy: str, kept: int) -> None:
         log.append("events", b"b")
     with Log.open(tmp_path, **{policy: {"max_age": 0.01}}) as log:  # type: ignore[arg-type]
         wait_until(lambda: len(log.streams()[0].log_offsets) == kept)
+
+
+@pytest.mark.parametrize("stream", [None, "events"])
+def test_read_from_a_position_never_skips_records(stream: str | None) -> None:
+    with Log.ephemeral() as log:
+        log.append("events", [b"a", b"b", b"c"])
+        with pytest.raises(errors.NotCommittedError):
+            payloads(log, stream, 4)
+        log.purge("events", 2)
+        for start in (0, 1):
+            with pytest.raises(errors.PurgedError):
+                payloads(log, stream, start)
+        assert payloads(log, stream, 2) == payloads(log, stream) == [b"c"]

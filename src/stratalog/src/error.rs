@@ -23,7 +23,7 @@ pub enum ErrorKind {
     Conflict,
     /// The failure may be temporary, such as a full queue or disk. The log is still usable.
     Retry,
-    /// The log no longer accepts writes. Close it and open it again.
+    /// The log cannot continue safely. Close it and open it again.
     Reopen,
     /// Committed data is corrupt. Run [`check::verify`](crate::check::verify), then restore a backup or run
     /// [`check::repair`](crate::check::repair).
@@ -132,7 +132,10 @@ pub enum Error {
         cursor: Option<String>,
     },
     /// An argument refers to a SeqId that has not been committed. Nothing was written.
-    #[error("position is not committed yet: expected at most SeqId {committed}, found {seq_id}")]
+    ///
+    /// If the SeqId was once valid, the log has lost records since: it was restored from a backup, or the
+    /// machine lost power before they were synced.
+    #[error("position is beyond the end of the log: expected at most SeqId {committed}, found {seq_id}")]
     NotCommitted {
         /// The requested SeqId.
         seq_id: SeqId,
@@ -257,6 +260,18 @@ pub enum Error {
     /// readers may have seen it.
     #[error("the log stopped accepting writes after a failure ({0}); close and reopen it to recover")]
     Poisoned(Arc<Error>),
+    /// A submitted batch was not written, and its [`PendingAppend`](crate::PendingAppend) has not returned the
+    /// error. See [`Log::sync`](crate::Log::sync).
+    #[error(
+        "{batches} of the submitted batches failed ({cause}); wait for each pending append to receive its \
+         error, or close and reopen the log if they were dropped"
+    )]
+    SubmitFailed {
+        /// The number of such batches.
+        batches: u64,
+        /// The error of the most recent one.
+        cause: Arc<Error>,
+    },
     /// An internal invariant was violated. The log stops before the bug can affect data on disk.
     #[error("internal error: {0}; please report this bug, then close and reopen the log")]
     Internal(&'static str),
@@ -424,7 +439,9 @@ impl Error {
             Error::QueueFull { .. } | Error::Locked { .. } | Error::Cancelled | Error::Io { .. } => {
                 ErrorKind::Retry
             }
-            Error::Closed | Error::Poisoned(_) | Error::Internal(_) => ErrorKind::Reopen,
+            Error::Closed | Error::Poisoned(_) | Error::SubmitFailed { .. } | Error::Internal(_) => {
+                ErrorKind::Reopen
+            }
             Error::Corrupt(_) => ErrorKind::Repair,
             Error::Purged { .. } | Error::Gone { .. } => ErrorKind::Skip,
             Error::Backend { kind, .. } => *kind,
@@ -464,6 +481,13 @@ impl Error {
     /// Creates an [`Error::OutOfRange`] for the option or argument `name`.
     pub fn out_of_range(name: &str, expected: impl fmt::Display, found: impl fmt::Display) -> Self {
         Error::OutOfRange { name: name.into(), expected: expected.to_string(), found: found.to_string() }
+    }
+
+    /// Creates the [`Error::OutOfRange`] for a read from `offset` in a stream whose next log offset is `next`.
+    #[must_use]
+    pub fn read_past_end(stream: StreamId, offset: LogOffset, next: LogOffset) -> Self {
+        let expected = format_args!("at most {next}, the next log offset of stream {stream}");
+        Error::out_of_range("log_offset", expected, offset)
     }
 
     /// Creates an [`Error::Io`] that reads "failed to `operation` `file`".

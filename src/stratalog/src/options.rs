@@ -21,15 +21,19 @@ pub enum Durability {
     Buffered,
 }
 
-/// The method used to read segment files.
+/// Whether the log accesses its files through memory maps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum ReadMode {
-    /// Reads through a memory map, without copying. The operating system reports a disk error on a mapped
-    /// page by terminating the process with `SIGBUS`.
+    /// Reads through a memory map, without copying. In the buffered durability modes, small appends also use
+    /// one, on file systems where they cannot run out of space.
+    ///
+    /// If the disk fails or another program truncates a file, an access to a mapped page terminates the
+    /// process with `SIGBUS`.
     #[default]
     Mapped,
-    /// Reads into a buffer with `pread`. Disk errors are returned as [`Error::Io`].
+    /// Reads with `pread` and writes with `pwrite`. The log never accesses a mapped file, so it cannot raise
+    /// `SIGBUS`, and returns an error instead.
     Positioned,
 }
 
@@ -123,7 +127,7 @@ impl Options {
         self
     }
 
-    /// Sets how segment files are read. Defaults to [`ReadMode::Mapped`].
+    /// Sets whether files are accessed through memory maps. Defaults to [`ReadMode::Mapped`].
     #[must_use]
     pub fn read_mode(mut self, mode: ReadMode) -> Self {
         self.read_mode = mode;

@@ -8,13 +8,14 @@ use crate::error::{Error, Result};
 use crate::log::snapshot::builder::{SnapshotBuilder, last_seq};
 use crate::log::snapshot::target::{self, Target};
 use crate::log::{Log, SnapshotOptions, SnapshotReport};
+use crate::options::{Options, ReadMode};
 use crate::storage::Storage;
 
 impl Log {
     /// Writes a consistent, durable copy of the log to the directory `target`, without blocking appends.
     ///
     /// The snapshot contains everything committed before the call, including cursors, purge points and
-    /// producers. A read-only log copies every batch that recovery would keep, including a last commit that
+    /// producers. It first waits for the batches that are in flight. A read-only log copies every batch that recovery would keep, including a last commit that
     /// its readers do not see yet. The whole copy is verified before it is published. Corrupt index files are
     /// omitted.
     ///
@@ -103,7 +104,7 @@ impl Log {
     /// * [`Error::NotALog`] if the snapshot directory is empty.
     /// * Any error of [`open_read_only`](Log::open_read_only) or [`snapshot`](Log::snapshot).
     pub fn restore(snapshot: impl AsRef<Path>, directory: impl AsRef<Path>) -> Result<SnapshotReport> {
-        let source = Log::open_read_only(&snapshot)?;
+        let source = Options::new().read_mode(ReadMode::Positioned).open_read_only(&snapshot)?;
         if source.id().is_none() && source.origin().is_none() {
             let directory = snapshot.as_ref().display().to_string();
             return Err(Error::NotALog { directory, found: "no snapshot to restore".to_owned() });

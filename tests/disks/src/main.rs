@@ -5,6 +5,7 @@
 mod blocks;
 mod checker;
 mod child;
+mod cloned_files;
 mod device;
 mod eio;
 mod full_disk;
@@ -60,6 +61,8 @@ enum Command {
     Kill9(kill9::Kill9),
     /// Fill small file systems during a workload
     FullDisk(full_disk::FullDisk),
+    /// Clone the files of an open log on XFS, then fill the volume
+    ClonedFiles,
     /// Purge, delete and move cursors on full file systems, as an unprivileged user
     Reserve(reserve::Reserve),
     /// Fail each system call in turn
@@ -107,6 +110,7 @@ impl Command {
             Command::FullDisk(_) | Command::Reserve(_) => {
                 vec![Root, Program("losetup"), LoopDevice, Program("mkfs.ext4")]
             }
+            Command::ClonedFiles => vec![Root, Program("losetup"), LoopDevice, Program("mkfs.xfs")],
             Command::Syscalls(_) => vec![Program("strace")],
             Command::Kill9(_) | Command::Workload { .. } | Command::Check { .. } => Vec::new(),
         }
@@ -120,6 +124,7 @@ impl Command {
             Command::LateSync(options) => late_sync::run(options, work),
             Command::Kill9(options) => kill9::run_rounds(options, work),
             Command::FullDisk(options) => full_disk::run(options, work),
+            Command::ClonedFiles => cloned_files::run(work),
             Command::Reserve(options) => reserve::run(options, work),
             Command::Syscalls(options) => syscalls::run(options, work),
             Command::Workload { options_json } => {

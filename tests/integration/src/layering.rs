@@ -26,7 +26,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("hub", &["log", "batch", "options", "sync", "error", "ids"]),
     ("ingest", &["hub", "log", "telemetry", "storage", "batch", "options", "sync", "error", "ids"]),
     ("check", &["log", "segment", "format", "storage", "batch", "options", "error", "ids"]),
-    ("snapshot", &["check", "log", "storage", "error"]),
+    ("snapshot", &["check", "log", "storage", "options", "error"]),
     ("fuzzing", &["format"]),
 ];
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use stratalog::{Error, Log, LogOffset, Record};
+use stratalog::{Error, Log, LogOffset, Reader, Record, SeqId};
 
 use crate::payload::Codec;
 use crate::program::STREAMS;
@@ -143,6 +143,48 @@ pub(crate) fn observe_and_seek(log: &Log, codec: Codec, seek: Option<i64>) -> Re
         observed.cursors.insert((stream, name), cursor.log_offset.0);
     }
     Ok(observed)
+}
+
+/// Checks reads that resume after records of `previous`, as an application does with a saved position.
+///
+/// `observed` is the current state of `log`, which may have purged or lost some of those records. A read must
+/// fail if the log has not reached its start, or if any later record has been purged.
+pub(crate) fn check_replays(log: &Log, previous: &State, observed: &State) -> Result<(), ObserveError> {
+    for n in 0..STREAMS {
+        let (before, now) = (previous.stream(n), observed.stream(n));
+        for offset in [1, before.purged + 1, before.last_offset()] {
+            let Some(seq) = before.get(offset).and_then(|entry| entry.seq) else { continue };
+            let by_offset = replay(log.stream_reader(stream_id(n), LogOffset(offset + 1)..))?;
+            let is_complete = (now.purged..=now.last_offset()).contains(&offset);
+            let expected = is_complete.then(|| now.last_offset() - offset);
+            check_equal("P18", "a read from a log offset", &[expected], &[by_offset])?;
+
+            let is_reached = seq <= observed.last_seq;
+            let purge_point = log.purge_point(stream_id(n)).filter(|point| point.log_offset.0 > 0);
+            let is_complete = is_reached && purge_point.is_none_or(|point| point.seq_id.0 <= seq);
+            let later = now.visible().filter(|(_, entry)| entry.seq > Some(seq)).count() as u64;
+            let by_seq = replay(log.stream_reader_by_seq_id(stream_id(n), SeqId(seq + 1)..))?;
+            let whole_log = replay(log.reader(SeqId(seq + 1)..))?;
+            // A background thread may have used more SeqIds since the log was observed.
+            if log.committed().0 == observed.last_seq {
+                check_equal("P18", "a read from a SeqId", &[is_complete.then_some(later)], &[by_seq])?;
+                let was_appended = now.purged > before.inherited && before.get(now.purged).is_some();
+                if (!is_reached || was_appended && !is_complete) && whole_log.is_some() {
+                    let expected = format!("a read of the log after SeqId {seq} to fail");
+                    return Err(Violation::new("P18", expected, format!("{whole_log:?} records")).into());
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the number of records in a read, or `None` if it reports that some are missing.
+fn replay(reader: stratalog::Result<Reader>) -> Result<Option<u64>, Error> {
+    match reader.and_then(|mut reader| reader.try_fold(0, |count, record| record.map(|_| count + 1))) {
+        Err(Error::NotCommitted { .. } | Error::OutOfRange { .. } | Error::Purged { .. }) => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 /// Checks timestamp lookups for the first, middle and last record, for a time past the end, and for `seek`.

@@ -10,7 +10,7 @@ use stratalog::{CompactOptions, Durability, Error, Maintenance, Options, ReadMod
 use crate::concurrent::{self, ConcurrentHistory};
 use crate::handle::Handle;
 use crate::history::History;
-use crate::observe::{ObserveError, observe};
+use crate::observe::{ObserveError, check_replays, observe};
 use crate::payload::Codec;
 use crate::program::{Crash, Faults, Layer, Program, Session, SyncMode};
 use crate::retention::{Batches, TICK_MICROS};
@@ -222,7 +222,10 @@ impl Run<'_> {
                 return Err(Violation::new("P8", "successful recovery", error.to_string()));
             }
         };
-        match observe(handle.log(), self.codec) {
+        let observed = observe(handle.log(), self.codec).and_then(|observed| {
+            check_replays(handle.log(), &self.history.live, &observed).map(|()| observed)
+        });
+        match observed {
             Ok(observed) => {
                 if !self.program.purges_past_cursors() {
                     observed.check_purges()?;

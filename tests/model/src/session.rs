@@ -95,18 +95,8 @@ impl<'a> SessionRunner<'a> {
                 let result = self.with_handle(|handle| handle.delete(stream));
                 self.record_control(run, result, step)?;
             }
-            Op::Checkpoint => {
-                let result = self.with_handle(|handle| handle.log().checkpoint());
-                self.record_control(run, result, None)?;
-            }
-            Op::Sync => {
-                // A sync only covers batches that are already committed.
-                self.settle_pending(run, self.session.threads)?;
-                let result = self.with_handle(|handle| handle.log().sync());
-                if self.record_control(run, result, None)?.is_some() {
-                    run.history.mark_all_durable();
-                }
-            }
+            Op::Checkpoint => self.barrier(run, Log::checkpoint)?,
+            Op::Sync => self.barrier(run, Log::sync)?,
             Op::Maintain => self.maintain(run)?,
             Op::Snapshot => self.snapshot(run)?,
             Op::FollowerSnapshot => self.follower_snapshot(run)?,
@@ -126,6 +116,25 @@ impl<'a> SessionRunner<'a> {
         self.settle_pending(run, false)?;
         self.update_durable(run);
         self.check_delivered(run)
+    }
+
+    /// Checks that if `barrier` succeeds, it has committed every batch in flight and made it durable.
+    fn barrier(&mut self, run: &mut Run<'_>, barrier: fn(&Log) -> stratalog::Result<()>) -> CheckResult {
+        let result = self.with_handle(|handle| barrier(handle.log()));
+        let mut outcomes = self.pending.iter().map(|(pending, _)| pending.try_result());
+        if result.is_ok()
+            && let Some(outcome) = outcomes.find(|outcome| !matches!(outcome, Some(Ok(_))))
+        {
+            return Err(Violation::new(
+                "P1",
+                "a sync to commit every submitted batch",
+                format!("{outcome:?}"),
+            ));
+        }
+        if self.record_control(run, result, None)?.is_some() {
+            run.history.mark_all_durable();
+        }
+        Ok(())
     }
 
     fn update_durable(&self, run: &mut Run<'_>) {

@@ -95,14 +95,19 @@ impl Merge {
             None => self.log.collections()?.into_iter().map(|entry| (entry.id, entry.status)).collect(),
         };
         self.pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
+        if let Start::SeqId(first) = self.start {
+            // Collections may be numbered independently, in which case the longest one ends the log.
+            let committed = statuses.iter().map(|(_, status)| status.committed).max().unwrap_or_default();
+            if first > committed.next() {
+                return Err(Error::NotCommitted { seq_id: first.previous(), committed });
+            }
+        }
         for (id, status) in statuses {
             let offsets = &status.log_offsets;
             match self.collections.entry(id) {
                 Entry::Occupied(pages) => pages.into_mut().offsets.end = offsets.end,
                 Entry::Vacant(slot) => {
-                    // Starting at a purged record is an error only when reading a single collection.
-                    let min_offset = if self.only.is_some() { LogOffset(1) } else { offsets.start };
-                    let first = first_offset(&self.log, id, &status, self.start)?.max(min_offset);
+                    let first = first_offset(&self.log, id, &status, self.start)?.max(LogOffset(1));
                     slot.insert(Pages::new(first..offsets.end));
                 }
             }
@@ -117,6 +122,9 @@ fn first_offset(log: &Ingest, id: StreamId, status: &CollectionStatus, start: St
     let offsets = &status.log_offsets;
     Ok(match start {
         Start::Oldest => offsets.start,
+        Start::Offset(offset) if offset > offsets.end => {
+            return Err(Error::read_past_end(id, offset, offsets.end));
+        }
         Start::Offset(offset) => offset,
         Start::Time(time) => log.first_log_offset_since(id, time)?,
         Start::Last(count) => LogOffset(offsets.end.0.saturating_sub(count)).max(offsets.start),

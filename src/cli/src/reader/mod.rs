@@ -5,7 +5,7 @@ mod merge;
 use std::ops::Bound;
 
 use stratalog::ingest::Ingest;
-use stratalog::{Error, ErrorKind, Log, LogOffset, Record, SeqId, StreamId, WithForks};
+use stratalog::{Error, ErrorKind, Log, LogOffset, Reader, Record, SeqId, StreamId, WithForks};
 
 use crate::error::CliError;
 use crate::stop_signal::POLL_INTERVAL;
@@ -73,7 +73,10 @@ impl RecordReader {
             (Start::Offset(offset), Some(stream)) => log.stream_reader(stream, offset..),
             (Start::Oldest | Start::Offset(_), _) => from_seq_id(None),
             (Start::SeqId(first), _) => from_seq_id(Some(first)),
-            (Start::Time(time), _) => from_seq_id(Some(log.first_seq_id_since(time)?)),
+            (Start::Time(time), Some(_)) => from_seq_id(Some(log.first_seq_id_since(time)?)),
+            (Start::Time(time), None) => {
+                from_seq_id(Some(log.first_seq_id_since(time)?)).map(Reader::skip_purged)
+            }
             (Start::Last(count), Some(stream)) => {
                 let last = log.stream(stream)?.map_or(0, |stats| stats.last_log_offset.0);
                 log.stream_reader(stream, LogOffset(last.saturating_sub(count)).next()..)
@@ -81,7 +84,7 @@ impl RecordReader {
             (Start::Last(count), None) => {
                 let (first, records) = last_records(log, count)?;
                 omit = records.saturating_sub(count);
-                from_seq_id(Some(first))
+                from_seq_id(Some(first)).map(Reader::skip_purged)
             }
         };
         Ok(RecordReader { source: Source::Local(log.clone(), Box::new(reader?.with_forks())), omit })
@@ -147,12 +150,12 @@ fn last_records(log: &Log, lines: u64) -> Result<(SeqId, u64), CliError> {
 /// Counts the records from `first` to `last`.
 fn count(log: &Log, first: SeqId, last: SeqId) -> Result<u64, CliError> {
     let mut records = 0;
-    for record in log.reader(first..=last)?.with_forks() {
+    for record in log.reader(first..=last)?.skip_purged().with_forks() {
         match record {
             Ok(_) => records += 1,
             // The corruption is reported later, when the records are printed.
             Err(error) if error.is_corruption() => break,
-            Err(Error::Gone { .. } | Error::Purged { .. }) => {}
+            Err(Error::Gone { .. }) => {}
             Err(error) => return Err(error.into()),
         }
     }

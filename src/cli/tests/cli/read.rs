@@ -21,7 +21,8 @@ fn cat_prints_requested_range() {
         assert!(query(empty_range).is_empty(), "{empty_range}");
     }
     assert_eq!(query("--from 0 --to 18446744073709551615").len(), 300);
-    assert_eq!(query("--collection a --offset 18446744073709551615").len(), 0);
+    run(&format!("cat --dir {dir} --collection a --offset 18446744073709551615"))
+        .fails_with(2, "at most 201");
 }
 
 #[test]

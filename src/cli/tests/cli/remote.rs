@@ -120,6 +120,9 @@ fn commands_work(log: &str) {
     expect(&format!("cat --collection a --from {} --to {}", seq_id(3), seq_id(6)), 3..7);
     expect("cat --collection b --offset 3 --limit 2", 152..154);
     expect(&format!("cat --since {} --until {}", time(150), time(160)), 150..160);
+    cli("cat --from 1000").fails_with(2, "beyond the end of the log");
+    cli("cat --collection b --from 1000").fails_with(2, "beyond the end of the log");
+    cli("cat --collection b --offset 12").fails_with(2, "at most 11");
     expect("cat --since 9999-12-31T00:00:00Z", 0..0);
     expect("tail -n 45", 155..200);
     expect("tail -n 2 --collection b", 158..160);
@@ -139,6 +142,7 @@ fn commands_work(log: &str) {
     assert_eq!(cli("purge --collection a --consumed --json").json()["purged_records"], 10);
     cli(&format!("cat --collection a --from {}", seq_id(9))).fails_with(1, "--offset 11");
     expect(&format!("subscribe --collection a --from 1 --to {} --skip-purged", seq_id(11)), 10..12);
+    cli("cat --from 1").fails_with(1, "purged");
     expect("cat", 10..200);
 
     assert_eq!(cli("fork --collection a --to copy --json").json()["records"], 180);

@@ -49,16 +49,21 @@ class Log(BaseLog):
     def read(
         self,
         stream: StreamName | None = None,
-        start: int = 0,
+        start: int | None = None,
         end: int | None = None,
         *,
         wait: bool | float = False,
     ) -> Iterator[_native.Record]:
         """Yield the committed records with SeqIds in ``(start, end]``.
 
-        If ``stream`` is ``None``, all streams are read, and a record shared by forks is yielded once for
-        each stream that contains it. With ``wait=True``, the iterator blocks for new records indefinitely.
-        A number sets an idle timeout in seconds.
+        By default, the read begins at the oldest remaining record. If ``stream`` is ``None``, all streams
+        are read, and a record shared by forks is yielded once for each stream that contains it. With
+        ``wait=True``, the iterator blocks for new records indefinitely. A number sets an idle timeout in
+        seconds.
+
+        Raises:
+            PurgedError: Records after ``start`` have been purged.
+            NotCommittedError: The log ends before ``start``, for example because it lost unsynced records.
         """
         reader = self._store.read(stream, start, end)
         timeout = None if wait is True else float(wait)

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Backend, BackendInfo, CollectionStart, ConditionSupport, ProducerState, ReadFrom};
@@ -15,7 +16,7 @@ use crate::log::metadata::producers;
 use crate::log::stats::{CompactReport, StreamStats};
 use crate::{
     AppendOptions, Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, Log, LogOffset,
-    ProducerId, PurgePoint, Record, Retention, SeqId, StreamId,
+    ProducerId, PurgePoint, Reader, Record, Retention, SeqId, StreamId,
 };
 
 /// How long a conditional submit competes with other writers before it reports a conflict.
@@ -67,7 +68,7 @@ impl Backend for LocalBackend {
 
     fn check_open(&self) -> Result<()> {
         // A poisoned log can still be read, so it counts as open.
-        Ok(self.log.reader(SeqId(1)..SeqId(1)).map(drop)?)
+        Ok(self.log.inner().check_open()?)
     }
 
     fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
@@ -102,7 +103,9 @@ impl Backend for LocalBackend {
     }
 
     fn wait_for_commit(&self, id: StreamId, offset: LogOffset) -> Result<()> {
-        Ok(self.log.stream_reader(id, offset..)?.wait_record(Some(COMMIT_WAIT)).map(drop)?)
+        // The records before `offset` may be in flight as well.
+        let mut reader = Reader::for_stream(Arc::clone(self.log.inner()), id, &(offset..));
+        Ok(reader.wait_record(Some(COMMIT_WAIT)).map(drop)?)
     }
 
     fn collection(&self, id: StreamId) -> Result<CollectionStatus> {

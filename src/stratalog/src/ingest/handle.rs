@@ -285,8 +285,8 @@ impl Ingest {
     /// collection, and stops before a record that cannot be decoded.
     ///
     /// # Errors
-    /// Returns [`LogError::Purged`] if `from` was purged, and [`Error::NotARecord`] if the first record
-    /// cannot be decoded.
+    /// Returns [`LogError::Purged`] if `from` was purged, [`LogError::OutOfRange`] if it is after the next log
+    /// offset, and [`Error::NotARecord`] if the first record cannot be decoded.
     pub fn read_log(
         &self,
         collection: StreamId,

@@ -1,6 +1,6 @@
 //! The shared state of an open log, and its shutdown sequence.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::error::{Error, Result};
@@ -113,6 +113,14 @@ impl LogInner {
         let syncs = self.unsynced.sync_all(&self.watermarks).map_err(|e| self.appender.poison(self, e))?;
         self.counters.record_syncs(syncs);
         Ok(())
+    }
+
+    /// Commits the batches in flight and calls `persist`, then fails if any submitted batch was not written.
+    pub(crate) fn barrier(&self, persist: impl FnOnce() -> Result<()>) -> Result<()> {
+        let flushed = self.appender.flush(self);
+        // The failure of one batch must not keep the others from becoming durable.
+        let persisted = self.appender.check_running().and_then(|()| persist());
+        flushed.and(persisted).and_then(|()| self.appender.check_submitted())
     }
 
     /// See [`Checkpointer::write`].
@@ -252,10 +260,16 @@ impl Counters {
 /// Closes the log when dropped. Only `Log` handles own it, so readers and threads do not keep the log open.
 pub(crate) struct LogOwner {
     pub(crate) inner: Arc<LogInner>,
-    pub(crate) threads: Mutex<Vec<JoinHandle<()>>>,
+    threads: Mutex<Vec<JoinHandle<()>>>,
+    /// The result of the first close. Every caller needs it, since any of them may have submitted batches.
+    close_result: OnceLock<Result<()>>,
 }
 
 impl LogOwner {
+    pub(crate) fn new(inner: Arc<LogInner>, threads: Vec<JoinHandle<()>>) -> Self {
+        LogOwner { inner, threads: Mutex::new(threads), close_result: OnceLock::new() }
+    }
+
     /// Commits pending batches, stops the background threads and releases the directory lock.
     pub(crate) fn close(&self) -> Result<()> {
         let log = &self.inner;
@@ -274,10 +288,7 @@ impl LogOwner {
         } else {
             self.threads.lock()
         };
-        let result = match log.follower {
-            Some(_) => Ok(false),
-            None => stop_appending(log),
-        };
+        let flushed = log.follower.is_none().then(|| stop_appending(log)).flatten();
         let _ = log.compactor.closing_thread.set(current_thread);
         log.maintenance.stop();
         log.appender.stop_committer();
@@ -285,7 +296,9 @@ impl LogOwner {
             // A thread that panicked has poisoned the log already.
             let _ = thread.join();
         }
-        let result = result.and_then(|was_open| if was_open { finish_clean_shutdown(log) } else { Ok(()) });
+        // The failure of one batch must not keep the others from becoming durable.
+        let result = flushed.map_or(Ok(()), |flushed| flushed.and(finish_clean_shutdown(log)));
+        let result = result.and_then(|()| log.appender.check_submitted());
         // No write may be in progress when the directory is unlocked, because another writer could take over.
         log.appender.await_leader();
         log.allocator.stop();
@@ -301,7 +314,7 @@ impl LogOwner {
         }
         log.watermarks.wake_waiters();
         log.observers.closed();
-        result
+        self.close_result.get_or_init(|| result).clone()
     }
 }
 
@@ -312,12 +325,13 @@ impl Drop for LogOwner {
     }
 }
 
-/// Rejects new appends and commits the submitted ones. Returns false if the log was already closed.
-fn stop_appending(log: &LogInner) -> Result<bool> {
-    let Some(barrier) = log.appender.begin_close()? else { return Ok(false) };
-    log.appender.request_commit(log, Caller::Close(&barrier));
-    barrier.wait()?;
-    Ok(true)
+/// Rejects new appends and commits the submitted ones. Returns `None` if the log was already closed.
+fn stop_appending(log: &LogInner) -> Option<Result<()>> {
+    let commit = |barrier| {
+        log.appender.request_commit(log, Caller::Close(&barrier));
+        barrier.wait()
+    };
+    log.appender.begin_close().transpose().map(|barrier| barrier.and_then(commit))
 }
 
 /// Syncs the log, writes the final checkpoint and indexes, and releases unused space.

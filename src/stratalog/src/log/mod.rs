@@ -38,6 +38,7 @@ use crate::ids::{LogId, LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::inner::{LogInner, LogOwner};
 use crate::log::maintenance::{compaction, retention};
 use crate::log::metadata::{cursors, purge};
+use crate::log::read::start;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::write::{fork, gap};
 use crate::options::{CompactOptions, Options, Retention};
@@ -141,13 +142,13 @@ impl Log {
 
     /// Commits and syncs all submitted batches, writes a final checkpoint and unlocks the directory.
     ///
-    /// Later operations on any handle fail with [`Error::Closed`], although closing again succeeds. Existing
-    /// records stay valid, and existing readers can still read the records that were visible to them.
+    /// Later operations on any handle fail with [`Error::Closed`], but closing again repeats the first result.
+    /// Existing records stay valid, and existing readers can still read the records that were visible to them.
     ///
     /// # Errors
     ///
-    /// Returns the error that prevented a clean shutdown. The log is closed regardless, and the next open
-    /// recovers it.
+    /// Reports failed batches as [`sync`](Log::sync) does, and any error that prevented a clean shutdown. The
+    /// log is closed regardless, and the next open recovers it if necessary.
     pub fn close(&self) -> Result<()> {
         self.owner.close()
     }
@@ -271,15 +272,35 @@ impl Log {
         self.inner().appender.submit(self.inner(), stream, batch, options)
     }
 
-    /// Makes all committed records durable, regardless of the configured durability.
+    /// Makes everything that was appended or submitted before the call durable, in every durability mode.
+    ///
+    /// This waits for the batches that are in flight, so there is no need to wait for each
+    /// [`PendingAppend`]. A failed batch makes `sync` fail too, unless its own `append` or `PendingAppend`
+    /// has already returned the error. The other batches become durable regardless.
     ///
     /// # Errors
     ///
-    /// Fails if the log is closed, read-only or poisoned. If the sync itself fails, returns [`Error::Io`] and
-    /// [poisons](Log#poisoning) the log.
+    /// * The error of a batch that fails during the call.
+    /// * [`Error::SubmitFailed`] if a batch failed earlier. Every call fails this way until that batch's
+    ///   `PendingAppend` returns its error or the log is reopened.
+    /// * [`Error::Io`] if the sync itself fails, which [poisons](Log#poisoning) the log.
+    /// * [`Error::Closed`], [`Error::ReadOnly`] or [`Error::Poisoned`] if the log does not accept writes.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use stratalog::{Batch, Log, SeqId, StreamId};
+    /// # let dir = tempfile::tempdir()?;
+    /// # let log = Log::open(dir.path())?;
+    /// for event in ["created", "paid"] {
+    ///     let _ = log.submit(StreamId::named("orders"), &Batch::one(event.as_bytes()))?;
+    /// }
+    /// log.sync()?;
+    /// assert_eq!(log.durable(), SeqId(2));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn sync(&self) -> Result<()> {
-        self.inner().appender.check_running()?;
-        self.inner().sync_all()
+        self.inner().barrier(|| self.inner().sync_all())
     }
 
     /// Returns the last committed SeqId, or 0 if nothing has been committed.
@@ -394,8 +415,8 @@ impl Log {
     ///
     /// Returns the same errors as [`record`](Log::record).
     pub fn record_at(&self, stream: StreamId, log_offset: LogOffset) -> Result<Option<Record>> {
-        let mut reader = self.stream_reader(stream, log_offset..=log_offset)?;
-        reader.next_record()
+        self.inner().check_open()?;
+        Reader::for_stream(Arc::clone(self.inner()), stream, &(log_offset..=log_offset)).next_record()
     }
 
     /// Returns a reader over the records of all streams in a range of SeqIds, in order.
@@ -403,19 +424,27 @@ impl Log {
     /// Each record is returned once, in the stream it was appended to. Use [`Reader::with_forks`] to include
     /// the records that forks have inherited.
     ///
+    /// If the range has a start, the reader returns every record from there or
+    /// [reports](Reader#missing-records) that some are missing. Use `..` to read the records that remain.
+    ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the log is closed.
+    /// * [`Error::NotCommitted`] if the range starts after the next SeqId. A read-only log first
+    ///   [refreshes](Log::refresh), and waits up to a second for the writer to confirm its last commit.
+    /// * [`Error::Closed`] if the log is closed.
     pub fn reader(&self, range: impl RangeBounds<SeqId>) -> Result<Reader> {
-        self.inner().check_open()?;
+        start::check_seq_ids(self, &range)?;
         Ok(Reader::for_log(Arc::clone(self.inner()), &range))
     }
 
     /// Returns a reader over the records of `stream` in a range of log offsets, in order.
     ///
+    /// The start of the range is treated as in [`reader`](Log::reader).
+    ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the log is closed.
+    /// Returns [`Error::OutOfRange`] if the range starts after the stream's next log offset, and
+    /// [`Error::Closed`] if the log is closed.
     ///
     /// # Examples
     ///
@@ -433,7 +462,7 @@ impl Log {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn stream_reader(&self, stream: StreamId, range: impl RangeBounds<LogOffset>) -> Result<Reader> {
-        self.inner().check_open()?;
+        start::check_offsets(self, stream, &range)?;
         Ok(Reader::for_stream(Arc::clone(self.inner()), stream, &range))
     }
 
@@ -441,13 +470,13 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the log is closed.
+    /// Returns the same errors as [`reader`](Log::reader).
     pub fn stream_reader_by_seq_id(
         &self,
         stream: StreamId,
         range: impl RangeBounds<SeqId>,
     ) -> Result<Reader> {
-        self.inner().check_open()?;
+        start::check_seq_ids(self, &range)?;
         Ok(Reader::for_stream_by_seq(Arc::clone(self.inner()), stream, &range))
     }
 
@@ -473,7 +502,7 @@ impl Log {
     /// # log.append(StreamId::from_u128(1), &Batch::one(b"hello"))?;
     /// let an_hour_ago = std::time::SystemTime::now() - std::time::Duration::from_secs(3600);
     /// let unix_micros = an_hour_ago.duration_since(std::time::UNIX_EPOCH)?.as_micros() as i64;
-    /// let last_hour = log.reader(log.first_seq_id_since(unix_micros)?..)?;
+    /// let last_hour = log.reader(log.first_seq_id_since(unix_micros)?..)?.skip_purged();
     /// assert_eq!(last_hour.count(), 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
@@ -828,11 +857,10 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`] if writing fails, in which case the previous checkpoint remains valid. Also
-    /// fails if the log is closed, read-only or poisoned.
+    /// Returns [`Error::Io`] if writing fails, in which case the previous checkpoint remains valid. A
+    /// checkpoint includes a [`sync`](Log::sync), and also returns its errors.
     pub fn checkpoint(&self) -> Result<()> {
-        self.inner().appender.check_running()?;
-        self.inner().checkpoint(false)
+        self.inner().barrier(|| self.inner().checkpoint(false))
     }
 
     /// Runs pending background work on the calling thread.

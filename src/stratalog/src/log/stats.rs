@@ -1,5 +1,7 @@
 //! Statistics about a log, and the reports of recovery, compaction and snapshots.
 
+use std::sync::Arc;
+
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{Checkpoint, StreamState};
 use crate::format::control::Point;
@@ -8,6 +10,7 @@ use crate::log::Log;
 use crate::log::inner::LogInner;
 use crate::log::maintenance::checkpoint;
 use crate::log::metadata::streams::{self, StreamStates, inherit};
+use crate::log::read::reader::Reader;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Scan, ScanStart};
@@ -414,11 +417,10 @@ pub(crate) fn stream_stats(log: &Log, stream: StreamId) -> Result<Option<StreamS
     let metadata = &log.inner().metadata;
     let (hint, next_seq) = metadata.hint(stream);
     let mut state = hint.filter(|state| state.next_log_offset > 1);
-    for record in log.stream_reader_by_seq_id(stream, SeqId(next_seq)..)? {
-        let record = match record {
-            Err(Error::Purged { .. }) => continue,
-            other => other?,
-        };
+    log.inner().check_open()?;
+    let tail = Reader::for_stream_by_seq(Arc::clone(log.inner()), stream, &(SeqId(next_seq)..));
+    for record in tail.skip_purged() {
+        let record = record?;
         include_record(&mut state, record.log_offset, record.seq_id);
     }
     include_purged(&mut state, metadata.purge_point(stream));
@@ -441,7 +443,8 @@ pub(crate) fn all_stream_stats(log: &Log) -> Result<Vec<StreamStats>> {
     let metadata = &log.inner().metadata;
     let (table, next_seq) = metadata.hints();
     let mut updates = StreamStates::default();
-    for record in log.reader(SeqId(next_seq)..)? {
+    log.inner().check_open()?;
+    for record in Reader::for_log(Arc::clone(log.inner()), &(SeqId(next_seq)..)).skip_purged() {
         let record = record?;
         let id = record.stream;
         let mut state = updates.get(&id).copied().or_else(|| table.find(&id));

@@ -66,11 +66,11 @@ pub(crate) enum FileKind {
 }
 
 pub(crate) fn parse(name: &str) -> FileKind {
-    let parse_base = |suffix: &str| {
-        let digits = name.strip_suffix(suffix)?;
+    let parse_digits = |digits: &str| {
         let is_canonical = digits.len() == 20 && digits.bytes().all(|b| b.is_ascii_digit());
         digits.parse::<u64>().ok().filter(|_| is_canonical)
     };
+    let parse_base = |suffix: &str| parse_digits(name.strip_suffix(suffix)?);
     if let Some(base) = parse_base(SEGMENT_SUFFIX) {
         FileKind::Segment(base)
     } else if let Some(base) = parse_base(INDEX_SUFFIX) {
@@ -87,7 +87,9 @@ pub(crate) fn parse(name: &str) -> FileKind {
         FileKind::Reserve
     } else if name == ORIGIN {
         FileKind::Origin
-    } else if name.ends_with(QUARANTINE_SUFFIX) && name.starts_with(|c: char| c.is_ascii_digit()) {
+    } else if name.ends_with(QUARANTINE_SUFFIX)
+        && name.split_once('-').is_some_and(|(base, _)| parse_digits(base).is_some())
+    {
         FileKind::Quarantined
     } else if let Some(stem) = name.strip_suffix(TEMP_SUFFIX) {
         // Temporary files are deleted on open, so only accept names that the log itself generates.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use stratalog::storage::{Access, DiskStorage, MemoryStorage, Storage};
-use stratalog::{Error, Log, check};
+use stratalog::{CompactOptions, Error, Log, check};
 use testkit::files;
 
 use super::support::{
@@ -44,6 +44,73 @@ fn foreign_file_named_spare_is_untouched() {
         fs::write(dir.path().join("notes.txt"), "foreign").unwrap();
         assert_not_a_log(dir.path(), "notes.txt");
     }
+}
+
+/// The names that a log reads, replaces or deletes.
+const LOG_FILE_NAMES: [&str; 12] = [
+    "checkpoint-0",
+    "checkpoint-1",
+    "checkpoint-0.tmp",
+    "00000000000000000001.segment",
+    "00000000000000000001.segment.tmp",
+    "00000000000000000001.index",
+    "00000000000000000001.free",
+    "00000000000000000001-0.aside",
+    "spare.tmp",
+    "stratalog.reserve",
+    "ORIGIN",
+    "LOCK",
+];
+
+#[test]
+fn foreign_files_with_the_names_of_log_files_are_untouched() {
+    for name in LOG_FILE_NAMES {
+        for other in [None, Some(("photo.jpg", "JFIF")), Some(("LOCK", "")), Some(("LOCK", "123\n"))] {
+            let dir = tempfile::tempdir().unwrap();
+            other.inspect(|(other, content)| fs::write(dir.path().join(other), content).unwrap());
+            fs::write(dir.path().join(name), "STRATEGY for the next quarter\n".repeat(500)).unwrap();
+            assert_not_a_log(dir.path(), "");
+        }
+    }
+}
+
+#[test]
+fn blank_files_do_not_make_a_directory_a_log() {
+    for name in LOG_FILE_NAMES.into_iter().chain(["spare"]) {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(name), vec![0; 100_000]).unwrap();
+        fs::write(dir.path().join("photo.jpg"), "JFIF").unwrap();
+        assert_not_a_log(dir.path(), "");
+    }
+}
+
+#[test]
+fn snapshot_does_not_mistake_foreign_files_for_an_unfinished_copy() {
+    let log = open(&closed_log()).unwrap();
+    for directory in ["copy", "copy.partial"] {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join(directory);
+        fs::create_dir(&path).unwrap();
+        for name in ["ORIGIN.tmp", "checkpoint-0"] {
+            fs::write(path.join(name), "notes").unwrap();
+        }
+        let before = files(&path);
+        let result = log.snapshot(root.path().join("copy"));
+        assert!(matches!(result, Err(Error::InvalidDestination { .. })), "{result:?}");
+        assert_eq!(files(&path), before);
+    }
+}
+
+#[test]
+fn files_that_resemble_quarantined_ones_are_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    Log::open(dir.path()).unwrap().close().unwrap();
+    let names = ["2026-notes.aside", "2026-notes.aside.tmp"];
+    names.iter().for_each(|name| fs::write(dir.path().join(name), "notes").unwrap());
+    let log = Log::open(dir.path()).unwrap();
+    append(&log, 0);
+    log.compact(&CompactOptions::new().remove_quarantined(true)).unwrap();
+    assert!(names.iter().all(|name| dir.path().join(name).exists()));
 }
 
 #[test]
@@ -123,10 +190,10 @@ fn lone_spare_with_partial_header_is_a_log() {
     }
 }
 
-/// Earlier builds wrote only a process ID to the lock file.
+/// A crash can interrupt the first write to the lock file.
 #[test]
-fn empty_log_with_legacy_lock_file_opens() {
-    for content in ["", "12345\n"] {
+fn lone_blank_lock_file_is_an_empty_log() {
+    for content in [&[][..], &[0; 64]] {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("LOCK"), content).unwrap();
         let log = Log::open(dir.path()).unwrap();

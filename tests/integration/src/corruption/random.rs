@@ -129,6 +129,8 @@ fn random_noise_in_every_file_is_handled(sweep: &Sweep) {
             write(&storage, &name, &bytes);
         }
         copy(&storage, "checkpoint-0", "00000000000000000009.segment");
+        // Without the lock file that a log on disk has, nothing would identify these files as a log.
+        write(&storage, "LOCK", b"stratalog, process 1 in pid:[1]");
         let report = verify(&storage);
         assert!(!report.is_clean());
         let _ = open(&storage.copy().unwrap()).map(|log| scan_log(&log).records.len());

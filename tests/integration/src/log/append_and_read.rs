@@ -62,7 +62,11 @@ fn range_reads() {
 
         let mut expected = records.clone();
         expected.retain(|record| record.stream == stream(2) && offsets.contains(&record.log_offset));
-        assert_eq!(collect(log.stream_reader(stream(2), offsets)), expected, "{from}..{to}");
+        match log.stream_reader(stream(2), offsets) {
+            // The stream has 250 records.
+            reader if from > 251 => assert!(matches!(reader, Err(stratalog::Error::OutOfRange { .. }))),
+            reader => assert_eq!(collect(reader), expected, "{from}..{to}"),
+        }
     }
 }
 

@@ -160,7 +160,9 @@ fn partly_purged_batch_keeps_remaining_records() {
     let by_seq: Vec<Record> =
         log.stream_reader_by_seq_id(stream(1), SeqId(46)..).unwrap().map(Result::unwrap).collect();
     assert_eq!(by_seq, read_stream(&log, stream(1)));
-    let seq_ids = log.reader(SeqId(30)..=SeqId(47)).unwrap().map(|record| record.unwrap().seq_id.0);
+    let mut reader = log.reader(SeqId(30)..=SeqId(47)).unwrap();
+    assert!(matches!(reader.next_record(), Err(Error::Purged { .. })));
+    let seq_ids = reader.map(|record| record.unwrap().seq_id.0);
     assert_eq!(seq_ids.collect::<Vec<_>>(), (31..=40).chain(46..=47).collect::<Vec<_>>());
 }
 

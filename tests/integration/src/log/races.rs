@@ -141,12 +141,17 @@ fn closing_poisoned_log_waits_for_group_in_flight() {
     let (gate, fail, renamed) =
         (Gate::default(), Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
     let (hook_gate, hook_fail, hook_renamed) = (gate.clone(), Arc::clone(&fail), Arc::clone(&renamed));
+    let sync_gate = Gate::default();
+    let hook_sync_gate = sync_gate.clone();
     let before = move |operation: &str, file: &str| {
         if operation == "rename" && file == "spare" {
             hook_gate.pass();
         }
-        let fail = operation == "sync" && hook_fail.load(Ordering::SeqCst);
-        if fail { Err(io::Error::other("injected failure")) } else { Ok(()) }
+        if operation == "sync" && hook_fail.swap(false, Ordering::SeqCst) {
+            hook_sync_gate.pass();
+            return Err(io::Error::other("injected failure"));
+        }
+        Ok(())
     };
     let after = move |operation: &str, _: &str| {
         hook_renamed.fetch_or(operation.starts_with("rename"), Ordering::SeqCst);
@@ -159,10 +164,15 @@ fn closing_poisoned_log_waits_for_group_in_flight() {
     gate.close();
     renamed.store(false, Ordering::SeqCst);
     thread::scope(|scope| {
+        // The sync starts first, because it would otherwise wait for the append.
+        sync_gate.close();
+        fail.store(true, Ordering::SeqCst);
+        let sync = scope.spawn(|| log.sync());
+        sync_gate.wait_until_blocked();
         let appender = scope.spawn(|| log.append(stream(1), &batch(1, 1, 40_000)));
         gate.wait_until_blocked();
-        fail.store(true, Ordering::SeqCst);
-        log.sync().unwrap_err();
+        sync_gate.open();
+        sync.join().unwrap().unwrap_err();
         let closer = scope.spawn(|| {
             assert!(matches!(log.close(), Err(Error::Poisoned(_))));
             renamed.load(Ordering::SeqCst)

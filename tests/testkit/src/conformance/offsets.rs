@@ -122,6 +122,13 @@ pub(super) fn read_log_respects_start_and_limits(ingest: &Client) -> TestResult 
     assert_eq!(read_ids(ingest, 1, 9, 100)?, ["id 8", "id 9"]);
     assert_eq!(read_ids(ingest, 1, 11, 100)?.len(), 0);
     assert_eq!(read_ids(ingest, 3, 1, 100)?.len(), 0);
+    // The records before such a position are missing, so an empty result would hide their loss.
+    for (n, from) in [(1, 12), (1, u64::MAX), (3, 2)] {
+        assert_err!(
+            ingest.read_log(collection(n), LogOffset(from), 100, MAX_BYTES),
+            Error::Log(LogError::OutOfRange { .. })
+        );
+    }
     // A read returns at least one record, regardless of the byte limit.
     assert_eq!(ids(&ingest.read_log(collection(1), LogOffset(1), 100, 1)?), ["id 0"]);
     Ok(())

@@ -78,6 +78,9 @@ pub(super) fn check(
         // `start::resolve` reports this case.
         return Ok(());
     }
+    if last.log_offset >= log.log_offsets(stream)?.end {
+        return Err(mismatch_error(output, last));
+    }
     match RecordReader::open(log, Some(stream), Start::Offset(last.log_offset), None)?.next_record() {
         Ok(Some(record)) if matches_record(&last.line, &record) => {}
         Ok(Some(_) | None) => return Err(mismatch_error(output, last)),

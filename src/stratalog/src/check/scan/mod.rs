@@ -23,6 +23,7 @@ use crate::format::checkpoint::Checkpoint;
 use crate::ids::SeqId;
 use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::listing::{self, DirectoryListing, ListedFile, not_a_file};
+use crate::log::recovery::ownership;
 use crate::log::recovery::recover_state;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::snapshot::read_origin;
@@ -59,6 +60,7 @@ pub(super) fn scan_log(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)
 
 /// Lists the directory, and fails with `NotALog` if it contains no log files.
 pub(super) fn list_log_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
+    ownership::check(storage)?;
     let files = listing::list_files(storage)?;
     if files.iter().all(|file| {
         matches!(

@@ -59,7 +59,7 @@ pub(crate) fn spawn_threads(log: &Arc<LogInner>) -> Result<Vec<JoinHandle<()>>> 
 /// Implements [`Log::run_maintenance`].
 pub(crate) fn run_maintenance(log: &Log) -> Result<()> {
     let inner = log.inner();
-    inner.appender.flush(inner)?;
+    inner.appender.settle(inner)?;
     let maintenance_result = maintain(inner, matches!(inner.options.durability, Durability::SyncEvery(_)));
     // Run these even if `maintain` failed, because they can free space on a full disk.
     let retention_result = inner.retention.run(inner, false);

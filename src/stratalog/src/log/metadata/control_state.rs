@@ -15,6 +15,8 @@ pub(crate) struct ControlState {
     cursors: BTreeMap<StreamId, BTreeMap<String, Point>>,
     cursor_count: usize,
     purged: HashMap<StreamId, Point>,
+    /// An upper bound on the SeqIds of all purge points.
+    max_purged_seq: u64,
     /// The SeqId ranges that no longer have a segment, as `first -> end`. Ranges never touch or overlap.
     freed: BTreeMap<u64, u64>,
     forks: Forks,
@@ -58,6 +60,7 @@ impl ControlState {
     fn purge(&mut self, stream: &StreamId, upto: Point) {
         let point = self.purged.entry(*stream).or_default();
         *point = (*point).max(upto);
+        self.max_purged_seq = self.max_purged_seq.max(upto.seq);
         self.forks.purge(stream, *point);
     }
 
@@ -125,6 +128,14 @@ impl ControlState {
 
     pub(crate) fn purge_points(&self) -> impl Iterator<Item = (StreamId, Point)> {
         self.purged.iter().map(|(stream, upto)| (*stream, *upto))
+    }
+
+    /// Returns the purge points at or after `seq`. This takes constant time if there are none.
+    pub(crate) fn purge_points_from(&self, seq: u64) -> Vec<(StreamId, Point)> {
+        if seq > self.max_purged_seq {
+            return Vec::new();
+        }
+        self.purge_points().filter(|(_, upto)| upto.seq >= seq && upto.log_offset > 0).collect()
     }
 
     /// Returns the records appended to `stream` that the stream or its forks can still read.

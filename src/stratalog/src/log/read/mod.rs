@@ -2,6 +2,7 @@
 
 pub(crate) mod follower;
 pub(crate) mod reader;
+pub(crate) mod start;
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Log;
 use crate::log::inner::LogInner;
 use crate::log::metadata::cursors;
+use crate::log::read::reader::Reader;
 use crate::log::recovery::rule::ScanMode;
 use crate::segment::{Frame, OpenSegment, Segment, View, search_first};
 
@@ -184,12 +186,13 @@ pub(crate) fn log_offset_at(log: &Log, stream: StreamId, seq_id: SeqId) -> Resul
 
 /// Implements [`Log::seq_id_at`].
 pub(crate) fn seq_id_at(log: &Log, stream: StreamId, mut offset: LogOffset) -> Result<Option<SeqId>> {
+    log.inner().check_open()?;
     loop {
         let purge_point = log.inner().metadata.purge_point(stream);
         if offset.0 <= purge_point.log_offset {
             return Ok(Some(SeqId(purge_point.seq)));
         }
-        match log.stream_reader(stream, offset..=offset).and_then(|mut reader| reader.peek_position()) {
+        match Reader::for_stream(Arc::clone(log.inner()), stream, &(offset..=offset)).peek_position() {
             // Callers advance cursors and purge up to the result, so it must never be too high.
             Err(Error::Corrupt(_) | Error::Gone { .. } | Error::Purged { .. }) => offset = offset.previous(),
             position => return Ok(position?.map(|(seq, _)| SeqId(seq))),

@@ -1,7 +1,8 @@
 //! Sequential readers over the whole log or a single stream.
 
+use std::cmp::Reverse;
 use std::fmt;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,16 @@ const PREFETCH_FRAMES: usize = 3;
 ///
 /// A reader does not queue records, so falling behind uses no extra memory. However, a reader that is idle
 /// before the end of the log can prevent the disk space of purged segments from being reclaimed.
+///
+/// # Missing records
+///
+/// A reader whose range has a start never omits a record silently. It returns [`Error::Purged`] if records at
+/// or after its position have been purged, and [`Error::Gone`] or [`Error::Corrupt`] if they were lost. If the
+/// range also has an end, the missing records may lie beyond it. Call [`skip_purged`](Self::skip_purged) to
+/// accept purges.
+///
+/// A range without a start begins at the oldest remaining record. A reader of one stream then still reports a
+/// purge that overtakes it, whereas a reader of the whole log skips all purged records.
 ///
 /// After most errors, the reader skips the affected records, so calling it again returns the remaining ones.
 /// After [`Error::Io`], it keeps its position and retries the read. A loop that ignores errors should stop
@@ -57,6 +68,8 @@ pub struct Reader {
     /// The log's purge epoch when the reader last checked for purges.
     purge_epoch: u64,
     purge_cache: PurgeCache,
+    /// Purges up to this SeqId have been reported, or are not to be reported.
+    accepted_purges: u64,
     /// Whether a log reader also returns purged records that a fork still contains.
     include_inherited: bool,
     finished: bool,
@@ -72,7 +85,7 @@ enum Scope {
         next_log_offset: u64,
         end_log_offset: u64,
         /// Whether `next_log_offset` is exact. A reader that starts at a SeqId learns it from its first
-        /// record, and cannot detect gaps until then.
+        /// record.
         offset_known: bool,
         /// Whether the reader has been in a rewritten segment since the last record, which can explain a gap.
         saw_rewritten: bool,
@@ -135,7 +148,8 @@ impl SegmentPosition {
 impl Reader {
     pub(crate) fn for_log(log: Arc<LogInner>, range: &impl RangeBounds<SeqId>) -> Self {
         let (next, end) = bounds(range, |seq| seq.0);
-        Self::new(log, Scope::Log, next, end).start_after_purge(false)
+        let accepted_purges = if range.start_bound() == Bound::Unbounded { u64::MAX } else { 0 };
+        Reader { accepted_purges, ..Self::new(log, Scope::Log, next, end) }.start_after_purge(true)
     }
 
     pub(crate) fn for_stream(log: Arc<LogInner>, id: StreamId, range: &impl RangeBounds<LogOffset>) -> Self {
@@ -168,8 +182,11 @@ impl Reader {
             offset_known: false,
             saw_rewritten: false,
         };
-        let first = log.metadata.first_seq_hint(&part.stream).max(next);
-        Self::new(log, scope, first, end).start_after_purge(range.start_bound() != Bound::Unbounded)
+        let first = log.metadata.first_seq_hint(&part.stream);
+        let reader =
+            Self::new(log, scope, next, end).start_after_purge(range.start_bound() != Bound::Unbounded);
+        // The hint does not cover inherited records that were purged, so it is applied after that check.
+        reader.skip_to(first)
     }
 
     fn new(log: Arc<LogInner>, scope: Scope, next_seq: u64, end_seq: u64) -> Self {
@@ -185,9 +202,31 @@ impl Reader {
             first_error: None,
             purge_epoch: 0,
             purge_cache: PurgeCache::default(),
+            accepted_purges: 0,
             include_inherited: false,
             finished: next_seq >= end_seq,
         }
+    }
+
+    /// Makes the reader skip purged records instead of returning [`Error::Purged`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use stratalog::{Batch, Log, SeqId, StreamId};
+    /// # let dir = tempfile::tempdir()?;
+    /// # let log = Log::open(dir.path())?;
+    /// log.append(StreamId::named("drafts"), &Batch::one(b"hello"))?;
+    /// log.append(StreamId::named("orders"), &Batch::one(b"created"))?;
+    /// log.delete_stream(StreamId::named("drafts"))?;
+    ///
+    /// assert!(log.reader(SeqId(1)..)?.next_record().is_err());
+    /// assert_eq!(log.reader(SeqId(1)..)?.skip_purged().next_record()?.unwrap().payload, "created");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn skip_purged(self) -> Self {
+        Reader { accepted_purges: u64::MAX, first_error: None, ..self }
     }
 
     /// Converts a reader of the whole log into one that also returns the records inherited by [forks].
@@ -222,8 +261,8 @@ impl Reader {
     ///
     /// # Errors
     /// * [`Error::Corrupt`] if records are corrupt. The reader continues after them.
-    /// * [`Error::Purged`] if the range explicitly starts at a purged record of the stream, or a purge
-    ///   overtakes the reader. The reader continues after the purge point.
+    /// * [`Error::Purged`] if records [were purged](Reader#missing-records). The reader continues with the
+    ///   remaining ones.
     /// * [`Error::Gone`] if records have been removed, for example by a repair.
     /// * [`Error::Io`] if a read fails. The next call retries it.
     pub fn next_record(&mut self) -> Result<Option<Record>> {
@@ -480,7 +519,8 @@ impl Reader {
         let Some(location) = self.location.as_mut().filter(|location| !location.unreadable) else {
             return Ok(false);
         };
-        if location.segment.base() >= self.end_seq {
+        // Only the stream's next frame shows whether a rewritten segment has lost any of its records.
+        if location.segment.base() >= self.end_seq && !*saw_rewritten {
             self.finished = true;
             return Ok(false);
         }
@@ -533,11 +573,15 @@ impl Reader {
             }
             let corruption = self.corruption.take();
             let gap = first > *next_log_offset && *next_log_offset < *end_log_offset;
-            if gap && (*offset_known || corruption.is_some()) {
-                if self.log.metadata.purge_point(*id).log_offset >= *next_log_offset {
+            let may_follow_loss =
+                || *saw_rewritten || metadata.read().any_freed_in(self.next_seq, header.first_seq);
+            let follows_loss = || is_lost(&self.log, *id, first - 1, self.next_seq..header.first_seq);
+            if gap && (*offset_known || corruption.is_some() || may_follow_loss() && follows_loss()) {
+                let missing_offset = if *offset_known { *next_log_offset } else { first - 1 };
+                if self.log.metadata.purge_point(*id).log_offset >= missing_offset {
                     location.frames.push_front(position);
                     location.visited_upto = position - 1;
-                    return self.skip_purged().map_or(Ok(true), Err);
+                    return self.pass_purge_point().map_or(Ok(true), Err);
                 }
                 // The records may have been lost earlier, in a segment that has since been freed.
                 let freed = self.log.metadata.read().any_freed_in(self.next_seq, header.first_seq);
@@ -673,9 +717,14 @@ impl Reader {
             Some(_) => self.log.committed_stream(*id)?,
         };
         if self.log.metadata.purge_point(*id).log_offset >= *next_log_offset && *offset_known {
-            return self.skip_purged();
+            return self.pass_purge_point();
         }
-        let missing = *next_log_offset < stream_state.next_log_offset.min(*end_log_offset) && *offset_known;
+        let missing = if *offset_known {
+            *next_log_offset < stream_state.next_log_offset.min(*end_log_offset)
+        } else {
+            let unread = self.next_seq..stream_state.last_seq + 1;
+            is_lost(&self.log, *id, stream_state.next_log_offset - 1, unread)
+        };
         let visible = visible.min(self.end_seq.saturating_sub(1));
         if !missing || visible < stream_state.last_seq {
             return None;
@@ -750,6 +799,10 @@ impl Reader {
         self
     }
 
+    fn skip_to(self, seq: u64) -> Self {
+        Reader { next_seq: self.next_seq.max(seq), finished: self.finished || seq >= self.end_seq, ..self }
+    }
+
     /// Returns `true` if there has been no purge since the last check and no error is pending.
     #[inline]
     fn is_up_to_date(&self) -> bool {
@@ -761,12 +814,12 @@ impl Reader {
         match self.first_error.take() {
             Some(error) => Err(error),
             None if self.finished || self.is_up_to_date() => Ok(()),
-            None => self.skip_purged().map_or(Ok(()), Err),
+            None => self.pass_purge_point().map_or(Ok(()), Err),
         }
     }
 
     /// Skips purged records, and returns an error if any of them were in the remaining range.
-    fn skip_purged(&mut self) -> Option<Error> {
+    fn pass_purge_point(&mut self) -> Option<Error> {
         let at_end = match &self.scope {
             Scope::Log => false,
             Scope::Stream { next_log_offset, end_log_offset, .. } => {
@@ -806,7 +859,7 @@ impl Reader {
     fn apply_purge_point(&mut self) -> Option<Error> {
         let Scope::Stream { id, next_log_offset, end_log_offset, offset_known, .. } = &mut self.scope else {
             self.purge_cache = PurgeCache { any_purged: self.log.metadata.read().any_purged(), last: None };
-            return None;
+            return self.purged_ahead_error();
         };
         let Point { seq, log_offset } = self.log.metadata.purge_point(*id);
         // Compare SeqIds until the reader knows its log offset.
@@ -823,7 +876,27 @@ impl Reader {
             current.skip(view, &self.scope, self.next_seq);
         }
         self.corruption = None;
-        Some(self.log.metadata.purged_error(stream, Point { seq, log_offset }))
+        let upto = Point { seq, log_offset };
+        (self.accepted_purges < u64::MAX).then(|| self.log.metadata.purged_error(stream, upto))
+    }
+
+    /// Returns an error if any stream has purged records that a log reader has yet to reach.
+    fn purged_ahead_error(&mut self) -> Option<Error> {
+        let first = self.next_seq.max(self.accepted_purges.saturating_add(1));
+        if first >= self.end_seq {
+            return None;
+        }
+        let metadata = &self.log.metadata;
+        let mut candidates = metadata.read().purge_points_from(first);
+        candidates.sort_unstable_by_key(|(stream, upto)| Reverse((upto.seq, *stream)));
+        let (stream, upto) = candidates.into_iter().find(|(stream, upto)| {
+            // The purge point of a fork may precede its own records.
+            let state = self.log.appender.stream(*stream);
+            let first_seq = state.map_or_else(|| metadata.first_seq_hint(stream), |state| state.first_seq);
+            first_seq <= upto.seq && first_seq < self.end_seq && metadata.inherited(*stream).is_none()
+        })?;
+        self.accepted_purges = upto.seq;
+        Some(metadata.purged_error(stream, upto))
     }
 
     /// Moves a log reader past the purged records of the current frame. Returns `true` if none remain.
@@ -912,8 +985,26 @@ impl fmt::Debug for Reader {
     }
 }
 
+/// Returns whether the record at `log_offset` has been lost, and may have had one of the given SeqIds.
+///
+/// A reader that starts at a SeqId does not know which log offset to expect first, so this is its only way to
+/// detect a gap.
+#[cold]
+fn is_lost(log: &Arc<LogInner>, stream: StreamId, log_offset: u64, seq_ids: Range<u64>) -> bool {
+    let lookup = || {
+        let offset = LogOffset(log_offset);
+        Reader::for_stream(Arc::clone(log), stream, &(offset..=offset)).peek_position()
+    };
+    if seq_ids.is_empty() || !matches!(lookup(), Err(Error::Gone { .. })) {
+        return false;
+    }
+    let is_freed = log.metadata.read().any_freed_in(seq_ids.start, seq_ids.end);
+    let range = SeqId(seq_ids.start)..SeqId(seq_ids.end);
+    is_freed || Reader::for_log(Arc::clone(log), &range).skip_purged().any(|record| record.is_err())
+}
+
 /// Converts a range of one-based positions to an inclusive start and an exclusive end.
-fn bounds<T>(range: &impl RangeBounds<T>, number: impl Fn(&T) -> u64) -> (u64, u64) {
+pub(super) fn bounds<T>(range: &impl RangeBounds<T>, number: impl Fn(&T) -> u64) -> (u64, u64) {
     let first = match range.start_bound() {
         Bound::Included(n) => number(n),
         Bound::Excluded(n) => number(n).saturating_add(1),

@@ -16,22 +16,18 @@
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
+use crate::format::DATA_START;
 use crate::format::checkpoint::Checkpoint;
 use crate::format::control::Point;
 use crate::format::frame::Kind;
 use crate::format::segment_header::SegmentHeader;
-use crate::format::{DATA_START, MAX_BODY_BYTES, MIN_SEGMENT_BYTES, SEGMENT_MAGIC};
 use crate::ids::{SeqId, StreamId};
 use crate::log::metadata::control_state::ControlState;
 use crate::segment::names::{self, FileKind};
 use crate::segment::scan::{Scanner, read_header};
 use crate::segment::{LogContext, LogFiles, Segment};
 use crate::storage::atomic_file::TEMP_SUFFIX;
-use crate::storage::lock_file::{self, Creator};
 use crate::storage::{DirectoryEntry, Storage, file_ops};
-
-/// An upper bound on the size of a log's first segment, which only needs to fit the first batch.
-const MAX_FIRST_SEGMENT_BYTES: u64 = 2 * MAX_BODY_BYTES as u64;
 
 /// The files in a log directory, grouped by kind. Segments are identified by their base (first SeqId).
 #[derive(Debug, Default)]
@@ -69,7 +65,7 @@ pub(crate) struct ListedFile {
 /// Returns all directory entries, sorted by name.
 ///
 /// # Errors
-/// Returns [`Error::NotALog`] if the directory holds an incomplete snapshot, or unrelated files and no log.
+/// Returns [`Error::NotALog`] if the directory holds an incomplete snapshot.
 pub(crate) fn list_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
     let entries = file_ops::list(storage)?.into_iter();
     let classify = |entry: DirectoryEntry| {
@@ -82,9 +78,6 @@ pub(crate) fn list_files(storage: &dyn Storage) -> Result<Vec<ListedFile>> {
         let found = "an unfinished copy of a log; repeat the snapshot or restore, or remove the directory";
         return Err(Error::NotALog { directory: storage.name(), found: found.into() });
     }
-    if !files.iter().any(|file| matches!(file.kind, FileKind::Segment(_) | FileKind::Checkpoint)) {
-        check_new(storage, &files)?;
-    }
     Ok(files)
 }
 
@@ -96,59 +89,6 @@ pub(crate) fn is_incomplete_snapshot<'a>(names: impl Iterator<Item = &'a str>) -
         has_origin |= name == names::ORIGIN;
     }
     has_marker && !has_origin
-}
-
-/// Checks that a directory without segments or checkpoints can be used as a new log.
-///
-/// The lock file identifies a log, because it becomes durable before any other file. On a storage without
-/// lock files, the contents of the spare file serve the same purpose.
-fn check_new(storage: &dyn Storage, files: &[ListedFile]) -> Result<()> {
-    let mut first_foreign = None;
-    for file in files {
-        let is_log_file = match file.kind {
-            FileKind::Lock if file.is_file => {
-                match lock_file::read_creator(storage).map_err(|e| Error::io("read", &file.name, e))? {
-                    Creator::Log => return Ok(()),
-                    Creator::Unknown => true,
-                    Creator::Foreign => false,
-                }
-            }
-            FileKind::Spare if file.is_file && is_valid_spare(storage)? => return Ok(()),
-            FileKind::Foreign => file.name == names::LOST_AND_FOUND,
-            FileKind::Spare => false,
-            _ => file.is_file,
-        };
-        if !is_log_file {
-            first_foreign.get_or_insert(file);
-        }
-    }
-    match first_foreign {
-        None => Ok(()),
-        Some(file) => Err(Error::NotALog { directory: storage.name(), found: format!("{:?}", file.name) }),
-    }
-}
-
-/// Returns `true` if the spare file was created by a log and is therefore safe to overwrite. Such a file
-/// either starts with the segment magic, or has a partly written magic followed by zeros.
-fn is_valid_spare(storage: &dyn Storage) -> Result<bool> {
-    // A concurrent writer may have renamed the file to a segment since it was listed.
-    let Some(file) = file_ops::find(storage, names::SPARE)? else { return Ok(true) };
-    let size = file_ops::size(file.as_ref(), names::SPARE)?;
-    if !(MIN_SEGMENT_BYTES..=MAX_FIRST_SEGMENT_BYTES).contains(&size) {
-        return Ok(false);
-    }
-    let mut magic = [0; SEGMENT_MAGIC.len()];
-    file_ops::read(file.as_ref(), names::SPARE, &mut magic, 0)?;
-    if magic == SEGMENT_MAGIC {
-        return Ok(true);
-    }
-    let mut is_blank =
-        magic.iter().zip(SEGMENT_MAGIC).all(|(byte, expected)| *byte == expected || *byte == 0);
-    file_ops::read_chunks(file.as_ref(), names::SPARE, magic.len() as u64, size, |bytes, _| {
-        is_blank &= bytes.iter().all(|byte| *byte == 0);
-        Ok(())
-    })?;
-    Ok(is_blank)
 }
 
 /// Returns the error for an entry that is named like a log file but is not a regular file.
@@ -376,16 +316,4 @@ pub(crate) fn matches_checkpoint(
     let Some(checkpoint) = checkpoint else { return false };
     let is_relevant = |base: &u64| *base < checkpoint.header.scan_base && !state.is_freed(*base);
     bases.iter().copied().filter(is_relevant).eq(checkpoint.segments().filter(is_relevant))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::storage::MemoryStorage;
-
-    /// A writer can rename the spare file while a follower is opening a new log.
-    #[test]
-    fn spare_renamed_after_listing_is_accepted() {
-        assert!(is_valid_spare(&MemoryStorage::new()).unwrap());
-    }
 }

@@ -2,7 +2,7 @@
 //!
 //! Recovery has four phases, and only the last one modifies the log:
 //!
-//! 1. [`listing`] classifies the files in the directory.
+//! 1. [`ownership`] checks that the directory is a log, and [`listing`] classifies its files.
 //! 2. The newest valid checkpoint supplies the metadata and the position at which to start scanning. Without
 //!    a checkpoint, the scan starts at SeqId 1.
 //! 3. [`scan`] replays frames until one is missing or invalid. [`rule`] then decides whether that is the end
@@ -16,6 +16,7 @@
 
 pub(crate) mod apply;
 pub(crate) mod listing;
+pub(crate) mod ownership;
 pub(crate) mod rule;
 pub(crate) mod scan;
 
@@ -57,8 +58,8 @@ use crate::log::{Log, lock_order, snapshot};
 use crate::options::Options;
 use crate::segment::scan::read_header;
 use crate::segment::{LogContext, LogFiles, Segment, names};
-use crate::storage::{Access, DiskStorage, Storage, file_ops};
-use crate::sync::{Mutex, OrderedMutex};
+use crate::storage::{DiskStorage, Storage, file_ops};
+use crate::sync::OrderedMutex;
 use crate::telemetry::{self, Timer};
 
 /// The maximum number of attempts in [`retry_conflicts`].
@@ -134,12 +135,8 @@ pub(crate) fn random_log_id(storage: &dyn Storage) -> LogId {
 
 fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
     let timer = Timer::start();
-    // Check that this is a log directory before writing a lock file to it. Listing a large log is slow, so
-    // skip it if a checkpoint and a regular lock file already exist.
-    let is_file = |name: &str| storage.open(name, Access::Read).is_ok();
-    if !(is_file(names::LOCK) && names::CHECKPOINTS.into_iter().any(is_file)) {
-        DirectoryListing::read(storage.as_ref())?;
-    }
+    // Locking writes a file, so it must not happen in a directory that is not a log.
+    ownership::check(storage.as_ref())?;
     let lock = storage.lock()?;
     let DiscoveredLog { context, mut listing, checkpoints, start } =
         discover(&options, Arc::clone(&storage), OpenMode::Write)?;
@@ -183,7 +180,7 @@ fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     inner.checkpoint_trigger.finish(checkpoint_bytes);
     telemetry::recovery_seconds(timer.seconds());
     let threads = maintenance::spawn_threads(&inner)?;
-    Ok(Log { owner: Arc::new(LogOwner { inner, threads: Mutex::new(threads) }) })
+    Ok(Log { owner: Arc::new(LogOwner::new(inner, threads)) })
 }
 
 /// Repeats `attempt` while it returns `None` or an error that a concurrent writer can cause by freeing or
@@ -215,6 +212,7 @@ pub(crate) fn retry_conflicts<T>(
 }
 
 fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log> {
+    ownership::check(storage.as_ref())?;
     let DiscoveredLog { context, mut listing, checkpoints, start } =
         discover(&options, storage, OpenMode::ReadOnly)?;
     let newest = checkpoints.newest.as_ref();
@@ -241,7 +239,7 @@ fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     }
     inner.recovery_report.last_seq_id = SeqId(inner.watermarks.committed());
     inner.origin = snapshot::load_origin(inner.storage(), &listing)?;
-    Ok(Log { owner: Arc::new(LogOwner { inner: Arc::new(inner), threads: Mutex::new(Vec::new()) }) })
+    Ok(Log { owner: Arc::new(LogOwner::new(Arc::new(inner), Vec::new())) })
 }
 
 fn new_checkpointer(checkpoints: &LoadedCheckpoints) -> Checkpointer {

@@ -371,6 +371,7 @@ impl<'a> SnapshotBuilder<'a> {
 pub(crate) fn last_seq(log: &Log) -> Result<u64> {
     let log = log.inner();
     if log.follower.is_none() {
+        log.appender.settle(log)?;
         return Ok(log.last_visible_seq());
     }
     let (next_seq, _) = retry_conflicts(log.storage(), || scan_tail(log).map(Some))?.next_seq_and_time();

@@ -7,6 +7,7 @@ use crate::error::{Error, Result};
 use crate::format::origin::OriginFile;
 use crate::log::Log;
 use crate::log::recovery::listing::is_incomplete_snapshot;
+use crate::log::recovery::ownership::is_snapshot_marker;
 use crate::log::snapshot::{self, SnapshotOptions};
 use crate::segment::names::{self, FileKind};
 use crate::storage::atomic_file::temporary;
@@ -296,7 +297,9 @@ fn classify(storage: &dyn Storage, files: &[String]) -> Result<Contents> {
         return Ok(Contents::Other(format!("{:?}", foreign.name)));
     }
     if is_incomplete_snapshot(entries.iter().map(|entry| entry.name.as_str())) {
-        return Ok(Contents::Incomplete);
+        let marker = temporary(names::ORIGIN);
+        let is_ours = is_snapshot_marker(storage, &marker)?;
+        return Ok(if is_ours { Contents::Incomplete } else { Contents::Other(format!("{marker:?}")) });
     }
     Ok(match snapshot::read_origin(storage) {
         Ok(Some(existing)) => Contents::Snapshot(existing),

@@ -82,6 +82,10 @@ impl Ticket {
         Ticket { group: Arc::clone(group), seq, waker_index: None }
     }
 
+    pub(crate) fn seq(&self) -> u64 {
+        self.seq
+    }
+
     pub(crate) fn try_result(&self) -> Option<Result<()>> {
         self.group.state.lock().outcome.as_ref().map(|outcome| outcome.result_for(self.seq))
     }

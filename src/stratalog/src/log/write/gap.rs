@@ -111,8 +111,7 @@ fn skip_ahead(log: &Log, mut plan: impl FnMut(&WriteState) -> Result<Option<Gap>
         let mut is_at_target = || plan(&inner.appender.lock()).map(|gap| gap.is_none());
         if is_at_target()? {
             // The check included batches in flight, which may still be rolled back.
-            inner.appender.flush(inner)?;
-            inner.appender.check_running()?;
+            inner.appender.settle(inner)?;
             if is_at_target()? {
                 // An earlier call may have committed the gap and then failed before syncing it.
                 return inner.sync_all();

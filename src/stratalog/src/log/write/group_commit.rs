@@ -316,12 +316,13 @@ impl Appender {
     ) -> Result<PendingAppend> {
         let (appended, ticket) = match self.enqueue(log, stream, batch, options)? {
             Enqueued::Committed(appended) => (appended, None),
-            Enqueued::Staged(appended, ticket, state) => {
+            Enqueued::Staged(appended, ticket, mut state) => {
+                state.group.submitted.push(ticket.seq());
                 drop(self.drive(log, state, Caller::Submit));
                 (appended, Some(ticket))
             }
         };
-        Ok(PendingAppend { log: Arc::clone(log), ticket, appended })
+        Ok(PendingAppend::new(Arc::clone(log), ticket, appended))
     }
 
     /// Writes a control record, blocks until it is committed and applied, and returns its SeqId.
@@ -382,13 +383,32 @@ impl Appender {
         Ok(state)
     }
 
-    /// Blocks until everything staged so far has been committed or rolled back.
+    /// Blocks until everything staged so far has been committed or rolled back. Fails in the latter case.
     pub(crate) fn flush(&self, log: &LogInner) -> Result<()> {
         let mut state = self.lock_running()?;
+        if state.is_idle() {
+            return Ok(());
+        }
         let ticket = state.stage_barrier();
-        // A failure is reported to the owners of the affected batches.
-        let _ = self.commit(log, &ticket, state);
-        Ok(())
+        self.commit(log, &ticket, state)
+    }
+
+    /// Like [`flush`](Self::flush), but leaves it to the owners of failed batches to handle their errors.
+    pub(crate) fn settle(&self, log: &LogInner) -> Result<()> {
+        self.flush(log).or_else(|_| self.check_running())
+    }
+
+    /// Fails if a submitted batch has failed and its owner has not received the error.
+    pub(crate) fn check_submitted(&self) -> Result<()> {
+        self.lock().unreported.check()
+    }
+
+    /// Records that the owner of a failed batch has received its error.
+    #[cold]
+    pub(crate) fn mark_failure_reported(&self) {
+        if self.check_process().is_ok() {
+            self.lock().unreported.remove_one();
+        }
     }
 
     /// Admits a batch, then commits it directly if possible and stages it otherwise.
@@ -554,6 +574,9 @@ impl Appender {
                 log.reserve.request_reclaim();
                 log.maintenance.notify();
             }
+            let submitted = group.submitted.iter().chain(&state.group.submitted);
+            let failed = submitted.filter(|seq| **seq >= progress.next_seq).count();
+            state.unreported.add(failed as u64, &failure.error);
         }
         let failure = progress.failure.as_ref();
         let staged = failure.map(|failure| state.roll_back(committed, failure));

@@ -7,6 +7,7 @@ pub(crate) mod group_commit;
 pub(crate) mod group_delay;
 mod pauses;
 pub(crate) mod staging;
+mod unreported;
 pub(crate) mod writer;
 
 use std::fmt;
@@ -20,6 +21,7 @@ use crate::ids::{LogOffset, ProducerId, SeqId};
 use crate::log::inner::LogInner;
 use crate::log::write::completion::Ticket;
 use crate::log::write::group_commit::Caller;
+use crate::sync::atomic::{AtomicBool, Ordering};
 
 /// Options that make an append conditional or idempotent.
 ///
@@ -162,16 +164,23 @@ impl Appended {
 /// [`Maintenance::Caller`](crate::Maintenance::Caller), the thread that waits or polls performs the commit,
 /// so polling may block.
 ///
-/// Dropping a `PendingAppend` does not cancel the append.
+/// Dropping a `PendingAppend` does not cancel the append. [`Log::sync`](crate::Log::sync) waits for it, and
+/// reports its failure.
 #[must_use = "the append may still fail; call `wait` or use `.await` to get its result"]
 pub struct PendingAppend {
-    pub(crate) log: Arc<LogInner>,
+    log: Arc<LogInner>,
     /// `None` if the batch was committed during submission.
-    pub(crate) ticket: Option<Ticket>,
-    pub(crate) appended: Appended,
+    ticket: Option<Ticket>,
+    appended: Appended,
+    /// Whether the batch's error has been returned.
+    reported: AtomicBool,
 }
 
 impl PendingAppend {
+    fn new(log: Arc<LogInner>, ticket: Option<Ticket>, appended: Appended) -> Self {
+        PendingAppend { log, ticket, appended, reported: AtomicBool::new(false) }
+    }
+
     /// Blocks until the batch is committed.
     ///
     /// # Errors
@@ -179,12 +188,10 @@ impl PendingAppend {
     /// Returns the error that prevented the commit. After [`Error::Poisoned`], recovery may or may not find
     /// the batch. After any other error, the batch does not become visible while the log stays open.
     pub fn wait(self) -> Result<Appended> {
-        if let Some(ticket) = &self.ticket {
-            self.log.appender.check_process()?;
-            self.log.appender.request_commit(&self.log, Caller::Wait(ticket));
-            ticket.wait()?;
-        }
-        Ok(self.appended)
+        let Some(ticket) = &self.ticket else { return Ok(self.appended) };
+        self.log.appender.check_process()?;
+        self.log.appender.request_commit(&self.log, Caller::Wait(ticket));
+        self.report(ticket.wait())
     }
 
     /// Returns the result without blocking, or `None` if the batch is still in flight.
@@ -192,7 +199,7 @@ impl PendingAppend {
     pub fn try_result(&self) -> Option<Result<Appended>> {
         match &self.ticket {
             None => Some(Ok(self.appended)),
-            Some(ticket) => ticket.try_result().map(|result| result.map(|()| self.appended)),
+            Some(ticket) => ticket.try_result().map(|result| self.report(result)),
         }
     }
 
@@ -201,20 +208,28 @@ impl PendingAppend {
     pub fn tentative(&self) -> Appended {
         self.appended
     }
+
+    /// Converts the ticket's result for the caller, who then becomes responsible for a failure.
+    fn report(&self, result: Result<()>) -> Result<Appended> {
+        if result.is_err() && !self.reported.swap(true, Ordering::Relaxed) {
+            self.log.appender.mark_failure_reported();
+        }
+        result.map(|()| self.appended)
+    }
 }
 
 impl Future for PendingAppend {
     type Output = Result<Appended, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let PendingAppend { log, ticket, appended } = &mut *self;
+        let PendingAppend { log, ticket, appended, .. } = &mut *self;
         let Some(ticket) = ticket else { return Poll::Ready(Ok(*appended)) };
         log.appender.check_process()?;
         if !log.has_threads() {
             log.appender.request_commit(log, Caller::Wait(ticket));
         }
         match ticket.poll(context.waker()) {
-            Some(result) => Poll::Ready(result.map(|()| *appended)),
+            Some(result) => Poll::Ready(self.report(result)),
             None => Poll::Pending,
         }
     }

@@ -23,6 +23,7 @@ use crate::log::write::completion::{GroupCompletion, Ticket};
 use crate::log::write::gap::Gap;
 use crate::log::write::group_delay::LeaderState;
 use crate::log::write::pauses::PausePredictor;
+use crate::log::write::unreported::UnreportedFailures;
 use crate::log::write::writer::{ActiveSegment, GroupWriter, WriteFailure};
 use crate::log::write::{AppendOptions, Appended};
 use crate::options::Options;
@@ -77,6 +78,7 @@ pub(crate) struct WriteState {
     pub(super) pauses: PausePredictor,
     /// Whether frames have been staged since the last [witness](super::group_commit::write_witness).
     pub(crate) needs_witness: bool,
+    pub(super) unreported: UnreportedFailures,
     /// The error to return for writes if the log is closed, read-only or poisoned.
     pub(crate) stopped: Option<Error>,
 }
@@ -99,6 +101,7 @@ impl WriteState {
             sync_time: Duration::ZERO,
             pauses: PausePredictor::default(),
             needs_witness: false,
+            unreported: UnreportedFailures::default(),
             stopped: None,
         }
     }
@@ -533,6 +536,8 @@ pub(crate) struct CommitGroup {
     pub(crate) completion: Arc<GroupCompletion>,
     /// The number of tickets issued. A group with tickets must be completed even if it has no frames.
     pub(crate) tickets: usize,
+    /// The last SeqId of each batch that no thread is blocked on, because it was submitted.
+    pub(crate) submitted: Vec<u64>,
     /// The number of threads that are blocked in an append to this group.
     pub(crate) blocked_threads: usize,
     /// The stream of each committed batch, in order. The leader fills this in to notify observers.
@@ -563,6 +568,7 @@ impl CommitGroup {
         self.bytes.shrink_to(MAX_RETAINED_BUFFER_BYTES);
         self.rolls.clear();
         self.tickets = 0;
+        self.submitted.clear();
         self.blocked_threads = 0;
         self.streams.clear();
         self.controls.clear();

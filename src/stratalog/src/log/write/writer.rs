@@ -17,6 +17,7 @@ use crate::format::control::Control;
 use crate::format::segment_header::SegmentHeader;
 use crate::log::inner::LogInner;
 use crate::log::write::staging::{CommitGroup, SegmentRoll};
+use crate::options::ReadMode;
 use crate::segment::names::{self, SPARE};
 use crate::segment::{OpenSegment, Segment};
 use crate::storage::StorageFile;
@@ -240,7 +241,8 @@ impl GroupWriter<'_> {
         } else {
             ZeroFiller::new(file.as_ref(), spare.capacity)
         };
-        *active = Some(ActiveSegment { segment, open, file, position: DATA_START, zero_filler });
+        let may_map = log.options.read_mode == ReadMode::Mapped;
+        *active = Some(ActiveSegment { segment, open, file, position: DATA_START, zero_filler, may_map });
         log.maintenance.notify();
         telemetry::segment_rolls(1);
         event!(DEBUG, "started a segment", log = storage.name(), file = name);
@@ -256,6 +258,8 @@ pub(crate) struct ActiveSegment {
     pub(crate) file: Arc<dyn StorageFile>,
     pub(crate) position: u64,
     pub(crate) zero_filler: ZeroFiller,
+    /// Whether writes may go through a memory map.
+    may_map: bool,
 }
 
 /// An error that prevented a commit.
@@ -312,7 +316,7 @@ impl ActiveSegment {
     /// All parts use the same method, because a mapped write to a page that a system call has just written
     /// would cause an extra page fault.
     fn write_buffered(&self, bytes: &[u8], position: u64, total_len: usize) -> io::Result<()> {
-        if total_len <= MAX_MAPPED_WRITE_BYTES {
+        if self.may_map && total_len <= MAX_MAPPED_WRITE_BYTES {
             self.file.store_at(bytes, position)
         } else {
             self.file.write_at(bytes, position)

@@ -114,10 +114,24 @@ struct WriteMap {
     _reservation: AddressSpace,
 }
 
-/// Returns `true` if the file system lacks shared mappings, as some network and FUSE file systems do.
-fn is_mmap_unsupported(error: &io::Error) -> bool {
-    Errno::from_io_error(error)
-        .is_some_and(|error| is_unsupported(error) || matches!(error, Errno::NODEV | Errno::INVAL))
+impl WriteMap {
+    /// Removes pages from the page table in one step, which is cheaper than letting writeback protect each.
+    ///
+    /// This is only an optimization, so errors are ignored. It fails if the pages are locked in memory.
+    fn unmap_pages(&self, start: usize, len: usize) {
+        let start = start.min(self.map.len());
+        let len = len.min(self.map.len() - start);
+        // SAFETY: The range is inside a shared file mapping, so modified pages remain in the page cache.
+        let _ = unsafe { self.map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, len) };
+    }
+}
+
+/// Returns `true` if the file system lacks shared mappings, as some network and FUSE file systems do, or if
+/// the process has called `mlockall` and cannot lock more memory (`EAGAIN`, see `mmap(2)`).
+fn is_mmap_unavailable(error: &io::Error) -> bool {
+    Errno::from_io_error(error).is_some_and(|error| {
+        is_unsupported(error) || matches!(error, Errno::NODEV | Errno::INVAL | Errno::AGAIN)
+    })
 }
 
 impl StorageFile for DiskFile {
@@ -163,22 +177,23 @@ impl StorageFile for DiskFile {
 
     fn sync(&self) -> io::Result<()> {
         if let Some(Some(write_map)) = self.write_map.get() {
-            // SAFETY: This is a shared file mapping, so modified pages remain in the page cache.
-            unsafe { write_map.map.unchecked_advise(UncheckedAdvice::DontNeed)? };
+            write_map.unmap_pages(0, write_map.map.len());
         }
         self.directory.sync_data(&self.file)?;
         self.check_linked()
     }
 
     fn flush_range(&self, start: u64, end: u64) -> io::Result<()> {
-        // Without a mapping, leave the writeback to `sync`.
-        let Some(map) = self.write_map() else { return Ok(()) };
-        let end = end.min(map.len() as u64);
         let Some(len) = end.checked_sub(start).filter(|len| *len > 0) else { return Ok(()) };
-        let (start, len) = (start as usize, len as usize);
-        // SAFETY: The range is inside a shared file mapping, so modified pages remain in the page cache.
-        unsafe { map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, len)? };
-        map.flush_range(start, len)
+        if let Some(Some(write_map)) = self.write_map.get() {
+            write_map.unmap_pages(start as usize, len as usize);
+        }
+        // This mapping exists only to call `msync`. It is never accessed, so it cannot raise `SIGBUS`.
+        match MmapOptions::new().offset(start).len(len as usize).map_raw(&self.file) {
+            Ok(map) => map.flush(),
+            // Leave the writeback to `sync`.
+            Err(_) => Ok(()),
+        }
     }
 
     fn needs_zero_fill(&self) -> bool {
@@ -204,7 +219,7 @@ impl StorageFile for DiskFile {
         // Use a raw mapping, because the writer may still modify bytes beyond those that readers access.
         let map = match MmapOptions::new().len(len as usize).map_raw_read_only(&self.file) {
             Ok(map) => map,
-            Err(error) if is_mmap_unsupported(&error) => return Ok(None),
+            Err(error) if is_mmap_unavailable(&error) => return Ok(None),
             Err(error) => return Err(error),
         };
         let (base, len) = (map.as_ptr(), map.len());

@@ -8,17 +8,18 @@ use rustix::io::Errno;
 
 use crate::storage::platform;
 
-/// File systems that overwrite preallocated blocks in place, so that writing to a mapping cannot run out of
-/// space. Mapped writes are never used on copy-on-write file systems such as btrfs and ZFS.
+/// File systems that overwrite a file's own preallocated blocks in place, unlike btrfs and ZFS.
 const OVERWRITES_IN_PLACE: [u32; 4] = [
     EXT4,
-    0x5846_5342, // xfs
+    XFS,
     0x0102_1994, // tmpfs
     0xF2F5_2010, // f2fs
 ];
 
 /// Also used by ext2 and ext3.
 const EXT4: u32 = 0xEF53;
+
+const XFS: u32 = 0x5846_5342;
 
 /// overlayfs, which containers commonly layer on top of ext4.
 const OVERLAY: u32 = 0x794C_7630;
@@ -47,6 +48,15 @@ impl FileSystem {
 
     pub(super) fn overwrites_in_place(self) -> bool {
         self.0.is_some_and(|kind| OVERWRITES_IN_PLACE.contains(&kind))
+    }
+
+    /// Returns `true` if a write to a preallocated block never needs more space. Otherwise a write through a
+    /// memory map would raise `SIGBUS` on a full volume.
+    ///
+    /// On XFS, any reader can make the blocks of a file copy-on-write by cloning it, as `cp` does by default
+    /// since coreutils 9.0.
+    pub(super) fn is_safe_for_mapped_writes(self) -> bool {
+        self.overwrites_in_place() && self.0 != Some(XFS)
     }
 
     /// Returns `true` if the first sync of an unwritten extent may be slower than later ones.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::directory::Directory;
 use super::permissions::Permissions;
 use crate::error::{Error, Result};
-use crate::storage::lock_file::{self, BYTES, CHECKPOINTS, Creator, NAME};
+use crate::storage::lock_file::{self, BYTES, CHECKPOINTS, NAME};
 use crate::storage::platform::pid_namespace;
 use crate::storage::{ForkGuard, StorageLock};
 use crate::sync::Mutex;
@@ -199,7 +199,7 @@ impl FileLock {
         let text = lock_file::content(self.process.pid(), &pid_namespace());
         self.file.write_all_at(text.as_bytes(), 0)?;
         self.file.set_len(text.len() as u64)?;
-        if lock_file::creator(&previous) != Creator::Log {
+        if !previous.starts_with(lock_file::PREFIX.as_bytes()) {
             directory.sync_data(&self.file)?;
             directory.sync()?;
         }

@@ -86,7 +86,7 @@ impl DiskStorage {
     fn preallocated_file(&self, file: File, extents: Extents) -> Arc<dyn StorageFile> {
         let file_system = self.file_system();
         let needs_zero_fill = file_system.benefits_from_zero_fill() && extents == Extents::Unwritten;
-        let file = DiskFile::new(file, Arc::clone(&self.directory), file_system.overwrites_in_place());
+        let file = DiskFile::new(file, Arc::clone(&self.directory), file_system.is_safe_for_mapped_writes());
         Arc::new(file.with_zero_fill(needs_zero_fill))
     }
 

@@ -1,0 +1,162 @@
+//! A read from an explicit position returns everything from there, or fails.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage, Survives};
+use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, Reader, SeqId, check};
+use testkit::{batch, fill, manual_options, open, open_follower, quiet_options, segment_names, stream};
+
+/// Returns the SeqIds of the records, with 0 in place of each error that reports missing records.
+fn outcomes(reader: Reader) -> Vec<u64> {
+    let outcome = |result: Result<stratalog::Record, _>| match result {
+        Ok(record) => record.seq_id.0,
+        Err(Error::Purged { .. } | Error::Gone { .. }) => 0,
+        Err(error) => panic!("{error}"),
+    };
+    reader.map(outcome).collect()
+}
+
+/// Appends one record to each of the given streams.
+fn append_to(log: &Log, streams: &[u128]) {
+    streams.iter().for_each(|n| _ = log.append(stream(*n), &batch(0, 1, 100)).unwrap());
+}
+
+#[test]
+fn read_from_a_position_lost_in_a_power_cut_fails() {
+    let (storage, options) = (SimulatedStorage::new(1), manual_options().durability(Durability::Buffered));
+    let log = open(&options, &storage);
+    append_to(&log, &[1; 50]);
+    log.sync().unwrap();
+    append_to(&log, &[1; 50]);
+
+    let storage = storage.after_power_cut(Survives::Nothing, 0);
+    for log in [open(&options, &storage), open_follower(&options, &storage)] {
+        for first in [52, 101, u64::MAX] {
+            let after = (Bound::Excluded(SeqId(first - 1)), Bound::Unbounded);
+            let readers = [
+                log.reader(SeqId(first)..),
+                log.reader(after),
+                log.reader(SeqId(first)..=SeqId(first)),
+                log.stream_reader_by_seq_id(stream(1), SeqId(first)..),
+            ];
+            for error in readers.map(Result::unwrap_err) {
+                assert!(matches!(error, Error::NotCommitted { committed: SeqId(50), .. }), "{error}");
+            }
+            let error = log.stream_reader(stream(1), LogOffset(first)..).unwrap_err();
+            assert!(matches!(error, Error::OutOfRange { .. }) && error.to_string().contains("51"), "{error}");
+        }
+        assert!(log.stream_reader(stream(2), LogOffset(2)..).is_err());
+
+        // The position just after the last record is valid, and lookups still return `None`.
+        assert_eq!(log.reader(SeqId(51)..).unwrap().count(), 0);
+        assert_eq!(log.stream_reader(stream(1), LogOffset(51)..).unwrap().count(), 0);
+        assert_eq!(log.stream_reader(stream(2), LogOffset(1)..).unwrap().count(), 0);
+        assert_eq!(log.record_at(stream(1), LogOffset(101)).unwrap(), None);
+    }
+}
+
+#[test]
+fn follower_catches_up_before_it_rejects_a_position() {
+    let (storage, options) = (MemoryStorage::new(), quiet_options().durability(Durability::Buffered));
+    let log = open(&options, &storage);
+    let follower = open_follower(&options, &storage);
+    append_to(&log, &[1; 3]);
+    assert_eq!(outcomes(follower.reader(SeqId(3)..).unwrap()), [3]);
+    append_to(&log, &[1; 3]);
+    assert_eq!(outcomes(follower.stream_reader(stream(1), LogOffset(6)..).unwrap()), [6]);
+}
+
+#[test]
+fn log_reader_reports_purged_records_after_its_start() {
+    let storage = MemoryStorage::new();
+    let log = open(&manual_options(), &storage);
+    append_to(&log, &[1, 1, 2, 1, 2, 1]);
+    log.purge(stream(2), SeqId(3)).unwrap();
+    let check = |log: &Log| {
+        assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [0, 1, 2, 4, 5, 6]);
+        assert_eq!(outcomes(log.reader(SeqId(3)..).unwrap()), [0, 4, 5, 6]);
+        assert!(log.reader(SeqId(2)..).unwrap().with_forks().next().unwrap().is_err());
+        assert_eq!(outcomes(log.reader(SeqId(4)..).unwrap()), [4, 5, 6]);
+        assert_eq!(outcomes(log.reader(..).unwrap()), [1, 2, 4, 5, 6]);
+        assert_eq!(outcomes(log.reader(SeqId(2)..).unwrap().skip_purged()), [2, 4, 5, 6]);
+        assert_eq!(outcomes(log.stream_reader(stream(2), LogOffset(1)..).unwrap().skip_purged()), [5]);
+    };
+    check(&log);
+    assert_eq!(outcomes(log.reader(SeqId(1)..SeqId(3)).unwrap()), [1, 2]);
+    log.compact(&CompactOptions::new()).unwrap();
+    check(&log);
+    log.close().unwrap();
+    check(&open_follower(&manual_options(), &storage));
+    check(&open(&manual_options(), &storage));
+}
+
+#[test]
+fn log_reader_reports_freed_segments() {
+    let log = open(&manual_options(), &MemoryStorage::new());
+    let last = fill(&log, stream(1), 100);
+    log.delete_stream(stream(1)).unwrap();
+    assert_eq!(outcomes(log.reader(SeqId(50)..).unwrap()), [0]);
+    assert_eq!(outcomes(log.reader(last.next()..).unwrap()), [0; 0]);
+}
+
+#[test]
+fn log_reader_reports_each_purge_that_overtakes_it_once() {
+    let log = open(&manual_options(), &MemoryStorage::new());
+    append_to(&log, &[1; 6]);
+    let mut reader = log.reader(SeqId(1)..).unwrap();
+    assert_eq!(reader.next().unwrap().unwrap().seq_id, SeqId(1));
+    log.purge(stream(1), SeqId(1)).unwrap();
+    assert_eq!(reader.next().unwrap().unwrap().seq_id, SeqId(2));
+    log.purge(stream(1), SeqId(4)).unwrap();
+    assert!(matches!(reader.next(), Some(Err(Error::Purged { seq_id: SeqId(4), .. }))));
+    log.advance_cursor(stream(1), "reader", SeqId(4)).unwrap();
+    assert_eq!(outcomes(reader), [5, 6]);
+}
+
+#[test]
+fn purging_inherited_records_affects_only_readers_of_the_fork() {
+    let log = open(&manual_options(), &MemoryStorage::new());
+    append_to(&log, &[1; 3]);
+    log.fork(stream(1), stream(2), LogOffset(3)).unwrap();
+    assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [1, 2, 3]);
+    log.purge(stream(2), SeqId(3)).unwrap();
+    assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [1, 2, 3]);
+    log.checkpoint().unwrap();
+    assert_eq!(outcomes(log.stream_reader_by_seq_id(stream(2), SeqId(3)..).unwrap()), [0]);
+}
+
+/// Returns a repaired log that has lost its second segment, and the first and last SeqId of that segment.
+/// Stream 1 has records before, in and after the segment, and stream 2 ends in it.
+fn repaired_log() -> (Log, u64, u64) {
+    let storage = MemoryStorage::new();
+    for streams in [&[1, 2, 1][..], &[1, 2, 1], &[3, 1, 1]] {
+        // Every session starts a new segment. Large records keep the segments from being merged.
+        let log = open(&manual_options(), &storage);
+        streams.iter().for_each(|n| _ = log.append(stream(*n), &batch(0, 1, 15_000)).unwrap());
+        log.close().unwrap();
+    }
+    storage.remove(&segment_names(&storage)[1]).unwrap();
+    assert_eq!(check::repair(Arc::new(storage.clone())).unwrap().lost, [SeqId(4)..=SeqId(6)]);
+    (open(&manual_options(), &storage), 4, 6)
+}
+
+#[test]
+fn stream_reader_by_seq_id_reports_records_lost_at_its_start() {
+    let (log, first_lost, last_lost) = repaired_log();
+    let read = |n, first| outcomes(log.stream_reader_by_seq_id(stream(n), SeqId(first)..).unwrap());
+    assert_eq!(read(1, 3), [3, 0, 8, 9]);
+    assert_eq!(read(1, first_lost), [0, 8, 9]);
+    assert_eq!(read(1, last_lost), [0, 8, 9]);
+    assert_eq!(read(1, last_lost + 1), [8, 9]);
+    assert_eq!(read(2, 3), [0]);
+    assert_eq!(read(2, last_lost + 1), [0; 0]);
+    assert_eq!(read(3, 1), [7]);
+    let bounded = log.stream_reader_by_seq_id(stream(1), SeqId(3)..=SeqId(last_lost)).unwrap();
+    assert_eq!(outcomes(bounded), [3, 0]);
+
+    log.purge(stream(1), SeqId(1)).unwrap();
+    log.compact(&CompactOptions::new()).unwrap();
+    assert_eq!(read(1, first_lost), [0, 8, 9]);
+    assert_eq!(read(1, last_lost + 1), [8, 9]);
+}

@@ -1,0 +1,153 @@
+//! `sync` and the other calls that callers rely on as barriers for submitted batches.
+
+use std::io::ErrorKind::StorageFull;
+use std::time::Duration;
+
+use stratalog::storage::{MemoryStorage, SimulatedStorage, Survives};
+use stratalog::{Durability, Error, ErrorKind, Log, Maintenance, Options, PendingAppend, SeqId};
+use testkit::faults::FaultyStorage;
+use testkit::wrapped::Gate;
+use testkit::{batch, manual_options, open, quiet_options, read_all, spawn_with, stream};
+
+const DURABILITIES: [Durability; 3] =
+    [Durability::Sync, Durability::Buffered, Durability::SyncEvery(Duration::from_secs(3600))];
+
+fn all_options() -> impl Iterator<Item = Options> {
+    let with_maintenance = |durability| {
+        [Maintenance::Threads, Maintenance::Caller]
+            .map(|maintenance| quiet_options().durability(durability).maintenance(maintenance))
+    };
+    DURABILITIES.into_iter().flat_map(with_maintenance)
+}
+
+fn submit_and_forget(log: &Log, count: u64) {
+    (0..count).for_each(|n| drop(log.submit(stream(1), &batch(n, 1, 100)).unwrap()));
+}
+
+/// Submits a batch that needs a new segment, and lets it fail without receiving the error.
+fn submit_to_full_volume(log: &Log, storage: &FaultyStorage) -> PendingAppend {
+    storage.fail("create", StorageFull);
+    let pending = log.submit(stream(1), &batch(0, 1, 200_000)).unwrap();
+    let _ = log.run_maintenance();
+    storage.heal();
+    pending
+}
+
+#[track_caller]
+fn assert_reports_failed_batch(result: Result<(), Error>) {
+    let error = result.unwrap_err();
+    assert!(error.kind() == ErrorKind::Reopen && error.to_string().contains("injected: create"), "{error}");
+}
+
+#[test]
+fn submitted_batches_survive_a_power_cut_after_a_barrier() {
+    for options in all_options() {
+        for barrier in [Log::sync, Log::checkpoint, Log::close] {
+            let storage = SimulatedStorage::new(1);
+            let log = open(&options, &storage);
+            submit_and_forget(&log, 1_000);
+            barrier(&log).unwrap();
+            let recovered = open(&options, &storage.after_power_cut(Survives::Nothing, 0));
+            assert_eq!(read_all(&recovered).len(), 1_000, "{options:?}");
+        }
+    }
+}
+
+#[test]
+fn snapshot_includes_submitted_batches() {
+    for options in all_options() {
+        let (log, copy) = (open(&options, &MemoryStorage::new()), MemoryStorage::new());
+        submit_and_forget(&log, 1_000);
+        assert_eq!(log.snapshot_to(&copy).unwrap().seq_id, SeqId(1_000), "{options:?}");
+        assert_eq!(read_all(&open(&options, &copy)).len(), 1_000);
+    }
+}
+
+#[test]
+fn sync_waits_for_a_group_that_another_thread_is_writing() {
+    let gate = Gate::default();
+    let log = quiet_options().open_storage(gate.before("write", &MemoryStorage::new())).unwrap();
+    gate.close();
+    submit_and_forget(&log, 1);
+    gate.wait_until_blocked();
+    let sync = spawn_with(&log, |log| log.sync().map(|()| log.durable()));
+    gate.open();
+    assert_eq!(sync.join().unwrap().unwrap(), SeqId(1));
+}
+
+#[test]
+fn sync_fails_with_a_batch_in_flight_but_syncs_the_others() {
+    for durability in DURABILITIES {
+        let storage = FaultyStorage::default();
+        let log = open(&manual_options().durability(durability), &storage);
+        log.append(stream(1), &batch(0, 1, 100)).unwrap();
+        let pending = log.submit(stream(1), &batch(1, 1, 200_000)).unwrap();
+        storage.fail("create", StorageFull);
+        assert!(log.sync().unwrap_err().is_volume_full());
+        assert_eq!(log.durable(), SeqId(1));
+        assert!(pending.wait().unwrap_err().is_volume_full());
+    }
+}
+
+#[test]
+fn sync_fails_until_the_error_of_a_submitted_batch_is_received() {
+    let receivers: [fn(PendingAppend); 3] = [
+        |pending| assert!(pending.wait().is_err()),
+        |pending| assert!(pollster::block_on(pending).is_err()),
+        // Receiving one error twice must not hide the other one.
+        |pending| assert!(pending.try_result().unwrap().is_err() && pending.wait().is_err()),
+    ];
+    for (durability, receive) in DURABILITIES.into_iter().zip(receivers) {
+        let storage = FaultyStorage::default();
+        let log = open(&manual_options().durability(durability), &storage);
+        for pending in [submit_to_full_volume(&log, &storage), submit_to_full_volume(&log, &storage)] {
+            assert_reports_failed_batch(log.sync());
+            receive(pending);
+        }
+        submit_and_forget(&log, 1);
+        log.sync().unwrap();
+        assert_eq!(log.durable(), SeqId(1));
+        log.close().unwrap();
+    }
+}
+
+/// If the failure were reported only once, one of two threads that submit and sync would miss it.
+#[test]
+fn every_barrier_reports_a_failed_batch_that_nobody_waits_for() {
+    for durability in DURABILITIES {
+        let (storage, options) = (FaultyStorage::default(), manual_options().durability(durability));
+        let log = open(&options, &storage);
+        drop(submit_to_full_volume(&log, &storage));
+        log.append(stream(2), &batch(0, 1, 100)).unwrap();
+        for barrier in [Log::sync, Log::sync, Log::checkpoint, Log::close, Log::close] {
+            assert_reports_failed_batch(barrier(&log));
+            assert_eq!(log.durable(), SeqId(1));
+        }
+        let reopened = open(&options, &storage);
+        assert!(reopened.recovery().clean);
+        reopened.sync().unwrap();
+    }
+}
+
+#[test]
+fn close_syncs_committed_records_even_if_a_batch_in_flight_fails() {
+    let (storage, options) = (FaultyStorage::default(), manual_options().durability(Durability::Buffered));
+    let log = open(&options, &storage);
+    log.append(stream(1), &batch(0, 1, 100)).unwrap();
+    drop(log.submit(stream(1), &batch(1, 1, 200_000)).unwrap());
+    storage.limit_file_size(100_000);
+    assert!(log.close().unwrap_err().is_volume_full());
+    assert_eq!(log.durable(), SeqId(1));
+}
+
+#[test]
+fn failed_blocking_append_does_not_affect_sync() {
+    let storage = FaultyStorage::default();
+    let log = open(&manual_options(), &storage);
+    storage.limit_file_size(100_000);
+    // This batch is in the same group, but is committed before the next segment is needed.
+    submit_and_forget(&log, 1);
+    assert!(log.append(stream(1), &batch(1, 1, 200_000)).is_err());
+    log.sync().unwrap();
+    assert_eq!(log.durable(), SeqId(1));
+}

@@ -1,0 +1,92 @@
+//! Conditions under which a memory map fails. They affect a whole process, so each test runs in a child.
+
+use std::process::Command;
+use std::time::Duration;
+use std::{env, fs};
+
+use rustix::mm::{MlockAllFlags, mlockall};
+use rustix::process::{Resource, Rlimit, Uid, getrlimit, getuid, setrlimit};
+use stratalog::{Durability, Maintenance, Options, ReadMode};
+use testkit::{batch, mapped_files, read_all, stream};
+
+const CHILD_VAR: &str = "STRATALOG_TEST_CHILD";
+
+const BUFFERED_MODES: [Durability; 2] = [Durability::Buffered, Durability::SyncEvery(Duration::from_secs(1))];
+
+/// Runs `body` in a new process that executes only the current test.
+fn in_child_process(body: impl FnOnce()) {
+    if env::var_os(CHILD_VAR).is_some() {
+        return body();
+    }
+    let test = std::thread::current().name().unwrap().to_owned();
+    let mut command = Command::new(env::current_exe().unwrap());
+    let output = command.args(["--exact", &test]).env(CHILD_VAR, "1").output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
+}
+
+/// Appends `count` small records, syncs, and reads them back before and after reopening the log.
+fn write_and_read(options: &Options, count: u64) {
+    let directory = tempfile::tempdir().unwrap();
+    let log = options.open(directory.path()).unwrap();
+    (0..count).for_each(|n| _ = log.append(stream(1), &batch(n, 1, 4_000)).unwrap());
+    log.sync().unwrap();
+    assert_eq!(read_all(&log).len() as u64, count);
+    log.close().unwrap();
+    drop(log);
+    assert_eq!(read_all(&options.open(directory.path()).unwrap()).len() as u64, count);
+}
+
+/// The kernel rejects `MADV_DONTNEED` for locked pages.
+#[test]
+fn buffered_modes_work_with_locked_memory() {
+    in_child_process(|| {
+        mlockall(MlockAllFlags::FUTURE).unwrap();
+        for durability in BUFFERED_MODES {
+            write_and_read(&testkit::manual_options().durability(durability), 5);
+        }
+    });
+}
+
+/// After `mlockall`, a mapping that would exceed `RLIMIT_MEMLOCK` fails with `EAGAIN`.
+#[test]
+fn segments_may_exceed_the_limit_on_locked_memory() {
+    in_child_process(|| {
+        let limit = getrlimit(Resource::Memlock);
+        let current = limit.current.map_or(6 << 20, |bytes| bytes.min(6 << 20));
+        setrlimit(Resource::Memlock, Rlimit { current: Some(current), ..limit }).unwrap();
+        if getuid().is_root() {
+            // Root is exempt from the limit. This affects only the current thread, so the log starts none.
+            rustix::thread::set_thread_uid(Uid::from_raw(65_534)).unwrap();
+        }
+        mlockall(MlockAllFlags::FUTURE).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let options = Options::new().durability(Durability::Buffered).maintenance(Maintenance::Caller);
+        let log = options.open(directory.path()).unwrap();
+        (0..4_000).for_each(|n| _ = log.append(stream(1), &batch(n, 1, 4_000)).unwrap());
+        log.sync().unwrap();
+        assert_eq!(log.reader(..).unwrap().map(Result::unwrap).count(), 4_000);
+        log.close().unwrap();
+    });
+}
+
+#[test]
+fn positioned_mode_maps_no_file() {
+    in_child_process(|| {
+        for durability in BUFFERED_MODES {
+            let directory = tempfile::tempdir().unwrap();
+            let options = Options::new().durability(durability).read_mode(ReadMode::Positioned);
+            let log = options.maintenance(Maintenance::Caller).open(directory.path()).unwrap();
+            (0..2_000).for_each(|n| _ = log.append(stream(1), &batch(n, 1, 4_000)).unwrap());
+            log.checkpoint().unwrap();
+            let _records = read_all(&log);
+            assert_eq!(mapped_files(directory.path()), [""; 0]);
+
+            // An access to a mapped page beyond the end of its file would raise SIGBUS.
+            for entry in fs::read_dir(directory.path()).unwrap() {
+                fs::File::create(entry.unwrap().path()).unwrap();
+            }
+            let _ = log.append(stream(1), &batch(0, 1, 100));
+            assert!(log.reader(..).unwrap().next().unwrap().is_err());
+        }
+    });
+}
