@@ -154,8 +154,10 @@ pub(crate) struct RecordPrinter<'a> {
     printed: u64,
     /// Whether a record at or after `--until` has been read.
     reached_until: bool,
-    /// Whether the user chose the first record, in which case no later record may be skipped.
+    /// Whether the user chose the first record.
     pub(crate) explicit_start: bool,
+    /// Whether to continue after records that were purged or lost.
+    pub(crate) skip_purged: bool,
     pub(crate) skip_corrupt: bool,
     pub(crate) found_corruption: bool,
     /// The last error that was skipped.
@@ -178,6 +180,7 @@ impl<'a> RecordPrinter<'a> {
             printed: 0,
             reached_until: false,
             explicit_start: false,
+            skip_purged: true,
             skip_corrupt: false,
             found_corruption: false,
             last_error: String::new(),
@@ -208,11 +211,11 @@ impl<'a> RecordPrinter<'a> {
     /// Skips purged or lost records, and corrupt ones if requested. Returns any other error.
     pub(crate) fn skip(&mut self, out: &mut Output, error: Error) -> Result<(), CliError> {
         if let Error::Purged { seq_id, log_offset, .. } = &error {
-            if self.explicit_start {
+            if !self.skip_purged {
                 let (seq_id, log_offset) = (seq_id.next(), log_offset.0 + 1);
                 return Err(CliError::from(error).help(format!(
-                    "use `--from {seq_id}` or `--offset {log_offset}`, or omit both to print all remaining \
-                     records"
+                    "use `--from {seq_id}` or `--offset {log_offset}`, or add `--skip-purged` to print all \
+                     remaining records"
                 )));
             } else if self.printed > 0 {
                 output::note(&error);
@@ -222,6 +225,9 @@ impl<'a> RecordPrinter<'a> {
         let is_lost = reader::is_lost(&error);
         let is_corrupt = error.is_corruption();
         let text = error.to_string();
+        if is_lost && !self.skip_purged {
+            return Err(CliError::from(error).help("`--skip-purged` prints the remaining records"));
+        }
         // A repeated error means that the reader cannot advance.
         let stuck = std::mem::replace(&mut self.last_error, text.clone()) == text;
         if stuck || !(is_lost || is_corrupt && self.skip_corrupt) {

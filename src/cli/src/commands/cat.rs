@@ -32,6 +32,9 @@ pub(crate) struct Args {
     /// Maximum number of records to print
     #[arg(long, value_name = "N", value_parser = parse::number, allow_negative_numbers = true)]
     limit: Option<u64>,
+    /// With --from or --offset, skip records that were purged or lost instead of failing
+    #[arg(long)]
+    skip_purged: bool,
     /// Report and skip corrupt records; the exit code is still 4
     #[arg(long)]
     skip_corrupt: bool,
@@ -50,6 +53,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     };
     let mut printer = RecordPrinter::new(&args.read, &log, start, args.to.map(SeqId))?;
     printer.explicit_start = args.from.is_some_and(|n| n > 0) || args.offset.is_some_and(|n| n > 0);
+    printer.skip_purged = args.skip_purged || !printer.explicit_start;
     printer.skip_corrupt = args.skip_corrupt;
     let mut remaining = args.limit.unwrap_or(u64::MAX);
     let mut waited = false;

@@ -51,14 +51,16 @@ pub(super) fn pull(state: &State, request: &PullLogsRequest) -> RpcResult<PullLo
     let start = u64::try_from(request.start_from_offset).unwrap_or(0);
     let end = start.saturating_add(count as u64);
     let stored = state.ingest.log_offsets(id)?;
-    let required_end = if is_legacy { start } else { end };
-    if start < stored.start.0 || required_end > stored.end.0 {
+    if start < stored.start.0 || (!is_legacy && end > stored.end.0) {
         let (first, last) = (stored.start, stored.end.previous());
         let detail = format!("requested offsets {start} to {}, but the log has {first} to {last}", end - 1);
         return Err(status::purged(&detail).into());
     }
     let limit = state.config.limits.max_message_bytes;
     let available = end.min(stored.end.0).saturating_sub(start);
+    if available == 0 {
+        return Ok(PullLogsResponse::default());
+    }
     let Page { records, memory, error } =
         Page::read(state, id, LogOffset(start), available as usize, limit, PageFormat::Operations)?;
     let capacity = count_within(&records, limit);

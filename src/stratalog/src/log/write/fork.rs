@@ -3,14 +3,16 @@
 //! A single control frame holds the fork's inherited ranges, purge point and cursors, so forking is atomic.
 //! No records are copied. See [`Forks`](crate::log::metadata::control_state::Forks).
 
+use std::sync::Arc;
+
 use crate::error::{Error, Resource, Result};
 use crate::format::control::{Control, Fork, Point};
 use crate::ids::{LogOffset, StreamId};
-use crate::log::Log;
 use crate::log::inner::LogInner;
 use crate::log::metadata::cursors::check_cursor_count;
 use crate::log::metadata::purge::last_assigned_offset;
 use crate::log::write::staging::FrameStamp;
+use crate::log::{Log, Reader};
 
 /// The maximum number of cursors that a fork or gap can update, since all updates must fit in one frame.
 pub(super) const MAX_CURSORS_PER_FRAME: usize = 65_536;
@@ -44,7 +46,8 @@ fn fork_start(log: &Log, stream: StreamId, from: LogOffset) -> Result<Point> {
     if last_offset.0 <= purge_point.log_offset {
         return Ok(purge_point);
     }
-    if let Some((seq, log_offset)) = log.stream_reader(stream, last_offset..=last_offset)?.peek_position()? {
+    let mut reader = Reader::for_stream(Arc::clone(log.inner()), stream, &(last_offset..=last_offset));
+    if let Some((seq, log_offset)) = reader.peek_position()? {
         return Ok(Point { seq, log_offset });
     }
     let next = log.stream(stream)?.map_or(LogOffset(1), |stats| stats.last_log_offset.next());
