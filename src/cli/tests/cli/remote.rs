@@ -290,6 +290,14 @@ fn repaired_log_is_read_backed_up_and_erased() {
     run(&format!("snapshot --log {url} {backup}")).success();
     assert_eq!(run(&format!("cat {url}")).text(), run(&format!("cat {backup}")).text());
     assert!(log_ids(url).len() < 51);
+    for log in [url, &backup] {
+        for command in ["cat", "subscribe"] {
+            let read =
+                |options| run(&format!("{command} {log} --collection default --from 1 --to 50 {options}"));
+            read("").fails_with(1, "--skip-purged");
+            assert_eq!(ids(&read("--skip-purged").success()).len(), log_ids(url).len() - 1);
+        }
+    }
 
     run(&format!("delete {dir} --collection default --yes")).fails_with(5, "give its URL");
     run(&format!("delete {url} --collection default --yes")).success();

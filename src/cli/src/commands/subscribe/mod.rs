@@ -61,7 +61,7 @@ pub(crate) struct Args {
     /// Exit after receiving no records for this long, such as 500ms
     #[arg(long, value_name = "TIME", value_parser = parse::duration, allow_hyphen_values = true)]
     until_idle: Option<Duration>,
-    /// Skip records that were purged or deleted before delivery, instead of failing
+    /// Skip records that were purged, deleted or lost before delivery, instead of failing
     #[arg(long)]
     skip_purged: bool,
     /// Print payloads in hexadecimal instead of decoding them
@@ -241,12 +241,14 @@ impl Subscriber<'_> {
         Ok(())
     }
 
-    /// Skips records removed by a repair, and purged records if requested. Ignoring any other error would
-    /// leave a silent gap.
+    /// Skips records that a purge or repair has removed, if requested.
     fn skip_missing(&self, error: Error) -> Result<(), CliError> {
         match &error {
-            _ if reader::is_lost(&error) => output::note(error),
             Error::Purged { .. } if self.args.skip_purged => output::note(error),
+            _ if reader::is_lost(&error) && self.args.skip_purged => output::note(error),
+            _ if reader::is_lost(&error) => {
+                return Err(CliError::from(error).help("pass --skip-purged to continue without them"));
+            }
             Error::Purged { seq_id, .. } => {
                 let help = format!(
                     "pass --skip-purged or --from {} to continue; use a cursor to protect unread records \
