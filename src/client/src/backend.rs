@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use stratalog::backend::{Backend, BackendInfo, ConditionSupport, ReadFrom, StatusCache, shard_index};
+use stratalog::backend::{
+    Backend, BackendInfo, ConditionSupport, CursorState, CursorUpdate, ReadFrom, StatusCache, shard_index,
+};
 use stratalog::ingest::{
     CollectionInfo, CollectionStatus, Condition, Error, Ingest, IngestStatus, PendingSubmit, Result,
     SubmitOptions,
@@ -312,17 +314,34 @@ impl Backend for RemoteBackend {
         self.get_collection(id, true)?.cursors.into_iter().map(Cursor::try_from).collect()
     }
 
-    fn advance_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        call!(self.rpc, Idempotent, advance_cursor(cursor_request(id, name, seq_id)))?.try_into()
+    fn cursor_state(&self, id: StreamId, name: &str) -> Result<CursorState> {
+        let request = v1::GetCursorRequest { collection: id.to_string(), name: name.to_owned() };
+        call!(self.rpc, ReadOnly, get_cursor(request))?.try_into()
     }
 
-    fn rollback_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        call!(self.rpc, NonIdempotent, rollback_cursor(cursor_request(id, name, seq_id)))?.try_into()
-    }
-
-    fn drop_cursor(&self, id: StreamId, name: &str) -> Result<bool> {
-        let request = v1::DropCursorRequest { collection: id.to_string(), name: name.to_owned() };
-        Ok(call!(self.rpc, NonIdempotent, drop_cursor(request))?.existed)
+    fn update_cursor(
+        &self,
+        id: StreamId,
+        name: &str,
+        update: CursorUpdate,
+        generation: u64,
+    ) -> Result<CursorState> {
+        let (collection, name, generation) = (id.to_string(), name.to_owned(), Some(generation));
+        let state = match update {
+            CursorUpdate::Advance(SeqId(seq_id)) => {
+                let request = v1::MoveCursorRequest { collection, name, seq_id, generation };
+                call!(self.rpc, Idempotent, advance_cursor(request))
+            }
+            CursorUpdate::Rollback(SeqId(seq_id)) => {
+                let request = v1::MoveCursorRequest { collection, name, seq_id, generation };
+                call!(self.rpc, NonIdempotent, rollback_cursor(request))
+            }
+            CursorUpdate::Drop => {
+                let request = v1::DropCursorRequest { collection, name, generation };
+                call!(self.rpc, NonIdempotent, drop_cursor(request))
+            }
+        };
+        state?.try_into()
     }
 
     fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {
@@ -425,10 +444,6 @@ fn copy_records(batch: &Batch) -> Vec<Bytes> {
         buffer.split().freeze()
     };
     batch.iter().map(copy).collect()
-}
-
-fn cursor_request(id: StreamId, name: &str, seq_id: SeqId) -> v1::MoveCursorRequest {
-    v1::MoveCursorRequest { collection: id.to_string(), name: name.to_owned(), seq_id: seq_id.0 }
 }
 
 fn encode_id(id: Option<StreamId>) -> String {

@@ -365,7 +365,11 @@ impl SubmitStream {
                 let status = Status::from(error);
                 Err(status::from_status(&status).unwrap_or_else(|| self.rpc.rejection(&status)))
             }
-            None => Err(self.rpc.rejection(&Status::internal("the response has no outcome"))),
+            // A newer service may report a success in a form that this client does not know.
+            None => Err(Error::OutcomeUnknown {
+                address: self.rpc.address.clone(),
+                reason: "the service reported an unknown kind of outcome; upgrade the client".to_owned(),
+            }),
         };
         if let Err(error) = &result
             && error.kind() == ErrorKind::Reopen

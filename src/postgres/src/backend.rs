@@ -5,8 +5,8 @@ use std::mem;
 use std::sync::Arc;
 
 use stratalog::backend::{
-    Backend, BackendInfo, CollectionStart, ConditionSupport, PAGE_BYTES, PAGE_RECORDS, ProducerState,
-    ReadFrom,
+    Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate, PAGE_BYTES,
+    PAGE_RECORDS, ProducerState, ReadFrom,
 };
 use stratalog::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, Ingest, IngestStatus, PendingSubmit, Result,
@@ -47,6 +47,9 @@ const COLLECTIONS: &str = "
     where next_offset > 1 and id >= $1 order by id limit $2";
 const LAST_SEQUENCE: &str = "select number from requests where caller = $1 and collection is not null";
 const DELETE: &str = versioned!("delete_collections($1, $2, $3)");
+const CURSOR_STATE: &str = "
+    select log_offset, coalesce(generation, cursor_generation)
+    from collections left join cursors on collection = id and cursors.name = $2 where id = $1";
 const CURSOR_NAMES: &str = "select name from cursors where collection = $1 order by name";
 const BACKLOGS: &str = "
     select id, next_offset - 1 - consumed, consumed + 1,
@@ -100,10 +103,9 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
         .into());
     }
     let runtime = Runtime::new("stratalog-postgres", 2)?;
-    let allowed = open::AllowedChanges { create: options.create, upgrade: options.create };
-    let timeout = options.deadline;
+    let (create, timeout) = (options.create, options.deadline);
     let (log_id, mut shards) =
-        runtime.run(async move { (open::open(&shards, allowed, timeout).await, shards) })?;
+        runtime.run(async move { (open::open(&shards, create, timeout).await, shards) })?;
     let log_id = log_id?;
     if !shards.iter().all(open::is_open) {
         // Requests use new pools, which accept a database only once it has this log's ID and version.
@@ -112,7 +114,7 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
             shard.pool.config.log_id.get_or_init(|| log_id);
             shard.availability.set(open::is_open(original));
         }
-        runtime.spawn(open::open_remaining(unverified, allowed, timeout));
+        runtime.spawn(open::open_remaining(unverified, timeout));
     }
     let store = Arc::new(Store::new(runtime, shards, options.deadline));
     let info = BackendInfo {
@@ -185,38 +187,6 @@ impl PostgresBackend {
         };
         self.store
             .run_on(shard, true, |store| async move { target.call_idempotent(query, store.deadline()).await })
-    }
-
-    fn move_cursor(
-        &self,
-        sql: &'static str,
-        stream: StreamId,
-        name: &str,
-        requested: SeqId,
-    ) -> Result<Cursor> {
-        let (size, limit) = (name.len() as u64, MAX_CURSOR_NAME_BYTES);
-        if size == 0 {
-            return Err(LogError::out_of_range("cursor", "a name of 1 to 255 bytes", "an empty name").into());
-        } else if size > limit {
-            return Err(LogError::Limit { resource: Resource::CursorNameBytes, size, limit }.into());
-        }
-        self.store.check_history(stream)?;
-        let params = params![uuid(stream), name.as_bytes().to_vec(), to_bigint(requested.0)];
-        let name = name.to_owned();
-        let error = match self.call_idempotent(self.store.shard(stream), sql, params)?.outcome()? {
-            Outcome::Done(offset, _) => {
-                return Ok(Cursor::new(stream, name, SeqId(offset), LogOffset(offset)));
-            }
-            Outcome::NotCommitted(newest) => {
-                LogError::NotCommitted { seq_id: requested, committed: SeqId(newest) }
-            }
-            Outcome::Purged(upto) => purged_error(stream, upto, &self.cursors(stream)?),
-            Outcome::CursorAt(offset) => {
-                LogError::CursorDirection { stream, cursor: name, current: SeqId(offset), requested }
-            }
-            _ => LogError::CursorNotFound { stream, name },
-        };
-        Err(error.into())
     }
 
     /// Refreshes the cache after a write. Errors are ignored because the write itself has succeeded.
@@ -347,19 +317,57 @@ impl Backend for PostgresBackend {
         response.rows.iter().map(|row| get_cursor_name(row, 0)).collect()
     }
 
-    fn advance_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        self.move_cursor(versioned!("advance_cursor($1, $2, $3, $4, $5)"), id, name, seq_id)
+    fn cursor_state(&self, id: StreamId, name: &str) -> Result<CursorState> {
+        let query = Query::read(CURSOR_STATE, params![uuid(id), name.as_bytes().to_vec()]);
+        let response = self.store.run_on(self.store.shard(id), false, |store| async move {
+            store.shard(id).read_durable(&query, store.deadline()).await
+        })?;
+        let Some(row) = response.rows.first() else { return Ok(CursorState { cursor: None, generation: 0 }) };
+        let offset = get::<Option<i64>>(row, 0)?.map(i64::unsigned_abs);
+        Ok(CursorState {
+            cursor: offset.map(|offset| cursor_at(id, name, offset)),
+            generation: get_u64(row, 1)?,
+        })
     }
 
-    fn rollback_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        self.move_cursor(versioned!("rollback_cursor($1, $2, $3, $4, $5)"), id, name, seq_id)
-    }
-
-    fn drop_cursor(&self, id: StreamId, name: &str) -> Result<bool> {
-        let params = params![uuid(id), name.as_bytes().to_vec()];
-        let response =
-            self.call_idempotent(self.store.shard(id), versioned!("delete_cursor($1, $2, $3, $4)"), params)?;
-        Ok(matches!(response.outcome()?, Outcome::Done(1, _)))
+    fn update_cursor(
+        &self,
+        stream: StreamId,
+        name: &str,
+        update: CursorUpdate,
+        generation: u64,
+    ) -> Result<CursorState> {
+        let (sql, position) = match update {
+            CursorUpdate::Advance(to) => (versioned!("advance_cursor($1, $2, $3, $4, $5, $6)"), Some(to)),
+            CursorUpdate::Rollback(to) => (versioned!("rollback_cursor($1, $2, $3, $4, $5, $6)"), Some(to)),
+            CursorUpdate::Drop => (versioned!("delete_cursor($1, $2, $3, $4, $5)"), None),
+        };
+        let mut params = params![uuid(stream), name.as_bytes().to_vec(), to_bigint(generation)];
+        if let Some(position) = position {
+            check_cursor_name(name)?;
+            self.store.check_history(stream)?;
+            params.extend(params![to_bigint(position.0)]);
+        }
+        let (cursor, requested) = (name.to_owned(), position.unwrap_or_default());
+        let error = match self.call_idempotent(self.store.shard(stream), sql, params)?.outcome()? {
+            Outcome::Done(offset, generation) => {
+                let offset = if position.is_some() { Some(offset) } else { offset.checked_sub(1) };
+                return Ok(CursorState {
+                    cursor: offset.map(|offset| cursor_at(stream, name, offset)),
+                    generation,
+                });
+            }
+            Outcome::NotCommitted(newest) => {
+                LogError::NotCommitted { seq_id: requested, committed: SeqId(newest) }
+            }
+            Outcome::Purged(upto) => purged_error(stream, upto, &self.cursors(stream)?),
+            Outcome::CursorAt(offset) => {
+                LogError::CursorDirection { stream, cursor, current: SeqId(offset), requested }
+            }
+            Outcome::CursorReset => LogError::CursorReset { stream, cursor },
+            _ => LogError::CursorNotFound { stream, name: cursor },
+        };
+        Err(error.into())
     }
 
     fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {
@@ -490,6 +498,20 @@ impl Backend for PostgresBackend {
         self.store.shards.iter().for_each(|shard| shard.pool.close());
         results.into_iter().collect()
     }
+}
+
+fn check_cursor_name(name: &str) -> Result<()> {
+    let (size, limit) = (name.len() as u64, MAX_CURSOR_NAME_BYTES);
+    if size == 0 {
+        return Err(LogError::out_of_range("cursor", "a name of 1 to 255 bytes", "an empty name").into());
+    } else if size > limit {
+        return Err(LogError::Limit { resource: Resource::CursorNameBytes, size, limit }.into());
+    }
+    Ok(())
+}
+
+fn cursor_at(id: StreamId, name: &str, offset: u64) -> Cursor {
+    Cursor::new(id, name, SeqId(offset), LogOffset(offset))
 }
 
 fn first_offset(from: ReadFrom) -> u64 {

@@ -30,7 +30,10 @@ const INSERT_BATCHES: &str = "
     update collections
     set stored_bytes = stored_bytes + length($2), newest_unix_micros = (select max(unix_micros) from inserted)
     where id = $1";
-const INSERT_CURSORS: &str = "insert into cursors select $1, * from unnest($2::bytea[], $3::bigint[])";
+const INSERT_CURSORS: &str = "
+    insert into cursors
+    select id, copied.*, cursor_generation from collections, unnest($2::bytea[], $3::bigint[]) copied
+    where id = $1";
 
 /// Extra time allowed for copying the records.
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);

@@ -25,15 +25,13 @@ use uuid::Uuid;
 
 use crate::availability::probe_timeout;
 use crate::failure::{decode_error, invalid};
-use crate::query::{Query, params};
+use crate::query::{Query, get, params};
 use crate::schema::{self, RETRY_INTERVAL, VERSION};
 use crate::shard::Shard;
 
-const SHARD_INFO: &str = "select version, log_id, name, shard_names, shard_id from shard";
-const VERSION_1_SHARD_INFO: &str = "
-    select greatest(version, 1), case when version > 0 then id end, name, databases,
-        coalesce((to_jsonb(log) ->> 'shard_id')::uuid, id)
-    from log";
+const SHARD_INFO: &str = "select log_id, name, shard_names, shard_id from shard";
+/// Every version of the schema must support this query.
+const STORED_VERSION: &str = "select version from shard";
 const ACTIVATE: &str = "update shard set log_id = $1 where log_id is null and shard_id = $2";
 /// Identifies a schema regardless of the host name by which its server was reached.
 const LOCATION: &str =
@@ -44,16 +42,8 @@ pub(crate) const STANDBYS: &str = "
     select count(*) from pg_stat_replication
     where state is null or state = 'streaming' and sync_state in ('quorum', 'sync')";
 
-/// The schema changes that opening a log may make.
-#[derive(Clone, Copy)]
-pub(crate) struct AllowedChanges {
-    pub(crate) create: bool,
-    pub(crate) upgrade: bool,
-}
-
 /// The row of the `shard` table.
 struct ShardInfo {
-    version: i32,
     /// `None` while the shard is pending.
     log_id: Option<Uuid>,
     name: String,
@@ -65,29 +55,31 @@ impl ShardInfo {
     /// Reads the row and verifies its version and names. Returns `None` if the database holds no log.
     async fn read(shard: &Shard, names: &str, deadline: Instant) -> Result<Option<ShardInfo>> {
         let (address, schema) = (shard.address(), &shard.pool.config.schema);
-        let fetch = |sql: &'static str| async move {
-            let rows = shard.call(&Query::read(sql, params![]), deadline).await?.rows;
-            rows.first().and_then(ShardInfo::from_row).ok_or_else(|| decode_error("the log's metadata"))
-        };
+        let query = |sql| async move { shard.call(&Query::read(sql, params![]), deadline).await };
         let rows = shard.call(&Query::read(schema::INSPECT, params![schema.clone()]), deadline).await?.rows;
-        let mut info = match rows.first().map(|row| (row.get(0), row.get(1))) {
+        match rows.first().map(|row| (row.get(0), row.get(1))) {
             Some((false, _)) => {
                 return Err(invalid(format!("{address}: permission denied; grant usage on schema {schema}")));
             }
-            Some((true, true)) => fetch(VERSION_1_SHARD_INFO).await?,
+            Some((true, true)) => {}
             _ => return Ok(None),
-        };
-        if info.version > VERSION {
+        }
+        let version: i32 = get(query(STORED_VERSION).await?.row()?, 0)?;
+        if version < VERSION {
+            return Err(invalid(format!(
+                "{address}: the log has schema version {version}, but this process supports only version \
+                 {VERSION}; use the version of stratalog that created it"
+            )));
+        } else if version > VERSION {
             return Err(stratalog::Error::UnsupportedVersion {
                 file: format!("schema {schema} of {address}"),
-                found: info.version as u32,
+                found: version as u32,
                 supported: VERSION as u32,
             }
             .into());
-        } else if info.version > 1 || info.id.is_nil() {
-            // The nil ID reveals a migration that committed after the query took its snapshot.
-            info = fetch(SHARD_INFO).await?;
         }
+        let info = ShardInfo::from_row(query(SHARD_INFO).await?.row()?);
+        let info = info.ok_or_else(|| decode_error("the log's metadata"))?;
         let display = |name: &str| if name.is_empty() { "<unnamed>".to_owned() } else { name.to_owned() };
         let mismatch = if info.all_names != names {
             format!("the log's shards ({}), found {}", display(&info.all_names), display(names))
@@ -104,23 +96,22 @@ impl ShardInfo {
 
     fn from_row(row: &Row) -> Option<ShardInfo> {
         Some(ShardInfo {
-            version: row.try_get(0).ok()?,
-            log_id: row.try_get(1).ok()?,
-            name: row.try_get(2).ok()?,
-            all_names: row.try_get(3).ok()?,
-            id: row.try_get(4).ok()?,
+            log_id: row.try_get(0).ok()?,
+            name: row.try_get(1).ok()?,
+            all_names: row.try_get(2).ok()?,
+            id: row.try_get(3).ok()?,
         })
     }
 }
 
-/// Verifies that `shards` are the shards of one log, and creates or upgrades it. Returns the log's ID.
+/// Verifies that `shards` are the shards of one log, which is created if `create` is set. Returns the log's ID.
 ///
 /// A shard that is unavailable is skipped, and [`is_open`] stays false for it.
-pub(crate) async fn open(shards: &[Shard], allowed: AllowedChanges, timeout: Duration) -> Result<Uuid> {
+pub(crate) async fn open(shards: &[Shard], create: bool, timeout: Duration) -> Result<Uuid> {
     let names = &shards.iter().map(|shard| shard.name.as_str()).collect::<Vec<_>>().join(" ");
     let (available, exists) = find_available(shards, names, Instant::now() + timeout).await?;
     if !exists {
-        if let Some(shard) = shards.first().filter(|_| !allowed.create) {
+        if let Some(shard) = shards.first().filter(|_| !create) {
             let (address, schema) = (shard.address(), &shard.pool.config.schema);
             return Err(invalid(format!("{address}: no log in schema {schema}; check the address")));
         }
@@ -153,23 +144,10 @@ pub(crate) async fn open(shards: &[Shard], allowed: AllowedChanges, timeout: Dur
     if infos.iter().any(|(_, info)| info.log_id.is_some_and(|id| id != log_id)) {
         return Err(different_logs_error(&infos));
     }
-    if !allowed.upgrade
-        && let Some((shard, info)) = infos.iter().find(|(_, info)| info.version < VERSION)
-    {
-        return Err(invalid(format!(
-            "{}: the log has schema version {}, but this process uses version {VERSION}. Upgrading the log \
-             stops older processes; to do so, start this version of stratalogd as the schema's owner",
-            shard.address(),
-            info.version
-        )));
-    }
 
     let mut tasks = Vec::new();
     for (shard, info) in &infos {
         tasks.push(async move {
-            if info.version < VERSION {
-                schema::install(shard, names, timeout).await?;
-            }
             let deadline = Instant::now() + timeout;
             if info.log_id.is_none() {
                 shard.call(&Query::write(ACTIVATE, params![log_id, info.id]), deadline).await?;
@@ -188,10 +166,10 @@ pub(crate) fn is_open(shard: &Shard) -> bool {
     shard.pool.config.log_id.get().is_some()
 }
 
-/// Repeats [`open`] until it has verified and upgraded the shards that were unavailable.
-pub(crate) async fn open_remaining(shards: Vec<Shard>, allowed: AllowedChanges, timeout: Duration) {
+/// Repeats [`open`] until it has verified the shards that were unavailable.
+pub(crate) async fn open_remaining(shards: Vec<Shard>, timeout: Duration) {
     while !shards.iter().all(is_open) {
-        if let Err(error) = open(&shards, AllowedChanges { create: false, ..allowed }, timeout).await {
+        if let Err(error) = open(&shards, false, timeout).await {
             report_background_error("open", &error);
         }
         time::sleep(Duration::from_secs(1)).await;

@@ -109,9 +109,7 @@ impl PostgresOptions {
         self
     }
 
-    /// Sets whether to create a missing log and to upgrade an older schema. Defaults to `true`.
-    ///
-    /// Older versions cannot write after an upgrade, so tools that inspect a log should pass `false`.
+    /// Sets whether to create a missing log. Defaults to `true`.
     #[must_use]
     pub fn create(mut self, create: bool) -> Self {
         self.create = create;

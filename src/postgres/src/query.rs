@@ -133,6 +133,8 @@ pub(crate) enum Outcome {
     CursorAt(u64),
     /// The cursor does not exist.
     CursorNotFound,
+    /// The cursor does not have the expected generation.
+    CursorReset,
     /// The target collection is not empty.
     Exists,
     /// The batch is a retry of one that was written to a different collection.
@@ -155,6 +157,7 @@ impl Outcome {
             7 => Outcome::Exists,
             8 => Outcome::OtherCollection,
             9 => Outcome::RecordsLost(unsigned(first)),
+            20 => Outcome::CursorReset,
             _ => return Err(decode_error(&format!("status code {status}"))),
         })
     }

@@ -1,4 +1,4 @@
-//! Creation and migration of one shard's tables and functions.
+//! Creation of one shard's tables and functions.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use stratalog::ingest::{Error, Result};
 use tokio::time::{self, Instant};
 use uuid::Uuid;
 
-use crate::failure::{Failure, decode_error, invalid};
+use crate::failure::{Failure, invalid};
 use crate::query::{Query, params};
 use crate::session::Session;
 use crate::shard::Shard;
@@ -14,7 +14,7 @@ use crate::shard::Shard;
 /// Expands to the schema version, as a literal that `concat!` accepts.
 macro_rules! version {
     () => {
-        2
+        3
     };
 }
 
@@ -29,14 +29,9 @@ pub(crate) use {version, versioned};
 
 pub(crate) const VERSION: i32 = version!();
 const SCHEMA: &str = include_str!("schema.sql");
-const FUNCTIONS_HEADING: &str = "-- Functions";
-/// The scripts that lead to versions 2 and later. Each locks the tables, alters them and drops the functions.
-const MIGRATIONS: [&str; VERSION as usize - 1] = [include_str!("migrations/2.sql")];
 
 /// PostgreSQL silently truncates longer identifiers, which would make two logs share a schema.
 const MAX_IDENTIFIER_BYTES: usize = 63;
-/// A migration may scan every row, so the request timeout does not apply to it.
-const MIGRATION_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 const LOCK: &str = "select pg_advisory_xact_lock(hashtext('stratalog'), hashtext($1))::text";
@@ -44,9 +39,8 @@ const LOCK: &str = "select pg_advisory_xact_lock(hashtext('stratalog'), hashtext
 /// Unlike `to_regclass`, this sees tables that were committed while the transaction waited for [`LOCK`].
 pub(crate) const INSPECT: &str = "
     select has_schema_privilege(n.oid, 'usage'),
-        exists (select from pg_class where relnamespace = n.oid and relname = 'log')
+        exists (select from pg_class where relnamespace = n.oid and relname = 'shard')
     from pg_namespace n where nspname = $1::text";
-const STORED_VERSION: &str = "select greatest(version, 1) from log";
 const INSERT: &str = "insert into shard values ($1, null, $2, $3, $4)";
 
 /// Checks that PostgreSQL accepts `name` as a schema name without changing its meaning.
@@ -68,16 +62,13 @@ pub(crate) fn check_version(found: i32) -> Result<(), Failure> {
     if found == VERSION {
         return Ok(());
     }
-    let message = format!("the log has schema version {found}, but this process uses version {VERSION}");
-    if found < VERSION {
-        // The shard was unavailable when the log was opened, and is about to be upgraded.
-        return Err(Failure::Transient(message));
-    }
-    let message = format!("{message}; upgrade and restart it");
+    let message = format!(
+        "the log has schema version {found}, but this process uses version {VERSION}; upgrade and restart it"
+    );
     Err(Failure::Fatal(Error::Remote { kind: stratalog::ErrorKind::Retry, message }))
 }
 
-/// Creates a pending shard or upgrades an existing one, and waits until the change is durable.
+/// Creates a pending shard unless it exists, and waits until it is durable.
 pub(crate) async fn install(shard: &Shard, names: &str, timeout: Duration) -> Result<()> {
     let deadline = Instant::now() + timeout;
     let timed_out = |_| Failure::Indeterminate("timed out; the server may be waiting for a standby".into());
@@ -86,10 +77,7 @@ pub(crate) async fn install(shard: &Shard, names: &str, timeout: Duration) -> Re
         let attempt = async {
             let mut pooled = time::timeout_at(deadline, shard.pool.acquire()).await.map_err(timed_out)??;
             let session = &mut pooled.session;
-            let migration = time::timeout_at(deadline, begin(session, shard, names));
-            if let Some(script) = migration.await.map_err(timed_out)?? {
-                time::timeout(MIGRATION_TIMEOUT, session.run(&script)).await.map_err(timed_out)??;
-            }
+            time::timeout_at(deadline, begin(session, shard, names)).await.map_err(timed_out)??;
             time::timeout(timeout, session.commit(Instant::now() + timeout)).await.map_err(timed_out)??;
             shard.pool.release(pooled);
             Ok(())
@@ -98,8 +86,8 @@ pub(crate) async fn install(shard: &Shard, names: &str, timeout: Duration) -> Re
             Ok(()) => return shard.barrier(Instant::now() + timeout).await.map(drop),
             Err(Failure::Fatal(error)) => {
                 let message = format!(
-                    "{}: {context}: {error}. The log needs a schema of its own, and is created or upgraded \
-                     by connecting once as that schema's owner",
+                    "{}: {context}: {error}. The log needs a schema of its own, and is created by \
+                     connecting once as that schema's owner",
                     shard.address()
                 );
                 return Err(Error::Remote { kind: error.kind(), message });
@@ -116,16 +104,13 @@ pub(crate) async fn install(shard: &Shard, names: &str, timeout: Duration) -> Re
 }
 
 /// Starts a transaction that excludes other installers, and creates the shard if it does not exist.
-/// Otherwise returns the script that upgrades it, if it needs one.
-async fn begin(session: &mut Session, shard: &Shard, names: &str) -> Result<Option<String>, Failure> {
+async fn begin(session: &mut Session, shard: &Shard, names: &str) -> Result<(), Failure> {
     let config = &shard.pool.config;
     session.begin().await?;
     session.call(&Query::read(LOCK, params![config.schema.clone()])).await?;
     let schema = session.call(&Query::read(INSPECT, params![config.schema.clone()])).await?;
     if schema.first().is_some_and(|row| row.get(1)) {
-        let rows = session.call(&Query::read(STORED_VERSION, params![])).await?;
-        let version = rows.first().and_then(|row| row.try_get(0).ok());
-        return version.map(migration_script).ok_or_else(|| Failure::Fatal(decode_error("the version")));
+        return Ok(());
     }
     // `if not exists` would require the privilege to create schemas even if this one exists.
     if schema.is_empty() {
@@ -133,12 +118,5 @@ async fn begin(session: &mut Session, shard: &Shard, names: &str) -> Result<Opti
     }
     session.run(SCHEMA).await?;
     let params = params![VERSION, shard.name.clone(), names.to_owned(), Uuid::new_v4()];
-    session.call(&Query::write(INSERT, params)).await?;
-    Ok(None)
-}
-
-fn migration_script(from: i32) -> Option<String> {
-    let steps = MIGRATIONS.get(from as usize - 1..).filter(|steps| !steps.is_empty())?.concat();
-    let (_, functions) = SCHEMA.split_once(FUNCTIONS_HEADING)?;
-    Some(format!("set local statement_timeout = 0; {steps} {functions} update shard set version = {VERSION}"))
+    session.call(&Query::write(INSERT, params)).await.map(drop)
 }

@@ -1,7 +1,6 @@
--- Schema version 2. Positions are log offsets, which start at 1 and also serve as SeqIds.
+-- Schema version 3. Positions are log offsets, which start at 1 and also serve as SeqIds.
 --
--- A new log is created from this file. An older log is upgraded by the scripts in migrations/, followed by
--- the "Functions" section below. Any change to this file requires a new version and a migration.
+-- A new log is created from this file. Once it has been released, any change requires a new version.
 
 -- Tables
 
@@ -17,12 +16,6 @@ create table shard (
     shard_id uuid not null
 );
 
--- Version 1 clients read this view. A starting client reports the unsupported version, and a running one
--- fails its health check because the ID does not match.
-create view log as
-select version, '00000000-0000-0000-0000-000000000000'::uuid as id, name, shard_names as databases from shard;
-grant select on log to public;
-
 create table collections (
     id uuid primary key,
     next_offset bigint not null default 1,
@@ -36,7 +29,9 @@ create table collections (
     -- Names are UTF-8. They are stored as bytes so that the database's encoding does not matter.
     name bytea,
     -- The total size of the collection's `batches.records`, including purged rows that are not deleted yet.
-    stored_bytes bigint not null default 0
+    stored_bytes bigint not null default 0,
+    -- Counts the rollbacks and removals of the collection's cursors. It is the generation of a missing cursor.
+    cursor_generation bigint not null default 0
 ) with (fillfactor = 50);
 create index collections_with_records on collections (id) where has_records;
 
@@ -60,6 +55,8 @@ create table cursors (
     name bytea,
     -- The last record that the consumer has processed.
     log_offset bigint not null,
+    -- The collection's `cursor_generation` when the cursor was created or last rolled back.
+    generation bigint not null,
     primary key (collection, name)
 ) with (fillfactor = 50);
 
@@ -82,6 +79,7 @@ create table requests (
 --   target       the collection ID
 --   caller_id    the caller ID
 --   request      the caller's request number
+--   expected     the generation that a cursor must have
 --
 -- Most return one triple per operation, consisting of a status code and up to two values:
 --   0  success (for an append: first log offset, record count)
@@ -94,6 +92,7 @@ create table requests (
 --   7  collection not empty
 --   8  the original batch was written to another collection
 --   9  acknowledged records were lost (next log offset)
+--  20  the cursor has a different generation
 
 -- Runs before every write, and must keep its signature in all versions. Reading `shard` locks the table until
 -- the transaction ends, so a write either commits before a migration starts or sees the new version.
@@ -327,13 +326,14 @@ create function name_collection(target uuid, new_name bytea) returns void langua
     on conflict (id) do update set name = new_name
 $$;
 
--- Moves a cursor forward, creating it if necessary.
-create function advance_cursor(target uuid, caller_id uuid, request bigint, cursor_name bytea, upto bigint)
-returns bigint[] language plpgsql as $$
+-- Moves a cursor forward, creating it if necessary. Returns its log offset and generation.
+create function advance_cursor(
+    target uuid, caller_id uuid, request bigint, cursor_name bytea, expected bigint, upto bigint
+) returns bigint[] language plpgsql as $$
 declare
     results bigint[] := load_results(caller_id, request);
     state collections;
-    cursor_offset bigint;
+    stored cursors;
 begin
     if results is not null then
         perform lock_collection(target);
@@ -341,67 +341,80 @@ begin
     end if;
     -- The fast path does not lock the collection, so it never blocks appends.
     update cursors set log_offset = upto
-    where collection = target and name = cursor_name and log_offset <= upto
+    where collection = target and name = cursor_name and generation = expected and log_offset <= upto
         and (select upto >= purged_offset and upto < next_offset from collections where id = target);
     if found then
-        results := array[0, upto, 0];
+        results := array[0, upto, expected];
     else
         state := lock_collection(target);
         -- Lock the cursor too, since a concurrent request may move it on the fast path.
-        select log_offset into cursor_offset from cursors
-        where collection = target and name = cursor_name for no key update;
+        select * into stored from cursors where collection = target and name = cursor_name for no key update;
         results := case
             when upto >= state.next_offset then array[3, state.next_offset - 1, 0]
-            when cursor_offset > upto then array[5, cursor_offset, 0]
-            when cursor_offset is distinct from upto and upto < state.purged_offset
+            when coalesce(stored.generation, state.cursor_generation) <> expected then array[20, 0, 0]
+            when stored.log_offset > upto then array[5, stored.log_offset, 0]
+            when stored.log_offset is distinct from upto and upto < state.purged_offset
                 then array[4, state.purged_offset, 0]
-            else array[0, upto, 0]
+            else array[0, upto, expected]
         end;
         if results[1] = 0 then
-            insert into cursors values (target, cursor_name, upto)
+            insert into cursors values (target, cursor_name, upto, expected)
             on conflict (collection, name) do update set log_offset = upto;
         end if;
     end if;
     return store_results(caller_id, request, results);
 end $$;
 
--- Moves an existing cursor back.
-create function rollback_cursor(target uuid, caller_id uuid, request bigint, cursor_name bytea, upto bigint)
-returns bigint[] language plpgsql as $$
+-- Moves an existing cursor back. Returns its log offset and new generation.
+create function rollback_cursor(
+    target uuid, caller_id uuid, request bigint, cursor_name bytea, expected bigint, upto bigint
+) returns bigint[] language plpgsql as $$
 declare
     state collections := lock_collection(target);
     results bigint[] := load_results(caller_id, request);
-    cursor_offset bigint;
+    stored cursors;
 begin
     if results is not null then
         return results;
     end if;
-    select log_offset into cursor_offset from cursors where collection = target and name = cursor_name;
+    select * into stored from cursors where collection = target and name = cursor_name;
     results := case
         when upto >= state.next_offset then array[3, state.next_offset - 1, 0]
-        when cursor_offset is null then array[6, 0, 0]
-        when upto > cursor_offset then array[5, cursor_offset, 0]
-        when upto < state.purged_offset then array[4, state.purged_offset, 0]
-        else array[0, upto, 0]
+        when coalesce(stored.generation, state.cursor_generation) <> expected then array[20, 0, 0]
+        when stored.log_offset is null then array[6, 0, 0]
+        when upto > stored.log_offset then array[5, stored.log_offset, 0]
+        when upto < stored.log_offset and upto < state.purged_offset then array[4, state.purged_offset, 0]
+        else array[0, upto, state.cursor_generation + 1]
     end;
     if results[1] = 0 then
-        update cursors set log_offset = upto where collection = target and name = cursor_name;
+        update collections set cursor_generation = results[3] where id = target;
+        update cursors set log_offset = upto, generation = results[3]
+        where collection = target and name = cursor_name;
     end if;
     return store_results(caller_id, request, results);
 end $$;
 
--- Deletes a cursor. The first result value is 1 if it existed.
-create function delete_cursor(target uuid, caller_id uuid, request bigint, cursor_name bytea)
-returns bigint[] language plpgsql as $$
+-- Deletes a cursor. Returns the log offset that follows it, or 0 if it did not exist, and the new generation.
+create function delete_cursor(
+    target uuid, caller_id uuid, request bigint, cursor_name bytea, expected bigint
+) returns bigint[] language plpgsql as $$
 declare
     state collections := lock_collection(target);
     results bigint[] := load_results(caller_id, request);
+    stored cursors;
 begin
     if results is not null then
         return results;
     end if;
-    delete from cursors where collection = target and name = cursor_name;
-    return store_results(caller_id, request, array[0, found::int, 0]);
+    select * into stored from cursors where collection = target and name = cursor_name for update;
+    if coalesce(stored.generation, state.cursor_generation) <> expected then
+        results := array[20, 0, 0];
+    else
+        results := array[0, coalesce(stored.log_offset + 1, 0), state.cursor_generation + 1];
+        update collections set cursor_generation = results[3] where id = target;
+        delete from cursors where collection = target and name = cursor_name;
+    end if;
+    return store_results(caller_id, request, results);
 end $$;
 
 -- Moves the purge point to `upto`, or to the slowest cursor if `upto` is null. Returns the purge point and
@@ -519,14 +532,19 @@ returns bigint[] language plpgsql as $$
 declare
     results bigint[];
 begin
+    if target is not null then
+        -- The row must exist to record the new generation.
+        perform lock_collection(target);
+    end if;
     perform from collections where target is null or id = target order by id for no key update;
     results := load_results(caller_id, request);
     if results is not null then
         return results;
     end if;
     delete from cursors where target is null or collection = target;
-    update collections set purged_offset = next_offset - 1, has_records = false
-    where (target is null or id = target) and purged_offset < next_offset - 1;
+    update collections
+    set purged_offset = next_offset - 1, has_records = false, cursor_generation = cursor_generation + 1
+    where target is null or id = target;
     return store_results(caller_id, request, array[0, 0, 0]);
 end $$;
 
@@ -565,7 +583,7 @@ begin
             -- An overrun cursor keeps its position, so that its consumer still learns that it lost records.
             select target, name, case
                 when log_offset < source_purged then log_offset else greatest(log_offset, purged_offset)
-            end
+            end, state.cursor_generation
             from cursors, origin where collection = source
         )
         update collections
@@ -625,7 +643,7 @@ begin
     update cursors set log_offset = (select purged_offset from collections where id = collection)
     where collection = any(moved_ids);
     insert into cursors
-    select id, cursor_name, purged_offset
+    select id, cursor_name, purged_offset, cursor_generation
     from unnest(targets, cursor_names) positions (id, cursor_name) join collections using (id)
     where cursor_name is not null and not has_records
     on conflict do nothing;

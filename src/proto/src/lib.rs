@@ -4,6 +4,7 @@ pub mod idempotency;
 pub mod record;
 pub mod status;
 
+use stratalog::backend::CursorState;
 use stratalog::ingest::{CollectionStatus, Error};
 use stratalog::stats::CompactReport;
 use stratalog::{Cursor, ErrorKind, LogOffset, PurgePoint, SeqId, StreamId};
@@ -105,6 +106,23 @@ impl TryFrom<v1::Cursor> for Cursor {
             message: format!("the server returned an invalid collection ID: {error}"),
         })?;
         Ok(Cursor::new(collection, cursor.name, SeqId(cursor.seq_id), LogOffset(cursor.log_offset)))
+    }
+}
+
+impl From<CursorState> for v1::CursorState {
+    fn from(state: CursorState) -> Self {
+        v1::CursorState { cursor: state.cursor.map(Into::into), generation: state.generation }
+    }
+}
+
+impl TryFrom<v1::CursorState> for CursorState {
+    type Error = Error;
+
+    fn try_from(state: v1::CursorState) -> Result<Self, Error> {
+        Ok(CursorState {
+            cursor: state.cursor.map(Cursor::try_from).transpose()?,
+            generation: state.generation,
+        })
     }
 }
 

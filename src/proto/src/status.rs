@@ -144,6 +144,7 @@ reasons! {
         "STREAM_EXISTS" => StreamExists { stream },
         "STALE_SEQUENCE" => StaleSequence { producer, last, found },
         "BLOCKED_BY_CURSOR" => BlockedByCursor { stream, cursor, current, requested },
+        "CURSOR_RESET" => CursorReset { stream, cursor },
         "CURSOR_NOT_FOUND" => CursorNotFound { stream, name },
         "PURGED" => Purged { stream, seq_id, log_offset, past_cursor },
     }
@@ -252,6 +253,7 @@ mod tests {
             LogError::StreamExists { stream },
             LogError::StaleSequence { producer: ProducerId::from_u128(7), last: 9, found: 5 },
             LogError::BlockedByCursor { stream, cursor: cursor.clone(), current, requested },
+            LogError::CursorReset { stream, cursor: cursor.clone() },
             LogError::CursorNotFound { stream, name: cursor },
             LogError::Purged { stream, seq_id: current, log_offset, past_cursor: false },
             LogError::Purged { stream, seq_id: current, log_offset, past_cursor: true },

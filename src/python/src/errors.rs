@@ -150,6 +150,9 @@ fn log_class(error: &LogError, fields: &Bound<'_, PyDict>) -> PyResult<&'static 
             "current" = current.0,
             "requested" = requested.0
         ),
+        CursorReset { stream, cursor } => {
+            class!(fields, "CursorResetError", "stream" = stream.to_string(), "cursor" = cursor)
+        }
         CursorNotFound { stream, name } => {
             class!(fields, "CursorNotFoundError", "stream" = stream.to_string(), "name" = name)
         }

@@ -221,6 +221,10 @@ impl Store {
         })
     }
 
+    fn open_cursor(&self, py: Python<'_>, stream: Stream, name: String) -> PyResult<CursorTuple> {
+        self.run(py, move |ingest| ingest.open_cursor(stream.id, &name)).map(cursor_tuple)
+    }
+
     fn advance_cursor(
         &self,
         py: Python<'_>,

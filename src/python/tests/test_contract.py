@@ -200,6 +200,30 @@ def test_rollback_and_drop_cursor(ingest: Ingest) -> None:
     assert ingest.drop_cursor("notes", "indexer") is False
 
 
+def test_reader_cannot_overwrite_a_rollback(ingest: Ingest) -> None:
+    first, second, last = ingest.submit("notes", ids("a", "b", "c"))
+    ingest.advance_cursor("notes", "indexer", second)
+    assert [record.id for record in ingest.read("notes", "indexer")] == ["c"]
+    ingest.rollback_cursor("notes", "indexer", first)
+    with pytest.raises(errors.CursorResetError) as excinfo:
+        ingest.advance_cursor("notes", "indexer", last)
+    assert excinfo.value.cursor == "indexer"
+    assert ingest.open_cursor("notes", "indexer").seq_id == first
+    assert ingest.advance_cursor("notes", "indexer", last).seq_id == last
+
+
+def test_subscription_cannot_overwrite_a_rollback(ingest: Ingest) -> None:
+    first, second, _ = ingest.submit("notes", ids("a", "b", "c"))
+    ingest.advance_cursor("notes", "indexer", second)
+
+    def roll_back(_: Records) -> None:
+        ingest.rollback_cursor("notes", "indexer", first)
+
+    with ingest.subscribe("notes", roll_back, "indexer", advance_cursor=True) as subscription:
+        wait_until(lambda: "rolled back" in str(subscription.status))
+    assert ingest.backlog("notes", "indexer") == 2
+
+
 def test_subscription_resumes_from_cursor(ingest: Ingest) -> None:
     seen: list[str] = []
     for name in "ab":

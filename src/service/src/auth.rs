@@ -28,7 +28,7 @@ impl Role {
             "grpc.reflection.v1.ServerReflection" => Role::Read,
             "stratalog.v1.Ingest" => match method {
                 "Read" | "Subscribe" | "Watch" | "GetStatus" | "VerifyHistory" | "GetCollection"
-                | "Locate" | "ListBacklogs" | "ListCollections" | "GetProducer" => Role::Read,
+                | "Locate" | "ListBacklogs" | "ListCollections" | "GetProducer" | "GetCursor" => Role::Read,
                 "Submit" | "SubmitAll" | "AdvanceCursor" | "RollbackCursor" | "DropCursor" | "Fork"
                 | "NameCollection" => Role::Write,
                 _ => Role::Admin,

@@ -14,6 +14,7 @@
 
 use std::collections::HashMap;
 
+use stratalog::backend::{CursorState, CursorUpdate};
 use stratalog::ingest::{Error, Ingest, Result};
 use stratalog::{Cursor, Error as LogError, LogOffset, SeqId, StreamId};
 
@@ -252,9 +253,58 @@ pub(crate) fn set_compacted(ingest: &Ingest, id: StreamId, seq_id: SeqId) -> Res
 }
 
 /// Creates or advances a cursor, unless it is already further ahead.
+///
+/// Replicas create and remove the same markers, so this does not rely on what the handle last saw of them.
 pub(crate) fn advance_cursor(ingest: &Ingest, id: StreamId, name: &str, seq_id: SeqId) -> Result<()> {
-    match ingest.advance_cursor(id, name, seq_id) {
-        Err(Error::Log(LogError::CursorDirection { .. })) => Ok(()),
-        result => result.map(drop),
+    advance_cursor_from(ingest, id, name, seq_id, ingest.cursor_state(id, name)?)
+}
+
+/// Like [`advance_cursor`], but fails if the cursor has been rolled back since it was in `state`.
+pub(crate) fn advance_cursor_from(
+    ingest: &Ingest,
+    id: StreamId,
+    name: &str,
+    seq_id: SeqId,
+    mut state: CursorState,
+) -> Result<()> {
+    loop {
+        match ingest.update_cursor(id, name, CursorUpdate::Advance(seq_id), state.generation) {
+            Err(Error::Log(LogError::CursorDirection { .. })) => return Ok(()),
+            Err(error @ Error::Log(LogError::CursorReset { .. })) => {
+                let existed = state.cursor.is_some();
+                state = ingest.cursor_state(id, name)?;
+                // Only the compaction cursor is ever rolled back, and a concurrent removal of any marker
+                // changes the generation of a missing cursor.
+                let is_behind = state.cursor.as_ref().map_or(existed, |cursor| cursor.seq_id < seq_id);
+                if name == COMPACTION_CURSOR && is_behind {
+                    return Err(error);
+                }
+            }
+            result => return result.map(drop),
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use stratalog::ingest::{OperationRecord, Producer as _};
+
+    use super::*;
+
+    #[test]
+    fn slow_progress_report_does_not_undo_a_rollback() {
+        let (ingest, id) = (Ingest::ephemeral().unwrap(), StreamId::from_u128(1));
+        ingest.submit_embeddings(id, &vec![OperationRecord::delete("a"); 100]).unwrap();
+        let missing = ingest.cursor_state(id, COMPACTION_CURSOR).unwrap();
+        // The removal of a marker does not fail a report.
+        ingest.drop_cursor(id, &Marker::Owner(id).name()).unwrap();
+        advance_cursor_from(&ingest, id, COMPACTION_CURSOR, SeqId(100), missing.clone()).unwrap();
+        let existing = ingest.cursor_state(id, COMPACTION_CURSOR).unwrap();
+        ingest.rollback_cursor(id, COMPACTION_CURSOR, SeqId(10)).unwrap();
+        for state in [missing, existing] {
+            advance_cursor_from(&ingest, id, COMPACTION_CURSOR, SeqId(100), state).unwrap_err();
+        }
+        assert_eq!(compacted(&ingest, id).unwrap(), LogOffset(10));
     }
 }

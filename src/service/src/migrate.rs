@@ -39,7 +39,7 @@ pub fn open(location: &str, allow_single_node: bool) -> Result<Ingest> {
     open_with(location, allow_single_node, true)
 }
 
-/// Like [`open`], but never creates a log or upgrades a PostgreSQL schema.
+/// Like [`open`], but never creates a log.
 ///
 /// # Errors
 /// Also fails if there is no log at `location`.

@@ -239,6 +239,18 @@ pub enum Error {
         /// The requested purge point.
         requested: SeqId,
     },
+    /// The cursor was rolled back or removed, or its stream was deleted, since the consumer started. Nothing
+    /// was written.
+    #[error(
+        "cursor {cursor:?} of stream {stream} was rolled back or removed while it was in use; end its \
+         consumer and start a new one from the cursor"
+    )]
+    CursorReset {
+        /// The cursor's stream.
+        stream: StreamId,
+        /// The cursor's name.
+        cursor: String,
+    },
     /// The cursor does not exist.
     #[error("stream {stream} has no cursor {name:?}; a cursor is created when it is first advanced")]
     CursorNotFound {
@@ -435,6 +447,7 @@ impl Error {
             | Error::StreamExists { .. }
             | Error::StaleSequence { .. }
             | Error::SequenceGap { .. }
+            | Error::CursorReset { .. }
             | Error::BlockedByCursor { .. } => ErrorKind::Conflict,
             Error::QueueFull { .. } | Error::Locked { .. } | Error::Cancelled | Error::Io { .. } => {
                 ErrorKind::Retry
@@ -515,6 +528,10 @@ impl Error {
     ) -> Self {
         let expected = format!("log offset {expected} of stream {stream}");
         Error::corrupt(file, position, expected, format!("log offset {found}"))
+    }
+
+    pub(crate) fn cursor_reset(stream: StreamId, cursor: &str) -> Self {
+        Error::CursorReset { stream, cursor: cursor.to_owned() }
     }
 
     pub(crate) fn cursor_direction(stream: StreamId, cursor: &str, current: SeqId, requested: SeqId) -> Self {

@@ -264,7 +264,7 @@ impl<'a> SessionRunner<'a> {
         let Some((to, seq)) = pick_offset(live, stream, live.stream(stream).purged + 1, current, to) else {
             return Ok(());
         };
-        let step = (to < current).then_some(Step::Cursor { stream, name, to });
+        let step = Some(Step::Cursor { stream, name, to });
         let cursor = self.with_handle(|handle| handle.rollback(stream, cursor_name(name), seq));
         let cursor = self.record_control(run, cursor, step)?;
         check_offset(cursor.map(|cursor| cursor.log_offset.0), to)

@@ -19,7 +19,8 @@ use crate::{collection, parse};
 ///
 /// A cursor records the last SeqId that a consumer has applied. `purge --consumed` removes the records that
 /// all consumers of a collection have applied. Listing is read-only and can run alongside a writer. On a
-/// directory, moving or dropping a cursor takes the write lock.
+/// directory, moving or dropping a cursor takes the write lock. A consumer whose cursor is rolled back or
+/// dropped stops with an error, and resumes from the new position when it is restarted.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]

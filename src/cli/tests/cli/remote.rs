@@ -67,7 +67,13 @@ macro_rules! on_each_backend {
     };
 }
 
-on_each_backend!(commands_work, followers_see_new_records, ingest_resumes, ingests_run_concurrently);
+on_each_backend!(
+    commands_work,
+    followers_see_new_records,
+    rollback_stops_a_subscriber,
+    ingest_resumes,
+    ingests_run_concurrently
+);
 
 #[test]
 #[ignore = "needs a server from src/postgres/cluster"]
@@ -157,6 +163,21 @@ fn commands_work(log: &str) {
     let mut listed: Vec<_> = stat["stream_list"].as_array().unwrap().iter().map(live).collect();
     listed.sort();
     assert_eq!(listed, ["a 0", "b 0", "copy 180"]);
+}
+
+fn rollback_stops_a_subscriber(log: &str) {
+    let ingest = |range| run_with(&format!("ingest --log {log} --collection c"), &numbered(range)).success();
+    let cursors = |args: &str| run(&format!("cursors --log {log} --collection c --json {args}")).json();
+    let position = || cursors("")["cursors"][0]["log_offset"].clone();
+    ingest(0..5);
+    let subscribe = format!("subscribe --log {log} --collection c --cursor reader");
+    let subscriber = start(&format!("{subscribe} --until-idle 60s"));
+    eventually("the subscriber has caught up", || position() == 5);
+    cursors("--rollback reader --to 0");
+    ingest(5..6);
+    CliOutput::from(subscriber.wait_with_output().unwrap()).fails_with(1, "rolled back");
+    assert_eq!(position(), 0);
+    assert_eq!(ids(&run(&format!("{subscribe} --until-idle 100ms")).success()), numbered_ids(0..6));
 }
 
 fn followers_see_new_records(log: &str) {

@@ -52,7 +52,7 @@ fn rejects_missing_database() {
 #[test]
 fn rejects_schema_with_unrelated_table() {
     let schema = schema();
-    sql(&address(), &format!("create schema {schema}; create table {schema}.log (message text)"));
+    sql(&address(), &format!("create schema {schema}; create table {schema}.shard (message text)"));
     assert_rejected(&options(&schema), &address(), &["a schema of its own"]);
 }
 
@@ -66,14 +66,6 @@ fn rejects_renamed_shard() {
     let (schema, address) = (schema(), address());
     open(&schema).close().unwrap();
     assert_rejected(&options(&schema), &format!("north={address}"), &["<unnamed>", "found north"]);
-}
-
-#[test]
-fn rejects_newer_schema_version() {
-    let schema = schema();
-    open(&schema).close().unwrap();
-    sql(&address(), &format!("update {schema}.shard set version = 3"));
-    assert_rejected(&options(&schema), &address(), &["version 2 or lower, found 3"]);
 }
 
 #[test]

@@ -47,7 +47,7 @@ fn concurrent_advance_never_moves_cursor_back() {
     let collection_lock = Transaction::begin(&format!("update {schema}.collections set name = name"));
     let advance = thread::spawn(move || ingest.advance_cursor(collection(1), "a", SeqId(7)));
     collection_lock.wait_until_blocking();
-    sql(&address(), &format!("insert into {schema}.cursors select id, 'a', 5 from {schema}.collections"));
+    sql(&address(), &format!("insert into {schema}.cursors select id, 'a', 5, 0 from {schema}.collections"));
     let cursor_lock = Transaction::begin(&format!("update {schema}.cursors set log_offset = 9"));
     collection_lock.commit();
     cursor_lock.wait_until_blocking();
@@ -77,7 +77,7 @@ fn only_fully_purged_rows_are_deleted() {
     wait_until("the reset deletes all rows", || rows() == "0");
 }
 
-pub(crate) fn assert_sizes_are_exact(schema: &str) {
+fn assert_sizes_are_exact(schema: &str) {
     let wrong = format!(
         "select id from {schema}.collections where stored_bytes <>
             (select coalesce(sum(length(records)), 0) from {schema}.batches where collection = id)"

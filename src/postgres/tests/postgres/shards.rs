@@ -14,7 +14,6 @@ use crate::support::{
     address, collection, connect_with_deadline, create_database, direct_address, open, options, record,
     schema, sql, subscribe,
 };
-use crate::upgrade::create_version_1;
 
 /// Collections that are placed on the shards `north` and `south`.
 pub(crate) const NORTH: StreamId = StreamId::from_u128(1);
@@ -181,15 +180,9 @@ fn fork_across_shards_preserves_records_and_timestamps() {
 #[test]
 fn service_starts_and_runs_while_a_shard_is_down() {
     let (schema, south) = (schema(), PrivateServer::start());
-    for (name, address) in [("north", &address()), ("south", &south.address)] {
-        create_version_1(
-            address,
-            &schema,
-            &format!("1, '{0}', '{name}', 'north south', '{0}'", collection(9)),
-        );
-    }
-    south.control("stop", 1);
     let shards = format!("north={} south={}", address(), south.address);
+    options(&schema).connect(&shards).unwrap().close().unwrap();
+    south.control("stop", 1);
     let ingest = options(&schema).deadline(Duration::from_secs(3_600)).connect(&shards).unwrap();
     let daemon = Daemon::start(&ingest);
     let check_outage = |record_id| {
@@ -204,7 +197,7 @@ fn service_starts_and_runs_while_a_shard_is_down() {
     };
     check_outage("a");
 
-    // Only some calls wait for the shard. They succeed once it has started and been upgraded.
+    // Only some calls wait for the shard. They succeed once it has started.
     let results = thread::scope(|scope| {
         let calls = [(); 40].map(|()| scope.spawn(|| daemon.scout(SOUTH).map(drop)));
         wait_until("calls are rejected", || calls.iter().filter(|call| call.is_finished()).count() >= 8);

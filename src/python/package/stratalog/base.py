@@ -190,8 +190,20 @@ class BaseLog:
         """Make all committed records durable, regardless of the ``durability`` option."""
         self._store.sync()
 
+    def open_cursor(self, stream: StreamName, name: str) -> Cursor:
+        """Return the position from which a consumer must resume, creating the cursor if necessary.
+
+        :meth:`advance_cursor` then detects any later rollback. Starting from a cursor's name does the same.
+        """
+        return Cursor(*self._store.open_cursor(stream, name))
+
     def advance_cursor(self, stream: StreamName, name: str, seq_id: int) -> Cursor:
-        """Durably move a cursor forward to ``seq_id``, creating it if necessary."""
+        """Durably move a cursor forward to ``seq_id``, creating it if necessary.
+
+        Raises:
+            CursorResetError: The cursor was rolled back or removed while it was in use. End the consumer, and
+                start again from the cursor or from :meth:`open_cursor`.
+        """
         return Cursor(*self._store.advance_cursor(stream, name, seq_id))
 
     def rollback_cursor(self, stream: StreamName, name: str, seq_id: int) -> Cursor:

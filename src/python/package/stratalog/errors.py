@@ -188,6 +188,13 @@ class SequenceGapError(ConflictError):
     last: int | None
 
 
+class CursorResetError(ConflictError):
+    """The cursor was rolled back or removed since its consumer started. Nothing was written."""
+
+    stream: str
+    cursor: str
+
+
 class BlockedByCursorError(ConflictError):
     """A purge would remove records that a cursor has not consumed. Nothing was purged."""
 

@@ -48,7 +48,7 @@ class ClientOptions(CommonOptions, total=False):
     idle_timeout: float
     """The time in seconds after which an unused PostgreSQL connection is closed. Defaults to 30."""
     create: bool
-    """Whether to create a missing PostgreSQL log and to upgrade an older one. Defaults to ``True``."""
+    """Whether to create a missing PostgreSQL log. Defaults to ``True``."""
     allow_single_node: bool
     """Whether to accept a PostgreSQL server without standbys. Losing it loses acknowledged records."""
 

@@ -12,6 +12,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use stratalog::backend::CursorUpdate;
 use stratalog::ingest::{Cancellation, Producer as _};
 use stratalog::{CompactOptions, LogOffset, ProducerId, Retention, SeqId, StreamId};
 use stratalog_proto::MAX_LISTED_COLLECTIONS;
@@ -212,29 +213,35 @@ impl ingest_server::Ingest for IngestService {
         .await
     }
 
-    async fn advance_cursor(&self, request: Request<MoveCursorRequest>) -> Reply<Cursor> {
-        authorize_cursor(&request, &request.get_ref().name)?;
-        self.handle(request, |state, request| {
+    async fn get_cursor(&self, request: Request<GetCursorRequest>) -> Reply<CursorState> {
+        let request = request.into_inner();
+        let lookup = self.state.lookup(move |state| {
             let id = touch_collection(state, &request.collection)?;
-            Ok(state.ingest.advance_cursor(id, &request.name, SeqId(request.seq_id))?.into())
+            Ok(state.ingest.cursor_state(id, &request.name)?.into())
+        });
+        self.reply(lookup.await)
+    }
+
+    async fn advance_cursor(&self, request: Request<MoveCursorRequest>) -> Reply<CursorState> {
+        authorize_cursor(&request, &request.get_ref().name)?;
+        self.handle(request, |state, MoveCursorRequest { collection, name, seq_id, generation }| {
+            update_cursor(state, collection, name, CursorUpdate::Advance(SeqId(*seq_id)), *generation)
         })
         .await
     }
 
-    async fn rollback_cursor(&self, request: Request<MoveCursorRequest>) -> Reply<Cursor> {
+    async fn rollback_cursor(&self, request: Request<MoveCursorRequest>) -> Reply<CursorState> {
         authorize_cursor(&request, &request.get_ref().name)?;
-        self.handle_once(request, |state, request| {
-            let id = touch_collection(state, &request.collection)?;
-            Ok(state.ingest.rollback_cursor(id, &request.name, SeqId(request.seq_id))?.into())
+        self.handle_once(request, |state, MoveCursorRequest { collection, name, seq_id, generation }| {
+            update_cursor(state, collection, name, CursorUpdate::Rollback(SeqId(*seq_id)), *generation)
         })
         .await
     }
 
-    async fn drop_cursor(&self, request: Request<DropCursorRequest>) -> Reply<DropCursorResponse> {
+    async fn drop_cursor(&self, request: Request<DropCursorRequest>) -> Reply<CursorState> {
         authorize_cursor(&request, &request.get_ref().name)?;
-        self.handle_once(request, |state, request| {
-            let id = touch_collection(state, &request.collection)?;
-            Ok(DropCursorResponse { existed: state.ingest.drop_cursor(id, &request.name)? })
+        self.handle_once(request, |state, DropCursorRequest { collection, name, generation }| {
+            update_cursor(state, collection, name, CursorUpdate::Drop, *generation)
         })
         .await
     }
@@ -354,6 +361,19 @@ fn to_status(state: &State, error: RpcError) -> Status {
             stratalog_proto::status::to_status(&error)
         }
     }
+}
+
+fn update_cursor(
+    state: &State,
+    collection: &str,
+    name: &str,
+    update: CursorUpdate,
+    generation: Option<u64>,
+) -> RpcResult<CursorState> {
+    let generation =
+        generation.ok_or_else(|| invalid_argument("generation is required; GetCursor returns it"))?;
+    let id = touch_collection(state, collection)?;
+    Ok(state.ingest.update_cursor(id, name, update, generation)?.into())
 }
 
 /// Reserves the service's own cursors for admins, because they trigger purges and the expiry of producers.

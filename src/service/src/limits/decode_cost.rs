@@ -2,9 +2,14 @@
 //!
 //! An element of a repeated field can take two bytes on the wire and hundreds in memory, so a message's size
 //! says little about its cost.
+//!
+//! The same scan rejects unknown fields, which the decoder would discard. Any of them can change what a
+//! request means: a metadata value of an unknown type would read as "delete this key", and a write with an
+//! unknown condition would become unconditional.
 
 use std::collections::HashMap;
 
+use prost::DecodeError;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_types::DescriptorProto;
 use prost_types::field_descriptor_proto::{Label, Type};
@@ -19,7 +24,22 @@ const NUMBER_BYTES: u64 = 16;
 /// The cost model of one message type.
 #[derive(Default)]
 pub(crate) struct DecodeCost {
+    name: String,
     fields: Vec<Field>,
+    ignores_unknown_fields: bool,
+}
+
+/// The reason why a message must not be decoded.
+pub(crate) enum Undecodable<'a> {
+    Malformed,
+    /// The message type with this fully qualified name has no field with this number.
+    UnknownField(&'a str, u32),
+}
+
+impl From<DecodeError> for Undecodable<'_> {
+    fn from(_: DecodeError) -> Self {
+        Undecodable::Malformed
+    }
 }
 
 struct Field {
@@ -38,25 +58,31 @@ impl DecodeCost {
             is_repeated: field.label() == Label::Repeated,
             nested: DecodeCost::new(field.type_name(), types),
         });
-        DecodeCost { fields: fields.collect() }
+        let name = name.trim_start_matches('.').to_owned();
+        // Health checks and reflection change nothing.
+        DecodeCost { ignores_unknown_fields: name.starts_with("grpc."), name, fields: fields.collect() }
     }
 
-    /// Returns the bytes needed in addition to copies of `message`, or `None` if it is malformed. The scan
-    /// stops once the result exceeds `limit`.
-    pub(crate) fn estimate(&self, mut message: &[u8], limit: u64) -> Option<u64> {
+    /// Returns the bytes needed in addition to copies of `message`. The scan stops once the result exceeds
+    /// `limit`, so such a message must be rejected.
+    pub(crate) fn estimate(&self, mut message: &[u8], limit: u64) -> Result<u64, Undecodable<'_>> {
         let mut cost = 0;
         while !message.is_empty() && cost <= limit {
-            let (number, wire_type) = decode_key(&mut message).ok()?;
+            let (number, wire_type) = decode_key(&mut message)?;
             let mut contents = None;
             if wire_type == WireType::LengthDelimited {
-                let len = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
-                contents = Some(message.split_off(..len)?);
+                let len = usize::try_from(decode_varint(&mut message)?).unwrap_or(usize::MAX);
+                contents = Some(message.split_off(..len).ok_or(Undecodable::Malformed)?);
             } else {
-                skip_field(wire_type, number, &mut message, DecodeContext::default()).ok()?;
+                skip_field(wire_type, number, &mut message, DecodeContext::default())?;
             }
-            let Some(field) = self.fields.iter().find(|field| field.number == number) else { continue };
+            let field = match self.fields.iter().find(|field| field.number == number) {
+                Some(field) => field,
+                None if self.ignores_unknown_fields => continue,
+                None => return Err(Undecodable::UnknownField(&self.name, number)),
+            };
             if field.kind == Type::Message {
-                cost += field.nested.estimate(contents?, limit)?;
+                cost += field.nested.estimate(contents.ok_or(Undecodable::Malformed)?, limit)?;
             }
             if field.is_repeated {
                 cost += match field.kind {
@@ -68,6 +94,6 @@ impl DecodeCost {
                 };
             }
         }
-        Some(cost)
+        Ok(cost)
     }
 }

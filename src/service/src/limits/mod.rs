@@ -8,7 +8,7 @@ mod decode_cost;
 mod page;
 
 pub(crate) use self::budget::{Budget, CallResources, Reservation};
-pub(crate) use self::decode_cost::DecodeCost;
+pub(crate) use self::decode_cost::{DecodeCost, Undecodable};
 pub(crate) use self::page::{Page, PageFormat};
 
 /// The number of copies of a request that can exist while it is received, decoded, converted and encoded.

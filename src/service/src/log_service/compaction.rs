@@ -12,7 +12,7 @@ use crate::chroma::{
     PurgeDirtyForCollectionRequest, UpdateCollectionLogOffsetRequest,
 };
 use crate::error::{RpcError, RpcResult, invalid_argument};
-use crate::markers::{self, COMPACTION_CURSOR, MAX_POSITION, Markers, Ownership};
+use crate::markers::{self, COMPACTION_CURSOR, MAX_POSITION, Marker, Markers, Ownership};
 use crate::purger;
 use crate::state::{State, now_micros};
 
@@ -20,6 +20,8 @@ use crate::state::{State, now_micros};
 pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRequest) -> RpcResult<()> {
     let (id, position) = parse_position(request)?;
     let ingest = &state.ingest;
+    // Chroma's request has no generation. Reading it first keeps a slow handler from undoing a rollback.
+    let cursor = ingest.cursor_state(id, COMPACTION_CURSOR)?;
     let range = ingest.log_offsets(id)?;
     let markers = Markers::read(ingest, id)?;
     markers.cancel_deletion(ingest)?;
@@ -44,13 +46,12 @@ pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRe
         return Ok(());
     }
     let seq_id = ingest.seq_id_at(id, position)?.ok_or_else(|| fence(state, id, position))?;
-    match markers.ownership() {
-        Ownership::Chroma | Ownership::Unconfirmed => markers::set_compacted(ingest, id, seq_id)?,
-        // One report is not enough to allow purging records that another program may have written.
-        Ownership::Unmarked | Ownership::ForeignFork => {
-            markers::advance_cursor(ingest, id, COMPACTION_CURSOR, seq_id)?
-        }
+    // One report is not enough to allow purging records that another program may have written.
+    if matches!(markers.ownership(), Ownership::Chroma | Ownership::Unconfirmed) {
+        // The marker moves first, so that an interruption never leaves it holding back a purge.
+        markers::advance_cursor(ingest, id, &Marker::Owner(id).name(), seq_id)?;
     }
+    markers::advance_cursor_from(ingest, id, COMPACTION_CURSOR, seq_id, cursor)?;
     state.scouted.lock().remove(&id);
     Ok(purger::schedule(ingest, id)?)
 }

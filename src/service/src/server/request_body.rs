@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::PROGRESS_BYTES;
 use super::admission::Call;
-use crate::limits::{REQUEST_COPIES, Reservation};
+use crate::limits::{REQUEST_COPIES, Reservation, Undecodable};
 
 /// A gRPC message starts with a compression flag and a 32-bit length.
 const HEADER_BYTES: usize = 5;
@@ -78,7 +78,15 @@ impl RequestBody {
         }
         let cost =
             call.method.decode_cost.estimate(&message[HEADER_BYTES..], call.budget().max_reservation());
-        memory.resize(memory.bytes() + cost.ok_or_else(|| malformed("it is not valid protobuf"))?)?;
+        let cost = cost.map_err(|error| match error {
+            Undecodable::Malformed => malformed("it is not valid protobuf"),
+            Undecodable::UnknownField(message, number) => Status::invalid_argument(format!(
+                "{message} has an unknown field {number}, so the request was not executed; the client is \
+                 newer than stratalogd {}, which must be upgraded",
+                env!("CARGO_PKG_VERSION")
+            )),
+        })?;
+        memory.resize(memory.bytes() + cost)?;
         call.resources.hold(memory);
         Ok(message.into())
     }

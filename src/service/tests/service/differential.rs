@@ -251,7 +251,14 @@ impl<'a> Call<'a> {
     }
 
     fn cursor_request(&mut self) -> v1::MoveCursorRequest {
-        v1::MoveCursorRequest { collection: self.id.to_string(), name: self.cursor(), seq_id: self.seq_id() }
+        let (name, seq_id) = (self.cursor(), self.seq_id());
+        let generation = self.generation(&name);
+        v1::MoveCursorRequest { collection: self.id.to_string(), name, seq_id, generation }
+    }
+
+    /// Returns the cursor's generation, or occasionally a wrong one.
+    fn generation(&mut self, name: &str) -> Option<u64> {
+        Some(self.observer.cursor_state(self.id, name).unwrap().generation + u64::from(self.rng.u8(..8) == 0))
     }
 
     async fn call_chroma(&mut self, method: &str) -> Result<String, Status> {
@@ -429,7 +436,12 @@ impl<'a> Call<'a> {
             "AdvanceCursor" => reply!(self.ingest.advance_cursor(self.cursor_request())),
             "RollbackCursor" => reply!(self.ingest.rollback_cursor(self.cursor_request())),
             "DropCursor" => {
-                reply!(self.ingest.drop_cursor(DropCursorRequest { collection, name: self.cursor() }))
+                let name = self.cursor();
+                let generation = self.generation(&name);
+                reply!(self.ingest.drop_cursor(DropCursorRequest { collection, name, generation }))
+            }
+            "GetCursor" => {
+                reply!(self.ingest.get_cursor(GetCursorRequest { collection, name: self.cursor() }))
             }
             "ListBacklogs" => {
                 let request =
@@ -460,13 +472,14 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Formats a value without its SeqIds and timestamps.
+/// Formats a value without its SeqIds, generations and timestamps.
 fn describe(value: impl Debug) -> String {
     /// The number of digits in a Unix time in milliseconds. No part of a UUID is as long.
     const TIMESTAMP_DIGITS: usize = 13;
     let mut text = String::new();
     for token in format!("{value:?}").as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
-        let is_seq_id = ["seq_id: ", "committed: ", "SeqId("].iter().any(|label| text.ends_with(label));
+        let is_seq_id =
+            ["seq_id: ", "generation: ", "committed: ", "SeqId("].iter().any(|label| text.ends_with(label));
         let is_hidden = token[0].is_ascii_digit() && (is_seq_id || token.len() >= TIMESTAMP_DIGITS);
         text.push_str(if is_hidden { "_" } else { str::from_utf8(token).unwrap() });
     }

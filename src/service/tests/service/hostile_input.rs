@@ -22,7 +22,7 @@ use crate::support::*;
 
 /// A codec that sends raw bytes and discards responses.
 #[derive(Debug, Clone, Copy, Default)]
-struct RawCodec;
+pub(crate) struct RawCodec;
 
 impl Codec for RawCodec {
     type Encode = Vec<u8>;
@@ -209,9 +209,13 @@ async fn extreme_values_in_stratalog_requests_are_harmless() {
         for at in [At::LogOffset(n), At::SeqId(n)] {
             assert_handled(client.locate(v1::LocateRequest { collection: id.clone(), at: Some(at) }).await);
         }
-        let cursor = v1::MoveCursorRequest { collection: id.clone(), name: "c".into(), seq_id: n };
-        assert_handled(client.advance_cursor(cursor.clone()).await);
-        assert_handled(client.rollback_cursor(cursor).await);
+        let current = service.ingest.cursor_state(id.parse().unwrap(), "c").unwrap().generation;
+        for generation in [Some(current), Some(n), None] {
+            let cursor =
+                v1::MoveCursorRequest { collection: id.clone(), name: "c".into(), seq_id: n, generation };
+            assert_handled(client.advance_cursor(cursor.clone()).await);
+            assert_handled(client.rollback_cursor(cursor).await);
+        }
         let backlogs = v1::ListBacklogsRequest { cursor: "c".into(), min_records: n, ..Default::default() };
         assert_handled(client.list_backlogs(backlogs).await);
         assert_handled(client.purge(v1::PurgeRequest { collection: id.clone(), upto_seq_id: n }).await);

@@ -10,6 +10,7 @@ mod cancellation;
 mod compaction;
 mod configuration;
 mod conformance;
+mod cursors;
 #[cfg(feature = "postgres")]
 mod differential;
 mod full_volume;
@@ -30,4 +31,5 @@ mod support;
 mod telemetry;
 #[cfg(feature = "tls")]
 mod tls;
+mod unknown_fields;
 mod unprivileged;

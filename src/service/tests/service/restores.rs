@@ -298,7 +298,7 @@ fn restarts_purges_forks_and_resets_are_not_mistaken_for_rollbacks() {
     let mut deployment = Deployment::new(&log);
     let client = deployment.connect();
     deployment.serve(&log);
-    let subscriber = Subscriber::new(&client);
+    let mut subscriber = Subscriber::new(&client);
     let changes: [fn(&Ingest); 6] = [
         |_| (),
         |ingest| assert_eq!(ingest.fork_log(A, B, LogOffset(2)).unwrap(), LogOffset(5)),
@@ -310,7 +310,17 @@ fn restarts_purges_forks_and_resets_are_not_mistaken_for_rollbacks() {
     for (round, change) in (0..).zip(changes) {
         client.read_log(B, client.log_offsets(B).unwrap().start, 2, u64::MAX).unwrap();
         deployment.serve_after(&log, change);
+        let was_reset = client.cursors(A).unwrap().is_empty();
         write(&client, A, 5);
+        if was_reset {
+            // The subscription lost its cursor, but the client remains usable.
+            wait_until("the subscription reports the removal", || {
+                let status = client.subscription(&subscriber.id).unwrap().unwrap();
+                status.last_error.is_some_and(|error| error.contains("rolled back or removed"))
+            });
+            client.unsubscribe(&subscriber.id).unwrap();
+            subscriber = Subscriber::new(&client);
+        }
         subscriber.receive(round * 5 + 1, round * 5 + 5);
     }
 }

@@ -4,16 +4,18 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-use super::{Backend, ReadFrom, StatusCache};
+use super::{Backend, CursorState, CursorUpdate, ReadFrom, StatusCache};
 use crate::hub::{Feed, FeedReader};
 use crate::ingest::{self, CollectionStatus};
-use crate::{CommitObserver, Cursor, ErrorKind, LogOffset, PurgePoint, Record, Result, SeqId, StreamId};
+use crate::log::metadata::claims::{Claims, CursorStore};
+use crate::{CommitObserver, ErrorKind, LogOffset, PurgePoint, Record, Result, SeqId, StreamId};
 
 /// A feed that serves the hub's non-blocking queries from a [`StatusCache`].
 #[derive(Clone)]
 pub(crate) struct CachedFeed {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) cache: Arc<StatusCache>,
+    pub(crate) claims: Arc<Claims>,
 }
 
 impl CachedFeed {
@@ -35,6 +37,30 @@ impl CachedFeed {
             }
             result => result,
         }
+    }
+}
+
+impl CursorStore for CachedFeed {
+    fn claims(&self) -> &Claims {
+        &self.claims
+    }
+
+    fn cursor_state(&self, stream: StreamId, name: &str) -> Result<CursorState> {
+        Ok(self.backend.cursor_state(stream, name)?)
+    }
+
+    fn update_cursor(
+        &self,
+        stream: StreamId,
+        name: &str,
+        update: CursorUpdate,
+        generation: u64,
+    ) -> Result<CursorState> {
+        Ok(self.backend.update_cursor(stream, name, update, generation)?)
+    }
+
+    fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
+        Ok(self.backend.collection(stream)?.purged)
     }
 }
 
@@ -71,10 +97,6 @@ impl Feed for CachedFeed {
         self.cache.get(stream).is_some_and(|status| status.is_fork)
     }
 
-    fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
-        Ok(self.backend.collection(stream)?.purged)
-    }
-
     fn check_not_purged(&self, stream: StreamId, position: SeqId) -> Result<()> {
         match self.purge_point(stream)? {
             Some(PurgePoint { seq_id, log_offset }) if position < seq_id => {
@@ -85,12 +107,9 @@ impl Feed for CachedFeed {
         }
     }
 
-    fn cursor(&self, stream: StreamId, name: &str) -> Result<Option<Cursor>> {
-        Ok(self.backend.cursors(stream)?.into_iter().find(|cursor| cursor.name == name))
-    }
-
-    fn advance_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        Ok(self.request(stream, || self.backend.advance_cursor(stream, name, seq_id))?)
+    fn store_position(&self, stream: StreamId, name: &str, seq_id: SeqId, generation: u64) -> Result<()> {
+        let advance = || self.backend.update_cursor(stream, name, CursorUpdate::Advance(seq_id), generation);
+        Ok(self.request(stream, advance).map(drop)?)
     }
 
     fn purge_consumed(&self, stream: StreamId) -> Result<()> {

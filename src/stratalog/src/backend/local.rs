@@ -6,12 +6,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Backend, BackendInfo, CollectionStart, ConditionSupport, ProducerState, ReadFrom};
+use super::{
+    Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate, ProducerState,
+    ReadFrom,
+};
 use crate::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, IngestStatus, PendingSubmit, Result,
     SubmitOptions,
 };
 use crate::log::SnapshotReport;
+use crate::log::metadata::claims::CursorStore;
 use crate::log::metadata::producers;
 use crate::log::stats::{CompactReport, StreamStats};
 use crate::{
@@ -152,16 +156,18 @@ impl Backend for LocalBackend {
         Ok(self.log.stream_cursors(id))
     }
 
-    fn advance_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        Ok(self.log.advance_cursor(id, name, seq_id)?)
+    fn cursor_state(&self, id: StreamId, name: &str) -> Result<CursorState> {
+        Ok(self.log.cursor_state(id, name)?)
     }
 
-    fn rollback_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        Ok(self.log.rollback_cursor(id, name, seq_id)?)
-    }
-
-    fn drop_cursor(&self, id: StreamId, name: &str) -> Result<bool> {
-        Ok(self.log.drop_cursor(id, name)?)
+    fn update_cursor(
+        &self,
+        id: StreamId,
+        name: &str,
+        update: CursorUpdate,
+        generation: u64,
+    ) -> Result<CursorState> {
+        Ok(self.log.update_cursor(id, name, update, generation)?)
     }
 
     fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {

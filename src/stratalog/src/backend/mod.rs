@@ -29,6 +29,7 @@ pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
 pub use crate::log::metadata::producers::ProducerState;
 use crate::log::stats::CompactReport;
+pub use crate::log::{CursorState, CursorUpdate};
 use crate::{
     Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, LogOffset, ProducerId, PurgePoint,
     Record, Retention, SeqId, StreamId,
@@ -191,14 +192,17 @@ pub trait Backend: Send + Sync {
         Ok(self.cursors(id)?.into_iter().map(|cursor| cursor.name).collect())
     }
 
-    /// Durably moves a cursor forward, creating it if necessary.
-    fn advance_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor>;
+    /// Returns a cursor and its generation, as of one moment.
+    fn cursor_state(&self, id: StreamId, name: &str) -> Result<CursorState>;
 
-    /// Durably moves a cursor back.
-    fn rollback_cursor(&self, id: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor>;
-
-    /// Removes a cursor and returns whether it existed.
-    fn drop_cursor(&self, id: StreamId, name: &str) -> Result<bool>;
+    /// Durably applies `update` if the cursor has `generation`. The check and the update are atomic.
+    fn update_cursor(
+        &self,
+        id: StreamId,
+        name: &str,
+        update: CursorUpdate,
+        generation: u64,
+    ) -> Result<CursorState>;
 
     /// Counts the records after a cursor.
     fn backlog(&self, id: StreamId, name: &str) -> Result<u64>;
@@ -254,8 +258,7 @@ pub trait Backend: Send + Sync {
 
     /// Deletes all collections and cursors.
     ///
-    /// Calls `on_accept` as soon as the reset is known to be permitted. It ends the caller's subscriptions,
-    /// which could otherwise recreate their cursors.
+    /// Calls `on_accept` as soon as the reset is known to be permitted. It ends the caller's subscriptions.
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()>;
 
     /// Returns the status of the log. The caller fills in the subscriptions.

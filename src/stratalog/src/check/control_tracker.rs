@@ -58,12 +58,17 @@ impl ControlTracker {
             return;
         }
         match control {
-            Control::Advance { stream, name, to } => {
+            Control::Advance { stream, name, to, generation } => {
                 let key = (*stream, name.clone());
                 if self.possibly_stale.remove(&key) | self.stale.remove(&key) {
                     // After a lost rollback, the new position may be behind the last known one.
                     let (stream, name) = key;
-                    self.control_state.apply(&Control::Rollback { stream, name, to: *to });
+                    self.control_state.apply(&Control::Rollback {
+                        stream,
+                        name,
+                        to: *to,
+                        generation: *generation,
+                    });
                     return;
                 }
             }
@@ -203,7 +208,9 @@ impl ControlTracker {
             changes.push(format!(
                 "move cursor {name:?} of stream {stream} from SeqId {from} to {seq} because {reason}"
             ));
-            self.control_state.apply(&Control::Rollback { stream: key.0, name: key.1, to });
+            // The lost record may have had any generation, so choose the one furthest from the last known.
+            let generation = self.control_state.cursor_generation(&stream, name).unwrap_or(0) ^ (1 << 31);
+            self.control_state.apply(&Control::Rollback { stream, name: key.1, to, generation });
         }
         // A position past the end of its stream would make future records count as consumed or purged.
         self.control_state.clamp_points(|stream, point| {
@@ -236,7 +243,7 @@ mod tests {
     }
 
     fn advance(name: &str, seq: u64) -> Control {
-        Control::Advance { stream: STREAM, name: name.into(), to: point(seq) }
+        Control::Advance { stream: STREAM, name: name.into(), to: point(seq), generation: 0 }
     }
 
     fn purge(seq: u64) -> Control {

@@ -295,8 +295,8 @@ impl ControlInfo {
             Control::Advance { stream, name, .. } if *stream == StreamId::NAMES => {
                 ControlInfo::Named { stream: StreamId::named(name), name: name.clone() }
             }
-            Control::Advance { stream, name, to } => ControlInfo::Advanced(cursor(stream, name, to)),
-            Control::Rollback { stream, name, to } => ControlInfo::RolledBack(cursor(stream, name, to)),
+            Control::Advance { stream, name, to, .. } => ControlInfo::Advanced(cursor(stream, name, to)),
+            Control::Rollback { stream, name, to, .. } => ControlInfo::RolledBack(cursor(stream, name, to)),
             Control::Drop { stream, name } => ControlInfo::Dropped { stream: *stream, name: name.clone() },
             Control::Purge { stream, upto } => ControlInfo::Purged { stream: *stream, upto: point(upto) },
             Control::Delete { stream, upto } => ControlInfo::Deleted { stream: *stream, upto: point(upto) },

@@ -500,7 +500,8 @@ mod tests {
                 && !decodes(bases, valid_state, purge(60, 15), false)
         );
         assert!(!decodes(bases, valid_state, purge(1 << 40, 4), false), "purge far past the end");
-        let rollback = Control::Rollback { stream: StreamId([1; 16]), name: "a".into(), to: point(9, 1) };
+        let rollback =
+            Control::Rollback { stream: StreamId([1; 16]), name: "a".into(), to: point(9, 1), generation: 1 };
         assert!(!decodes(bases, valid_state, rollback, false), "rollbacks are not checkpointed");
     }
 

@@ -4,7 +4,7 @@
 //!   0  kind         u8
 //!   1  0            u8
 //!   2  name bytes   u16
-//!   4  count        u32
+//!   4  count        u32   a cursor's generation, or the length of a producer's batch
 //!   8  SeqId        u64
 //!  16  log_offset   u64
 //!  24  stream       16 bytes
@@ -173,9 +173,8 @@ impl ControlKind {
     /// Returns the valid ranges of the name length and the record count.
     fn limits(self) -> (RangeInclusive<usize>, RangeInclusive<u32>) {
         match self {
-            ControlKind::Advance | ControlKind::Rollback | ControlKind::Drop => {
-                (1..=MAX_CURSOR_NAME_BYTES, 0..=0)
-            }
+            ControlKind::Advance | ControlKind::Rollback => (1..=MAX_CURSOR_NAME_BYTES, 0..=u32::MAX),
+            ControlKind::Drop => (1..=MAX_CURSOR_NAME_BYTES, 0..=0),
             ControlKind::Purge | ControlKind::Delete | ControlKind::Freed => (0..=0, 0..=0),
             ControlKind::Produced => {
                 (PRODUCER_SEQUENCE_BYTES..=PRODUCER_SEQUENCE_BYTES, 1..=MAX_BATCH_RECORDS as u32)
@@ -188,9 +187,9 @@ impl ControlKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Control {
     /// Moves a cursor to `to`, unless it is already further ahead.
-    Advance { stream: StreamId, name: String, to: Point },
+    Advance { stream: StreamId, name: String, to: Point, generation: u32 },
     /// Moves a cursor to `to` unconditionally.
-    Rollback { stream: StreamId, name: String, to: Point },
+    Rollback { stream: StreamId, name: String, to: Point, generation: u32 },
     /// Removes a cursor.
     Drop { stream: StreamId, name: String },
     /// Purges the stream's records up to and including `upto`.
@@ -210,9 +209,11 @@ impl Control {
         let id;
         let no_name: &[u8] = &[];
         let (kind, stream, name, point, count) = match self {
-            Control::Advance { stream, name, to } => (ControlKind::Advance, *stream, name.as_bytes(), *to, 0),
-            Control::Rollback { stream, name, to } => {
-                (ControlKind::Rollback, *stream, name.as_bytes(), *to, 0)
+            Control::Advance { stream, name, to, generation } => {
+                (ControlKind::Advance, *stream, name.as_bytes(), *to, *generation)
+            }
+            Control::Rollback { stream, name, to, generation } => {
+                (ControlKind::Rollback, *stream, name.as_bytes(), *to, *generation)
             }
             Control::Drop { stream, name } => {
                 (ControlKind::Drop, *stream, name.as_bytes(), Point::default(), 0)
@@ -284,8 +285,10 @@ impl Control {
             Err(_) => Err(field_error(HEADER_BYTES, "a name in UTF-8")),
         };
         let control = match kind {
-            ControlKind::Advance => Control::Advance { stream, name: text()?, to: point },
-            ControlKind::Rollback => Control::Rollback { stream, name: text()?, to: point },
+            ControlKind::Advance => Control::Advance { stream, name: text()?, to: point, generation: count },
+            ControlKind::Rollback => {
+                Control::Rollback { stream, name: text()?, to: point, generation: count }
+            }
             ControlKind::Drop => Control::Drop { stream, name: text()? },
             ControlKind::Purge => Control::Purge { stream, upto: point },
             ControlKind::Delete => Control::Delete { stream, upto: point },
@@ -441,8 +444,8 @@ mod tests {
         let (stream, to) = (StreamId([7; 16]), Point { seq: 9, log_offset: 4 });
         let name = "índex".to_owned();
         vec![
-            Control::Advance { stream, name: name.clone(), to },
-            Control::Rollback { stream, name: "x".repeat(MAX_CURSOR_NAME_BYTES), to },
+            Control::Advance { stream, name: name.clone(), to, generation: 3 },
+            Control::Rollback { stream, name: "x".repeat(MAX_CURSOR_NAME_BYTES), to, generation: u32::MAX },
             Control::Drop { stream, name },
             Control::Purge { stream, upto: to },
             Control::Delete { stream, upto: Point::default() },

@@ -214,18 +214,19 @@ fn handle_read_error(subscription: &Subscription, task: &mut Task, error: Error)
 fn advance_cursor(state: &HubState, subscription: &Subscription, task: &mut Task) -> Result<(), Outcome> {
     let (Some(seq_id), Some(name)) = (task.pending_cursor, subscription.cursor()) else { return Ok(()) };
     let (feed, stream) = (&state.feed, subscription.stream);
-    let is_ahead = || matches!(feed.cursor(stream, name), Ok(Some(cursor)) if cursor.seq_id >= seq_id);
     let describe = |error| format!("failed to advance cursor {name:?}: {error}");
-    match feed.advance_cursor(stream, name, seq_id) {
-        Ok(_) => {}
-        Err(Error::CursorDirection { .. }) if is_ahead() => {}
+    match feed.store_position(stream, name, seq_id, task.generation) {
+        // Someone else may have advanced the cursor further.
+        Ok(()) | Err(Error::CursorDirection { .. }) => {}
         Err(Error::Closed) => return Err(Outcome::Terminated(Termination::Closed)),
         // The update may have been applied, but it is idempotent and so safe to retry.
         Err(error) if error.is_unavailable() => {
             return Err(Outcome::Unreachable(describe(error)));
         }
-        // The server has refused the update, for example because of a missing privilege.
-        Err(error @ Error::Backend { kind: ErrorKind::InvalidArgument, .. }) => {
+        // The update was refused for good, for example because of a rollback or a missing privilege.
+        Err(
+            error @ (Error::CursorReset { .. } | Error::Backend { kind: ErrorKind::InvalidArgument, .. }),
+        ) => {
             subscription.record_failed_attempt(describe(error));
             return Err(Outcome::Terminated(Termination::Stopped));
         }

@@ -6,12 +6,13 @@ use std::sync::Weak;
 
 use crate::error::Result;
 use crate::ids::{LogOffset, SeqId, StreamId};
-use crate::log::{CommitObserver, Cursor, Log, PurgePoint, Reader, Record};
+use crate::log::metadata::claims::CursorStore;
+use crate::log::{CommitObserver, CursorUpdate, Log, Reader, Record};
 
 /// A source of committed records and cursors.
 ///
 /// The hub may call the methods marked as non-blocking while it holds a lock.
-pub(crate) trait Feed: Send + Sync + fmt::Debug {
+pub(crate) trait Feed: CursorStore + Send + Sync + fmt::Debug {
     /// Returns the SeqId up to which the stream is readable and reflected in `newest`. Non-blocking.
     fn committed(&self, stream: StreamId) -> SeqId;
 
@@ -31,15 +32,13 @@ pub(crate) trait Feed: Send + Sync + fmt::Debug {
     /// Returns whether the stream is a fork, whose inherited records have older SeqIds. Non-blocking.
     fn is_fork(&self, stream: StreamId) -> bool;
 
-    fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>>;
-
     /// Fails with [`crate::Error::Purged`] if `seq_id` is before the stream's purge point.
     fn check_not_purged(&self, stream: StreamId, seq_id: SeqId) -> Result<()>;
 
-    fn cursor(&self, stream: StreamId, name: &str) -> Result<Option<Cursor>>;
-
-    /// Durably moves a cursor forward, creating it if necessary.
-    fn advance_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor>;
+    /// Durably moves a subscription's cursor forward, provided that it still has `generation`.
+    fn store_position(&self, stream: StreamId, name: &str, seq_id: SeqId, generation: u64) -> Result<()> {
+        self.update_cursor(stream, name, CursorUpdate::Advance(seq_id), generation).map(drop)
+    }
 
     /// Purges the records that every cursor has passed, unless that would free too little space.
     fn purge_consumed(&self, stream: StreamId) -> Result<()>;
@@ -113,20 +112,8 @@ impl Feed for Log {
         Log::is_fork(self, stream)
     }
 
-    fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
-        Ok(Log::purge_point(self, stream))
-    }
-
     fn check_not_purged(&self, stream: StreamId, seq_id: SeqId) -> Result<()> {
         Log::check_not_purged(self, stream, seq_id)
-    }
-
-    fn cursor(&self, stream: StreamId, name: &str) -> Result<Option<Cursor>> {
-        Ok(Log::cursor(self, stream, name))
-    }
-
-    fn advance_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        Log::advance_cursor(self, stream, name, seq_id)
     }
 
     fn purge_consumed(&self, stream: StreamId) -> Result<()> {

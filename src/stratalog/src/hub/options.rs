@@ -243,7 +243,8 @@ impl SubscribeOptions {
     /// Sets whether to advance the [start cursor](Start::Cursor) after each batch. Defaults to `false`.
     ///
     /// This lets a consumer resume after a restart, at the cost of one commit per batch. A failed cursor
-    /// update counts as a failed attempt, and is retried without redelivering the batch.
+    /// update counts as a failed attempt, and is retried without redelivering the batch. If the cursor is
+    /// rolled back or removed, the subscription stops at its next update instead of overwriting that change.
     #[must_use]
     pub fn advance_cursor(mut self, advance: bool) -> Self {
         self.advance_cursor = advance;

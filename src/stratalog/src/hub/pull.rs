@@ -14,6 +14,7 @@ use crate::error::Result;
 use crate::ids::{SeqId, StreamId};
 use crate::log::Record;
 use crate::log::deferred::wake;
+use crate::log::metadata::claims::Lease;
 use crate::sync::{Condvar, Instant, OrderedMutex};
 
 /// A consumer that fetches batches from a stream on demand, created by [`Hub::pull`](super::Hub::pull).
@@ -42,12 +43,13 @@ pub struct Pull {
     reader: BatchReader,
     cache: Arc<ReaderCache>,
     waker: Arc<PullWaker>,
+    _lease: Option<Lease>,
 }
 
 impl Pull {
     pub(super) fn new(state: &Arc<HubState>, stream: StreamId, options: &PullOptions) -> Result<Self> {
         options.limits.validate()?;
-        let (start, end) = (state.prepare_start(stream, &options.start, options.end)?, options.end);
+        let ((start, lease), end) = (state.prepare_start(stream, &options.start, options.end)?, options.end);
         let pull = Pull {
             state: Arc::clone(state),
             stream,
@@ -58,6 +60,7 @@ impl Pull {
             reader: BatchReader::new(stream, start, end),
             cache: Arc::default(),
             waker: Arc::new(PullWaker::new(state.next_key())),
+            _lease: lease,
         };
         state.dispatcher.add_pull(stream, &pull.waker);
         Ok(pull)

@@ -13,6 +13,7 @@ use super::{Feed, lock_order, threads};
 use crate::error::{Error, Result};
 use crate::ids::{SeqId, StreamId};
 use crate::log::deferred::{drop_catching_panic, in_waker};
+use crate::log::metadata::claims::{ClaimedCursor, Lease};
 use crate::log::{Appended, CommitObserver};
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{Instant, OrderedRwLock};
@@ -87,20 +88,16 @@ impl HubState {
     /// Resolves the start position and creates its cursor if necessary.
     ///
     /// This must be the caller's last fallible step, because a leaked cursor would block purges.
-    pub(super) fn prepare_start(&self, stream: StreamId, start: &Start, end: Option<SeqId>) -> Result<SeqId> {
-        loop {
-            let after = self.resolve_start(stream, start, end)?;
-            let Start::Cursor(name) = start else { return Ok(after) };
-            if self.feed.cursor(stream, name)?.is_some() {
-                return Ok(after);
-            }
-            match self.feed.advance_cursor(stream, name, after) {
-                // Retry if another thread concurrently purged the stream, or created and advanced the cursor.
-                Err(Error::Purged { .. }) => {}
-                Err(_) if self.feed.cursor(stream, name)?.is_some() => {}
-                result => return result.map(|cursor| cursor.seq_id),
-            }
-        }
+    pub(super) fn prepare_start(
+        &self,
+        stream: StreamId,
+        start: &Start,
+        end: Option<SeqId>,
+    ) -> Result<(SeqId, Option<Lease>)> {
+        let after = self.resolve_start(stream, start, end)?;
+        let Start::Cursor(name) = start else { return Ok((after, None)) };
+        let (cursor, lease) = ClaimedCursor::new(self.feed.as_ref(), stream, name).open()?;
+        Ok((cursor.seq_id, Some(lease)))
     }
 
     pub(super) fn subscribe(
@@ -126,7 +123,7 @@ impl HubState {
         // Creating the cursor can run user code that closes the hub, which must not wait for this thread.
         let _scope = ScopeGuard::callback();
         match self.prepare_start(stream, &options.start, options.end) {
-            Ok(start) => self.activate(&subscription, start),
+            Ok((start, lease)) => self.activate(&subscription, start, lease),
             Err(error) => {
                 self.retire(&subscription, subscription.take_task(), Termination::Unsubscribed);
                 return Err(error);
@@ -146,8 +143,8 @@ impl HubState {
     }
 
     /// Starts delivery for a newly registered subscription.
-    fn activate(&self, subscription: &Arc<Subscription>, start: SeqId) {
-        subscription.set_start(start);
+    fn activate(&self, subscription: &Arc<Subscription>, start: SeqId, lease: Option<Lease>) {
+        subscription.set_start(start, lease);
         // Listen for commits before checking for a backlog, so that no commit is missed in between.
         self.dispatcher.add(subscription);
         let committed = self.feed.committed(subscription.stream);
@@ -316,7 +313,7 @@ fn check_start(feed: &dyn Feed, stream: StreamId, start: SeqId) -> Result<SeqId>
 /// Returns the cursor's position, or the purge point for a new cursor. Fails if retention has purged past the
 /// cursor.
 fn cursor_start(feed: &dyn Feed, stream: StreamId, name: &str) -> Result<SeqId> {
-    match feed.cursor(stream, name)? {
+    match feed.cursor_state(stream, name)?.cursor {
         Some(cursor) => feed.check_not_purged(stream, cursor.seq_id).map(|()| cursor.seq_id),
         None if feed.is_read_only() => Err(Error::CursorNotFound { stream, name: name.to_owned() }),
         None => Ok(feed.purge_point(stream)?.map_or(SeqId(0), |point| point.seq_id)),

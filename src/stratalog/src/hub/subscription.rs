@@ -10,6 +10,7 @@ use super::{Feed, lock_order};
 use crate::error::Result;
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Record;
+use crate::log::metadata::claims::Lease;
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::{Instant, OrderedMutex};
 
@@ -145,6 +146,10 @@ pub(super) struct Task {
     pub(super) retry_end: Option<SeqId>,
     /// A consumed position that has not been stored in the cursor yet.
     pub(super) pending_cursor: Option<SeqId>,
+    /// The generation that the cursor had when the subscription started.
+    pub(super) generation: u64,
+    /// Held if the user, rather than the subscription, advances the cursor.
+    lease: Option<Lease>,
     pub(super) dead_letter: Option<DeadLetterHook>,
     /// The limits of the next batch, which are reduced to isolate a rejected record.
     pub(super) limits: BatchLimits,
@@ -204,6 +209,8 @@ impl Subscription {
             reader,
             retry_end: None,
             pending_cursor: None,
+            generation: 0,
+            lease: None,
             dead_letter,
             limits: options.limits,
             linger: None,
@@ -252,8 +259,10 @@ impl Subscription {
     }
 
     /// Sets the initial position. Must be called by the subscribing thread before the first read.
-    pub(super) fn set_start(&self, start: SeqId) {
+    pub(super) fn set_start(&self, start: SeqId, lease: Option<Lease>) {
         if let Some(task) = self.task.lock().as_mut() {
+            task.generation = lease.as_deref().copied().unwrap_or_default();
+            task.lease = lease.filter(|_| self.cursor().is_none());
             task.reader = BatchReader::new(self.stream, start, self.options.end);
         }
         self.position.store(start.0, Ordering::SeqCst);

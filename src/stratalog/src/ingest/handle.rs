@@ -15,12 +15,13 @@ use super::{
     IngestStatus, LogRecord, OperationRecord, PendingSubmit, Producer, Result, SubmitOptions, condition,
 };
 use crate::backend::{
-    Backend, CachedFeed, CollectionStart, ConditionSupport, LocalBackend, ProducerState, ReadFrom,
-    StatusCache,
+    Backend, CachedFeed, CollectionStart, ConditionSupport, CursorState, CursorUpdate, LocalBackend,
+    ProducerState, ReadFrom, StatusCache,
 };
 use crate::hub::{Feed, Subscriptions};
 use crate::log::SnapshotReport;
 use crate::log::metadata::check_stream_name;
+use crate::log::metadata::claims::{ClaimedCursor, Claims};
 use crate::log::metadata::cursors::check_cursor_name;
 use crate::log::stats::CompactReport;
 use crate::sync::Mutex;
@@ -114,7 +115,7 @@ impl Ingest {
     /// # Errors
     /// Returns [`LogError::OutOfRange`] if an option is invalid.
     pub fn new(backend: Arc<dyn Backend>, cache: Arc<StatusCache>, options: ConsumerOptions) -> Result<Self> {
-        let feed = CachedFeed { backend: Arc::clone(&backend), cache };
+        let feed = CachedFeed { backend: Arc::clone(&backend), cache, claims: Arc::new(Claims::new()) };
         let subscriptions = Subscriptions::new(Arc::new(feed.clone()), &options.hub)?;
         Ok(Ingest(Arc::new(Inner {
             subscriptions,
@@ -430,17 +431,28 @@ impl Ingest {
         self.backend()?.seq_id_at(collection, log_offset)
     }
 
+    /// Returns the position from which a consumer must resume. A missing cursor is created at the purge point.
+    ///
+    /// Call this before reading with [`read_log`](Self::read_log), so that
+    /// [`advance_cursor`](Self::advance_cursor) detects any later rollback. Subscriptions and pull consumers
+    /// that [start from a cursor](crate::Start::Cursor) do so themselves.
+    pub fn open_cursor(&self, collection: StreamId, name: &str) -> Result<Cursor> {
+        Ok(self.claim_cursor(collection, name)?.open()?.0)
+    }
+
     /// Durably moves a cursor forward, creating it if necessary. Purges never pass a cursor.
     ///
     /// # Errors
     /// Returns [`LogError::NotCommitted`] if `seq_id` is after the newest SeqId, and
     /// [`LogError::CursorDirection`] if it is before the cursor.
+    ///
+    /// Returns [`LogError::CursorReset`] if the cursor was rolled back or removed since this handle
+    /// [opened](Self::open_cursor) or first advanced it. The handle's own rollback counts only if it has
+    /// opened the cursor, and its own removal only while a subscription or pull consumer is using the cursor.
+    /// To continue, end those consumers and open the cursor again.
     pub fn advance_cursor(&self, collection: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        let cursor = self.backend()?.advance_cursor(collection, name, seq_id)?;
-        if self.0.options.purge_on_advance {
-            // The advance itself succeeded, and the next one retries the purge.
-            let _ = self.feed().purge_consumed(collection);
-        }
+        let cursor = self.claim_cursor(collection, name)?.advance(seq_id)?;
+        self.purge_after_advance(collection);
         Ok(cursor)
     }
 
@@ -456,22 +468,62 @@ impl Ingest {
         name: &str,
         seq_id: SeqId,
     ) -> Result<Cursor> {
-        let (ingest, name) = (self.clone(), name.to_owned());
-        blocking::unblock(move || ingest.advance_cursor(collection, &name, seq_id)).await
+        use crate::log::metadata::claims::advance_async;
+
+        self.0.backend.check_open()?;
+        let cursor = match &self.0.source {
+            Source::Local(log) => advance_async(log.clone(), collection, name, seq_id).await,
+            Source::Remote(feed) => advance_async(feed.clone(), collection, name, seq_id).await,
+        }?;
+        if self.0.options.purge_on_advance {
+            let ingest = self.clone();
+            blocking::unblock(move || ingest.purge_after_advance(collection)).await;
+        }
+        Ok(cursor)
     }
 
     /// Durably moves a cursor back.
+    ///
+    /// A consumer that is already running fails with [`LogError::CursorReset`] at its next advance.
     ///
     /// # Errors
     /// Returns [`LogError::CursorNotFound`] if it does not exist, [`LogError::Purged`] if `seq_id` is before
     /// the purge point, and [`LogError::CursorDirection`] if `seq_id` is after the cursor.
     pub fn rollback_cursor(&self, collection: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        self.backend()?.rollback_cursor(collection, name, seq_id)
+        Ok(self.claim_cursor(collection, name)?.rollback(seq_id)?)
     }
 
     /// Removes a cursor and returns whether it existed.
     pub fn drop_cursor(&self, collection: StreamId, name: &str) -> Result<bool> {
-        self.backend()?.drop_cursor(collection, name)
+        Ok(self.claim_cursor(collection, name)?.remove()?)
+    }
+
+    /// Returns a cursor and its generation, for [`update_cursor`](Self::update_cursor).
+    pub fn cursor_state(&self, collection: StreamId, name: &str) -> Result<CursorState> {
+        self.backend()?.cursor_state(collection, name)
+    }
+
+    /// Durably changes a cursor, provided that it still has `generation`. Returns its new state, except that
+    /// a removal returns the removed cursor.
+    ///
+    /// The other cursor methods track generations for their handle. This one is for a server, which acts for
+    /// many consumers that each have their own.
+    ///
+    /// # Errors
+    /// Returns [`LogError::CursorReset`] if the generation differs, and otherwise the errors of
+    /// [`advance_cursor`](Self::advance_cursor) or [`rollback_cursor`](Self::rollback_cursor).
+    pub fn update_cursor(
+        &self,
+        collection: StreamId,
+        name: &str,
+        update: CursorUpdate,
+        generation: u64,
+    ) -> Result<CursorState> {
+        let state = self.backend()?.update_cursor(collection, name, update, generation)?;
+        if matches!(update, CursorUpdate::Advance(_)) {
+            self.purge_after_advance(collection);
+        }
+        Ok(state)
     }
 
     /// Returns the cursors of a collection.
@@ -658,7 +710,9 @@ impl Ingest {
             for status in self.0.subscriptions.statuses() {
                 self.0.subscriptions.unsubscribe(&status.id);
             }
-        })
+        })?;
+        self.feed().claims().release_all();
+        Ok(())
     }
 
     /// Ends all subscriptions, waits for batches in flight and closes the backend.
@@ -680,6 +734,18 @@ impl Ingest {
     fn backend(&self) -> Result<&dyn Backend> {
         self.0.backend.check_open()?;
         Ok(&*self.0.backend)
+    }
+
+    fn claim_cursor<'a>(&'a self, collection: StreamId, name: &'a str) -> Result<ClaimedCursor<'a>> {
+        self.0.backend.check_open()?;
+        Ok(ClaimedCursor::new(self.feed(), collection, name))
+    }
+
+    fn purge_after_advance(&self, collection: StreamId) {
+        if self.0.options.purge_on_advance {
+            // The advance itself succeeded, and the next one retries the purge.
+            let _ = self.feed().purge_consumed(collection);
+        }
     }
 
     fn feed(&self) -> &dyn Feed {
@@ -761,8 +827,9 @@ impl Producer for Ingest {
 
     fn delete_log(&self, collection: StreamId) -> Result<()> {
         self.backend()?.delete(collection)?;
-        // A local log emits its own event.
+        // A local log does this itself.
         if self.log().is_none() {
+            self.feed().claims().release(collection);
             event!(INFO, "deleted a collection", log = self.address(), id = collection);
         }
         Ok(())

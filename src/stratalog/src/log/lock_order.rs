@@ -10,7 +10,7 @@ use crate::sync::{Layer, Rank};
 pub(crate) const FOLLOWER: Rank = Rank::new(Layer::Log, 0, "follower");
 /// Protects the stream sizes tracked for retention. Followers do not use it.
 pub(crate) const RETENTION: Rank = Rank::new(Layer::Log, 0, "retention");
-/// Prevents a cursor from being dropped while it moves.
+/// Prevents a cursor from being rolled back or dropped while it advances.
 pub(crate) const CURSORS: Rank = Rank::new(Layer::Log, 0, "cursors");
 /// Serializes purges with the creation and rollback of cursors.
 pub(crate) const PURGE: Rank = Rank::new(Layer::Log, 1, "purge");
@@ -46,3 +46,5 @@ pub(crate) const BACKGROUND_ERROR: Rank = Rank::new(Layer::Log, 14, "background 
 pub(crate) const COMPACTION_SCHEDULE: Rank = Rank::new(Layer::Log, 15, "compaction schedule");
 /// Protects the queue of unsynced files.
 pub(crate) const UNSYNCED: Rank = Rank::new(Layer::Log, 16, "unsynced files");
+/// Protects a handle's claims on cursors.
+pub(crate) const CLAIMS: Rank = Rank::new(Layer::Log, 17, "claims");

@@ -37,13 +37,14 @@ use crate::error::{Error, Result};
 use crate::ids::{LogId, LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::inner::{LogInner, LogOwner};
 use crate::log::maintenance::{compaction, retention};
+use crate::log::metadata::claims::ClaimedCursor;
 use crate::log::metadata::{cursors, purge};
 use crate::log::read::start;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::write::{fork, gap};
 use crate::options::{CompactOptions, Options, Retention};
 
-pub use metadata::cursors::{Backlog, Cursor};
+pub use metadata::cursors::{Backlog, Cursor, CursorState, CursorUpdate};
 pub use metadata::purge::PurgePoint;
 pub use observers::CommitObserver;
 pub(crate) use observers::Observers;
@@ -656,6 +657,8 @@ impl Log {
     /// * [`Error::NotCommitted`] if `seq_id` is not committed.
     /// * [`Error::CursorDirection`] if the cursor is past `seq_id`. See
     ///   [`rollback_cursor`](Log::rollback_cursor).
+    /// * [`Error::CursorReset`] if the cursor was rolled back or removed after a subscription or pull
+    ///   consumer started from it. End that consumer, and start a new one from the cursor.
     /// * [`Error::Purged`] if `seq_id` is before the purge point.
     /// * [`Error::OutOfRange`] if the name is empty, or [`Error::Limit`] if it exceeds 255 bytes.
     /// * Any error of [`append`](Log::append).
@@ -675,7 +678,7 @@ impl Log {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn advance_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        cursors::advance_cursor(self, stream, name, seq_id)
+        self.claim_cursor(stream, name)?.advance(seq_id)
     }
 
     /// Like [`advance_cursor`](Log::advance_cursor), but waits for the commit on a thread pool instead of
@@ -688,15 +691,16 @@ impl Log {
     /// # Cancel safety
     ///
     /// If the future is dropped after its first poll, the cursor may still advance, now or shortly afterwards.
-    /// It never moves back, so it is safe to advance it again. Await the future before you roll back or drop
-    /// the cursor, because a late advance would undo that change.
+    /// That never undoes a later advance, rollback or removal.
     #[cfg(feature = "async")]
     pub async fn advance_cursor_async(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        let (log, name) = (self.clone(), name.to_owned());
-        blocking::unblock(move || log.advance_cursor(stream, &name, seq_id)).await
+        self.check_process()?;
+        metadata::claims::advance_async(self.clone(), stream, name, seq_id).await
     }
 
     /// Moves a cursor back, so that its consumer receives the records after `seq_id` again.
+    ///
+    /// A consumer that is already running fails with [`Error::CursorReset`] when it next advances the cursor.
     ///
     /// # Errors
     ///
@@ -705,7 +709,7 @@ impl Log {
     /// * [`Error::Purged`] if `seq_id` is before the purge point.
     /// * Any error of [`append`](Log::append).
     pub fn rollback_cursor(&self, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-        cursors::rollback_cursor(self, stream, name, seq_id)
+        self.claim_cursor(stream, name)?.rollback(seq_id)
     }
 
     /// Removes a cursor, so that it no longer blocks purges. Returns whether the cursor existed.
@@ -714,7 +718,12 @@ impl Log {
     ///
     /// Returns the same errors as [`append`](Log::append).
     pub fn drop_cursor(&self, stream: StreamId, name: &str) -> Result<bool> {
-        cursors::drop_cursor(self, stream, name)
+        self.claim_cursor(stream, name)?.remove()
+    }
+
+    fn claim_cursor<'a>(&'a self, stream: StreamId, name: &'a str) -> Result<ClaimedCursor<'a>> {
+        self.inner().appender.check_running()?;
+        Ok(ClaimedCursor::new(self, stream, name))
     }
 
     /// Returns the cursor `name` of `stream`, if it exists.

@@ -1,7 +1,8 @@
 //! Durable cursors and backlogs.
 
+use stratalog::backend::CursorUpdate;
 use stratalog::ingest::{Consumer as _, Error};
-use stratalog::{Cursor, Error as LogError, LogOffset, SeqId, Start, SubscribeOptions};
+use stratalog::{Cursor, Error as LogError, LogOffset, PullOptions, SeqId, Start, SubscribeOptions};
 
 use super::support::*;
 use super::{Backend, TestResult};
@@ -230,5 +231,129 @@ pub(super) fn backlogs_are_filtered_by_size(ingest: &Client) -> TestResult {
         let actual: Vec<_> = actual.into_iter().map(|backlog| (backlog.stream, backlog.records)).collect();
         assert_eq!(actual, expected, "min_records = {min_records}");
     }
+    Ok(())
+}
+
+/// Changes to cursor "c" of collection 1, which is at SeqId 4, each with the position that it leaves.
+type Reset = (fn(&Client) -> Result<(), Error>, Option<SeqId>);
+const RESETS: [Reset; 5] = [
+    (|ingest| ingest.rollback_cursor(collection(1), "c", SeqId(1)).map(drop), Some(SeqId(1))),
+    (|ingest| ingest.rollback_cursor(collection(1), "c", SeqId(4)).map(drop), Some(SeqId(4))),
+    (|ingest| ingest.drop_cursor(collection(1), "c").map(drop), None),
+    (
+        |ingest| {
+            ingest.drop_cursor(collection(1), "c")?;
+            ingest.open_cursor(collection(1), "c").map(drop)
+        },
+        Some(SeqId(0)),
+    ),
+    (|ingest| ingest.delete_log(collection(1)), None),
+];
+
+/// Puts cursor "c" at SeqId 4, wherever it was.
+fn prepare_reset(ingest: &Client) -> Result<(), Error> {
+    ingest.drop_cursor(collection(1), "c")?;
+    ingest.advance_cursor(collection(1), "c", SeqId(4)).map(drop)
+}
+
+/// Asserts that no update under one of `generations` changes cursor "c".
+fn assert_outdated(ingest: &Client, generations: &[u64], expected: Option<SeqId>) -> TestResult {
+    for &generation in generations {
+        for update in [CursorUpdate::Advance(SeqId(5)), CursorUpdate::Rollback(SeqId(0)), CursorUpdate::Drop]
+        {
+            assert_err!(
+                ingest.update_cursor(collection(1), "c", update, generation),
+                Error::Log(LogError::CursorReset { .. })
+            );
+        }
+    }
+    assert_eq!(cursor_seq_id(ingest, 1, "c")?, expected);
+    Ok(())
+}
+
+pub(super) fn late_cursor_updates_are_rejected(backend: &mut dyn Backend) -> TestResult {
+    let mut ingest = Client::new(backend);
+    ingest.submit(1, 0..5)?;
+    let state = |ingest: &Client| ingest.cursor_state(collection(1), "c");
+    // Even the removal of a missing cursor must stop a creation that is still in flight.
+    let mut generations = vec![state(&ingest)?.generation];
+    assert!(!ingest.drop_cursor(collection(1), "c")?);
+    assert_outdated(&ingest, &generations, None)?;
+    for (reset, expected) in RESETS {
+        prepare_reset(&ingest)?;
+        generations.push(state(&ingest)?.generation);
+        reset(&ingest)?;
+        assert_outdated(&ingest, &generations, expected)?;
+        let before = state(&ingest)?;
+        ingest = Client::restart(backend)?.unwrap_or(ingest);
+        assert_outdated(&ingest, &generations, expected)?;
+        assert!(expected.is_none() || state(&ingest)? == before);
+    }
+    Ok(())
+}
+
+pub(super) fn other_changes_keep_a_cursors_generation(ingest: &Client) -> TestResult {
+    let generation = ingest.cursor_state(collection(1), "c")?.generation;
+    ingest.advance_cursor(collection(1), "c", SeqId(0))?;
+    ingest.advance_cursor(collection(1), "other", SeqId(0))?;
+    ingest.rollback_cursor(collection(1), "other", SeqId(0))?;
+    ingest.drop_cursor(collection(1), "other")?;
+    ingest.continue_log(collection(1), LogOffset(50))?;
+    let last = ingest.submit(1, 0..2)?[1];
+    let state = ingest.update_cursor(collection(1), "c", CursorUpdate::Advance(last), generation)?;
+    assert_eq!(state.generation, generation);
+    Ok(())
+}
+
+pub(super) fn subscription_does_not_overwrite_a_reset(ingest: &Client) -> TestResult {
+    ingest.submit(1, 0..4)?;
+    for (reset, expected) in RESETS {
+        prepare_reset(ingest)?;
+        ingest.submit(1, 0..1)?;
+        let (client, (tx, rx)) = (ingest.clone(), std::sync::mpsc::channel());
+        let options = SubscribeOptions::new().start(Start::cursor("c")).advance_cursor(true);
+        // The change happens between a delivery and the advance that follows it.
+        let subscriber = ingest.subscriber_with(1, options, move |_| Ok(tx.send(reset(&client))?))?;
+        ingest.wait_until_stopped(&subscriber.id)?;
+        rx.recv()??;
+        let error = ingest.subscription(&subscriber.id)?.and_then(|status| status.last_error);
+        assert!(error.as_ref().is_some_and(|error| error.contains("rolled back or removed")), "{error:?}");
+        assert_eq!(cursor_seq_id(ingest, 1, "c")?, expected);
+        ingest.unsubscribe(&subscriber.id)?;
+    }
+    Ok(())
+}
+
+pub(super) fn pull_consumer_does_not_overwrite_a_reset(ingest: &Client) -> TestResult {
+    ingest.submit(1, 0..5)?;
+    let start = || ingest.pull(collection(1), PullOptions::new().start(Start::cursor("c")));
+    for (reset, expected) in RESETS {
+        prepare_reset(ingest)?;
+        let mut pull = start()?;
+        pull.next_batch(None)?;
+        reset(ingest)?;
+        let advance = || ingest.advance_cursor(collection(1), "c", SeqId(5));
+        assert_err!(advance(), Error::Log(LogError::CursorReset { .. }));
+        assert_eq!(cursor_seq_id(ingest, 1, "c")?, expected);
+        // The handle cannot tell two consumers apart, so the old one must end first.
+        let _new = start()?;
+        assert_err!(advance(), Error::Log(LogError::CursorReset { .. }));
+        drop(pull);
+        ingest.advance_cursor(collection(1), "c", ingest.newest(1)?)?;
+    }
+    Ok(())
+}
+
+pub(super) fn opened_cursor_must_be_reopened_after_a_rollback(ingest: &Client) -> TestResult {
+    ingest.submit(1, 0..5)?;
+    assert_eq!(ingest.open_cursor(collection(1), "c")?.seq_id, SeqId(0));
+    ingest.advance_cursor(collection(1), "c", SeqId(4))?;
+    ingest.rollback_cursor(collection(1), "c", SeqId(1))?;
+    assert_err!(
+        ingest.advance_cursor(collection(1), "c", SeqId(5)),
+        Error::Log(LogError::CursorReset { .. })
+    );
+    assert_eq!(ingest.open_cursor(collection(1), "c")?.seq_id, SeqId(1));
+    ingest.advance_cursor(collection(1), "c", SeqId(2))?;
     Ok(())
 }

@@ -278,6 +278,11 @@ cases! { $
         auto_advance_requires_cursor_start
         subscription_advances_cursor
         cursor_stops_before_failed_records
+        late_cursor_updates_are_rejected [restarts]
+        other_changes_keep_a_cursors_generation
+        subscription_does_not_overwrite_a_reset
+        pull_consumer_does_not_overwrite_a_reset
+        opened_cursor_must_be_reopened_after_a_rollback
         cursors_survive_restart [restarts]
         consumer_resumes_from_cursor_after_restart [restarts]
         backlog_counts_records_after_cursor

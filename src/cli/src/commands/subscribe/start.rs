@@ -34,12 +34,23 @@ pub(super) fn persist_cursor(
     cursor: &Cursor,
     last: Option<&LastRecord>,
 ) -> stratalog::Result<()> {
-    let target = last.map_or(cursor.seq_id, |last| last.seq_id.max(cursor.seq_id));
-    match log.advance_cursor(cursor.stream, &cursor.name, target).map_err(Error::from) {
-        // Retention has passed the cursor. The reader reports or skips the gap.
-        Err(Error::Purged { .. }) => Ok(()),
-        result => result.map(drop),
+    let Cursor { stream, name, .. } = cursor;
+    let opened = log.open_cursor(*stream, name)?;
+    if opened.seq_id < cursor.seq_id {
+        return Err(Error::CursorReset { stream: *stream, cursor: name.clone() });
     }
+    let Some(last) = last.filter(|last| last.seq_id > opened.seq_id) else { return Ok(()) };
+    match log.advance_cursor(*stream, name, last.seq_id).map_err(Error::from) {
+        Ok(_) => output::note(format_args!(
+            "moved cursor {name:?} from SeqId {} to {}, where the output ends; to deliver those records \
+             again, roll it back and use a new --output file",
+            opened.seq_id, last.seq_id
+        )),
+        // Retention has passed the cursor. The reader reports or skips the gap.
+        Err(Error::Purged { .. }) => {}
+        Err(error) => return Err(error),
+    }
+    Ok(())
 }
 
 /// Returns the latest of the positions given by the cursor, the output file, `--from` and `--since`.

@@ -12,7 +12,7 @@ use crate::segment::{InheritedRange, LiveRanges};
 /// The result of applying all committed control records.
 #[derive(Debug, Default)]
 pub(crate) struct ControlState {
-    cursors: BTreeMap<StreamId, BTreeMap<String, Point>>,
+    cursors: BTreeMap<StreamId, BTreeMap<String, StoredCursor>>,
     cursor_count: usize,
     purged: HashMap<StreamId, Point>,
     /// An upper bound on the SeqIds of all purge points.
@@ -22,21 +22,29 @@ pub(crate) struct ControlState {
     forks: Forks,
 }
 
+#[derive(Debug, Clone, Copy)]
+struct StoredCursor {
+    point: Point,
+    generation: u32,
+}
+
 impl ControlState {
     pub(crate) fn apply(&mut self, control: &Control) {
         match control {
-            Control::Advance { stream, name, to } => {
+            Control::Advance { stream, name, to, generation } => {
+                let new = StoredCursor { point: *to, generation: *generation };
                 let cursor = self.cursors.get_mut(stream).and_then(|cursors| cursors.get_mut(name));
                 if let Some(cursor) = cursor {
-                    *cursor = (*cursor).max(*to);
+                    *cursor = StoredCursor { point: cursor.point.max(*to), ..new };
                 } else {
                     // Do not clamp to the purge point, since a later purge may have overrun this cursor.
-                    self.cursors.entry(*stream).or_default().insert(name.clone(), *to);
+                    self.cursors.entry(*stream).or_default().insert(name.clone(), new);
                     self.cursor_count += 1;
                 }
             }
-            Control::Rollback { stream, name, to } => {
-                let previous = self.cursors.entry(*stream).or_default().insert(name.clone(), *to);
+            Control::Rollback { stream, name, to, generation } => {
+                let new = StoredCursor { point: *to, generation: *generation };
+                let previous = self.cursors.entry(*stream).or_default().insert(name.clone(), new);
                 self.cursor_count += usize::from(previous.is_none());
             }
             Control::Drop { stream, name } => {
@@ -93,22 +101,26 @@ impl ControlState {
         self.forks.clamp_points(&clamp);
         self.purged.iter_mut().for_each(|(stream, point)| *point = clamp(stream, *point));
         for (stream, cursors) in &mut self.cursors {
-            cursors.values_mut().for_each(|point| *point = clamp(stream, *point));
+            cursors.values_mut().for_each(|cursor| cursor.point = clamp(stream, cursor.point));
         }
     }
 
     pub(crate) fn cursor(&self, stream: &StreamId, name: &str) -> Option<Point> {
-        self.cursors.get(stream)?.get(name).copied()
+        Some(self.cursors.get(stream)?.get(name)?.point)
+    }
+
+    pub(crate) fn cursor_generation(&self, stream: &StreamId, name: &str) -> Option<u32> {
+        Some(self.cursors.get(stream)?.get(name)?.generation)
     }
 
     pub(crate) fn stream_cursors(&self, stream: &StreamId) -> impl Iterator<Item = (&str, Point)> {
-        self.cursors.get(stream).into_iter().flatten().map(|(name, point)| (name.as_str(), *point))
+        self.cursors.get(stream).into_iter().flatten().map(|(name, cursor)| (name.as_str(), cursor.point))
     }
 
     /// Returns all cursors, sorted by stream and name.
     pub(crate) fn cursors(&self) -> impl Iterator<Item = (StreamId, &str, Point)> {
         self.cursors.iter().flat_map(|(stream, cursors)| {
-            cursors.iter().map(|(name, point)| (*stream, name.as_str(), *point))
+            cursors.iter().map(|(name, cursor)| (*stream, name.as_str(), cursor.point))
         })
     }
 
@@ -229,8 +241,10 @@ impl ControlState {
     /// Encodes the state as a sequence of control records that recreates it.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        for (stream, name, to) in self.cursors() {
-            Control::Advance { stream, name: name.to_owned(), to }.encode_into(&mut bytes);
+        for (&stream, cursors) in &self.cursors {
+            for (name, &StoredCursor { point: to, generation }) in cursors {
+                Control::Advance { stream, name: name.clone(), to, generation }.encode_into(&mut bytes);
+            }
         }
         let mut purged: Vec<_> = self.purge_points().collect();
         purged.sort_unstable();
@@ -394,7 +408,7 @@ mod tests {
     }
 
     fn advance(name: &str, seq: u64) -> Control {
-        Control::Advance { stream: STREAM, name: name.into(), to: point(seq) }
+        Control::Advance { stream: STREAM, name: name.into(), to: point(seq), generation: 0 }
     }
 
     fn state_from(controls: &[Control]) -> ControlState {
@@ -415,7 +429,7 @@ mod tests {
         let name = || "a".to_owned();
         let controls = [
             advance("a", 9),
-            Control::Rollback { stream: STREAM, name: name(), to: point(3) },
+            Control::Rollback { stream: STREAM, name: name(), to: point(3), generation: 1 },
             advance("b", 4),
             Control::Purge { stream: STREAM, upto: point(3) },
             Control::Drop { stream: STREAM, name: name() },

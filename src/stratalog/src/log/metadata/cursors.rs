@@ -10,9 +10,11 @@ use crate::log::Log;
 use crate::log::inner::LogInner;
 use crate::log::maintenance::reclaim;
 use crate::log::metadata::Metadata;
-use crate::log::metadata::purge::last_assigned_offset;
+use crate::log::metadata::claims::{Claims, CursorStore};
+use crate::log::metadata::purge::{PurgePoint, last_assigned_offset};
 use crate::log::read::reader::Reader;
 use crate::log::stats::all_cached_stream_stats;
+use crate::sync::atomic::{AtomicU32, Ordering};
 
 /// The maximum number of cursors in a log. All cursors are held in memory.
 pub(crate) const MAX_CURSORS: usize = 4 << 20;
@@ -46,64 +48,179 @@ impl Cursor {
     }
 }
 
-/// Implements [`Log::advance_cursor`].
-pub(crate) fn advance_cursor(log: &Log, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-    let inner = log.inner();
-    let metadata = &inner.metadata;
-    check_cursor_update(inner, name, seq_id)?;
-    let cursor_guard = metadata.lock_cursors_shared();
-    if let Some(current) = metadata.cursor(stream, name) {
-        move_forward(inner, stream, name, current, seq_id)?;
+/// A cursor, which may be missing, and its generation. See [`Ingest::update_cursor`].
+///
+/// [`Ingest::update_cursor`]: crate::ingest::Ingest::update_cursor
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CursorState {
+    /// The cursor, if it exists.
+    pub cursor: Option<Cursor>,
+    /// An opaque number that changes when the cursor is rolled back or removed, or its stream is deleted.
+    ///
+    /// Creating or advancing the cursor preserves it, as does a restart. While the cursor is missing, it may
+    /// also change for other reasons.
+    pub generation: u64,
+}
+
+/// A change to a cursor. See [`Ingest::update_cursor`](crate::ingest::Ingest::update_cursor).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CursorUpdate {
+    /// Moves the cursor forward, creating it if necessary.
+    Advance(SeqId),
+    /// Moves the cursor back and starts a new generation, even if it is already at that SeqId.
+    Rollback(SeqId),
+    /// Removes the cursor and starts a new generation, even if it does not exist.
+    Drop,
+}
+
+/// Assigns generations, and holds those of the cursors that do not exist.
+///
+/// A cursor's own generation is stored in its control records. Missing cursors need no tombstones, because
+/// their generation may change at any time, provided that it never returns to an earlier value. They share a
+/// fixed number of slots, which change on every removal and whenever the log is reopened after a write.
+///
+/// Generations change only under the exclusive cursor lock.
+#[derive(Debug)]
+pub(crate) struct Generations {
+    latest: AtomicU32,
+    missing: Box<[AtomicU32]>,
+}
+
+impl Generations {
+    const SLOTS: usize = 251;
+
+    pub(crate) fn new(next_seq: u64) -> Self {
+        // Multiplying by 2^32 divided by the golden ratio puts the sessions of a log far apart.
+        let first = (next_seq.saturating_sub(1) as u32).wrapping_mul(0x9e37_79b9);
+        let missing = (0..Self::SLOTS).map(|_| AtomicU32::new(first)).collect();
+        Generations { latest: AtomicU32::new(first), missing }
+    }
+
+    /// Returns the generation with which a cursor of `stream` would be created now.
+    pub(crate) fn of_missing(&self, stream: StreamId) -> u32 {
+        self.slot(stream).load(Ordering::SeqCst)
+    }
+
+    /// Changes the generation of the stream's missing cursors. Must precede the removal of any cursor.
+    pub(crate) fn renew_missing(&self, stream: StreamId) {
+        self.slot(stream).store(self.next(), Ordering::SeqCst);
+    }
+
+    fn next(&self) -> u32 {
+        self.latest.fetch_add(1, Ordering::SeqCst).wrapping_add(1)
+    }
+
+    fn slot(&self, stream: StreamId) -> &AtomicU32 {
+        &self.missing[(u128::from_be_bytes(*stream.as_bytes()) % Self::SLOTS as u128) as usize]
+    }
+}
+
+impl CursorStore for Log {
+    fn claims(&self) -> &Claims {
+        &self.inner().metadata.claims
+    }
+
+    fn cursor_state(&self, stream: StreamId, name: &str) -> Result<CursorState> {
+        let (point, generation) = read_cursor(&self.inner().metadata, stream, name);
+        let cursor = point.map(|point| Cursor::from_point(stream, name, point));
+        Ok(CursorState { cursor, generation: generation.into() })
+    }
+
+    fn update_cursor(
+        &self,
+        stream: StreamId,
+        name: &str,
+        update: CursorUpdate,
+        generation: u64,
+    ) -> Result<CursorState> {
+        let inner = self.inner();
+        let (point, generation) = match update {
+            CursorUpdate::Advance(seq_id) => advance(inner, stream, name, seq_id, generation),
+            CursorUpdate::Rollback(seq_id) => rollback(inner, stream, name, seq_id, generation),
+            CursorUpdate::Drop => remove(inner, stream, name, generation),
+        }?;
+        reclaim::reclaim_control_segments(inner);
+        let cursor = point.map(|point| Cursor::from_point(stream, name, point));
+        Ok(CursorState { cursor, generation: generation.into() })
+    }
+
+    fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>> {
+        Ok(Log::purge_point(self, stream))
+    }
+}
+
+/// A cursor's position, if it exists, and its generation.
+type Stored = (Option<Point>, u32);
+
+fn read_cursor(metadata: &Metadata, stream: StreamId, name: &str) -> Stored {
+    let state = metadata.read();
+    let generation = state.cursor_generation(&stream, name);
+    (state.cursor(&stream, name), generation.unwrap_or_else(|| metadata.generations.of_missing(stream)))
+}
+
+/// Reads a cursor, which must have the `expected` generation. The caller must hold the cursor lock.
+fn check_generation(metadata: &Metadata, stream: StreamId, name: &str, expected: u64) -> Result<Stored> {
+    let (point, generation) = read_cursor(metadata, stream, name);
+    if u64::from(generation) == expected {
+        Ok((point, generation))
     } else {
-        // A concurrent purge must not miss the new cursor. Check again after taking the lock.
-        let _purge_guard = metadata.lock_purges();
-        match metadata.cursor(stream, name) {
-            Some(current) => move_forward(inner, stream, name, current, seq_id)?,
-            None => create_cursor(inner, stream, name, seq_id)?,
+        Err(Error::cursor_reset(stream, name))
+    }
+}
+
+fn advance(log: &Arc<LogInner>, stream: StreamId, name: &str, to: SeqId, expected: u64) -> Result<Stored> {
+    let metadata = &log.metadata;
+    check_cursor_update(log, name, to)?;
+    let _cursor_guard = metadata.lock_cursors_shared();
+    let (current, generation) = check_generation(metadata, stream, name, expected)?;
+    // A concurrent purge must not miss a new cursor. Read it again after taking the lock.
+    let _purge_guard = current.is_none().then(|| metadata.lock_purges());
+    match metadata.cursor(stream, name) {
+        Some(current) if to.0 < current.seq => {
+            return Err(Error::cursor_direction(stream, name, SeqId(current.seq), to));
         }
+        Some(current) if to.0 == current.seq => return Ok((Some(current), generation)),
+        Some(_) => {}
+        None => check_cursor_count(metadata)?,
     }
-    drop(cursor_guard);
-    reclaim::reclaim_control_segments(inner);
-    log.cursor(stream, name).ok_or_else(|| Error::CursorNotFound { stream, name: name.to_owned() })
+    // Retention may have purged past the cursor.
+    metadata.check_not_purged(stream, to)?;
+    let to = Point { seq: to.0, log_offset: log_offset_at(log, stream, to)? };
+    log.appender.commit_control(log, Control::Advance { stream, name: name.to_owned(), to, generation })?;
+    Ok(read_cursor(metadata, stream, name))
 }
 
-/// Implements [`Log::rollback_cursor`].
-pub(crate) fn rollback_cursor(log: &Log, stream: StreamId, name: &str, seq_id: SeqId) -> Result<Cursor> {
-    let inner = log.inner();
-    let metadata = &inner.metadata;
-    check_cursor_update(inner, name, seq_id)?;
-    let guard = (metadata.lock_cursors_shared(), metadata.lock_purges());
-    let not_found = || Error::CursorNotFound { stream, name: name.to_owned() };
-    let current = metadata.cursor(stream, name).ok_or_else(not_found)?;
-    if seq_id.0 > current.seq {
-        return Err(Error::cursor_direction(stream, name, SeqId(current.seq), seq_id));
-    }
-    metadata.check_not_purged(stream, seq_id)?;
-    if seq_id.0 < current.seq {
-        let to = Point { seq: seq_id.0, log_offset: log_offset_at(inner, stream, seq_id)? };
-        let rollback = Control::Rollback { stream, name: name.to_owned(), to };
-        inner.appender.commit_control(inner, rollback)?;
-        inner.appender.lock().sequencer.streams.mark_dirty(&stream);
-    }
-    let cursor = log.cursor(stream, name).ok_or_else(not_found);
-    drop(guard);
-    reclaim::reclaim_control_segments(inner);
-    cursor
+fn rollback(log: &Arc<LogInner>, stream: StreamId, name: &str, to: SeqId, expected: u64) -> Result<Stored> {
+    let metadata = &log.metadata;
+    check_cursor_update(log, name, to)?;
+    let _guards = (metadata.lock_cursors_exclusive(), metadata.lock_purges());
+    let (current, _) = check_generation(metadata, stream, name, expected)?;
+    let current = current.ok_or_else(|| Error::CursorNotFound { stream, name: name.to_owned() })?;
+    let to = if to.0 > current.seq {
+        return Err(Error::cursor_direction(stream, name, SeqId(current.seq), to));
+    } else if to.0 == current.seq {
+        current
+    } else {
+        metadata.check_not_purged(stream, to)?;
+        Point { seq: to.0, log_offset: log_offset_at(log, stream, to)? }
+    };
+    let generation = metadata.generations.next();
+    log.appender.commit_control(log, Control::Rollback { stream, name: name.to_owned(), to, generation })?;
+    log.appender.lock().sequencer.streams.mark_dirty(&stream);
+    Ok((Some(to), generation))
 }
 
-/// Implements [`Log::drop_cursor`].
-pub(crate) fn drop_cursor(log: &Log, stream: StreamId, name: &str) -> Result<bool> {
-    let inner = log.inner();
-    inner.appender.check_running()?;
-    let guard = inner.metadata.lock_cursors_exclusive();
-    let existed = inner.metadata.cursor(stream, name).is_some();
-    if existed {
-        inner.appender.commit_control(inner, Control::Drop { stream, name: name.to_owned() })?;
-        inner.appender.lock().sequencer.streams.mark_dirty(&stream);
+fn remove(log: &LogInner, stream: StreamId, name: &str, expected: u64) -> Result<Stored> {
+    let metadata = &log.metadata;
+    log.appender.check_running()?;
+    let _guard = metadata.lock_cursors_exclusive();
+    let (current, _) = check_generation(metadata, stream, name, expected)?;
+    metadata.generations.renew_missing(stream);
+    if current.is_some() {
+        log.appender.commit_control(log, Control::Drop { stream, name: name.to_owned() })?;
+        log.appender.lock().sequencer.streams.mark_dirty(&stream);
     }
-    drop(guard);
-    reclaim::reclaim_control_segments(inner);
-    Ok(existed)
+    Ok((current, metadata.generations.of_missing(stream)))
 }
 
 pub(crate) fn check_cursor_name(name: &str) -> Result<()> {
@@ -123,32 +240,8 @@ fn check_cursor_update(log: &LogInner, name: &str, seq_id: SeqId) -> Result<()> 
     Ok(())
 }
 
-fn move_forward(log: &Arc<LogInner>, stream: StreamId, name: &str, current: Point, to: SeqId) -> Result<()> {
-    if to.0 < current.seq {
-        return Err(Error::cursor_direction(stream, name, SeqId(current.seq), to));
-    }
-    if to.0 == current.seq {
-        return Ok(());
-    }
-    // Retention may have purged past the cursor.
-    log.metadata.check_not_purged(stream, to)?;
-    write_advance(log, stream, name, to)
-}
-
-fn create_cursor(log: &Arc<LogInner>, stream: StreamId, name: &str, to: SeqId) -> Result<()> {
-    log.metadata.check_not_purged(stream, to)?;
-    check_cursor_count(&log.metadata)?;
-    write_advance(log, stream, name, to)
-}
-
 pub(crate) fn check_cursor_count(metadata: &Metadata) -> Result<()> {
     Resource::Cursors.check(metadata.read().cursor_count() + 1, MAX_CURSORS)
-}
-
-fn write_advance(log: &Arc<LogInner>, stream: StreamId, name: &str, seq_id: SeqId) -> Result<()> {
-    let to = Point { seq: seq_id.0, log_offset: log_offset_at(log, stream, seq_id)? };
-    let advance = Control::Advance { stream, name: name.to_owned(), to };
-    log.appender.commit_control(log, advance).map(drop)
 }
 
 /// Returns the log offset of the stream's last record at or before a committed SeqId, or 0 if there is none.

@@ -1,5 +1,6 @@
 //! Log metadata: streams, producers, cursors, purge points and forks.
 
+pub(crate) mod claims;
 pub(crate) mod control_state;
 pub(crate) mod cursors;
 pub(crate) mod producers;
@@ -13,8 +14,9 @@ use crate::format::checkpoint::{StreamState, StreamTable};
 use crate::format::control::{Control, MAX_CURSOR_NAME_BYTES, Point};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::deferred::{self, DeferMutexGuard};
+use crate::log::metadata::claims::Claims;
 use crate::log::metadata::control_state::{ControlState, StreamPart};
-use crate::log::metadata::cursors::{BacklogIndex, check_cursor_count};
+use crate::log::metadata::cursors::{BacklogIndex, Generations, check_cursor_count};
 use crate::log::{Log, lock_order};
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{OrderedMutex, OrderedRwLock};
@@ -35,20 +37,25 @@ pub(crate) struct Metadata {
     purge_epoch: AtomicU64,
     /// Held while purging and while creating or rolling back a cursor, so that a purge never misses a cursor.
     purge_lock: OrderedMutex<()>,
-    /// Shared while moving a cursor and exclusive while dropping one, so that a move cannot recreate a
-    /// dropped cursor.
+    /// Shared while advancing a cursor and exclusive while changing a generation, so that the check of a
+    /// generation holds until the update has committed.
     cursor_lock: OrderedRwLock<()>,
+    pub(crate) generations: Generations,
+    pub(crate) claims: Claims,
     hints: OrderedRwLock<StreamHints>,
     backlog_index: OrderedMutex<BacklogIndex>,
 }
 
 impl Metadata {
-    pub(crate) fn new(control: ControlState, hints: StreamHints) -> Self {
+    /// `next_seq` is the SeqId of the first record that will be written.
+    pub(crate) fn new(control: ControlState, hints: StreamHints, next_seq: u64) -> Self {
         Metadata {
             purge_epoch: AtomicU64::new(u64::from(control.any_purged())),
             control: OrderedRwLock::new(lock_order::CONTROL_STATE, control),
             purge_lock: OrderedMutex::new(lock_order::PURGE, ()),
             cursor_lock: OrderedRwLock::new(lock_order::CURSORS, ()),
+            generations: Generations::new(next_seq),
+            claims: Claims::new(),
             hints: OrderedRwLock::new(lock_order::HINTS, hints),
             backlog_index: OrderedMutex::new(lock_order::BACKLOG_INDEX, BacklogIndex::default()),
         }
@@ -91,7 +98,7 @@ impl Metadata {
         deferred::lock(&self.purge_lock)
     }
 
-    /// Prevents cursors from being dropped. Must be acquired before [`lock_purges`](Self::lock_purges).
+    /// Prevents generations from changing. Must be acquired before [`lock_purges`](Self::lock_purges).
     pub(crate) fn lock_cursors_shared(&self) -> impl Deref<Target = ()> {
         deferred::defer_while(self.cursor_lock.read())
     }
@@ -187,7 +194,12 @@ pub(crate) fn name_stream(log: &Log, name: &str) -> Result<StreamId> {
         return Ok(stream);
     }
     check_cursor_count(metadata)?;
-    let control = Control::Advance { stream: StreamId::NAMES, name: name.to_owned(), to: Point::default() };
+    let control = Control::Advance {
+        stream: StreamId::NAMES,
+        name: name.to_owned(),
+        to: Point::default(),
+        generation: 0,
+    };
     metadata.write().apply(&control);
     inner.checkpoint_trigger.request();
     inner.maintenance.notify();

@@ -73,6 +73,7 @@ pub(crate) fn delete_stream(log: &Log, stream: StreamId) -> Result<()> {
     let guard = (inner.metadata.lock_cursors_exclusive(), inner.metadata.lock_purges());
     let has_records = last_assigned_offset(inner, stream) > inner.metadata.purge_point(stream).log_offset;
     let has_cursors = inner.metadata.read().slowest_cursor(&stream).is_some();
+    inner.metadata.generations.renew_missing(stream);
     if has_records || has_cursors {
         // `upto` is filled in under the write lock, so that it covers concurrent appends.
         let delete = Control::Delete { stream, upto: Point::default() };
@@ -80,6 +81,7 @@ pub(crate) fn delete_stream(log: &Log, stream: StreamId) -> Result<()> {
         event!(INFO, "deleted a stream", log = inner.storage().name(), id = stream);
     }
     drop(guard);
+    inner.metadata.claims.release(stream);
     reclaim::reclaim_space(inner)
 }
 

@@ -167,9 +167,9 @@ fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     let mut capacity = CapacityPlan::new(initial_bytes, options.segment_bytes);
     let allowed_bytes = reserve.fit_segment(initial_bytes, &segments).unwrap_or(initial_bytes);
     capacity.record_allocation(allowed_bytes, initial_bytes);
-    let metadata =
-        Metadata::new(control, StreamHints { table: streams.table().clone(), next_seq: start.next_seq });
+    let hints = StreamHints { table: streams.table().clone(), next_seq: start.next_seq };
     let write_state = WriteState::new(new_sequencer(&replay, streams, producers), capacity, Some(lock));
+    let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
     let inner = Arc::new(LogInner {
         reserve,
         origin,
@@ -229,7 +229,7 @@ fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     let capacity = CapacityPlan::new(options.segment_bytes, options.segment_bytes);
     let mut write_state = WriteState::new(sequencer, capacity, None);
     write_state.stopped = Some(Error::ReadOnly);
-    let metadata = Metadata::new(control, hints);
+    let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
     let mut inner = new_inner(options, context, &replay, metadata, segments, write_state, report);
     inner.follower = Some(OrderedMutex::new(lock_order::FOLLOWER, start));
     inner.refresh(ScanMode::Follow)?;

@@ -68,10 +68,11 @@ fn fork_records(log: &Log, source: StreamId, target: StreamId, start: Point) -> 
     let parts = parts.iter().map(|part| Fork { stream, source: part.stream, upto: part.upto });
     let purge_point = state.purge_point(&source).unwrap_or_default();
     let purge = (start.log_offset > 0).then_some(Control::Purge { stream, upto: start });
+    let generation = metadata.generations.of_missing(target);
     let cursors = state.stream_cursors(&source).map(|(name, position)| {
         // An overrun cursor keeps its position, so that its consumer still learns that it lost records.
         let to = if position < purge_point { position } else { position.max(start) };
-        Control::Advance { stream, name: name.to_owned(), to }
+        Control::Advance { stream, name: name.to_owned(), to, generation }
     });
     Ok(parts.map(Control::Fork).chain(purge).chain(cursors).collect())
 }

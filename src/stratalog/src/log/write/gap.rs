@@ -158,10 +158,15 @@ fn gap_records(log: &LogInner, state: &WriteGuard<'_>, gap: &Gap) -> Vec<Control
     let mut controls = vec![Control::Freed { first: state.sequencer.next_seq, end: gap.end }];
     let metadata = log.metadata.read();
     let point_before = |next: u64| Point { seq: gap.end - 1, log_offset: next - 1 };
+    let advance = |stream, name: &str, to| {
+        let generation = metadata.cursor_generation(&stream, name);
+        let generation = generation.unwrap_or_else(|| log.metadata.generations.of_missing(stream));
+        Control::Advance { stream, name: name.to_owned(), to, generation }
+    };
     for &(stream, next) in &gap.starts {
         let to = point_before(next);
         let cursors = metadata.stream_cursors(&stream);
-        controls.extend(cursors.map(|(name, _)| Control::Advance { stream, name: name.to_owned(), to }));
+        controls.extend(cursors.map(|(name, _)| advance(stream, name, to)));
         controls.push(Control::Purge { stream, upto: to });
     }
     for (stream, name) in &gap.new_cursors {
@@ -170,7 +175,7 @@ fn gap_records(log: &LogInner, state: &WriteGuard<'_>, gap: &Gap) -> Vec<Control
             Some((_, next)) => point_before(*next),
             None => metadata.purge_point(stream).unwrap_or_default(),
         };
-        controls.push(Control::Advance { stream: *stream, name: name.clone(), to });
+        controls.push(advance(*stream, name, to));
     }
     controls
 }

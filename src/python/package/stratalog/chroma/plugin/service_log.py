@@ -15,7 +15,7 @@ from chromadb.types import OperationRecord, SeqId
 from overrides import override
 
 from ... import _native
-from ...errors import ConflictError, InvalidArgumentError, PurgedError, RetryError
+from ...errors import ConflictError, InvalidArgumentError, RetryError
 from .directory import connect_store
 from .shared import SharedLog
 from .strata_log import StrataLog
@@ -107,10 +107,5 @@ class ServiceLog(StrataLog):
         """Create the segments' cursor when a collection is first used."""
         if collection in self._collections:
             return
-        store = self._store()
-        if all(name != _SEGMENTS_CURSOR for name, _, _ in store.cursors(collection)):
-            try:
-                store.advance_cursor(collection, _SEGMENTS_CURSOR, 0)
-            except PurgedError as error:
-                store.advance_cursor(collection, _SEGMENTS_CURSOR, error.seq_id)
+        self._store().open_cursor(collection, _SEGMENTS_CURSOR)
         self._collections.add(collection)

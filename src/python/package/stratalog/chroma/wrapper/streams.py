@@ -14,6 +14,7 @@ from ..._native import LogRecord, Records, check_path
 from ...errors import (
     BatchSizeError,
     CursorDirectionError,
+    CursorResetError,
     Error,
     InvalidArgumentError,
     LimitError,
@@ -124,14 +125,13 @@ class Stream:
         return next((cursor.seq_id for cursor in self.log.cursors(self.name) if cursor.name == name), None)
 
     def advance(self, cursor: str, seq_id: int) -> None:
-        """Move a cursor to ``seq_id``, unless another client has moved it further."""
-        with suppress(CursorDirectionError, PurgedError):
+        """Move a cursor to ``seq_id``, unless another client has moved it further, back or away."""
+        with suppress(CursorDirectionError, CursorResetError, PurgedError):
             self.log.advance_cursor(self.name, cursor, seq_id)
 
     def protect(self) -> None:
         """Keep retention and manual purges from removing the stream's records."""
-        if self.cursor("keep") is None:
-            self.advance("keep", self.positions().purged)
+        self.log.open_cursor(self.name, "keep")
 
     def purge(self, seq_id: int) -> None:
         """Purge through ``seq_id``, or as far as the cursors of other consumers allow."""

@@ -1,0 +1,123 @@
+//! Schema versions, schema names and database privileges.
+
+use std::time::Duration;
+
+use stratalog::ingest::Producer;
+use stratalog::{LogOffset, Retention, SeqId};
+
+use crate::support::{
+    collection, connect_with_deadline, direct_address as address, open, options, record, schema, sql,
+};
+
+/// Returns the contents of the tables.
+fn contents(schema: &str) -> String {
+    let tables = ["collections", "batches", "cursors", "requests"];
+    sql(
+        &address(),
+        &(tables.map(|table| format!("select t::text from {schema}.{table} t")).join(" union ")
+            + " order by 1"),
+    )
+}
+
+#[test]
+fn open_handle_stops_writing_when_the_version_rises() {
+    let (schema, id) = (schema(), collection(1));
+    let ingest = options(&schema).connect(&address()).unwrap();
+    ingest.submit_embeddings(id, &[record("a"), record("b")]).unwrap();
+    ingest.advance_cursor(id, "reader", SeqId(1)).unwrap();
+    let monitor = connect_with_deadline(&schema, &crate::support::address(), Duration::from_secs(5));
+    let before = contents(&schema);
+    sql(&address(), &format!("update {schema}.shard set version = 99"));
+    let results = [
+        ingest.submit_embedding(id, &record("c")).map(drop),
+        ingest.advance_cursor(id, "reader", SeqId(2)).map(drop),
+        ingest.rollback_cursor(id, "reader", SeqId(0)).map(drop),
+        ingest.drop_cursor(id, "reader").map(drop),
+        ingest.purge_log(id).map(drop),
+        ingest.fork_log(id, collection(2), LogOffset(1)).map(drop),
+        ingest.continue_log(collection(3), LogOffset(9)),
+        ingest.name_collection("name").map(drop),
+        ingest.delete_log(id),
+        ingest.reset(),
+    ];
+    for result in results {
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains("schema version 99"), "{error}");
+    }
+    monitor.check_ready().unwrap_err();
+    assert_eq!(contents(&schema), before);
+}
+
+/// Creates a role without privileges and returns its name and address.
+fn create_role() -> (String, String) {
+    let role = schema();
+    sql(&address(), &format!("create role {role} login"));
+    let url = address().replace("postgres@", &format!("{role}@"));
+    (role, url)
+}
+
+#[test]
+fn schema_owner_can_create_a_log() {
+    let (role, url) = create_role();
+    let error = options(&role).connect(&url).unwrap_err().to_string();
+    assert!(error.contains("permission denied") && error.contains("owner"), "{error}");
+    sql(&address(), &format!("create schema {role} authorization {role}"));
+    options(&role).connect(&url).unwrap().submit_embedding(collection(1), &record("a")).unwrap();
+}
+
+#[test]
+fn table_privileges_suffice() {
+    let ((role, url), schema) = (create_role(), schema());
+    let owner = open(&schema);
+    owner.submit_embeddings(collection(1), &["a", "b", "c", "d"].map(record)).unwrap();
+    owner.advance_cursor(collection(1), "reader", SeqId(2)).unwrap();
+    owner.purge_upto(collection(1), SeqId(1)).unwrap();
+    let connect = || options(&schema).connect(&url);
+    assert!(connect().unwrap_err().to_string().contains("grant usage"));
+    let grants = format!(
+        "grant usage on schema {schema} to {role};
+        grant select, insert, update, delete on all tables in schema {schema} to {role}"
+    );
+    sql(&address(), &grants);
+    let ingest = connect().unwrap();
+    let id = ingest.name_collection("copy").unwrap();
+    ingest.fork_log(collection(1), id, LogOffset(2)).unwrap();
+    let seq_id = ingest.submit_embedding(id, &record("e")).unwrap();
+    ingest.advance_cursor(id, "reader", seq_id).unwrap();
+    assert_eq!(ingest.apply_retention(&Retention::new().max_log_bytes(1), None).unwrap(), 4);
+    ingest.status().unwrap();
+    ingest.reset().unwrap();
+    ingest.reclaim().unwrap();
+}
+
+#[test]
+fn schema_names_are_validated() {
+    for name in ["", &"x".repeat(64), &"é".repeat(32), "a\0b", "pg_temp", "$user", "information_schema"] {
+        let error = options(name).connect(&address()).unwrap_err().to_string();
+        assert!(error.contains("invalid schema name"), "{name}: {error}");
+    }
+    open(&format!("{:x<63}", schema()));
+}
+
+#[test]
+fn missing_log_is_an_error_without_create() {
+    let schema = schema();
+    let connect = || options(&schema).create(false).connect(&address());
+    assert!(connect().unwrap_err().to_string().contains("no log in schema"));
+    assert_eq!(sql(&address(), &format!("select to_regnamespace('{schema}')")), "");
+    open(&schema);
+    connect().unwrap();
+}
+
+#[test]
+fn log_of_another_version_is_refused() {
+    let schema = schema();
+    open(&schema).submit_embedding(collection(1), &record("a")).unwrap();
+    let before = contents(&schema);
+    for (version, expected) in [(1, "schema version 1"), (99, "found 99")] {
+        sql(&address(), &format!("update {schema}.shard set version = {version}"));
+        let error = options(&schema).connect(&address()).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+    assert_eq!(contents(&schema), before);
+}

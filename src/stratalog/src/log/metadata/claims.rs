@@ -1,0 +1,308 @@
+//! Keeps a consumer from overwriting the rollback or removal of its cursor.
+//!
+//! Storage accepts a cursor update only if it names the cursor's current *generation*, which changes with
+//! every rollback and removal. The plain calls, such as `advance_cursor`, take no generation, so each handle
+//! remembers the one under which it last opened or advanced a cursor. That is its *claim* on the cursor.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use super::cursors::{Cursor, CursorState, CursorUpdate, check_cursor_name};
+use super::purge::PurgePoint;
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{SeqId, StreamId};
+use crate::log::lock_order;
+use crate::sync::OrderedMutex;
+
+/// How often an update starts over because other cursors changed the generation that it had just read.
+const MAX_ATTEMPTS: usize = 100;
+
+/// A handle to storage that can update cursors conditionally.
+pub(crate) trait CursorStore {
+    fn claims(&self) -> &Claims;
+
+    fn cursor_state(&self, stream: StreamId, name: &str) -> Result<CursorState>;
+
+    /// Applies `update`, or fails with [`Error::CursorReset`] if the cursor has a different generation.
+    fn update_cursor(
+        &self,
+        stream: StreamId,
+        name: &str,
+        update: CursorUpdate,
+        generation: u64,
+    ) -> Result<CursorState>;
+
+    fn purge_point(&self, stream: StreamId) -> Result<Option<PurgePoint>>;
+}
+
+/// The generation under which a consumer started. While it is alive, its handle cannot advance the cursor
+/// under any other generation, because the handle cannot tell which of its consumers is calling.
+pub(crate) type Lease = Arc<u64>;
+
+/// One cursor as seen through one handle.
+pub(crate) struct ClaimedCursor<'a> {
+    store: &'a dyn CursorStore,
+    stream: StreamId,
+    name: &'a str,
+}
+
+/// The condition of one advance.
+#[derive(Clone, Copy)]
+pub(crate) struct Condition {
+    generation: u64,
+    /// Whether the cursor is known to have existed under this generation.
+    exists: bool,
+    /// Whether the claim was made for this advance.
+    is_new: bool,
+}
+
+impl<'a> ClaimedCursor<'a> {
+    pub(crate) fn new(store: &'a dyn CursorStore, stream: StreamId, name: &'a str) -> Self {
+        ClaimedCursor { store, stream, name }
+    }
+
+    /// Claims the cursor as it is now, creating it at the purge point if necessary.
+    pub(crate) fn open(&self) -> Result<(Cursor, Lease)> {
+        let Self { store, stream, name } = *self;
+        check_cursor_name(name)?;
+        self.settle()?;
+        for _ in 0..MAX_ATTEMPTS {
+            let CursorState { cursor, generation } = store.cursor_state(stream, name)?;
+            let cursor = match cursor {
+                Some(cursor) => cursor,
+                None => {
+                    let start = store.purge_point(stream)?.map_or(SeqId(0), |point| point.seq_id);
+                    match store.update_cursor(stream, name, CursorUpdate::Advance(start), generation) {
+                        // Someone else has purged the stream or changed the cursor in the meantime.
+                        Err(
+                            Error::Purged { .. } | Error::CursorDirection { .. } | Error::CursorReset { .. },
+                        ) => continue,
+                        result => self.existing(result?)?,
+                    }
+                }
+            };
+            let lease = Lease::new(generation);
+            self.edit(|slot| {
+                let claim = slot.get_or_insert_default();
+                (claim.generation, claim.exists, claim.is_opened) = (Some(generation), true, true);
+                claim.leases.push(Arc::downgrade(&lease));
+            });
+            return Ok((cursor, lease));
+        }
+        Err(self.reset_error())
+    }
+
+    pub(crate) fn advance(&self, seq_id: SeqId) -> Result<Cursor> {
+        for _ in 0..MAX_ATTEMPTS {
+            if let Some(cursor) = self.try_advance(seq_id, self.condition()?)? {
+                return Ok(cursor);
+            }
+        }
+        Err(self.reset_error())
+    }
+
+    /// Returns the condition for an advance, and claims the cursor if this handle has not done so yet.
+    fn condition(&self) -> Result<Condition> {
+        check_cursor_name(self.name)?;
+        self.settle()?;
+        let claimed = self.edit(|slot| {
+            let claim = slot.as_ref()?;
+            let generation = claim.generation?;
+            let has_stale_consumer = claim.leases.iter().filter_map(Weak::upgrade).any(|g| *g != generation);
+            Some((Condition { generation, exists: claim.exists, is_new: false }, has_stale_consumer))
+        });
+        match claimed {
+            Some((_, true)) => return Err(self.reset_error()),
+            Some((condition, false)) => return Ok(condition),
+            None => {}
+        }
+        let CursorState { cursor, generation } = self.store.cursor_state(self.stream, self.name)?;
+        let exists = cursor.is_some();
+        self.edit(|slot| {
+            let claim = slot.get_or_insert_default();
+            if claim.generation.is_none() {
+                (claim.generation, claim.exists) = (Some(generation), exists);
+            }
+        });
+        Ok(Condition { generation, exists, is_new: true })
+    }
+
+    /// Advances the cursor under `condition`. Returns `None` if the caller must start over.
+    fn try_advance(&self, seq_id: SeqId, condition: Condition) -> Result<Option<Cursor>> {
+        let Self { store, stream, name } = *self;
+        let Condition { generation, exists, is_new } = condition;
+        let error = match store.update_cursor(stream, name, CursorUpdate::Advance(seq_id), generation) {
+            Ok(state) => {
+                self.edit(|slot| {
+                    slot.iter_mut().for_each(|claim| claim.exists |= claim.generation == Some(generation));
+                });
+                return self.existing(state).map(Some);
+            }
+            Err(error) => error,
+        };
+        // Missing cursors share their generation, so the removal of a different one also changes it.
+        let is_spurious = !exists
+            && matches!(error, Error::CursorReset { .. })
+            && store.cursor_state(stream, name)?.cursor.is_none();
+        if is_spurious || is_new && !may_have_applied(&error) {
+            self.edit(|slot| {
+                slot.take_if(|claim| claim.generation == Some(generation) && claim.is_idle());
+            });
+        }
+        if is_spurious { Ok(None) } else { Err(error) }
+    }
+
+    pub(crate) fn rollback(&self, seq_id: SeqId) -> Result<Cursor> {
+        check_cursor_name(self.name)?;
+        self.existing(self.reset(|_| CursorUpdate::Rollback(seq_id))?)
+    }
+
+    /// Removes the cursor and returns whether it existed.
+    pub(crate) fn remove(&self) -> Result<bool> {
+        Ok(self.reset(|_| CursorUpdate::Drop)?.cursor.is_some())
+    }
+
+    /// Starts a new generation with the update that `choose` returns for the cursor's current state.
+    fn reset(&self, choose: impl Fn(&CursorState) -> CursorUpdate) -> Result<CursorState> {
+        let Self { store, stream, name } = *self;
+        for _ in 0..MAX_ATTEMPTS {
+            let old = store.cursor_state(stream, name)?;
+            let update = choose(&old);
+            let new = match store.update_cursor(stream, name, update, old.generation) {
+                Ok(new) => new,
+                Err(Error::CursorReset { .. }) => continue,
+                Err(error) => {
+                    if may_have_applied(&error) {
+                        self.edit(|slot| slot.get_or_insert_default().is_unsettled = true);
+                    }
+                    return Err(error);
+                }
+            };
+            self.edit(|slot| {
+                let Some(claim) = slot else { return };
+                claim.is_unsettled = false;
+                // The caller knows of its own change, but a consumer that has read the position does not.
+                if claim.is_idle() && (update == CursorUpdate::Drop || !claim.is_opened) {
+                    let is_kept = update != CursorUpdate::Drop && claim.generation == Some(old.generation);
+                    claim.generation = Some(new.generation);
+                    slot.take_if(|_| !is_kept);
+                }
+            });
+            return Ok(new);
+        }
+        Err(self.reset_error())
+    }
+
+    /// Starts a new generation if a rollback or removal has an unknown outcome, so that it cannot take effect
+    /// after the handle's next call.
+    fn settle(&self) -> Result<()> {
+        if !self.edit(|slot| slot.as_ref().is_some_and(|claim| claim.is_unsettled)) {
+            return Ok(());
+        }
+        let stay = |state: &CursorState| {
+            state.cursor.as_ref().map_or(CursorUpdate::Drop, |cursor| CursorUpdate::Rollback(cursor.seq_id))
+        };
+        self.reset(stay).map(drop)
+    }
+
+    /// Gives `edit` exclusive access to the handle's claim on this cursor.
+    fn edit<T>(&self, edit: impl FnOnce(&mut Option<Claim>) -> T) -> T {
+        let mut streams = self.store.claims().0.lock();
+        let claims = streams.entry(self.stream).or_default();
+        let (name, mut slot) = claims.remove_entry(self.name).unzip();
+        if let Some(claim) = &mut slot {
+            claim.leases.retain(|lease| lease.strong_count() > 0);
+        }
+        let result = edit(&mut slot);
+        if let Some(claim) = slot {
+            claims.insert(name.unwrap_or_else(|| self.name.to_owned()), claim);
+        } else if claims.is_empty() {
+            streams.remove(&self.stream);
+        }
+        result
+    }
+
+    fn existing(&self, state: CursorState) -> Result<Cursor> {
+        state.cursor.ok_or_else(|| Error::CursorNotFound { stream: self.stream, name: self.name.to_owned() })
+    }
+
+    fn reset_error(&self) -> Error {
+        Error::cursor_reset(self.stream, self.name)
+    }
+}
+
+/// Advances a cursor on a thread pool.
+///
+/// The update starts only once its condition is fixed, so that it cannot undo a rollback or removal that
+/// follows the cancellation of the future.
+#[cfg(feature = "async")]
+pub(crate) async fn advance_async<S: CursorStore + Clone + Send + 'static>(
+    store: S,
+    stream: StreamId,
+    name: &str,
+    seq_id: SeqId,
+) -> Result<Cursor> {
+    for _ in 0..MAX_ATTEMPTS {
+        let (first, second) = ((store.clone(), name.to_owned()), (store.clone(), name.to_owned()));
+        let condition = move || ClaimedCursor::new(&first.0, stream, &first.1).condition();
+        let condition = blocking::unblock(condition).await?;
+        let advance = move || ClaimedCursor::new(&second.0, stream, &second.1).try_advance(seq_id, condition);
+        if let Some(cursor) = blocking::unblock(advance).await? {
+            return Ok(cursor);
+        }
+    }
+    Err(Error::cursor_reset(stream, name))
+}
+
+/// Returns whether a remote backend may have applied, or may yet apply, the update that failed with `error`.
+fn may_have_applied(error: &Error) -> bool {
+    error.is_unavailable() && error.kind() != ErrorKind::Retry
+}
+
+/// The claims of one handle, by stream and cursor name.
+#[derive(Debug)]
+pub(crate) struct Claims(OrderedMutex<HashMap<StreamId, HashMap<String, Claim>>>);
+
+impl Claims {
+    pub(crate) fn new() -> Self {
+        Claims(OrderedMutex::new(lock_order::CLAIMS, HashMap::new()))
+    }
+
+    /// Gives up the claims on a deleted stream, except those of running consumers.
+    pub(crate) fn release(&self, stream: StreamId) {
+        let mut streams = self.0.lock();
+        if streams.get_mut(&stream).is_some_and(|claims| !retain_busy(claims)) {
+            streams.remove(&stream);
+        }
+    }
+
+    /// Like [`release`](Self::release), for every stream.
+    pub(crate) fn release_all(&self) {
+        self.0.lock().retain(|_, claims| retain_busy(claims));
+    }
+}
+
+/// Removes the idle claims and returns whether any remain.
+fn retain_busy(claims: &mut HashMap<String, Claim>) -> bool {
+    claims.retain(|_, claim| !claim.is_idle());
+    !claims.is_empty()
+}
+
+#[derive(Debug, Default)]
+struct Claim {
+    /// `None` if the handle has neither opened nor advanced the cursor.
+    generation: Option<u64>,
+    /// Whether the cursor is known to have existed under `generation`.
+    exists: bool,
+    /// Whether a consumer has started from the cursor's position.
+    is_opened: bool,
+    /// Whether a rollback or removal by this handle may still be in flight.
+    is_unsettled: bool,
+    leases: Vec<Weak<u64>>,
+}
+
+impl Claim {
+    fn is_idle(&self) -> bool {
+        !self.is_unsettled && self.leases.iter().all(|lease| lease.strong_count() == 0)
+    }
+}
