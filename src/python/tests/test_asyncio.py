@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import stratalog
 from stratalog import Ingest
+from stratalog.errors import OffsetConflictError
 
 from .conftest import service
 
@@ -166,5 +167,71 @@ def test_outage_does_not_block_the_loop(tmp_path: Path) -> None:
                 await asyncio.wait_for(call, 0.05)
         with service(tmp_path, address.removeprefix("http://")), ingest:
             assert (await anext(started)).ids == (await anext(new)).ids == ["b"]
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("durability", ["sync", "buffered"])
+@pytest.mark.parametrize("barrier", ["log.sync(); os._exit(0)", "log.close(); os._exit(0)", "pass"])
+def test_barrier_covers_queued_appends(barrier: str, durability: str, tmp_path: Path) -> None:
+    program = f"""if True:
+        import asyncio, os, stratalog
+        log = stratalog.Log.open(".", queue_bytes=1 << 16, durability={durability!r})
+        async def start():
+            tasks = [asyncio.create_task(log.append_async("events", bytes(1 << 14))) for _ in range(300)]
+            await asyncio.sleep(0)
+            {barrier}
+            return tasks
+        tasks = asyncio.new_event_loop().run_until_complete(start())
+    """
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True, timeout=60)
+    with stratalog.Log.open(tmp_path) as log:
+        assert sum(1 for _ in log.read("events")) == 300
+
+
+@pytest.mark.parametrize("barrier", ["sync", "close", "async with"])
+def test_barrier_fails_if_an_append_in_progress_fails(barrier: str, tmp_path: Path) -> None:
+    async def run(log: stratalog.Log) -> None:
+        tasks = [asyncio.create_task(log.append_async("events", bytes(1 << 14))) for _ in range(50)]
+        tasks.append(asyncio.create_task(log.append_async("events", b"late", next_offset=1)))
+        with pytest.raises(OffsetConflictError):
+            if barrier == "async with":
+                await log.__aexit__(None, None, None)
+            else:
+                await asyncio.sleep(0)
+                getattr(log, barrier)()
+        *written, failed = await asyncio.gather(*tasks, return_exceptions=True)
+        assert all(isinstance(seq_ids, range) for seq_ids in written)
+        assert isinstance(failed, OffsetConflictError)
+
+    with stratalog.Log.open(tmp_path, queue_bytes=1 << 16) as log:
+        asyncio.run(run(log))
+
+
+@pytest.mark.parametrize("asynchronous", [False, True])
+def test_leaving_a_block_finishes_its_submits(asynchronous: bool, ingest: Ingest) -> None:
+    async def run() -> list[range]:
+        submits = (ingest.submit_async("notes", [{"id": str(k)}]) for k in range(100))
+        if asynchronous:
+            async with ingest:
+                tasks = list(map(asyncio.create_task, submits))
+        else:
+            with ingest:
+                tasks = list(map(asyncio.create_task, submits))
+                await asyncio.sleep(0)
+        return await asyncio.gather(*tasks)
+
+    assert len({seq_ids[0] for seq_ids in asyncio.run(run())}) == 100
+
+
+def test_close_fails_if_a_submit_is_stalled(tmp_path: Path) -> None:
+    async def run() -> None:
+        with service(tmp_path) as address:
+            ingest = stratalog.connect(address, deadline=600)
+        task = asyncio.create_task(ingest.submit_async("notes", [{"id": "a"}]))
+        await asyncio.sleep(0)
+        with pytest.raises(stratalog.Error):
+            ingest.close(0.05)
+        task.cancel()
 
     asyncio.run(run())

@@ -9,9 +9,10 @@ from functools import partial
 from typing import Any
 
 from . import _native
+from ._appends import Append
 
 
-async def resolve(pending: _native.Pending) -> Any:
+async def resolve(pending: _native.Pending | Append) -> Any:
     """Await the result of ``pending``. After a cancellation, it can be awaited again."""
     ready = asyncio.Event()
     wake = partial(asyncio.get_running_loop().call_soon_threadsafe, ready.set)

@@ -9,14 +9,17 @@ import os
 import threading
 import weakref
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 
 from typing_extensions import Self, Unpack
 
 from . import _native
+from ._appends import IN_FLIGHT, Append, in_flight, settle
 from ._asyncio import resolve
-from .errors import ForkedError
+from ._callbacks import is_in_callback
+from .errors import ForkedError, RetryError
 
 logger = logging.getLogger("stratalog")
 
@@ -160,8 +163,17 @@ class BaseLog:
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        # The interpreter joins this thread at exit, so it must not wait for callbacks indefinitely.
-        await asyncio.to_thread(self.close, _EXIT_TIMEOUT)
+        appends = []
+        try:
+            if error is None:
+                await asyncio.sleep(0)  # Lets the tasks that the block has just created start their appends.
+                for append in (appends := in_flight(self._store)):
+                    with suppress(Exception):
+                        await resolve(append)
+        finally:
+            # The interpreter joins this thread at exit, so it must not wait for callbacks indefinitely.
+            await asyncio.to_thread(self.close, _EXIT_TIMEOUT)
+        settle(appends, 0)
 
     def __repr__(self) -> str:
         try:
@@ -175,6 +187,9 @@ class BaseLog:
 
         If a callback is still running after ``timeout`` seconds, or a signal interrupts the wait, its batch
         is left unacknowledged. A local log is synced and unlocked regardless.
+
+        If an asynchronous append that is still in progress fails, this raises its error. If one stalls for
+        ``timeout`` seconds, this raises ``RetryError``. The log is closed in either case.
         """
         try:
             _close(self._store, timeout)
@@ -187,8 +202,14 @@ class BaseLog:
         return self._store.committed()
 
     def sync(self) -> None:
-        """Make all committed records durable, regardless of the ``durability`` option."""
+        """Make all earlier appends durable, regardless of the ``durability`` option.
+
+        This includes asynchronous appends that are still in progress, and raises the error if one fails.
+        """
+        appends = in_flight(self._store)
         self._store.sync()
+        # Any append that has not ended is durable, and is only running its inline callbacks.
+        settle(appends, 0)
 
     def open_cursor(self, stream: StreamName, name: str) -> Cursor:
         """Return the position from which a consumer must resume, creating the cursor if necessary.
@@ -291,11 +312,8 @@ class BaseLog:
         self, stream: StreamName, batch: _native.Batch, producer: Producer | None, next_offset: int | None
     ) -> range:
         pending = self._store.submit(stream, batch, _native_producer(producer), next_offset)
-        try:
-            first, _, count = await resolve(pending)
-        except asyncio.CancelledError:
-            pending.cancel()
-            raise
+        with Append(self._store, pending) as append:
+            first, _, count = await resolve(append)
         return range(first, first + count)
 
 
@@ -323,9 +341,21 @@ def timeout_after(error: BaseException | None) -> float | None:
 
 
 def _close(store: _native.Store, timeout: float | None) -> None:
-    if not store.close(timeout):
-        logger.warning("stopped waiting for the callbacks and requests of a log after %g s", timeout)
-    _OPEN_STORES.pop(id(store), None)
+    appends = in_flight(store)
+    try:
+        # An append can be waiting for the callback that is closing the log.
+        with suppress(Exception):
+            settle(appends, _EXIT_TIMEOUT if is_in_callback() else timeout)
+    finally:
+        if not store.close(timeout):
+            logger.warning("stopped waiting for the callbacks and requests of a log after %g s", timeout)
+        _OPEN_STORES.pop(id(store), None)
+        for append in appends:
+            IN_FLIGHT.pop(append, None)
+    if not settle(appends, 0) and not is_in_callback():
+        raise RetryError(
+            "the log was closed while an append was stalled; it may or may not have been written"
+        )
 
 
 @atexit.register
@@ -350,6 +380,7 @@ def _after_fork() -> None:
     _native.set_main_thread(threading.get_ident())
     _OPEN_STORES.clear()
     _SUBSCRIPTIONS.clear()
+    IN_FLIGHT.clear()
 
 
 _native.set_main_thread(threading.main_thread().ident or 0)
