@@ -38,6 +38,11 @@ def persistent(path: Path) -> Any:
     return chromadb.PersistentClient(str(path), chromadb.Settings(allow_reset=True))
 
 
+@pytest.fixture(autouse=True)
+def patient_rebuild(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("stratalog.chroma.wrapper.original.SILENCE_SECONDS", TIMEOUT)
+
+
 @pytest.fixture
 def stock(tmp_path: Path) -> Iterator[Any]:
     with persistent(tmp_path / "chroma") as client:

@@ -1,7 +1,9 @@
 """Rebuilding a database from the log."""
 
 import os
+import tarfile
 from datetime import datetime
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -16,6 +18,7 @@ from stratalog.errors import ConflictError, InvalidArgumentError, RetryError
 
 from .conftest import persistent, rebuild, wrap
 from .test_client import WRITES
+from .test_differential import Lengths
 from .workload import contents
 
 
@@ -49,7 +52,7 @@ def test_rebuild_after_index_is_truncated(tmp_path, log, fresh, capsys):
 
 @pytest.mark.parametrize("had_history", [False, True])
 def test_damaged_collection_does_not_block_others(had_history, tmp_path, log, fresh, monkeypatch):
-    monkeypatch.setattr("stratalog.chroma.wrapper.applier.DAMAGE_GRACE_SECONDS", 0.1)
+    monkeypatch.setattr("stratalog.chroma.wrapper.triage.GRACE_SECONDS", 0)
     with persistent(tmp_path / "chroma") as stock, wrap(stock, log, history=had_history) as client:
         bad = client.create_collection("bad", configuration={"hnsw": {"sync_threshold": 2}})
         bad.add(list("abc"), np.eye(3))
@@ -68,6 +71,7 @@ def test_damaged_collection_does_not_block_others(had_history, tmp_path, log, fr
     else:
         with pytest.raises(IncompleteHistoryError, match="'bad'"):
             rebuild(fresh, log)
+        assert rebuild(fresh, log, allow_incomplete=True).collections == {"good": 1}
 
 
 @pytest.mark.parametrize("limit", [{"max_batch_bytes": 1 << 16}, {"max_batch_records": 2}])
@@ -79,18 +83,96 @@ def test_existing_records_exceed_one_log_batch(limit, stock, fresh):
     assert contents(fresh) == contents(stock)
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_configuration_is_restored(stock, server, log):
     stock.create_collection("legacy", metadata={"hnsw:space": "cosine", "hnsw:M": 20}).add("a", [3, 4])
     with wrap(stock, log, history=True) as client:
         client.create_collection("schema", schema=Schema().delete_index(StringInvertedIndexConfig(), "k"))
+        client.create_collection("defaults")
+        client.create_collection("default-schema", schema=Schema())
+        client.create_collection("no-function", embedding_function=None)
+        client.create_collection("own-function", embedding_function=Lengths())
+        client.create_collection("spann", configuration={"spann": {"space": "cosine"}}).add("a", [3, 4])
+        client.create_collection("ignored").modify(metadata={"hnsw:M": "many", "hnsw:search_ef": 5})
+        both = {"metadata": {"hnsw:space": "cosine"}, "configuration": {"hnsw": {"space": "l2"}}}
+        client.create_collection("both", **both).add("a", [3, 4])
         collection = client.create_collection("before", configuration={"hnsw": {"space": "ip"}})
         collection.modify("after", {"owner": "me"}, {"hnsw": {"ef_search": 7}})
+        collection.modify(configuration={"hnsw": {"batch_size": 9}})  # Only the schema shows this.
     rebuild(server.client, log)
     assert contents(server.client) == contents(stock)
     for original in stock.list_collections():
         models = original.get_model(), server.client.get_collection(original.name).get_model()
         for field in ("metadata", "configuration_json", "serialized_schema", "dimension"):
             assert models[0][field] == models[1][field]
+
+
+def distances(client):
+    found = {c.name: c.query([1, 0], include=["distances"]) for c in client.list_collections()}
+    return {
+        name: (result["ids"], np.round(result["distances"], 4).tolist()) for name, result in found.items()
+    }
+
+
+@pytest.fixture
+def legacy(tmp_path):
+    """Yield a database from Chroma 0.6.3, which ``data/chroma_0_6_3.py`` created."""
+    with tarfile.open(Path(__file__).parent / "data/chroma-0.6.3.tar.xz") as archive:
+        archive.extractall(tmp_path / "legacy", filter="data")
+    with persistent(tmp_path / "legacy") as client:
+        yield client
+
+
+@pytest.mark.parametrize("remote", [False, True])
+def test_legacy_collections_keep_their_behavior(remote, legacy, log, tmp_path, request):
+    target = request.getfixturevalue("server").client if remote else request.getfixturevalue("fresh")
+    with wrap(legacy, log, history=True) as client:
+        client.get_collection("empty-modified").add("a", [10, 0])
+        client.get_collection("saved").modify(metadata={"owner": "you"})
+        client.get_collection("inner").modify(configuration={"hnsw": {"ef_search": 7}})
+    rebuild(target, log)
+    for client in (legacy, target):
+        client.get_collection("empty").add("a", [10, 0])
+    found = distances(target)
+    assert found == distances(legacy)
+    nearest = {name: found[name][1][0][0] for name in found}
+    cosine = dict.fromkeys(["cosine", "modified", "saved", "empty", "empty-modified"], 0)
+    assert nearest == {"inner": -9, "plain": 0.8, **cosine}
+    inner = target.get_collection("inner")
+    assert inner.metadata == legacy.get_collection("inner").metadata
+    assert inner.configuration_json["hnsw"] == {
+        "space": "ip",
+        "ef_construction": 50,
+        "ef_search": 7,
+        "max_neighbors": 20,
+        "resize_factor": 1.5,
+        "sync_threshold": 3,
+    }
+    assert target.get_collection("saved").configuration_json["hnsw"]["sync_threshold"] == 3
+    wrap(target, log).close()
+    with persistent(tmp_path / "third") as third:
+        rebuild(third, log, allow_incomplete=True)  # The record in "empty" bypassed the log.
+        assert distances(third) == found | {"empty": ([[]], [[]])}
+
+
+def test_distance_function_is_known_without_close(legacy, fresh, tmp_path):
+    with stratalog.Ingest.ephemeral() as log, wrap(legacy, log, history=True) as client:
+        client.get_collection("empty-modified").add("a", [10, 0])
+        client.flush()
+        (tmp_path / "legacy").rename(tmp_path / "away")
+        rebuild(fresh, log)
+        (tmp_path / "away").rename(tmp_path / "legacy")
+    assert distances(fresh) == distances(legacy)
+
+
+def test_target_that_ignores_settings_is_refused(stock, fresh, log, monkeypatch):
+    with wrap(stock, log, history=True) as client:
+        client.create_collection("main", configuration={"hnsw": {"space": "cosine"}}).add("a", [1, 2])
+    create = fresh._server.create_collection
+    monkeypatch.setattr(fresh._server, "create_collection", lambda name, *_, **scope: create(name, **scope))
+    with pytest.raises(IncompleteHistoryError, match="'main' would be .*l2"):
+        rebuild(fresh, log)
+    assert not fresh.list_collections()
 
 
 def test_rebuild_until_seq_id_or_time(stock, ingest, tmp_path):

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import numpy as np
-from chromadb.errors import NotFoundError
+from chromadb.errors import ChromaError, NotFoundError
 
 from ..._native import LogRecord, Records
 from ...errors import ClosedError, ConflictError, Error, InvalidArgumentError, PermanentError, RetryError
@@ -24,10 +24,8 @@ from .dead_letters import DeadLetters
 from .options import Options
 from .progress import Progress
 from .streams import Streams, split_id
+from .triage import Triage
 
-COPY_PAGE = 500
-DAMAGE_GRACE_SECONDS = 10.0
-"""How long an unreadable index may hold up the writes to other collections."""
 EMBEDDED_PURGE_DELAY = 1.0
 SERVER_PURGE_DELAY = 300.0
 """In seconds. A client cannot sync a server's files, but Linux normally starts writeback within 35 s."""
@@ -57,7 +55,13 @@ class Applier:
         self._options = options
         self._restart_lock = threading.Lock()
         self._checked_at = time.monotonic()
-        self._damaged_since: dict[str, float] = {}
+        self._triage = Triage(database, lambda: list(map(binding.id, catalog.existing())))
+        self._resync_through = streams.writes.positions().newest if options.resync else 0
+        self._suspects: set[str] = set()
+        """The collections whose last request failed for an unknown reason."""
+        self._collection_failed = False
+        """Whether the latest ``PermanentError`` was due to the collection rather than the write."""
+        self._measured: set[str] = set()
         self._unconfirmed: Request | None = None
         """The request in flight. It stays set if this client lost the lock before the request finished."""
         self._checkpoint = None
@@ -67,6 +71,10 @@ class Applier:
                 self._checkpoint.recover(catalog.history and options.history is not False, options.resync)
                 database.sync()
                 progress.save(checkpoint_id=self._checkpoint.id)
+
+    def start(self) -> None:
+        if self._progress.refresh().location != self._database.location:
+            self._progress.set_location(self._database.location)
         self._subscription = self._subscribe()
 
     def wait_for(self, seq_id: int, timeout: float) -> None:
@@ -86,11 +94,17 @@ class Applier:
     def stop(self) -> None:
         self._subscription.unsubscribe()
 
-    def check_index(self, key: str) -> None:
+    def check_collection(self, key: str) -> None:
         """Raise Chroma's error if a write to the collection would only become a dead letter."""
-        if self._is_abandoned(key):
-            self._database.check_index(self._binding.id(key))
-            self._damaged_since.pop(key, None)
+        if self._triage.is_abandoned(id := self._binding.id(key)):
+            self._triage.check(id, "delete")
+
+    def measure(self, key: str) -> None:
+        """Record the collection's distance function, which Chroma can misreport."""
+        with suppress(ChromaError):  # The next insert tries again.
+            if space := self._database.measure_space(self._binding.id(key)):
+                self._catalog.set_space(key, space)
+                self._measured.add(key)
 
     def repair(self) -> None:
         """Undo the effect of a request that may have reached Chroma after another applier took over."""
@@ -102,20 +116,17 @@ class Applier:
             if (late := self._unconfirmed) and not self._replay_from(late):
                 message = "ConflictError: a paused applier may have repeated this write after later ones"
                 for record in late.records:
-                    self._dead_letters.add(record, message)
+                    self._dead_letters.add(record, message, in_history=True)
             self._unconfirmed = None
 
     def copy(self, key: str) -> None:
         """Start a collection's history with a copy of the records that Chroma has."""
-        collection, copies = self._database.collection(self._binding.id(key)), self._streams.copies
+        copies = self._streams.copies
         with self._locked():
             if self._catalog.entries[key].base is not None:
                 return
             after = last = copies.positions().newest
-            for offset in range(0, collection.count(), COPY_PAGE):
-                page: Any = collection.get(
-                    limit=COPY_PAGE, offset=offset, include=["embeddings", "metadatas", "documents", "uris"]
-                )
+            for page in self._database.pages(self._binding.id(key)):
                 records = [
                     OperationRecord(
                         id=f"{key}/{id}",
@@ -127,8 +138,9 @@ class Applier:
                     )
                     for index, id in enumerate(page["ids"])
                 ]
-                last = copies.append_in_parts(records)
+                last = copies.append_in_parts(records) if records else last
                 self._progress.save()  # Tells waiting clients that the lock's owner is making progress.
+            self.measure(key)
             base = Base(position=self._progress.state.position, after=after, last=last)
             self._catalog.update(key, lambda entry: entry._replace(base=base))
 
@@ -165,12 +177,6 @@ class Applier:
             return False
         return exact
 
-    def _is_abandoned(self, key: str) -> bool:
-        """Return whether the collection's index is damaged and retrying would hold up other collections."""
-        if (since := self._damaged_since.get(key)) is None:
-            return False
-        return time.monotonic() - since >= DAMAGE_GRACE_SECONDS and len(self._catalog.existing()) > 1
-
     def _subscribe(self) -> Subscription:
         writes = self._streams.writes
         if writes.positions().purged > (position := self._progress.refresh().position):
@@ -203,9 +209,9 @@ class Applier:
             return True
 
     @contextmanager
-    def _locked(self) -> Iterator[None]:
+    def _locked(self, sending: int = 0) -> Iterator[None]:
         self._binding.check()
-        with self._progress.lock(self._options.timeout):
+        with self._progress.lock(self._options.timeout, sending):
             self._binding.check()
             self._catalog.refresh()
             yield
@@ -229,52 +235,73 @@ class Applier:
     def _apply(self, records: Records) -> None:
         if self._progress.refresh().position >= records[-1].seq_id:
             return
-        with self._locked():
+        with self._locked(sending=records[-1].seq_id):
             position = self._progress.state.position
             pending = (record for record in records if record.seq_id > position)
             for step in steps(pending, self._database.max_batch_size):
                 for request in step.requests:
-                    self._send(request)
+                    self._send(request, alone=len(records) == 1)
                 self._database.sync()
                 self._advance(step.last, release=step.last.seq_id == records[-1].seq_id)
 
-    def _send(self, request: Request) -> None:
-        if self._progress.closing.is_set():
-            raise ClosedError("the client was closed")
-        entry, id = self._catalog.entries.get(request.key), self._binding.id(request.key)
+    def _send(self, request: Request, alone: bool) -> None:
+        """Apply a request. ``alone`` means that its batch is a single write.
+
+        ``PermanentError`` makes the subscription split the batch, or dead-letter a single write. Any other
+        error makes it retry.
+        """
+        key, id, first = request.key, self._binding.id(request.key), request.records[0]
+        entry = self._catalog.entries.get(key)
         if entry is not None and entry.state == "deleted":
             return
+        suspect, checked = key in self._suspects, False
         try:
-            if self.error is not None or request.key in self._damaged_since:
-                # Chroma queues a write before it finds its index damaged, so retries would fill its disk.
-                self._database.check_index(id)
-                self._damaged_since.pop(request.key, None)
-            self._progress.check_owner()
-            self._unconfirmed = request
-            try:
-                self._database.write(id, request.records)
-            finally:
-                self._progress.check_owner()
-                self._unconfirmed = None
+            if suspect:
+                self._triage.check(id, first.operation, resync=first.seq_id <= self._resync_through)
+                checked = True
+            self._write(id, request)
+        except Error:
+            raise
         except Exception as error:
-            if is_corruption(error):
-                self._damaged_since.setdefault(request.key, time.monotonic())
-                if not self._is_abandoned(request.key):
-                    raise
-            elif isinstance(error, Error) or not is_rejection(error):
-                raise
-            if isinstance(error, NotFoundError) and entry is not None:
+            if isinstance(error, NotFoundError) and id not in self._database.models():
                 self._catalog.refresh()
-                if id in self._database.models():
-                    raise
-                if self._catalog.entries[request.key].state != "live":
+                if entry is not None and self._catalog.entries[key].state != "live":
                     return
+                self._collection_failed = True
+            elif suspect and not checked:
+                if not self._triage.is_abandoned(id):
+                    raise
+                self._collection_failed = True
+            elif is_rejection(error) and not isinstance(error, NotFoundError):
+                self._collection_failed = False
+            elif not suspect:
+                self._suspects.add(key)
+                return self._send(request, alone)
+            elif alone and not self._triage.is_hopeless(first.seq_id, error):
+                raise
+            else:
+                self._collection_failed = False
             raise PermanentError(f"{type(error).__name__}: {error}") from None
+        self._suspects.discard(key)
+        if self._catalog.history and entry and first.operation in INSERTS and key not in self._measured:
+            self.measure(key)
+
+    def _write(self, id: str, request: Request) -> None:
+        if self._progress.closing.is_set():
+            raise ClosedError("the client was closed")
+        self._progress.check_owner()
+        self._unconfirmed = request
+        try:
+            self._database.write(id, request.records)
+        finally:
+            self._progress.check_owner()
+            self._unconfirmed = None
 
     def _dead_letter(self, record: LogRecord, message: str) -> None:
         with self._locked():
             if record.seq_id > self._progress.state.position:
-                self._dead_letters.add(record, message.removeprefix("PermanentError: "))
+                error = message.removeprefix("PermanentError: ")
+                self._dead_letters.add(record, error, in_history=self._collection_failed)
                 self._advance(record, release=True)
 
     def _advance(self, last: LogRecord, release: bool) -> None:

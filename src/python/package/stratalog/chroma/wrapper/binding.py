@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
-from chromadb.errors import ChromaError
 from chromadb.types import Collection as Model
 
 from ...errors import ConflictError
@@ -47,6 +44,8 @@ class Binding:
                             generation=index,
                             position=rebuild["position"],
                             offset=rebuild["offset"],
+                            sent=0,
+                            location=database.location,
                             purge_position=0,
                             checkpoint_id=None,
                         )
@@ -92,29 +91,3 @@ class Binding:
                 f"the log belongs to another Chroma database: this one has none of its collections, such as "
                 f"{missing[0]!r} (compared by ID); {ADVICE}"
             )
-
-    def save_counts(self) -> None:
-        """Store the size of each collection for ``check_counts``, unless another client is applying."""
-        state = self._progress.refresh()
-        if state.owner is None:
-            self._progress.replace(state, state._replace(counts=self._counts()))
-
-    def check_counts(self) -> None:
-        """Raise if the size of a collection changed while no client was applying the log."""
-        state = self._progress.refresh()
-        if state.counts is None:
-            return
-        for key, count in self._counts().items():
-            if count != state.counts.get(key, count) and self._progress.refresh() is state:
-                raise ConflictError(
-                    f"collection {self.models()[key].name!r} was changed outside the log: it has {count} "
-                    f"records instead of {state.counts[key]}; {ADVICE}"
-                )
-
-    def _counts(self) -> dict[str, int]:
-        counts = {}
-        for id in self._database.models():
-            # A corrupt collection must not prevent access to the others.
-            with suppress(ChromaError):
-                counts[self.key(id)] = self._database.collection(id).count()
-        return counts

@@ -5,14 +5,35 @@ from __future__ import annotations
 import json
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, Literal, NamedTuple, TypedDict
+from copy import deepcopy
+from typing import Any, Literal, NamedTuple, TypedDict, cast
 
 from chromadb.types import Collection as Model
 
 from ...errors import OffsetConflictError
 from .streams import MARKER, Streams
+
+DEFAULT_INDEX = {
+    "space": "l2",
+    "ef_construction": 100,
+    "ef_search": 100,
+    "max_neighbors": 16,
+    "resize_factor": 1.2,
+    "sync_threshold": 1000,
+}
+"""What Chroma 1.5.9 reports for a collection from before 1.0, whose index still uses its first metadata."""
+LEGACY_SETTINGS = {
+    "hnsw:construction_ef": ("ef_construction", 1),
+    "hnsw:search_ef": ("ef_search", 1),
+    "hnsw:M": ("max_neighbors", 1),
+    "hnsw:num_threads": ("num_threads", 1),
+    "hnsw:resize_factor": ("resize_factor", 0.0),
+    "hnsw:sync_threshold": ("sync_threshold", 2),
+    "hnsw:batch_size": ("batch_size", 2),
+}
+"""The name in the schema, and the minimum, of each numeric setting."""
 
 
 class Base(TypedDict):
@@ -34,18 +55,62 @@ class Entry(NamedTuple):
     state: Literal["live", "deleting", "deleted"] = "live"
     base: Base | None = None
     """Where the collection's history starts, or ``None`` if it cannot be rebuilt."""
+    legacy: dict[str, Any] = {}
+    """The index settings from ``hnsw:*`` metadata that are in effect but not in the configuration."""
 
     @classmethod
     def of(cls, model: Model) -> Entry:
-        return cls(
+        entry = cls(
             model.name, model.metadata, model.configuration_json, model.serialized_schema, model.dimension
         )
+        is_default = DEFAULT_INDEX.items() <= entry._index().items()
+        return entry._replace(legacy=_legacy_settings(model.metadata or {})) if is_default else entry
 
     def updated(self, model: Model) -> Entry:
         """Return this entry with the description that Chroma reports for the collection."""
         new = Entry.of(model)._replace(dimension=model.dimension or self.dimension, base=self.base)
+        # Replacing the metadata does not affect the index, but changing the configuration does.
+        before, after = self._index(), new._index()
+        new = new._replace(legacy={k: v for k, v in self.legacy.items() if before.get(k) == after.get(k)})
         # Every new metadata key extends the schema, which is not worth a catalog change.
-        return self if new._replace(schema=self.schema) == self else new
+        return self if before == after and new._replace(schema=self.schema) == self else new
+
+    def effective(self, space: str | None) -> Entry:
+        """Return this entry with the settings that its index really uses, given the measured ``space``."""
+        settings = self.legacy | ({"space": space} if space else {})
+        entry = deepcopy(self)
+        if reported := entry.configuration.get("hnsw"):
+            reported.update({name: value for name, value in settings.items() if name in reported})
+        for config in entry._vector_configs():
+            if config.get("hnsw"):
+                for name, value in settings.items():
+                    (config if name == "space" else config["hnsw"])[name] = value
+        return entry
+
+    def _index(self) -> dict[str, Any]:
+        """Return the reported index settings. The schema has some that the configuration omits."""
+        settings: dict[str, Any] = {}
+        for config in self._vector_configs():
+            settings |= config.get("hnsw") or {}
+        return settings | dict(self.configuration.get("hnsw") or {})
+
+    def _vector_configs(self) -> Iterator[dict[str, Any]]:
+        schema = self.schema or {}
+        for types in (schema.get("defaults"), schema.get("keys", {}).get("#embedding")):
+            if index := ((types or {}).get("float_list") or {}).get("vector_index"):
+                yield index["config"]
+
+
+def _legacy_settings(metadata: dict[str, Any]) -> dict[str, Any]:
+    """Return the valid ``hnsw:*`` settings. Chroma does not validate those that are added later."""
+    settings = {
+        name: value
+        for key, (name, minimum) in LEGACY_SETTINGS.items()
+        if type(value := metadata.get(key)) in (int, type(minimum)) and cast(float, value) >= minimum
+    }
+    if metadata.get("hnsw:space") in ("l2", "cosine", "ip"):
+        settings["space"] = metadata["hnsw:space"]
+    return settings
 
 
 class Rebuild(TypedDict):
@@ -62,6 +127,8 @@ class Catalog:
 
     def __init__(self, streams: Streams, until: float = math.inf) -> None:
         self.entries: dict[str, Entry] = {}
+        self.spaces: dict[str, str] = {}
+        """The measured distance functions that differ from what the entries say."""
         self.history = False
         self.revision = 0
         self.generations = [Rebuild(position=0, offset=0, revision=0, ids={})]
@@ -94,8 +161,24 @@ class Catalog:
         )
 
     def reset(self, key: str, model: Model) -> None:
-        """Discard what is known about a collection, including its history and any deletion."""
-        self._commit(lambda: {"key": key, "entry": Entry.of(model)._asdict()})
+        """Discard a collection's history and any deletion."""
+
+        def event() -> dict[str, Any]:
+            entry = self.entries[key].updated(model) if key in self.entries else Entry.of(model)
+            entry = entry._replace(dimension=model.dimension, state="live", base=None)
+            return {"key": key, "entry": entry._asdict()}
+
+        self._commit(event)
+
+    def space(self, key: str) -> str | None:
+        """Return the distance function of a collection's HNSW index."""
+        entry = self.entries[key].effective(self.spaces.get(key))
+        return (entry.configuration.get("hnsw") or {}).get("space")
+
+    def set_space(self, key: str, space: str) -> None:
+        """Record a measurement, which also holds for the time before it was made."""
+        event = {"key": key, "space": space, "position": 0}
+        self._commit(lambda: None if self.space(key) in (space, None) else event)
 
     def update(self, key: str, change: Callable[[Entry], Entry]) -> None:
         """Replace an entry atomically. ``change`` runs again if another client changes the catalog first."""
@@ -119,7 +202,8 @@ class Catalog:
                 self.refresh()
                 if (event := make_event()) is None:
                     return
-                event["position"] = self._streams.writes.append([{"id": MARKER}])
+                if "position" not in event:
+                    event["position"] = self._streams.writes.append([{"id": MARKER}])
                 with suppress(OffsetConflictError):
                     self._streams.catalog.append_json(event, self._next_offset)
                     return self.refresh()
@@ -127,6 +211,9 @@ class Catalog:
     def _apply(self, event: dict[str, Any]) -> None:
         if "rebuild" in event:
             self.generations.append(event["rebuild"])
+            return
+        if "space" in event:
+            self.spaces[event["key"]] = event["space"]
             return
         self.revision += 1
         if "history" in event:

@@ -34,18 +34,23 @@ class Checkpoint:
             file.flush()
             os.fdatasync(file)
 
+    def is_current(self) -> bool:
+        """Return whether the database has every write that the log has applied. This needs no lock."""
+        position = self._progress.state.position
+        id, seq_id, _ = self._read()
+        return id.hex() == self.id and seq_id >= position
+
     def recover(self, history: bool, resync: bool) -> None:
         """Skip the writes that Chroma already has. Unless ``resync`` is set, raise if writes were lost."""
         state = self._progress.state
-        data = self._path.read_bytes() if self._path.exists() else b""
-        id, seq_id, unix_micros = FORMAT.unpack(data) if len(data) == FORMAT.size else (b"", 0, 0)
-        if id.hex() != self.id or seq_id < state.position:
+        if not self.is_current():
             if state.checkpoint_id is not None and not resync:
                 raise ConflictError(
                     f"the database in {self._path.parent} is older than the log, or was used with another "
                     f"log, according to {self._path.name}; {ADVICE}"
                 )
             return self.save(state.position, 0)
+        _, seq_id, unix_micros = self._read()
         position, offset = state.position, state.offset
         for record in self._writes.records(position):
             # A restored log assigns the lost SeqIds again, to writes with later times.
@@ -59,3 +64,7 @@ class Checkpoint:
             )
         self._progress.save(position=position, offset=offset)
         self.save(position, unix_micros)
+
+    def _read(self) -> tuple[bytes, int, int]:
+        data = self._path.read_bytes() if self._path.exists() else b""
+        return FORMAT.unpack(data) if len(data) == FORMAT.size else (b"", 0, 0)

@@ -163,6 +163,8 @@ class WrappedClient(Client):
 
         The client is closed even if this raises one of the errors of ``flush``. The next ``wrap`` applies any
         writes that remain. A client with ``apply=False`` does not wait for them.
+
+        With history, this also reads every record, within ``timeout``, and stores checksums for ``rebuild``.
         """
         if timeout is not None:
             check_number("timeout", timeout)

@@ -5,12 +5,15 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
+import httpx
+import numpy as np
 from chromadb import Collection, errors
 from chromadb.api.client import Client
 from chromadb.api.fastapi import FastAPI
@@ -19,7 +22,12 @@ from chromadb.types import Collection as Model
 
 from ..._native import LogRecord
 from ...errors import InvalidArgumentError, LockedError
+from ...records import Operation
 from .streams import split_id
+
+PAGE_RECORDS = 1000
+MIN_FREE_BYTES = 64 << 20
+"""With less free space, a failure is attributed to the disk. Chroma does not always report the cause."""
 
 
 def check_client(client: object) -> Client:
@@ -68,6 +76,17 @@ def is_corruption(error: Exception) -> bool:
     return isinstance(error, errors.InternalError) and any(symptom in str(error) for symptom in symptoms)
 
 
+@contextmanager
+def convert_panics() -> Iterator[None]:
+    """Turn a panic of an embedded Chroma, which is not an ``Exception``, into its ``InternalError``."""
+    try:
+        yield
+    except (Exception, KeyboardInterrupt, SystemExit, GeneratorExit):
+        raise
+    except BaseException as error:
+        raise errors.InternalError(f"{type(error).__name__}: {error}") from error
+
+
 class Database:
     """One database of a Chroma instance."""
 
@@ -77,6 +96,10 @@ class Database:
         self.name = name
         self.remote = isinstance(server, FastAPI)
         self.directory = directory_of(client)
+        self.location = str(self.directory) if self.directory else None
+        """The directory or the server's URL, without credentials."""
+        if isinstance(server, FastAPI):
+            self.location = str(httpx.URL(server._api_url).copy_with(username=None, password=None))
         self.max_batch_size = server.get_max_batch_size()
         self._synced: dict[str, tuple[int, int]] = {}
 
@@ -98,10 +121,61 @@ class Database:
             return False
         return True
 
+    def is_full(self, error: Exception) -> bool:
+        """Return whether ``error`` may be due to a full disk, on which small writes can still succeed."""
+        if any(symptom in str(error).lower() for symptom in ("disk is full", "no space left", "disk quota")):
+            return True
+        return self.directory is not None and shutil.disk_usage(self.directory).free < MIN_FREE_BYTES
+
+    @convert_panics()
     def check_index(self, id: str) -> None:
         """Raise if Chroma cannot read the collection's vector index."""
         self.collection(id).get(limit=1, include=["embeddings"])
 
+    @convert_panics()
+    def probe(self, id: str, operation: Operation) -> None:
+        """Raise unless the collection accepts writes. This changes no records."""
+        # Chroma queues a write before it finds a collection damaged, so retries would fill its disk.
+        self.check_index(id)
+        try:
+            # Deleting an unused ID exercises the storage, and an empty request the route and permissions.
+            self.collection(id).delete([uuid4().hex])
+            if operation != "delete":
+                scope = {"collection_id": UUID(id), "tenant": self.tenant, "database": self.name}
+                getattr(self.server, f"_{operation}")(ids=[], embeddings=[], **scope)
+        except Exception as error:
+            if not is_rejection(error):
+                raise
+
+    def pages(self, id: str, embeddings: bool = True) -> Iterator[Any]:
+        """Yield the collection's records, as results of ``Collection.get``."""
+        include: Any = ["metadatas", "documents", "uris", *(["embeddings"] if embeddings else [])]
+        collection = self.collection(id)
+        for offset in range(0, self.count(id), PAGE_RECORDS):
+            with convert_panics():
+                page = collection.get(limit=PAGE_RECORDS, offset=offset, include=include)
+            yield page
+
+    @convert_panics()
+    def count(self, id: str) -> int:
+        return self.collection(id).count()
+
+    @convert_panics()
+    def measure_space(self, id: str) -> str | None:
+        """Return the distance function that queries use, or ``None`` if there is no vector to try it on."""
+        collection = self.collection(id)
+        page: Any = collection.get(limit=100, include=["embeddings"])
+        for record, vector in zip(page["ids"], page["embeddings"]):
+            vector = np.asarray(vector, np.float64)
+            if 1e-20 < (squared := vector @ vector) < 1e20:
+                # The distance to this vector is 2 for cosine, 4 for the inner product and at least 12 for L2.
+                query = -3 * vector / squared
+                found: Any = collection.query(query, ids=[record], n_results=1, include=["distances"])
+                for distance in found["distances"][0]:
+                    return "cosine" if distance < 3 else "ip" if distance < 8 else "l2"
+        return None
+
+    @convert_panics()
     def write(self, id: str, records: Sequence[LogRecord]) -> None:
         """Send the records of one ``Request`` to the collection ``id``."""
         collection, first = self.collection(id), records[0]

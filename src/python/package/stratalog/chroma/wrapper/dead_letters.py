@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from itertools import islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ..._native import LogRecord
 from ...errors import Error
@@ -23,6 +23,8 @@ class DeadLetter(NamedTuple):
     collection: str
     record: OperationRecord
     error: str
+    in_history: bool
+    """Whether ``rebuild`` includes the write, because the fault was not in the write itself."""
 
 
 class RejectedError(Error):
@@ -41,12 +43,13 @@ class DeadLetters:
         self._catalog = catalog
         self._reported = stream.cursor("reported") or 0
 
-    def add(self, record: LogRecord, error: str) -> None:
+    def add(self, record: LogRecord, error: str, in_history: bool) -> None:
         purged, newest, _ = self._stream.positions()
         # A crash before the applied position was saved causes the same record to be rejected again.
         if any(letter.seq_id == record.seq_id for letter in self._read(max(purged, newest - 1), newest)):
             return
-        metadata = {**(record.metadata or {}), "#seq_id": record.seq_id, "#error": error}
+        notes = {"#seq_id": record.seq_id, "#error": error, "#in_history": in_history}
+        metadata: dict[str, Any] = {**(record.metadata or {}), **notes}
         self._stream.append([{**_fields(record), "id": record.id, "metadata": metadata}])
         logger.error(
             "Chroma rejected SeqId %d, which is kept in %s: %s", record.seq_id, self._stream.name, error
@@ -75,12 +78,12 @@ class DeadLetters:
             self._catalog.refresh()
             for record in batch:
                 (key, id), metadata, fields = split_id(record), record.metadata or {}, _fields(record)
-                seq_id, error = metadata.pop("#seq_id"), metadata.pop("#error")
+                seq_id, error, in_history = map(metadata.pop, ("#seq_id", "#error", "#in_history"))
                 fields["metadata"] = metadata or None
                 if id is not None:
                     fields["id"] = id
                 entry = self._catalog.entries.get(key)
-                yield DeadLetter(seq_id, entry.name if entry else key, fields, error)
+                yield DeadLetter(seq_id, entry.name if entry else key, fields, error, in_history)
 
 
 def _fields(record: LogRecord) -> OperationRecord:

@@ -78,8 +78,10 @@ class State(NamedTuple):
     purge_position: int = 0
     purge_time: float = 0
     """The Unix time from which the writes through ``purge_position`` may be purged."""
-    counts: dict[str, int] | None = None
-    """The size of each collection when a client closed, if nothing was applied afterwards."""
+    sent: int = 0
+    """No write after this SeqId has been sent to Chroma."""
+    location: str | None = None
+    """The ``Database.location`` at which the log was last applied."""
     checkpoint_id: str | None = None
     """Identifies this log in the database's ``Checkpoint``, if it has one."""
 
@@ -145,13 +147,16 @@ class Progress:
             return True
 
     @contextmanager
-    def lock(self, timeout: float) -> Iterator[None]:
-        """Hold the lock for writing to Chroma, or raise ``RetryError`` if its owner makes no progress."""
+    def lock(self, timeout: float, sending: int = 0) -> Iterator[None]:
+        """Hold the lock for writing to Chroma, or raise ``RetryError`` if its owner makes no progress.
+
+        ``sending`` is the SeqId of the last write that the caller may send.
+        """
         with self._thread_lock:
             released = threading.Event()
             try:
                 _LOCKING.add(self._identity["token"])
-                self._acquire(timeout)
+                self._acquire(timeout, sending)
                 if not self._exclusive:
                     with suppress(RuntimeError):  # Python 3.12 cannot start threads in an exit handler.
                         threading.Thread(target=self._send_heartbeats, args=[released], daemon=True).start()
@@ -181,6 +186,10 @@ class Progress:
         while not self.replace(state := self.check_owner(), state._replace(**changes)):
             pass
 
+    def set_location(self, location: str | None) -> None:
+        while not self.replace(state := self.refresh(), state._replace(location=location)):
+            pass
+
     def lock_status(self) -> str | None:
         """Describe the other client that holds the lock, if any."""
         owner = self.state.owner
@@ -189,13 +198,13 @@ class Progress:
         advice = "resume or kill it" if is_alive(owner) else "it is replaced when takeover_after expires"
         return f"process {owner['pid']} on {owner['host']} has not finished its batch; {advice}"
 
-    def _acquire(self, timeout: float) -> None:
+    def _acquire(self, timeout: float, sending: int) -> None:
         started = time.monotonic()
         while True:
             state = self.refresh()
             other = None if state.owner == self._identity else state.owner
             if other is None or self._is_gone(other):
-                if self.replace(state, state._replace(owner=self._identity, counts=None)):
+                if self.replace(state, state._replace(owner=self._identity, sent=max(state.sent, sending))):
                     if other is not None:
                         time.sleep(self._grace)
                     return

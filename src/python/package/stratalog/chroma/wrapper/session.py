@@ -13,25 +13,29 @@ from copy import deepcopy
 from typing import Any
 from uuid import UUID
 
+import httpx
 from chromadb import errors as chroma
 from chromadb.types import Collection as Model
 
-from ...errors import ClosedError, InvalidArgumentError, OffsetConflictError, RetryError
+from ...errors import ClosedError, Error, InvalidArgumentError, OffsetConflictError, RetryError
 from ...ingest import Ingest
 from ...records import OperationRecord
 from .applier import Applier
 from .binding import Binding
 from .catalog import Catalog, Entry
-from .database import Database, is_corruption, is_rejection
+from .database import Database
 from .dead_letters import DeadLetters
 from .options import Options
 from .progress import Progress, poll_interval
 from .streams import Streams
-from .validation import to_records
+from .survey import Surveyor
+from .validation import count_clauses, to_records
 
 logger = logging.getLogger("stratalog")
 
 MAX_DELETE_BATCH = 100_000
+MAX_DEFERRED_CLAUSES = 100
+"""Chroma fails on very large filters, or overflows its stack, which a logged one would do on every start."""
 
 
 class Session:
@@ -52,8 +56,7 @@ class Session:
         self._progress = Progress(streams.progress, exclusive, database.remote, options.takeover_after)
         self._binding = Binding(database, self._catalog, self._progress, options)
         self._binding.check()
-        if history and options.apply and not options.resync:
-            self._binding.check_counts()
+        self._surveyor = Surveyor(streams, database, self._catalog, self._progress, self._binding)
         self.dead_letters = DeadLetters(streams.dead_letters, self._catalog)
         self._lock = threading.Lock()
         self._opened_at = self._newest = self.newest()
@@ -63,8 +66,11 @@ class Session:
             self._applier = Applier(
                 streams, database, self._catalog, self._progress, self._binding, self.dead_letters, options
             )
+            if history and self._catalog.history and not options.resync:
+                self._surveyor.check()
+            self._applier.start()
         try:
-            self._reconcile()
+            self._reconcile(options.resync, options.history)
         except BaseException:
             self.stop()
             raise
@@ -87,7 +93,7 @@ class Session:
         if entry is None or entry.state == "deleted":
             raise chroma.NotFoundError(f"Collection [{id}] does not exist.")
         if self._applier:
-            self._applier.check_index(key)
+            self._applier.check_collection(key)
         self._wait_for_room(len(records))
         if (embedding := records[0].get("embedding")) is not None:
             self._check_dimension(key, len(embedding))
@@ -114,7 +120,12 @@ class Session:
             matches = self.database.collection(str(id)).get(ids, limit=limit, include=[], **filters)["ids"]
         except Exception as error:
             # A filter with a limit cannot be deferred, because a replay would delete more records.
-            if limit is not None or (self._can_read() and is_rejection(error)):
+            if limit is not None or not (isinstance(error, Error) or self._is_outage(error)):
+                raise
+            if count_clauses(filters) > MAX_DEFERRED_CLAUSES:
+                error.add_note(
+                    f"A filter with over {MAX_DEFERRED_CLAUSES} clauses cannot be evaluated later."
+                )
                 raise
             self._delete_later(id, ids, filters)
             return None
@@ -164,9 +175,7 @@ class Session:
             try:
                 self._applier.copy(key)
             except chroma.InternalError as error:
-                if not is_corruption(error):
-                    raise
-                logger.error("rebuild will fail until collection %r is deleted: %s", model.name, error)
+                logger.error("collection %r is unreadable, so it has no history: %s", model.name, error)
         return model
 
     def lookup(self, name: str) -> Model | None:
@@ -218,13 +227,13 @@ class Session:
         """Apply the backlog before closing. A client that only writes leaves that to the applier."""
         self._draining = True
         if self._applier:
+            deadline = time.monotonic() + (math.inf if timeout is None else timeout)
             self.wait_for(self.newest(), timeout)
             self._applier.repair()
             position = self._progress.state.position
             self._catalog.refresh()
             if self._catalog.history:
-                if self.database.is_reachable():
-                    self._binding.save_counts()
+                self._survey(self._applier, deadline)
             elif not self.database.remote:
                 self._streams.writes.advance("applied", position)
                 self._streams.writes.purge(position)
@@ -240,29 +249,58 @@ class Session:
         if self._applier:
             self._applier.stop()
 
-    def _reconcile(self) -> None:
+    def _reconcile(self, resync: bool = False, history: bool | None = None) -> None:
         """Record the changes to collections that a crash interrupted, or that bypassed the log."""
-        catalog, options = self._catalog, self._options
-        if options.resync:
+        catalog = self._catalog
+        if resync:
             self.wait_for(self.newest())
+        if resync or history not in (None, catalog.history):
+            self._surveyor.forget()
         known, models = catalog.existing(), self._binding.models()
         for key, entry in known.items():
-            if key not in models and options.resync:
+            if key not in models and resync:
                 catalog.update(key, lambda entry: entry._replace(state="deleted"))
             elif entry.state == "deleting" or (key in models and entry.updated(models[key]) != entry):
                 self.describe(key)
         # Every collection is listed before history starts, so an interrupted copy is known to be incomplete.
         for key, model in models.items():
-            (catalog.reset if options.resync else catalog.add)(key, model)
+            # The history of an unreadable collection is the only way to recover it.
+            replace = resync and (key not in known or self._is_readable(model))
+            (catalog.reset if replace else catalog.add)(key, model)
         self._binding.check()
-        if options.history is not None:
+        if history is not None:
             copies = self._streams.copies.positions()
-            catalog.set_history(options.history)
-            if not options.history and copies.newest > copies.purged:
+            catalog.set_history(history)
+            if not history and copies.newest > copies.purged:
                 self._streams.copies.purge(copies.newest)
         for model in models.values():
             with suppress(chroma.NotFoundError):
                 self.track(model)
+
+    def _survey(self, applier: Applier, deadline: float) -> None:
+        """Record what Chroma contains, so that ``rebuild`` can tell whether the history is complete."""
+        try:
+            self._reconcile()
+            for key, entry in self._catalog.existing().items():
+                # Chroma drops an old collection's settings after a change of its configuration.
+                if entry.legacy or key in self._catalog.spaces:
+                    applier.measure(key)
+            self._surveyor.record(deadline)
+        except Error:
+            raise
+        except Exception as error:  # Chroma has every write, so an outage now is not a failure.
+            logger.warning("could not check for writes that bypassed the log: %r", error)
+
+    def _is_readable(self, model: Model) -> bool:
+        try:
+            self.database.check_index(str(model.id))
+        except chroma.InternalError as error:
+            logger.error("collection %r is unreadable, so it keeps its history: %s", model.name, error)
+            return False
+        return True
+
+    def _is_outage(self, error: Exception) -> bool:
+        return isinstance(error, httpx.ConnectError) or not self.database.is_reachable()
 
     def _can_read(self) -> bool:
         return self._options.apply or self.database.remote

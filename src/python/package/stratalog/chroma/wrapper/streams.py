@@ -95,7 +95,7 @@ class Stream:
         self.append_in_parts(records[:half])
         return self.append_in_parts(records[half:])
 
-    def append_json(self, value: Mapping[str, Any], next_offset: int) -> int:
+    def append_json(self, value: Mapping[str, Any], next_offset: int | None = None) -> int:
         """Append ``value`` and return its SeqId. Raises ``OffsetConflictError`` if the stream has grown."""
         return self.append([OperationRecord(id=MARKER, document=json.dumps(value))], next_offset)
 
@@ -152,6 +152,7 @@ class Streams(NamedTuple):
     progress: Stream
     copies: Stream
     dead_letters: Stream
+    surveys: Stream
 
     @classmethod
     def of(cls, log: Ingest, tenant: str, database: str) -> Streams:

@@ -17,6 +17,10 @@ from .database import Database
 
 Column = Sequence[Any] | None
 
+MAX_VALUES = 5461
+"""Chroma stores a record's scalars with one SQLite statement and its list items with another. A statement has
+at most 32,766 parameters, and each value takes six."""
+
 
 def to_records(
     database: Database,
@@ -50,6 +54,7 @@ def to_records(
             record["document"] = _text(documents[index], remote)
         if uris is not None and uris[index] is not None:
             record["uri"] = _text(uris[index], remote)
+        _check_size(record)
     for metadata in metadatas or ():
         for key in metadata or ():
             if key[:1] in ("", "#", "$"):
@@ -60,6 +65,26 @@ def to_records(
     if "" in ids:
         raise InvalidArgumentError("An ID must not be empty")
     return records
+
+
+def count_clauses(filters: dict[str, Any]) -> int:
+    """Return the number of operands of ``$and`` and ``$or`` in ``where`` and ``where_document``."""
+    count, pending = 0, [clause for clause in filters.values() if clause]
+    while pending:
+        clause = pending.pop()
+        operands = [*clause.get("$and", ()), *clause.get("$or", ())]
+        count += len(operands)
+        pending += operands
+    return count
+
+
+def _check_size(record: OperationRecord) -> None:
+    values = [value for value in (record.get("metadata") or {}).values() if value is not None]
+    lists = [len(value) for value in values if isinstance(value, list)]
+    scalars = len(values) - len(lists) + ("document" in record) + ("uri" in record)
+    if max(scalars, sum(lists)) > MAX_VALUES:
+        # Chroma raises this after queuing the record, and can never use the collection again.
+        raise InternalError(f"Record {record['id']!r} has over {MAX_VALUES} metadata values or list items")
 
 
 def _matrix(embeddings: Sequence[Any]) -> Any:

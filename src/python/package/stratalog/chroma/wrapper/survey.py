@@ -1,0 +1,253 @@
+"""Detects writes that bypassed the log, which Chroma does not announce.
+
+A survey records the fingerprints of the collections at a position in the log. Replaying the history up to
+that position must give the same fingerprints.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from chromadb.errors import ChromaError
+
+from ...errors import ConflictError
+from .binding import Binding
+from .catalog import Catalog
+from .checkpoint import Checkpoint
+from .database import Database
+from .fingerprint import Fingerprint
+from .original import inspect, is_serving, stamp
+from .progress import Progress, State
+from .streams import Stream, Streams, split_id
+
+logger = logging.getLogger("stratalog")
+
+MAX_OPEN_SCAN = 20_000
+"""Opening reads at most this many records, and only counts the rest. ``rebuild`` compares them all."""
+CLOCK_TICK_SECONDS = 0.02
+"""Exceeds the granularity of file times on Linux."""
+
+ADVICE = (
+    "wrap the original database with resync=True to accept its contents, or rebuild with "
+    "allow_incomplete=True to accept the log's"
+)
+
+
+class Survey(NamedTuple):
+    """What a database contained after it had applied the writes through SeqId ``position``."""
+
+    position: int
+    generation: int
+    collections: dict[str, Fingerprint | None]
+    """By key. ``None`` is a collection that was missing. One that was unreadable or changing is omitted.
+    A survey without any collections invalidates the earlier ones."""
+    stamp: list[int] | None = None
+    """The ``stamp`` of an embedded database, if the survey is complete."""
+    conflict: str | None = None
+    """A change that was found later, before any other write was applied."""
+
+
+def _read(stream: Stream, after: int = 0) -> Iterator[Survey]:
+    for record in stream.records(after):
+        survey = Survey(**json.loads(record.document or ""))
+        found = {key: fields and Fingerprint(*fields) for key, fields in survey.collections.items()}
+        yield survey._replace(collections=found)
+
+
+def _uncertainty(before: State, writes: Stream, progress: Progress) -> dict[str, float]:
+    """Return, by key, how far a survey's count can be off because the log was applied since ``before``."""
+    margins: dict[str, float] = {}
+    # A batch may have been in flight during the survey, or have been interrupted earlier.
+    for batch in writes.batches(before.position, progress.refresh().sent):
+        for key, id in map(split_id, batch):
+            # A write can also shift a record from one page to another.
+            margins[key] = margins.get(key, 0) + (math.inf if id is None else 2)
+    return margins
+
+
+def _live(catalog: Catalog) -> set[str]:
+    catalog.refresh()
+    return {key for key, entry in catalog.existing().items() if entry.state == "live"}
+
+
+class Expectation(NamedTuple):
+    """What the original database had in the collection ``key`` at SeqId ``position``."""
+
+    position: int
+    key: str
+    fingerprint: Fingerprint | None
+    margin: float = 0
+    """By how many records the size may differ."""
+
+
+class Evidence:
+    """What is known about the contents of the database that a log is applied to."""
+
+    def __init__(self, streams: Streams, target: Database, until: float) -> None:
+        """Survey the database, unless it is unavailable, is ``target`` or has passed SeqId ``until``."""
+        self._streams = streams
+        self._progress = Progress(streams.progress)
+        self._state = self._progress.state
+        self._current: list[Expectation] = []
+        self._unknown: list[str] = []
+        location = self._state.location
+        if (
+            location
+            and location != target.location
+            and self._state.position <= until
+            and self._may_differ(location)
+        ):
+            self._inspect(location, target)
+            is_exact = not any(expectation.margin for expectation in self._current)
+            if not is_exact and self._state.position < self._progress.state.position <= until:
+                self._state = self._progress.state  # A client has applied its backlog, and may now be idle.
+                self._inspect(location, target)
+
+    def through(self, end: int) -> tuple[list[Expectation], list[str]]:
+        """Return the newest expectations up to SeqId ``end``, and any known gaps in the history."""
+        stored: dict[str, Expectation] = {}
+        conflict = None
+        for survey in self._stored():
+            if survey.position <= end:
+                conflict = survey.conflict
+                found = {key: Expectation(survey.position, key, f) for key, f in survey.collections.items()}
+                stored = stored | found if found else {}
+        for expectation in self._current:
+            if not expectation.margin:
+                stored.pop(expectation.key, None)
+        gaps = [conflict] if conflict else []
+        gaps += [f"collection {name!r} was created outside the log" for name in self._unknown]
+        return [*stored.values(), *self._current], gaps
+
+    def _stored(self) -> Iterator[Survey]:
+        surveys = _read(self._streams.surveys, self._streams.surveys.positions().purged)
+        return (survey for survey in surveys if survey.generation == self._state.generation)
+
+    def _may_differ(self, location: str) -> bool:
+        """Return whether the original is at ``location`` and could have changed since the last survey."""
+        if not os.path.isabs(location):
+            return is_serving(location)
+        directory = Path(location)
+        try:
+            # An older backup is expected to differ.
+            if not Checkpoint(directory, self._streams.writes, self._progress).is_current():
+                return False
+            last = deque(self._stored(), maxlen=1)
+            return not last or last[0].stamp != stamp(directory)
+        except OSError:
+            return False
+
+    def _inspect(self, location: str, target: Database) -> None:
+        catalog = Catalog(self._streams)
+        ids = catalog.generations[self._state.generation]["ids"]
+        keys = {ids.get(key, key): key for key, entry in catalog.existing().items() if entry.base is not None}
+        if not catalog.history or (found := inspect(location, target.tenant, target.name)) is None:
+            return
+        if keys and found.keys().isdisjoint(keys) and not os.path.isabs(location):
+            return  # The address now belongs to another database.
+        position, live = self._state.position, _live(catalog)
+        margins = _uncertainty(self._state, self._streams.writes, self._progress)
+        self._current = []
+        for id, key in keys.items():
+            if key in live and id not in found:
+                self._current.append(Expectation(position, key, None))
+            elif key in live and (fingerprint := found[id][1]):
+                if margin := margins.get(key, 0):
+                    fingerprint = Fingerprint(fingerprint.records)
+                self._current.append(Expectation(position, key, fingerprint, margin))
+        known = {ids.get(key, key) for key in catalog.entries}
+        # An empty collection may be one whose creation through the log is unfinished.
+        self._unknown = [
+            name for id, (name, value) in found.items() if id not in known and (not value or value.records)
+        ]
+
+
+class Surveyor:
+    """Surveys the database of a wrapped client."""
+
+    def __init__(
+        self, streams: Streams, database: Database, catalog: Catalog, progress: Progress, binding: Binding
+    ) -> None:
+        self._streams = streams
+        self._database = database
+        self._catalog = catalog
+        self._progress = progress
+        self._binding = binding
+
+    def record(self, deadline: float) -> None:
+        """Store a survey of the collections that can be read before the monotonic time ``deadline``."""
+
+        def check_time() -> None:
+            if time.monotonic() > deadline:
+                raise TimeoutError("the timeout expired")
+
+        state, version = self._progress.refresh(), None
+        if self._database.directory:
+            version = stamp(self._database.directory)
+            time.sleep(CLOCK_TICK_SECONDS)  # Any write that the survey misses then has a later time.
+        keys = [key for key, entry in self._catalog.existing().items() if entry.base is not None]
+        found = self._take(keys, state, lambda id: Fingerprint.of(self._database, id, check_time))
+        survey = Survey(state.position, state.generation, found, version if len(found) == len(keys) else None)
+        if found and survey != self._latest():
+            self._store(survey)
+
+    def check(self) -> None:
+        """Raise if the database has changed since the last survey, although no write was applied to it."""
+        state, last, budget = self._progress.refresh(), self._latest(), MAX_OPEN_SCAN
+        if last is None or (last.position, last.generation) != (state.position, state.generation):
+            return
+
+        def fingerprint(id: str) -> Fingerprint:
+            nonlocal budget
+            if (count := self._database.count(id)) > budget:
+                return Fingerprint(count)
+            budget -= count
+            return Fingerprint.of(self._database, id)
+
+        conflict = None
+        keys = [key for key, expected in last.collections.items() if expected]
+        for key, found in self._take(keys, state, fingerprint).items():
+            expected = last.collections[key]
+            if difference := found.difference(expected) if found and expected else "been deleted":
+                name = self._catalog.entries[key].name
+                conflict = f"collection {name!r} was changed outside the log: it has {difference}"
+        if conflict != last.conflict:
+            self._store(last._replace(conflict=conflict))
+        if conflict:
+            raise ConflictError(f"{conflict}; {ADVICE}")
+
+    def forget(self) -> None:
+        """Invalidate the earlier surveys, because the history is about to start again."""
+        if self._latest():
+            state = self._progress.refresh()
+            self._store(Survey(state.position, state.generation, {}))
+
+    def _take(
+        self, keys: list[str], state: State, fingerprint: Callable[[str], Fingerprint]
+    ) -> dict[str, Fingerprint | None]:
+        present = self._binding.models()
+        found: dict[str, Fingerprint | None] = {}
+        for key in keys:
+            try:
+                found[key] = fingerprint(self._binding.id(key)) if key in present else None
+            except (ChromaError, TimeoutError) as error:
+                name = self._catalog.entries[key].name
+                logger.warning("could not check collection %r for writes outside the log: %s", name, error)
+        settled = _live(self._catalog) - _uncertainty(state, self._streams.writes, self._progress).keys()
+        return {key: value for key, value in found.items() if key in settled}
+
+    def _latest(self) -> Survey | None:
+        stream = self._streams.surveys
+        purged, newest, _ = stream.positions()
+        return next(_read(stream, newest - 1), None) if newest > purged else None
+
+    def _store(self, survey: Survey) -> None:
+        self._streams.surveys.append_json(survey._asdict())
