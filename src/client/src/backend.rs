@@ -19,12 +19,12 @@ use stratalog::{
 };
 use stratalog_proto::MAX_LISTED_COLLECTIONS;
 use stratalog_proto::v1::{self, locate_request::At, read_request::Start, submit_request};
-use stratalog_runtime::{InFlightLimit, Permit};
+use stratalog_runtime::{InFlightLimit, Receipt};
 use tokio::sync::oneshot;
 use tokio::task;
 use tokio::time::Instant;
 
-use crate::rpc::Effect::{Idempotent, NonIdempotent, ReadOnly};
+use crate::rpc::Effect::{Idempotent, Maintenance, NonIdempotent, ReadOnly};
 use crate::rpc::RpcClient;
 use crate::submit_stream::{
     BatchProducer, BatchResult, InFlightBatch, MAX_BATCHES, MAX_BYTES, SubmitHandle, SubmitStream,
@@ -79,7 +79,7 @@ pub(crate) fn connect(address: &str, options: &ClientOptions) -> Result<Ingest> 
         rpc.runtime.spawn(task.run());
         let names = info.shards.clone();
         let filter = Box::new(move |id| streams_index(&names, count, id) == index);
-        let in_flight = InFlightLimit::new(&info, MAX_BATCHES, MAX_BYTES);
+        let in_flight = InFlightLimit::new(&info, Arc::clone(rpc.writer()), MAX_BATCHES, MAX_BYTES);
         ShardStreams { watcher: Watcher::spawn(&rpc, &cache, filter), submits, in_flight }
     };
     let backend = RemoteBackend {
@@ -97,19 +97,19 @@ impl RemoteBackend {
         &self.shards[streams_index(&self.info.shards, self.shards.len(), id)]
     }
 
-    /// Enqueues a batch. `close` waits for it until the returned permit is dropped.
+    /// Enqueues a batch.
     fn send(
         &self,
         id: StreamId,
         batch: &Batch,
         options: &SubmitOptions,
-    ) -> Result<(oneshot::Receiver<BatchResult>, Permit)> {
+    ) -> Result<(oneshot::Receiver<BatchResult>, Receipt)> {
         self.rpc.history.check()?;
         let deadline = Instant::now() + self.rpc.deadline;
         let records = copy_records(batch);
         let bytes = records.iter().map(Bytes::len).sum();
         let streams = self.streams(id);
-        let permit = streams.in_flight.acquire(&self.rpc.runtime, bytes, options.fail_if_full)?;
+        let permit = streams.in_flight.acquire(&self.rpc.runtime, id, bytes, options.fail_if_full)?;
         let producer = match options.producer {
             Some((producer, sequence)) => BatchProducer::Explicit(producer, sequence),
             None => BatchProducer::Unassigned,
@@ -134,9 +134,14 @@ impl RemoteBackend {
             return Err(LogError::Limit { resource: Resource::BatchBytes, size, limit }.into());
         }
         let (tx, rx) = oneshot::channel();
-        let batch = InFlightBatch::new(request, (tx, Arc::clone(&permit)), producer, deadline);
-        streams.submits.submit(&self.rpc, batch)?;
-        Ok((rx, permit))
+        let receipt = permit.receipt();
+        streams.submits.submit(&self.rpc, InFlightBatch::new(request, (tx, permit), producer, deadline))?;
+        Ok((rx, receipt))
+    }
+
+    /// Waits for the batches in flight for a collection, which a unary call could overtake.
+    fn barrier(&self, id: StreamId) -> Result<()> {
+        self.rpc.runtime.run(self.streams(id).in_flight.barrier(Some(id)))?
     }
 
     /// Awaits the result of a batch and publishes it to this client's subscriptions.
@@ -144,11 +149,14 @@ impl RemoteBackend {
         &self,
         id: StreamId,
         rx: oneshot::Receiver<BatchResult>,
+        receipt: Receipt,
     ) -> impl Future<Output = Result<Appended>> + use<> {
         let (cache, address) = (Arc::clone(&self.cache), self.info.address.clone());
         async move {
             let closed = |_| Error::OutcomeUnknown { address, reason: "the client was closed".to_owned() };
-            let appended = rx.await.map_err(closed)?.map_err(Arc::unwrap_or_clone)?;
+            let result = rx.await.map_err(closed)?;
+            receipt.confirm();
+            let appended = result.map_err(Arc::unwrap_or_clone)?;
             if let Some(last) = appended.last_seq_id() {
                 let mut status = CollectionStatus::new(last);
                 status.newest_seq_id = last;
@@ -191,22 +199,20 @@ impl Backend for RemoteBackend {
     }
 
     fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
-        let (response, permit) = self.send(id, batch, options)?;
+        let (response, receipt) = self.send(id, batch, options)?;
         // The caller's waker may block on another batch, so it must not run on the submit stream's task.
         let (tx, rx) = oneshot::channel();
         self.rpc.runtime.spawn(async move {
             if let Ok(result) = response.await {
-                // The waker may also call `close`, which waits for the permit.
-                drop(permit);
                 task::block_in_place(|| drop(tx.send(result)));
             }
         });
-        Ok(PendingSubmit::new(task::unconstrained(self.complete(id, rx))))
+        Ok(PendingSubmit::new(task::unconstrained(self.complete(id, rx, receipt))))
     }
 
     fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
-        let (rx, _) = self.send(id, batch, options)?;
-        self.rpc.runtime.wait(self.complete(id, rx))
+        let (rx, receipt) = self.send(id, batch, options)?;
+        self.rpc.runtime.wait(self.complete(id, rx, receipt))
     }
 
     fn read(&self, id: StreamId, from: ReadFrom, max_records: usize, max_bytes: u64) -> Result<Vec<Record>> {
@@ -376,25 +382,30 @@ impl Backend for RemoteBackend {
     fn compact(&self, options: &CompactOptions) -> Result<CompactReport> {
         let CompactOptions { min_garbage_ratio, min_garbage_bytes, remove_quarantined, .. } = *options;
         let request = v1::CompactRequest { min_garbage_ratio, min_garbage_bytes, remove_quarantined };
-        call!(self.rpc, NonIdempotent, compact(request)).map(Into::into)
+        call!(self.rpc, Maintenance, compact(request)).map(Into::into)
     }
 
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
+        self.barrier(source)?;
+        self.barrier(target)?;
         let (source, target) = (source.to_string(), target.to_string());
         let request = v1::ForkRequest { source, target, from_log_offset: from.0 };
         Ok(LogOffset(call!(self.rpc, NonIdempotent, fork(request))?.log_offset))
     }
 
     fn continue_at(&self, id: StreamId, next: LogOffset) -> Result<()> {
+        self.barrier(id)?;
         let request = v1::ContinueRequest { collection: id.to_string(), next_log_offset: next.0 };
         call!(self.rpc, Idempotent, r#continue(request)).map(drop)
     }
 
     fn delete(&self, id: StreamId) -> Result<()> {
+        self.barrier(id)?;
         call!(self.rpc, NonIdempotent, delete(v1::DeleteRequest { collection: id.to_string() })).map(drop)
     }
 
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {
+        self.shards.iter().try_for_each(|shard| self.rpc.runtime.run(shard.in_flight.barrier(None))?)?;
         call!(self.rpc, NonIdempotent, reset(v1::ResetRequest {}))?;
         on_accept();
         Ok(())
@@ -418,6 +429,11 @@ impl Backend for RemoteBackend {
         // The download is not retried, so verify a restarted service first.
         self.status()?;
         snapshot::fetch(&self.rpc, target)
+    }
+
+    fn fence(&self) {
+        let writer = self.rpc.writer();
+        writer.end(writer.epoch());
     }
 
     fn close(&self) -> Result<()> {

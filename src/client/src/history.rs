@@ -72,6 +72,10 @@ impl History {
         }
     }
 
+    pub(crate) fn log_id(&self) -> String {
+        self.state.lock().log_id.clone()
+    }
+
     pub(crate) fn collections(&self) -> Vec<StreamId> {
         self.state.lock().collections.keys().copied().collect()
     }

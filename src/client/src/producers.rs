@@ -8,7 +8,7 @@ use std::time::Duration;
 use stratalog::ProducerId;
 
 /// The maximum number of producers per submit stream.
-pub(crate) const MAX_PRODUCERS: usize = 64;
+const MAX_PRODUCERS: usize = 64;
 
 /// The time allowed for a retry to reach the log, in addition to one deadline spent in the service's queue.
 const TRANSIT_MARGIN: Duration = Duration::from_secs(60);

@@ -1,16 +1,16 @@
 //! RPCs with deadlines, retries and verification of the service instance.
 
 use std::error::Error as _;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use stratalog::ErrorKind;
-use stratalog::ingest::{Error, Result};
+use stratalog::ingest::{Cancellation, Error, Result};
 use stratalog_proto::idempotency::RequestId;
 use stratalog_proto::v1::ingest_client::IngestClient;
-use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, status};
-use stratalog_runtime::Runtime;
+use stratalog_proto::{INSTANCE_HEADER, INSTANCES_HEADER, epoch, status};
+use stratalog_runtime::{Runtime, Writer};
 use tokio::time::{self, Instant};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
@@ -45,6 +45,8 @@ pub(crate) enum Effect {
     /// Could undo later writes or report a different result if executed twice, so the service deduplicates it
     /// by request ID.
     NonIdempotent,
+    /// Deduplicated too, but changes no records or cursors, so later writes need not wait for it or fence it.
+    Maintenance,
 }
 
 /// A connection to the service.
@@ -55,6 +57,7 @@ pub(crate) struct RpcClient {
     authorization: Option<MetadataValue<Ascii>>,
     pub(crate) address: String,
     pub(crate) history: History,
+    writer: OnceLock<Arc<Writer>>,
     /// Held while a service instance is being verified.
     verifying: Arc<tokio::sync::Mutex<()>>,
     pub(crate) deadline: Duration,
@@ -75,6 +78,7 @@ impl RpcClient {
             authorization,
             address: address.to_owned(),
             history: History::default(),
+            writer: OnceLock::new(),
             verifying: Arc::default(),
             deadline: options.deadline,
         })
@@ -98,6 +102,11 @@ impl RpcClient {
         request
     }
 
+    /// Returns the writer for the service's log, which the first response has identified.
+    pub(crate) fn writer(&self) -> &Arc<Writer> {
+        self.writer.get_or_init(|| Writer::shared(format!("service {}", self.history.log_id())))
+    }
+
     pub(crate) fn client(&self) -> IngestClient<Channel> {
         self.client.clone()
     }
@@ -114,13 +123,14 @@ impl RpcClient {
         Resp: Send + 'static,
         F: Future<Output = Result<Response<Resp>, Status>> + Send,
     {
-        let rpc = Arc::clone(self);
-        self.runtime.run(async move { rpc.retry(effect, message, call).await })?
+        let (rpc, cancellation) = (Arc::clone(self), Cancellation::current());
+        self.runtime.run(async move { rpc.retry(effect, &cancellation, message, call).await })?
     }
 
     async fn retry<Req, Resp, F>(
         self: &Arc<Self>,
         effect: Effect,
+        cancellation: &Cancellation,
         message: Req,
         call: impl Fn(IngestClient<Channel>, Request<Req>) -> F,
     ) -> Result<Resp>
@@ -130,12 +140,28 @@ impl RpcClient {
     {
         let deadline = Instant::now() + self.deadline;
         let (mut delays, mut may_have_arrived) = (backoff(), false);
-        let id = (effect == Effect::NonIdempotent).then(RequestId::random);
+        let id = matches!(effect, Effect::NonIdempotent | Effect::Maintenance).then(RequestId::random);
         // The instances that may have executed the call, as of the first attempt with an unknown outcome.
         let mut recipients = String::new();
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let mut request = self.request(message.clone(), remaining);
+            let attempt =
+                matches!(effect, Effect::Idempotent | Effect::NonIdempotent).then(|| self.writer().attempt());
+            if let Some(attempt) = &attempt {
+                epoch::insert(request.metadata_mut(), attempt.epoch());
+                match cancellation.check() {
+                    Ok(()) => {}
+                    Err(_) if may_have_arrived => {
+                        return Err(self.no_response(
+                            effect,
+                            &Status::cancelled("the call was cancelled"),
+                            true,
+                        ));
+                    }
+                    Err(error) => return Err(error.into()),
+                }
+            }
             if let Some(id) = id {
                 if !may_have_arrived {
                     let instances =
@@ -145,16 +171,30 @@ impl RpcClient {
                 id.insert_into(request.metadata_mut(), may_have_arrived.then_some(&recipients));
             }
             let response = self.with_verification(call(self.client(), request));
-            let status = match time::timeout(remaining, response).await {
-                Ok(Ok(response)) => return Ok(response.into_inner()),
-                Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded(format!("no response within {:?}", self.deadline)),
+            let result = time::timeout(remaining, response).await.unwrap_or_else(|_| {
+                Err(Status::deadline_exceeded(format!("no response within {:?}", self.deadline)))
+            });
+            if let Some(attempt) = attempt
+                && !result.as_ref().is_err_and(may_still_commit)
+            {
+                attempt.settle();
+            }
+            let status = match result {
+                Ok(response) => return Ok(response.into_inner()),
+                Err(status) => status,
             };
             match status::from_status(&status) {
+                _ if was_fenced(&status) => {}
                 // The log has failed, and the service is expected to restart.
                 Some(error) if error.kind() == ErrorKind::Reopen && id.is_none() => {}
                 Some(Error::OutcomeUnknown { address, reason }) if effect == Effect::ReadOnly => {
                     return Err(Error::Unreachable { address, reason });
+                }
+                // The error describes only this attempt.
+                Some(error)
+                    if may_have_arrived && effect != Effect::ReadOnly && error.kind() == ErrorKind::Retry =>
+                {
+                    return Err(self.no_response(effect, &status, true));
                 }
                 Some(error) => return Err(error),
                 None if self.is_now_verified(&status) => delays = backoff(),
@@ -165,7 +205,7 @@ impl RpcClient {
                 None if may_have_arrived => return Err(self.no_response(effect, &status, true)),
                 None => return Err(self.rejection(&status)),
             }
-            may_have_arrived |= !is_connect_error(&status) && !was_refused(&status);
+            may_have_arrived |= !is_connect_error(&status) && !was_refused(&status) && !was_fenced(&status);
             let delay = delays.next().unwrap_or(MAX_BACKOFF);
             if Instant::now() + delay >= deadline {
                 return Err(self.no_response(effect, &status, may_have_arrived));
@@ -262,6 +302,19 @@ pub(crate) fn is_transport_error(status: &Status) -> bool {
 /// Returns whether the service did not execute the call but may accept a retry.
 pub(crate) fn was_refused(status: &Status) -> bool {
     status::is_overloaded(status) || rejecting_instance(status).is_some()
+}
+
+/// Returns whether the service gave up on a write without executing it, as it does when its epoch is over.
+fn was_fenced(status: &Status) -> bool {
+    status.code() == Code::Cancelled && status::from_status(status).is_some()
+}
+
+/// Returns whether a write that ended with `status` may be on its way to the log.
+fn may_still_commit(status: &Status) -> bool {
+    match status::from_status(status) {
+        Some(error) => matches!(error, Error::OutcomeUnknown { .. }),
+        None => !is_connect_error(status) && !was_refused(status),
+    }
 }
 
 /// Returns the service instance's ID if it rejected the call because the client has not verified it.

@@ -4,6 +4,9 @@
 //! resent, and the service deduplicates them by producer ID and sequence number. The outcome of a sent batch
 //! is unknown only if it times out, its retry is rejected, or an earlier batch from its producer fails in one
 //! of these ways.
+//!
+//! A stream belongs to one [`Epoch`]. Once that has ended, the stream takes no more batches, and is replaced
+//! as soon as its own have been answered.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -12,11 +15,11 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stratalog::backend::FailedBatches;
-use stratalog::ingest::{Error, Result};
+use stratalog::backend::{Epoch, FailedBatches};
+use stratalog::ingest::{Cancellation, Error, Result};
 use stratalog::{Appended, Error as LogError, ErrorKind, LogOffset, ProducerId, SeqId};
-use stratalog_proto::status;
 use stratalog_proto::v1::{self, SubmitOutcome, SubmitRequest, submit_outcome};
+use stratalog_proto::{epoch, status};
 use stratalog_runtime::Permit;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{self, Instant};
@@ -24,7 +27,7 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::producers::{MAX_PRODUCERS, ProducerPool};
+use crate::producers::ProducerPool;
 use crate::rpc::{self, RpcClient};
 
 /// Limits on the batches in flight, beyond which a submit blocks.
@@ -45,6 +48,7 @@ pub(crate) struct InFlightBatch {
     waiter: Option<(oneshot::Sender<BatchResult>, Permit)>,
     producer: BatchProducer,
     deadline: Instant,
+    cancellation: Cancellation,
     /// The monotonic clock stops while the machine is suspended, so the batch's age needs the system clock.
     submitted_at: SystemTime,
     may_have_arrived: bool,
@@ -114,10 +118,15 @@ impl InFlightBatch {
             waiter: Some(waiter),
             producer,
             deadline,
+            cancellation: Cancellation::current(),
             submitted_at: SystemTime::now(),
             may_have_arrived: false,
             is_retry: false,
         }
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.waiter.is_some() && !self.cancellation.is_cancelled()
     }
 
     /// Returns whether the deadline has passed, or the service may soon forget the batch's producer.
@@ -135,6 +144,12 @@ impl InFlightBatch {
         let producers = [self, other].map(|batch| batch.producer.explicit().map(|(producer, _)| producer));
         producers[0].is_some() && producers[0] == producers[1]
     }
+}
+
+/// Reports the result of a batch.
+fn finish((tx, permit): (oneshot::Sender<BatchResult>, Permit), result: BatchResult) {
+    permit.finish(result.as_ref().err().map(Arc::as_ref));
+    let _ = tx.send(result);
 }
 
 /// How an open stream ended, and whether any batch completed on it.
@@ -175,6 +190,8 @@ pub(crate) struct SubmitStream {
     in_flight: VecDeque<InFlightBatch>,
     /// The number of leading batches in `in_flight` that have been queued on the current connection.
     queued: usize,
+    /// The epoch of the current connection.
+    epoch: Epoch,
     /// A lower bound on the deadlines of the batches that still have a waiter.
     next_deadline: Option<Instant>,
     /// The most recent connection error, which is reported when a batch times out.
@@ -192,6 +209,7 @@ impl SubmitStream {
             failures: Arc::clone(&failures),
             in_flight: VecDeque::new(),
             queued: 0,
+            epoch: rpc.writer().epoch(),
             next_deadline: None,
             last_error: TIMED_OUT.to_owned(),
         };
@@ -231,10 +249,18 @@ impl SubmitStream {
     }
 
     /// Queues batches on the connection in order, until one has to wait for a producer.
-    fn send_ready(&mut self, outgoing: &mpsc::UnboundedSender<Outgoing>) {
+    ///
+    /// Returns `false` if the next batch has to wait for a new connection instead.
+    fn send_ready(&mut self, outgoing: &mpsc::UnboundedSender<Outgoing>) -> bool {
+        if self.rpc.writer().epoch() != self.epoch {
+            return false;
+        }
         while let Some(batch) = self.in_flight.get_mut(self.queued) {
+            if batch.cancellation.is_cancelled() {
+                return false;
+            }
             if matches!(batch.producer, BatchProducer::Unassigned) {
-                let Some((id, sequence)) = self.producers.take() else { return };
+                let Some((id, sequence)) = self.producers.take() else { break };
                 batch.producer = BatchProducer::Pooled(id, sequence);
                 batch.request.producer = Some(batch.producer.to_proto());
             }
@@ -242,6 +268,7 @@ impl SubmitStream {
             let _ = outgoing.send(Outgoing { request: batch.request.clone(), deadline: batch.deadline });
             self.queued += 1;
         }
+        true
     }
 
     /// Removes the oldest batch and releases its producer.
@@ -255,6 +282,7 @@ impl SubmitStream {
     /// Runs one stream until it fails. Returns whether it made progress.
     async fn run_stream(&mut self) -> bool {
         let (outgoing, requests) = mpsc::unbounded_channel();
+        self.epoch = self.rpc.writer().epoch();
         self.send_ready(&outgoing);
         // The transport starts sending as soon as it connects, before the service responds. This races with
         // the deadlines: the transport sets the gate to `true` before its first send, and a timeout sets it
@@ -264,9 +292,9 @@ impl SubmitStream {
         let requests = UnboundedReceiverStream::new(requests).take_while(move |_| *gate.get_or_init(|| true));
         let mut client = self.rpc.client();
         let rpc = Arc::clone(&self.rpc);
-        let mut connect = pin!(rpc.with_verification(
-            client.submit_all(rpc.streaming_request(requests.map(Outgoing::into_request)))
-        ));
+        let mut request = rpc.streaming_request(requests.map(Outgoing::into_request));
+        epoch::insert(request.metadata_mut(), self.epoch);
+        let mut connect = pin!(rpc.with_verification(client.submit_all(request)));
         let result = loop {
             tokio::select! {
                 result = &mut connect => break Some(result),
@@ -299,7 +327,10 @@ impl SubmitStream {
         };
         // The service may have accepted the stream before any batch was sent.
         let was_sent = *send_gate.get_or_init(|| false);
-        self.in_flight.iter_mut().take(self.queued).for_each(|batch| batch.may_have_arrived |= was_sent);
+        if was_sent && self.queued > 0 {
+            self.in_flight.iter_mut().take(self.queued).for_each(|batch| batch.may_have_arrived = true);
+            self.rpc.writer().end(self.epoch);
+        }
         made_progress
     }
 
@@ -316,7 +347,11 @@ impl SubmitStream {
             if is_closed && self.in_flight.is_empty() {
                 return StreamEnd::Closed { made_progress };
             }
-            self.send_ready(outgoing);
+            if !self.send_ready(outgoing)
+                && !self.in_flight.iter().take(self.queued).any(InFlightBatch::is_awaited)
+            {
+                return StreamEnd::Closed { made_progress: true };
+            }
             tokio::select! {
                 result = responses.message() => match result {
                     Ok(Some(outcome)) => {
@@ -342,15 +377,7 @@ impl SubmitStream {
                     Some(batch) => self.add(batch),
                     None => is_closed = true,
                 },
-                () = sleep_until(self.next_deadline) => {
-                    self.expire(&send_gate);
-                    // Expired batches hold memory and producers, but no permit. Reconnecting frees them.
-                    if self.in_flight.iter().filter(|batch| batch.waiter.is_none()).count() >= MAX_PRODUCERS
-                        || self.expired_bytes() > MAX_BYTES as usize
-                    {
-                        return StreamEnd::Closed { made_progress };
-                    }
-                }
+                () = sleep_until(self.next_deadline) => drop(self.expire(&send_gate)),
             }
         }
     }
@@ -381,18 +408,23 @@ impl SubmitStream {
         if let (Ok(appended), Ok(id)) = (&result, batch.request.collection.parse()) {
             self.rpc.history.record_append(id, appended);
         }
+        if let Err(Error::OutcomeUnknown { .. }) = result {
+            self.rpc.writer().end(self.epoch);
+        }
         // The log remembers only a producer's latest batch. If later batches were in flight too, a stale
         // sequence number may mean that the first attempt succeeded.
         let is_ambiguous = batch.is_retry
             && matches!(&result, Err(Error::Log(LogError::StaleSequence { .. })))
             && self.in_flight.iter().any(|later| later.has_same_producer(&batch));
         let result = match result {
-            Err(error) if is_ambiguous => Err(self.outcome_unknown(&error.to_string())),
+            // A temporary failure says nothing about the earlier attempt.
+            Err(error) if is_ambiguous || (batch.is_retry && error.kind() == ErrorKind::Retry) => {
+                Err(self.outcome_unknown(&error.to_string()))
+            }
             result => result,
         };
-        if let Some((tx, permit)) = batch.waiter {
-            drop(permit);
-            let _ = tx.send(result.map_err(Arc::new));
+        if let Some(waiter) = batch.waiter {
+            finish(waiter, result.map_err(Arc::new));
         }
         true
     }
@@ -401,15 +433,12 @@ impl SubmitStream {
         Error::OutcomeUnknown { address: self.rpc.address.clone(), reason: reason.to_owned() }
     }
 
-    fn expired_bytes(&self) -> usize {
-        let expired = self.in_flight.iter().filter(|batch| batch.waiter.is_none());
-        expired.flat_map(|batch| &batch.request.records).map(|record| record.len()).sum()
-    }
-
     /// Fails the oldest batch and any later ones from its producer. Returns `false` if nothing is in flight.
     fn reject_oldest(&mut self, status: &Status, send_gate: &OnceLock<bool>) -> bool {
         let Some(batch) = self.pop_oldest() else { return false };
-        let Some((tx, permit)) = batch.waiter else { return true };
+        let Some(waiter) = batch.waiter else { return true };
+        // A proxy may have rejected the batch after forwarding it.
+        self.rpc.writer().end(self.epoch);
         let error = if batch.is_retry {
             self.outcome_unknown(&rpc::describe(status))
         } else {
@@ -420,8 +449,7 @@ impl SubmitStream {
         if explicit.is_some() {
             self.expire(send_gate);
         }
-        drop(permit);
-        let _ = tx.send(Err(error));
+        finish(waiter, Err(error));
         true
     }
 
@@ -436,8 +464,8 @@ impl SubmitStream {
         }
     }
 
-    /// Fails the batches that have timed out, and any later ones from their producers (see
-    /// [`FailedBatches`]). Returns whether any batch failed.
+    /// Fails the batches that were cancelled or have timed out, and any later ones from the producers of the
+    /// latter (see [`FailedBatches`]). Returns whether any batch failed.
     ///
     /// `send_gate` is closed, if still unset, before a queued batch is reported as unsent.
     fn expire(&mut self, send_gate: &OnceLock<bool>) -> bool {
@@ -450,19 +478,27 @@ impl SubmitStream {
         let (now, mut failed) = (Instant::now(), Vec::new());
         for (index, batch) in self.in_flight.iter_mut().enumerate() {
             let explicit = batch.producer.explicit();
-            if !batch.is_expired(now) && failures.earlier_failure(explicit, &self.rpc.address).is_none() {
+            let is_cancelled = batch.cancellation.is_cancelled();
+            if !is_cancelled
+                && !batch.is_expired(now)
+                && failures.earlier_failure(explicit, &self.rpc.address).is_none()
+            {
                 continue;
             }
-            let Some((tx, _)) = batch.waiter.take() else { continue };
+            let Some(waiter) = batch.waiter.take() else { continue };
             let (address, reason) = (self.rpc.address.clone(), self.last_error.clone());
-            let was_sent =
-                batch.may_have_arrived || (index < self.queued && *send_gate.get_or_init(|| false));
-            let error = if was_sent {
+            let was_sent = index < self.queued && *send_gate.get_or_init(|| false);
+            if was_sent {
+                self.rpc.writer().end(self.epoch);
+            }
+            let error = if was_sent || batch.may_have_arrived {
                 Error::OutcomeUnknown { address, reason }
+            } else if is_cancelled {
+                LogError::Cancelled.into()
             } else {
                 Error::Unreachable { address, reason }
             };
-            failed.push((tx, failures.insert(explicit, error)));
+            failed.push((waiter, failures.insert(explicit.filter(|_| !is_cancelled), error)));
         }
         drop(failures);
         // A failed batch must not be sent, because its caller may have resubmitted it.
@@ -475,8 +511,8 @@ impl SubmitStream {
         let pending = self.in_flight.iter().filter(|batch| batch.waiter.is_some());
         self.next_deadline = pending.map(|batch| batch.deadline).min();
         let has_failures = !failed.is_empty();
-        for (tx, error) in failed {
-            let _ = tx.send(Err(error));
+        for (waiter, error) in failed {
+            finish(waiter, Err(error));
         }
         has_failures
     }
@@ -493,7 +529,9 @@ async fn sleep_until(deadline: Option<Instant>) {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use tokio::sync::Semaphore;
+    use stratalog::StreamId;
+    use stratalog::backend::{BackendInfo, ConditionSupport};
+    use stratalog_runtime::InFlightLimit;
 
     use super::*;
     use crate::ClientOptions;
@@ -508,6 +546,9 @@ mod tests {
     impl Fixture {
         fn new() -> Fixture {
             let rpc = RpcClient::new("http://127.0.0.1:1", &ClientOptions::new()).unwrap();
+            // Tests of the same log would end each other's epochs.
+            let log_id = ProducerId::temporary(HOUR).to_string();
+            rpc.history.record_status(&v1::GetStatusResponse { log_id, ..Default::default() });
             let (stream, handle) = SubmitStream::new(&Arc::new(rpc));
             Fixture { stream, handle }
         }
@@ -517,7 +558,16 @@ mod tests {
             producer: BatchProducer,
             deadline: Instant,
         ) -> Result<oneshot::Receiver<BatchResult>> {
-            let permit = Arc::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
+            let info = BackendInfo {
+                address: String::new(),
+                max_batch_records: 1,
+                max_batch_bytes: 1,
+                timeout: HOUR,
+                conditions: ConditionSupport::All,
+                shards: Vec::new(),
+            };
+            let limit = InFlightLimit::new(&info, Arc::clone(self.stream.rpc.writer()), 1, 1);
+            let permit = limit.acquire(&self.stream.rpc.runtime, StreamId::from_u128(1), 1, true).unwrap();
             let (tx, rx) = oneshot::channel();
             let request = SubmitRequest { producer: Some(producer.to_proto()), ..Default::default() };
             let batch = InFlightBatch::new(request, (tx, permit), producer, deadline);

@@ -53,7 +53,7 @@ pub(crate) struct QueuedBatch {
     pub(crate) deadline: Instant,
     pub(crate) cancellation: Cancellation,
     pub(crate) tx: oneshot::Sender<BatchResult>,
-    pub(crate) _permit: Permit,
+    pub(crate) permit: Permit,
 }
 
 /// The result of a batch. [`FailedBatches`] uses the `Arc` to detect when an error has been received.
@@ -201,7 +201,11 @@ impl AppendQueue {
 
 fn complete(outcomes: Vec<(QueuedBatch, BatchResult)>) {
     // Release every permit first, because a waker may close the log, which waits for all permits.
-    let outcomes: Vec<_> = outcomes.into_iter().map(|(batch, result)| (batch.tx, result)).collect();
+    let release = |(batch, result): (QueuedBatch, BatchResult)| {
+        batch.permit.finish(result.as_ref().err().map(Arc::as_ref));
+        (batch.tx, result)
+    };
+    let outcomes: Vec<_> = outcomes.into_iter().map(release).collect();
     for (tx, result) in outcomes {
         // A panicking waker must not prevent the remaining batches from completing.
         let _ = catch_unwind(AssertUnwindSafe(|| tx.send(result)));

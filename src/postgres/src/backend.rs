@@ -126,7 +126,10 @@ pub(crate) fn connect(address: &str, options: &PostgresOptions) -> Result<Ingest
         shards: store.shards.iter().map(|shard| shard.name.clone()).collect(),
     };
     let size_limit = policies.iter().filter_map(|policy| policy.limits.max_bytes()).min();
-    let in_flight_limit = |_| InFlightLimit::new(&info, MAX_IN_FLIGHT_BATCHES, MAX_IN_FLIGHT_BYTES);
+    let in_flight_limit = |shard: &Arc<Shard>| {
+        let writer = Arc::clone(shard.pool.config.writer_for(log_id));
+        InFlightLimit::new(&info, writer, MAX_IN_FLIGHT_BATCHES, MAX_IN_FLIGHT_BYTES)
+    };
     let backend = PostgresBackend {
         log_id: log_id.to_string(),
         store: Arc::clone(&store),
@@ -152,8 +155,10 @@ impl PostgresBackend {
         let (records, deadline) = (payload::encode(batch), self.store.deadline());
         let (tx, rx) = oneshot::channel();
         let in_flight = &self.in_flight[self.store.shard_index(id)];
+        let permit = in_flight.acquire(&self.store.runtime, id, records.len(), options.fail_if_full)?;
+        let receipt = permit.receipt();
         let batch = QueuedBatch {
-            _permit: in_flight.acquire(&self.store.runtime, records.len(), options.fail_if_full)?,
+            permit,
             records,
             count: batch.len() as u32,
             producer: options.producer,
@@ -168,8 +173,16 @@ impl PostgresBackend {
         };
         self.queue.submit(id, batch);
         Ok(PendingSubmit::new(tokio::task::unconstrained(async {
-            rx.await.map_err(|_| LogError::Closed)?.map_err(Arc::unwrap_or_clone)
+            let result = rx.await.map_err(|_| LogError::Closed)?;
+            receipt.confirm();
+            result.map_err(Arc::unwrap_or_clone)
         })))
+    }
+
+    /// Waits for the batches in flight for a collection, which another kind of write could overtake.
+    fn wait_for_batches(&self, id: StreamId) -> Result<()> {
+        let barrier = self.in_flight[self.store.shard_index(id)].barrier(Some(id));
+        self.store.run_on(self.store.shard(id), false, |_| barrier)
     }
 
     /// Calls a stored function at most once. Its second and third parameters, which identify the request, are
@@ -427,10 +440,13 @@ impl Backend for PostgresBackend {
     fn fork(&self, source: StreamId, target: StreamId, from: LogOffset) -> Result<LogOffset> {
         // The copy has a much longer time limit, which must not be spent waiting for an outage to end.
         self.collection(target)?;
+        self.wait_for_batches(source)?;
+        self.wait_for_batches(target)?;
         self.store.run_on(self.store.shard(source), true, |store| Fork { store, source, target, from }.run())
     }
 
     fn continue_at(&self, id: StreamId, next: LogOffset) -> Result<()> {
+        self.wait_for_batches(id)?;
         let out_of_range =
             |expected: String| Err(LogError::out_of_range("log_offset", expected, next).into());
         if next > LogOffset::MAX_START && next != self.collection(id)?.log_offsets.end {
@@ -461,6 +477,7 @@ impl Backend for PostgresBackend {
     }
 
     fn delete(&self, id: StreamId) -> Result<()> {
+        self.wait_for_batches(id)?;
         self.call_idempotent(self.store.shard(id), DELETE, params![uuid(id)])?;
         self.refresh(id);
         self.spawn_reclaim(Some(id));
@@ -469,7 +486,8 @@ impl Backend for PostgresBackend {
 
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()> {
         on_accept();
-        for shard in &self.store.shards {
+        for (shard, in_flight) in self.store.shards.iter().zip(&self.in_flight) {
+            self.store.run_on(shard, false, |_| in_flight.barrier(None))?;
             self.call_idempotent(shard, DELETE, params![None::<Uuid>])?;
         }
         self.spawn_reclaim(None);
@@ -490,6 +508,12 @@ impl Backend for PostgresBackend {
                 .await
                 .map(drop)
         })
+    }
+
+    fn fence(&self) {
+        for writer in self.store.shards.iter().filter_map(|shard| shard.pool.config.writer()) {
+            writer.end(writer.epoch());
+        }
     }
 
     fn close(&self) -> Result<()> {

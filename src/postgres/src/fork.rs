@@ -4,17 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stratalog::backend::{PAGE_BYTES, PAGE_RECORDS};
-use stratalog::ingest::{Error, Result};
+use stratalog::ingest::{Cancellation, Error, Result};
 use stratalog::{Batch, Error as LogError, LogOffset, Record, StreamId};
+use stratalog_runtime::{Attempt, Writer};
 use tokio::time;
 
 use crate::append::TARGET_ROW_BYTES;
+use crate::commit::{CommitCheck, FENCED};
 use crate::failure::Failure;
 use crate::payload;
 use crate::query::{Outcome, Query, params, to_bigint, uuid};
 use crate::schema::versioned;
 use crate::session::Session;
-use crate::shard::commit_deadline;
+use crate::shard::CANCELLATION;
 use crate::store::{Collection, Store};
 
 /// Splits $2 into rows, which the remaining parameters describe.
@@ -81,28 +83,38 @@ impl Fork {
         let address = shard.address().to_owned();
         let deadline = self.store.deadline() + COPY_TIMEOUT;
         let timed_out = |_| Failure::Indeterminate("timed out".to_owned());
-        let copy = async {
-            let _guard = shard.incoming_fork.lock().await;
-            let mut pooled = shard.pool.acquire().await?;
-            self.copy(&mut pooled.session, source).await?;
-            Ok(pooled)
-        };
-        let mut pooled = match time::timeout_at(deadline, copy).await.map_err(timed_out).flatten() {
-            Ok(pooled) => pooled,
-            Err(Failure::Fatal(error)) => return Err(error),
-            Err(Failure::Transient(reason) | Failure::Indeterminate(reason)) => {
-                return Err(Error::Unreachable { address, reason });
-            }
-        };
-        match time::timeout_at(deadline, pooled.session.commit(commit_deadline(&[], deadline)))
-            .await
-            .map_err(timed_out)
-            .flatten()
-        {
-            Ok(()) => shard.pool.release(pooled),
-            Err(Failure::Fatal(error)) => return Err(error),
-            Err(Failure::Transient(reason) | Failure::Indeterminate(reason)) => {
-                return Err(Error::OutcomeUnknown { address, reason });
+        loop {
+            let copy = async {
+                let _guard = shard.incoming_fork.lock().await;
+                let mut pooled = shard.pool.acquire().await?;
+                self.copy(&mut pooled.session, source).await?;
+                Ok(pooled)
+            };
+            let mut pooled = match time::timeout_at(deadline, copy).await.map_err(timed_out).flatten() {
+                Ok(pooled) => pooled,
+                Err(Failure::Fatal(error)) => return Err(error),
+                Err(Failure::Transient(reason) | Failure::Indeterminate(reason)) => {
+                    return Err(Error::Unreachable { address, reason });
+                }
+            };
+            let attempt = shard.pool.config.writer().map(Writer::attempt);
+            CANCELLATION.try_with(Cancellation::check).unwrap_or(Ok(()))?;
+            let check = CommitCheck::for_callers(&[], deadline, attempt.as_ref().map(Attempt::epoch));
+            match time::timeout_at(deadline, pooled.session.commit(&check)).await.map_err(timed_out).flatten()
+            {
+                Ok(()) => {
+                    attempt.into_iter().for_each(Attempt::settle);
+                    shard.pool.release(pooled);
+                    break;
+                }
+                Err(Failure::Transient(reason)) if reason == FENCED => {
+                    attempt.into_iter().for_each(Attempt::settle);
+                    CANCELLATION.try_with(Cancellation::check).unwrap_or(Ok(()))?;
+                }
+                Err(Failure::Fatal(error)) => return Err(error),
+                Err(Failure::Transient(reason) | Failure::Indeterminate(reason)) => {
+                    return Err(Error::OutcomeUnknown { address, reason });
+                }
             }
         }
         // A commit silently skips replication if `synchronous_standby_names` was cleared. Reading the fork

@@ -29,11 +29,10 @@ pub(crate) fn continue_all(
             column(&chunk, |(_, start)| to_bigint(start.next.0.max(1))),
             column(&chunk, |(_, start)| start.cursor.clone().map(String::into_bytes))
         ];
-        for row in
-            store.call(shard, Query::write(versioned!("continue_collections($1, $2, $3)"), params))?.rows
-        {
-            skipped.push(get_id(&row, 0)?);
-        }
+        let response =
+            store.call(shard, Query::write(versioned!("continue_collections($1, $2, $3)"), params))?;
+        let ids: Vec<Uuid> = get(response.row()?, 0)?;
+        skipped.extend(ids.into_iter().map(|id| StreamId::from_bytes(id.into_bytes())));
     }
     Ok(skipped)
 }

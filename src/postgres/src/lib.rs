@@ -22,6 +22,7 @@ mod address;
 mod append;
 mod availability;
 mod backend;
+mod commit;
 mod connection;
 mod failure;
 mod fork;

@@ -150,7 +150,7 @@ pub(crate) async fn open(shards: &[Shard], create: bool, timeout: Duration) -> R
         tasks.push(async move {
             let deadline = Instant::now() + timeout;
             if info.log_id.is_none() {
-                shard.call(&Query::write(ACTIVATE, params![log_id, info.id]), deadline).await?;
+                shard.call(&Query::maintenance(ACTIVATE, params![log_id, info.id]), deadline).await?;
             }
             // The barrier makes the activation durable. It also verifies the ID, in case a concurrent creator
             // with a different shard list activated this shard first.

@@ -18,6 +18,7 @@ use tokio::time::{self, Instant};
 
 use crate::PostgresOptions;
 use crate::address::Address;
+use crate::commit::CommitCheck;
 use crate::failure::Failure;
 use crate::query::{Query, params};
 use crate::session::{BusyProcess, ConnectConfig, Session};
@@ -211,7 +212,8 @@ impl Pool {
         // Every host is queried, because the processes of a deposed primary may never finish.
         let mut session = self.connect(None).await?;
         let pids: Vec<_> = self.state.lock().abandoned.iter().map(|(pid, _)| *pid).collect();
-        let rows = session.execute(&Query::read(BUSY_PROCESSES, params![pids.clone()]), deadline).await?;
+        let query = Query::read(BUSY_PROCESSES, params![pids.clone()]);
+        let rows = session.execute(&query, &CommitCheck::new(deadline)).await?;
         let busy = rows.iter().map(|row| row.try_get(0)).collect::<Result<Vec<i32>, _>>()?;
         self.state.lock().abandoned.retain(|(pid, _)| busy.contains(pid) || !pids.contains(pid));
         Ok(())

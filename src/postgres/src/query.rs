@@ -21,7 +21,7 @@ pub(crate) struct Param(Box<dyn ToSql + Send + Sync>, Type);
 
 impl Param {
     pub(crate) fn new<T: ToSql + Send + Sync + 'static>(value: T) -> Self {
-        static TYPES: [[Type; 2]; 7] = [
+        static TYPES: [[Type; 2]; 8] = [
             [Type::INT8, Type::INT8_ARRAY],
             [Type::INT4, Type::INT4_ARRAY],
             [Type::UUID, Type::UUID_ARRAY],
@@ -29,6 +29,7 @@ impl Param {
             [Type::TEXT, Type::TEXT_ARRAY],
             [Type::BOOL, Type::BOOL_ARRAY],
             [Type::FLOAT8, Type::FLOAT8_ARRAY],
+            [Type::TIMESTAMPTZ, Type::TIMESTAMPTZ_ARRAY],
         ];
         let ty = TYPES.iter().flatten().find(|ty| T::accepts(ty));
         Param(Box::new(value), ty.cloned().unwrap_or(Type::UNKNOWN))
@@ -45,6 +46,8 @@ pub(crate) struct Query {
     pub(crate) params: Vec<Param>,
     /// Whether the statement modifies data, in which case a lost response leaves its outcome unknown.
     pub(crate) writes: bool,
+    /// Whether the statement must not commit after a write from a later epoch.
+    pub(crate) is_fenced: bool,
     /// Time added to the timeout of each attempt.
     pub(crate) extra_timeout: Duration,
     /// The cancellation token of each batch in a group commit. Cancelled batches are skipped.
@@ -53,10 +56,24 @@ pub(crate) struct Query {
 
 impl Query {
     pub(crate) fn read(sql: &'static str, params: Vec<Param>) -> Self {
-        Query { sql, params, writes: false, extra_timeout: Duration::ZERO, tokens: Vec::new() }
+        Query {
+            sql,
+            params,
+            writes: false,
+            is_fenced: false,
+            extra_timeout: Duration::ZERO,
+            tokens: Vec::new(),
+        }
     }
 
+    /// Creates a write. It must return exactly one row, for which the checks before its commit are evaluated.
     pub(crate) fn write(sql: &'static str, params: Vec<Param>) -> Self {
+        Query { is_fenced: true, ..Query::maintenance(sql, params) }
+    }
+
+    /// Creates a write that changes no records or cursors, so that its order among other writes is
+    /// irrelevant.
+    pub(crate) fn maintenance(sql: &'static str, params: Vec<Param>) -> Self {
         Query { writes: true, ..Query::read(sql, params) }
     }
 }

@@ -6,6 +6,7 @@ use stratalog::ingest::{Error, Result};
 use tokio::time::{self, Instant};
 use uuid::Uuid;
 
+use crate::commit::CommitCheck;
 use crate::failure::{Failure, invalid};
 use crate::query::{Query, params};
 use crate::session::Session;
@@ -78,7 +79,8 @@ pub(crate) async fn install(shard: &Shard, names: &str, timeout: Duration) -> Re
             let mut pooled = time::timeout_at(deadline, shard.pool.acquire()).await.map_err(timed_out)??;
             let session = &mut pooled.session;
             time::timeout_at(deadline, begin(session, shard, names)).await.map_err(timed_out)??;
-            time::timeout(timeout, session.commit(Instant::now() + timeout)).await.map_err(timed_out)??;
+            let check = CommitCheck::new(Instant::now() + timeout);
+            time::timeout(timeout, session.commit(&check)).await.map_err(timed_out)??;
             shard.pool.release(pooled);
             Ok(())
         };

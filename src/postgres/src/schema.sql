@@ -73,6 +73,14 @@ create table requests (
     collection uuid
 ) with (fillfactor = 50);
 
+-- The highest epoch of each writer that has given up on a write. Any other writer is in epoch 0.
+create table epochs (
+    writer uuid primary key,
+    number bigint not null,
+    -- The time at which the epoch was first seen, used to expire the row.
+    unix_micros bigint not null
+);
+
 -- Functions
 
 -- The functions share these parameters:
@@ -110,6 +118,34 @@ end $$;
 create function current_unix_micros() returns bigint language sql as $$
     select (extract(epoch from clock_timestamp()) * 1000000)::bigint
 $$;
+
+-- Runs at the end of every write, with the epochs of the writers on whose behalf it is made, in descending
+-- order. Fails if one of them has committed in a later epoch.
+--
+-- The locks last until the commit, so a write that passes commits before any write from a later epoch. They
+-- are taken last, so that a write that is merely slow or blocked does not hold up its successors.
+create function check_epochs(writers uuid[], numbers bigint[]) returns boolean language plpgsql as $$
+declare
+    highest bigint;
+begin
+    for i in 1 .. cardinality(writers) loop
+        if numbers[i] > 0 then
+            if not exists (select from epochs where writer = writers[i] and number >= numbers[i]) then
+                perform pg_advisory_xact_lock(uuid_hash_extended(writers[i], 0));
+                insert into epochs values (writers[i], numbers[i], current_unix_micros())
+                on conflict (writer) do update
+                set number = excluded.number, unix_micros = excluded.unix_micros
+                where epochs.number < excluded.number;
+            end if;
+        end if;
+        perform pg_advisory_xact_lock_shared(uuid_hash_extended(writers[i], 0));
+        select number into highest from epochs where writer = writers[i];
+        if highest > numbers[i] then
+            raise 'a write from a later epoch has committed' using errcode = 'SL002', detail = i - 1;
+        end if;
+    end loop;
+    return true;
+end $$;
 
 -- Returns the size of the first `wanted` records in a row that holds `total` records.
 create function prefix_bytes(records bytea, total int, wanted bigint)
@@ -178,8 +214,9 @@ begin
 end $$;
 
 -- Deletes stored results: after one day for requests, and after 30 days for producers whose ID does not
--- encode a shorter time to live (see `ProducerId::time_to_live`).
+-- encode a shorter time to live (see `ProducerId::time_to_live`). Epochs are kept for 30 days too.
 create function expire_requests() returns void language sql as $$
+    delete from epochs where (current_unix_micros() - unix_micros) / 60000000 > 30 * 24 * 60;
     delete from requests where (current_unix_micros() - unix_micros) / 60000000 > case
         when collection is null then 24 * 60
         when caller::text like '9d5c7e31-____-80%'
@@ -626,7 +663,7 @@ end $$;
 -- Raises the next log offset of each empty collection to its entry in `starts`, and creates the cursor in
 -- `cursor_names`, if any, at its end. Returns the collections that are not empty.
 create function continue_collections(targets uuid[], starts bigint[], cursor_names bytea[])
-returns setof uuid language plpgsql as $$
+returns uuid[] language plpgsql as $$
 declare
     moved_ids uuid[];
 begin
@@ -647,7 +684,7 @@ begin
     from unnest(targets, cursor_names) positions (id, cursor_name) join collections using (id)
     where cursor_name is not null and not has_records
     on conflict do nothing;
-    return query select id from collections where id = any(targets) and has_records;
+    return array(select id from collections where id = any(targets) and has_records);
 end $$;
 
 -- Stores the last batch of each producer, unless a later one is known.

@@ -9,17 +9,18 @@ use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
+use stratalog_runtime::Writer;
 use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Row, Statement};
 use uuid::Uuid;
 
 use crate::PostgresOptions;
 use crate::address::Address;
+use crate::commit::CommitCheck;
 use crate::connection::Connection;
-use crate::failure::{DEADLINE_EXPIRED, Failure, invalid};
-use crate::query::Query;
+use crate::failure::{Failure, invalid};
+use crate::query::{Param, Query};
 
 const SETTINGS: [&str; 5] = [
     // Waits for a synchronous standby whenever one is configured, and otherwise only for the local flush.
@@ -49,6 +50,7 @@ pub(crate) struct ConnectConfig {
     /// Set when the log is opened. From then on, sessions verify that the database still holds this log.
     pub(crate) log_id: OnceLock<Uuid>,
     newest_timeline: AtomicU32,
+    writer: OnceLock<Arc<Writer>>,
 }
 
 impl ConnectConfig {
@@ -58,8 +60,18 @@ impl ConnectConfig {
             allow_single_node: options.allow_single_node,
             log_id: OnceLock::new(),
             newest_timeline: AtomicU32::new(0),
+            writer: OnceLock::new(),
             address,
         }
+    }
+
+    /// Returns the identity under which this process writes to the shard, once the log is open.
+    pub(crate) fn writer(&self) -> Option<&Writer> {
+        Some(self.writer_for(*self.log_id.get()?))
+    }
+
+    pub(crate) fn writer_for(&self, log_id: Uuid) -> &Arc<Writer> {
+        self.writer.get_or_init(|| Writer::shared(format!("postgres {log_id} {}", self.address.name)))
     }
 
     pub(crate) fn quoted_schema(&self) -> String {
@@ -201,15 +213,15 @@ impl Session {
             && self.timeline == self.config.newest_timeline()
     }
 
-    /// Runs a query in its own transaction. The server rolls back a write that finishes after the deadline.
-    pub(crate) async fn execute(&mut self, query: &Query, deadline: Instant) -> Result<Vec<Row>, Failure> {
+    /// Runs a query in its own transaction. The server rolls back a write that fails `check`.
+    pub(crate) async fn execute(&mut self, query: &Query, check: &CommitCheck) -> Result<Vec<Row>, Failure> {
         let is_select = query.sql.trim_start().starts_with("select");
         if self.own_process.is_some() && self.config.log_id.get().is_some() && (is_select || !query.writes) {
-            return self.execute_prepared(query, deadline).await;
+            return self.execute_prepared(query, check).await;
         }
         self.begin().await?;
         if query.writes {
-            return self.commit_after(Some(query), deadline).await;
+            return self.commit_after(Some(query), check).await;
         }
         let (rows, end) = tokio::join!(biased; self.call(query), self.run("commit"));
         end?;
@@ -218,18 +230,18 @@ impl Session {
     }
 
     /// Runs a query in one round trip, which requires a direct connection.
-    async fn execute_prepared(&mut self, query: &Query, deadline: Instant) -> Result<Vec<Row>, Failure> {
-        let (statement, check) = self.prepare(query).await.map_err(Failure::before_write)?;
-        let (client, deadline) = (&self.connection.client, self.server_time(deadline));
-        let mut params: Vec<_> = query.params.iter().map(|param| param.typed().0).collect();
-        params.extend(query.writes.then_some(&deadline as &(dyn ToSql + Sync)));
+    async fn execute_prepared(&mut self, query: &Query, check: &CommitCheck) -> Result<Vec<Row>, Failure> {
+        let (statement, identify) = self.prepare(query, check).await.map_err(Failure::before_write)?;
+        let client = &self.connection.client;
+        let checked = if query.writes { check.params(self.server_time(check.deadline)) } else { Vec::new() };
+        let params: Vec<_> = query.params.iter().chain(&checked).map(|param| param.typed().0).collect();
         self.busy_process.set(self.own_process);
         let (rows, identity) =
-            tokio::join!(biased; client.query(&statement, &params), client.query(&check, &[]));
+            tokio::join!(biased; client.query(&statement, &params), client.query(&identify, &[]));
         if identity.is_ok() {
             self.busy_process.set(None);
         }
-        let rows = rows?;
+        let rows = rows.map_err(|error| check.failure(error))?;
         if query.writes {
             self.check_commit(Some(identity))?;
         } else {
@@ -238,8 +250,12 @@ impl Session {
         Ok(rows)
     }
 
-    /// Returns prepared statements for `query` and the identity query. A write gains a deadline parameter.
-    async fn prepare(&mut self, query: &Query) -> Result<(Statement, Statement), Failure> {
+    /// Returns prepared statements for `query` and the identity query. A write ends with `commit_check`.
+    async fn prepare(
+        &mut self,
+        query: &Query,
+        commit_check: &CommitCheck,
+    ) -> Result<(Statement, Statement), Failure> {
         let client = &self.connection.client;
         let check = match &self.identity_statement {
             Some(check) => check.clone(),
@@ -253,7 +269,7 @@ impl Session {
         let types: Vec<_> = query.params.iter().map(|param| param.typed().1).collect();
         let mut sql = query.sql.to_owned();
         if query.writes {
-            let check = deadline_check(types.len() + 1);
+            let check = commit_check.sql(types.len() + 1);
             sql = format!("with result as materialized ({sql}) select * from result where {check}");
         }
         let statement = client.prepare_typed(&sql, &types).await?;
@@ -302,19 +318,24 @@ impl Session {
         Ok(self.connection.client.batch_execute(sql).await?)
     }
 
-    /// Commits the transaction, unless the deadline has expired by the time that the server gets to it.
-    pub(crate) async fn commit(&mut self, deadline: Instant) -> Result<(), Failure> {
-        self.commit_after(None, deadline).await.map(drop)
+    /// Commits the transaction, unless it fails `check` by the time that the server gets to it.
+    pub(crate) async fn commit(&mut self, check: &CommitCheck) -> Result<(), Failure> {
+        self.commit_after(None, check).await.map(drop)
     }
 
     /// Sends the commit together with a final query, so that the query holds no locks during a round trip.
-    async fn commit_after(&mut self, query: Option<&Query>, deadline: Instant) -> Result<Vec<Row>, Failure> {
-        let (check, deadline) = (format!("select {}", deadline_check(1)), self.server_time(deadline));
-        let params = [(&deadline as &(dyn ToSql + Sync), Type::TIMESTAMPTZ)];
-        let (rows, in_time, commit, identity, end) = tokio::join!(
+    async fn commit_after(
+        &mut self,
+        query: Option<&Query>,
+        check: &CommitCheck,
+    ) -> Result<Vec<Row>, Failure> {
+        let (sql, params) =
+            (format!("select {}", check.sql(1)), check.params(self.server_time(check.deadline)));
+        let params: Vec<_> = params.iter().map(Param::typed).collect();
+        let (rows, checked, commit, identity, end) = tokio::join!(
             biased;
             async { if let Some(query) = query { self.call(query).await } else { Ok(Vec::new()) } },
-            self.connection.client.query_typed(&check, &params),
+            self.connection.client.query_typed(&sql, &params),
             // The chained transaction keeps a pooler from switching processes before the identity query. If
             // an earlier statement has failed, this is a rollback.
             self.run("commit and chain"),
@@ -325,7 +346,7 @@ impl Session {
             self.busy_process.set(None);
         }
         let rows = rows?;
-        in_time?;
+        checked.map_err(|error| check.failure(error))?;
         commit?;
         self.check_commit(identity)?;
         Ok(rows)
@@ -369,11 +390,4 @@ impl Session {
     fn server_time(&self, time: Instant) -> SystemTime {
         self.clock.0 + time.saturating_duration_since(self.clock.1)
     }
-}
-
-/// Returns an expression that fails once the server's clock has passed the given parameter.
-///
-/// Plain SQL has no way to raise an error, so the expression makes an invalid cast.
-fn deadline_check(parameter: usize) -> String {
-    format!("(case when clock_timestamp() < ${parameter} then 'true' else '{DEADLINE_EXPIRED}' end)::boolean")
 }

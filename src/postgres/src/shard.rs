@@ -10,13 +10,16 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use parking_lot::Mutex;
+use stratalog::backend::Epoch;
 use stratalog::ingest::{Cancellation, Error, Result};
+use stratalog_runtime::{Attempt, Writer};
 use tokio::time::{self, Instant};
 use uuid::Uuid;
 
 use crate::availability::Availability;
+use crate::commit::CommitCheck;
 use crate::failure::Failure;
-use crate::pool::Pool;
+use crate::pool::{Pool, PooledSession};
 use crate::query::{Query, Response};
 
 /// Writes a WAL record, so that the commit waits for a standby, without modifying any table.
@@ -119,6 +122,24 @@ impl Shard {
         deadline: Instant,
     ) -> Option<Result<Response, Failure>> {
         let pooled = time::timeout_at(deadline, self.pool.acquire()).await.ok()?;
+        let attempt = self.pool.config.writer().filter(|_| query.is_fenced).map(Writer::attempt);
+        let result = self.send(pooled, query, attempt.as_ref().map(Attempt::epoch), retries, deadline).await;
+        if let Some(attempt) = attempt
+            && !matches!(result, Some(Err(Failure::Indeterminate(_))))
+        {
+            attempt.settle();
+        }
+        result
+    }
+
+    async fn send(
+        &self,
+        pooled: Result<PooledSession, Failure>,
+        query: &Query,
+        epoch: Option<Epoch>,
+        retries: u32,
+        deadline: Instant,
+    ) -> Option<Result<Response, Failure>> {
         if let Ok(Err(error)) = CANCELLATION.try_with(Cancellation::check) {
             if let Ok(pooled) = pooled {
                 self.pool.release(pooled);
@@ -135,9 +156,8 @@ impl Shard {
             return None;
         }
         let timeout = ATTEMPT_TIMEOUT * (retries + 1) + query.extra_timeout;
-        let deadline = commit_deadline(&query.tokens, deadline);
-        let Ok(response) =
-            time::timeout(timeout.min(remaining), pooled.session.execute(query, deadline)).await
+        let check = CommitCheck::for_callers(&query.tokens, deadline, epoch);
+        let Ok(response) = time::timeout(timeout.min(remaining), pooled.session.execute(query, &check)).await
         else {
             let failure = match pooled.session.busy_process.get() {
                 Some(_) => Failure::Indeterminate(
@@ -168,7 +188,7 @@ impl Shard {
             let mut last_barrier = self.last_barrier.lock().await;
             if last_barrier.0 < min_number {
                 let number = self.barriers_started.fetch_add(1, Ordering::SeqCst) + 1;
-                let response = self.call(&Query::write(BARRIER, Vec::new()), deadline).await?;
+                let response = self.call(&Query::maintenance(BARRIER, Vec::new()), deadline).await?;
                 *last_barrier = (number, response.timeline);
             }
             Ok(last_barrier.1)
@@ -225,11 +245,4 @@ impl Shard {
         self.callers.lock().push((caller, number + 1));
         Ok(response)
     }
-}
-
-/// Returns the time after which a write must not commit, because one of its callers will have given up.
-pub(crate) fn commit_deadline(batches: &[Cancellation], deadline: Instant) -> Instant {
-    let batches = batches.iter().filter(|token| !token.is_cancelled()).map(Cancellation::expiry);
-    let expiries = batches.chain(CANCELLATION.try_with(Cancellation::expiry)).flatten();
-    expiries.map(Instant::from_std).fold(deadline, Instant::min)
 }

@@ -372,7 +372,8 @@ impl Store {
 
     /// Deletes the rows of the given collections whose records have all been purged.
     pub(crate) async fn reclaim(&self, shard: &Shard, ids: Vec<Uuid>) -> Result<()> {
-        let query = Query::write(versioned!("delete_purged_batches($1, $2)"), params![ids, MAX_RECLAIM_ROWS]);
+        let query =
+            Query::maintenance(versioned!("delete_purged_batches($1, $2)"), params![ids, MAX_RECLAIM_ROWS]);
         while shard.call(&query, self.deadline()).await?.scalar()? >= MAX_RECLAIM_ROWS as u64 {}
         Ok(())
     }
@@ -398,7 +399,10 @@ impl Store {
             let ids = rows.iter().map(|row| get(row, 0)).collect::<Result<_>>()?;
             self.reclaim(shard, ids).await?;
         }
-        shard.call(&Query::write(versioned!("expire_requests()"), params![]), self.deadline()).await.map(drop)
+        shard
+            .call(&Query::maintenance(versioned!("expire_requests()"), params![]), self.deadline())
+            .await
+            .map(drop)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Generated gRPC bindings for stratalog and Chroma's log service, and conversions to the library's types.
 
+pub mod epoch;
 pub mod idempotency;
 pub mod record;
 pub mod status;

@@ -1,10 +1,11 @@
 //! Selects the thread on which each call to a log runs.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
 
 use pyo3::prelude::*;
-use stratalog::ingest::{self, Error, Ingest, SubmitOptions};
+use stratalog::ingest::{self, Cancellation, Error, Ingest, SubmitOptions};
 use stratalog::{Appended, Error as LogError, StreamId};
 
 use crate::batch::Batch;
@@ -90,7 +91,7 @@ impl Handle {
             py.detach(|| self.refresh().and_then(|()| operation(self)))
         } else {
             let this = Arc::clone(self);
-            pool::interruptible(py, move || operation(&this))?
+            pool::interruptible(py, move || operation(&this)).inspect_err(|_| self.ingest.fence())?
         };
         result.map_err(exception)
     }
@@ -129,24 +130,36 @@ impl Handle {
         let is_first = self.ingest.is_nonblocking() && Arc::strong_count(&self.queued) == 1;
         match is_first.then(|| py.detach(|| submit(options.clone().fail_if_full()))) {
             None | Some(Err(Error::Log(LogError::QueueFull { .. }))) => {
-                let queued = Arc::clone(&self.queued);
+                let (queued, token) = (Arc::clone(&self.queued), Cancellation::default());
+                let guard = CancelOnDrop { ingest: self.ingest.clone(), token: Some(token.clone()) };
                 let job = self.queue.run(move || {
                     let _queued = queued;
-                    submit(options)
+                    token.scope(|| submit(options))
                 });
-                self.complete(id, job)
+                self.complete(id, job, Some(guard))
             }
-            Some(submitted) => self.complete(id, std::future::ready(Ok(submitted))),
+            Some(submitted) => self.complete(id, std::future::ready(Ok(submitted)), None),
         }
+    }
+
+    /// Returns a function that blocks until the asynchronous appends started so far have reached the log's
+    /// own queue, where its barriers cover them.
+    pub(crate) fn queue_barrier(&self) -> impl FnOnce() + Send + use<> {
+        let (tx, rx) = mpsc::channel::<()>();
+        if Arc::strong_count(&self.queued) > 1 {
+            self.queue.spawn(move || drop(tx));
+        }
+        move || rx.recv().unwrap_or_default()
     }
 
     fn complete(
         self: &Arc<Self>,
         stream: StreamId,
         submitted: impl Future<Output = PyResult<ingest::Result<ingest::PendingSubmit>>> + Send + 'static,
+        guard: Option<CancelOnDrop>,
     ) -> Pending {
         let (polls, interrupt) = (self.polls.clone(), self.inline(stream));
-        Pending::new(async move {
+        let commit = async move {
             let pending = submitted.await?.map_err(exception)?;
             let result = match interrupt {
                 Some(interrupt) => {
@@ -157,7 +170,37 @@ impl Handle {
                 None => pending.await,
             };
             result.map(appended_tuple).map_err(exception)
+        };
+        Pending::new(async move {
+            // The guard is dropped first. Later writes would wait for a batch that is dropped but not
+            // cancelled.
+            let commit = pin!(commit);
+            let guard = guard;
+            let result = commit.await;
+            guard.into_iter().for_each(CancelOnDrop::disarm);
+            result
         })
+    }
+}
+
+/// Abandons an append whose future is dropped, so that it cannot be written after the caller's next write.
+struct CancelOnDrop {
+    ingest: Ingest,
+    token: Option<Cancellation>,
+}
+
+impl CancelOnDrop {
+    fn disarm(mut self) {
+        self.token = None;
+    }
+}
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        if let Some(token) = &self.token {
+            token.cancel();
+            self.ingest.fence();
+        }
     }
 }
 

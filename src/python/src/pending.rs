@@ -49,7 +49,7 @@ impl Pending {
         })
     }
 
-    /// Drops the future, which cancels any work that has not started.
+    /// Drops the future, which abandons its work.
     fn cancel(&self, py: Python<'_>) -> PyResult<()> {
         let slot = self.0.get()?;
         py.detach(|| *slot.lock().unwrap_or_else(PoisonError::into_inner) = None);

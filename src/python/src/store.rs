@@ -274,7 +274,11 @@ impl Store {
     }
 
     fn delete(&self, py: Python<'_>, stream: Stream) -> PyResult<()> {
-        self.run(py, move |ingest| ingest.delete_log(stream.id))
+        let wait_for_appends = self.handle()?.queue_barrier();
+        self.run(py, move |ingest| {
+            wait_for_appends();
+            ingest.delete_log(stream.id)
+        })
     }
 
     /// Lists the streams that have ever held a record.
@@ -294,18 +298,25 @@ impl Store {
 
     /// Creates `target` with the records of `source`, without copying them.
     fn fork(&self, py: Python<'_>, source: Stream, target: Stream) -> PyResult<()> {
+        let wait_for_appends = self.handle()?.queue_barrier();
         self.handle()?.run(py, move |handle| {
+            wait_for_appends();
             handle.ingest.fork_log(source.id, handle.register(&target)?, LogOffset(1)).map(drop)
         })
     }
 
     fn sync(&self, py: Python<'_>) -> PyResult<()> {
-        let log = self.log()?;
+        let (log, wait_for_appends) = (self.log()?, self.handle()?.queue_barrier());
+        py.detach(wait_for_appends);
         py.detach(|| log.sync()).map_err(exception)
     }
 
     fn reset(&self, py: Python<'_>) -> PyResult<()> {
-        self.run_slow(py, Ingest::reset)
+        let wait_for_appends = self.handle()?.queue_barrier();
+        self.run_slow(py, |ingest| {
+            wait_for_appends();
+            ingest.reset()
+        })
     }
 
     /// Closes the log, and returns whether its callbacks and requests finished within `timeout` seconds.
@@ -362,8 +373,9 @@ impl Store {
         py: Python<'_>,
         operation: impl FnOnce(&Ingest) -> Result<T, Error> + Send + 'static,
     ) -> PyResult<T> {
-        let handle = Arc::clone(self.handle()?);
-        interruptible(py, move || handle.refresh().and_then(|()| operation(&handle.ingest)))?
+        let (handle, ingest) = (Arc::clone(self.handle()?), self.get()?);
+        interruptible(py, move || handle.refresh().and_then(|()| operation(&handle.ingest)))
+            .inspect_err(|_| ingest.fence())?
             .map_err(exception)
     }
 }

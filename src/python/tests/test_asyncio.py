@@ -1,10 +1,15 @@
 """Tests that asynchronous calls neither block the event loop nor need a thread each."""
 
 import asyncio
+import os
 import subprocess
 import sys
 import threading
+from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+from uuid import uuid4
 
 import pytest
 import stratalog
@@ -112,6 +117,68 @@ def test_cancelled_submits_do_not_reorder_others(ingest: Ingest) -> None:
     asyncio.run(run())
     written = [int(record.id) for record in ingest.read("notes")]
     assert written == sorted({*written, *range(1, 100, 2)})
+
+
+@pytest.mark.parametrize("backend", ["service", "postgres"])
+@pytest.mark.parametrize("deletes", [False, True])
+def test_cancelled_submit_does_not_follow_a_later_write(backend: str, deletes: bool, tmp_path: Path) -> None:
+    async def run(address: str, **options: Any) -> list[str]:
+        url, is_held, resume = urlsplit(address), asyncio.Event(), asyncio.Event()
+
+        async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with suppress(ConnectionError):
+                while data := await reader.read(1 << 16):
+                    if b"abandoned" in data:
+                        is_held.set()
+                        await resume.wait()
+                    writer.write(data)
+            writer.close()
+
+        async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            server_reader, server_writer = await asyncio.open_connection(url.hostname, url.port)
+            await asyncio.gather(copy(reader, server_writer), copy(server_reader, writer))
+
+        proxy = await asyncio.start_server(relay, "127.0.0.1", 0)
+        port = proxy.sockets[0].getsockname()[1]
+        proxied = address.replace(f"{url.hostname}:{url.port}", f"127.0.0.1:{port}")
+        with stratalog.connect(address, **options) as direct:
+            async with await asyncio.to_thread(stratalog.connect, proxied, **options) as delayed:
+                submit = asyncio.create_task(delayed.submit_async("notes", [{"id": "abandoned"}]))
+                await is_held.wait()
+                with pytest.raises(TimeoutError):
+                    async with asyncio.timeout(0):
+                        await submit
+                direct.submit("notes", [{"id": "later"}])
+                if deletes:
+                    direct.delete("notes")
+                resume.set()
+            proxy.close()
+            return [record.id for record in direct.read("notes")]
+
+    with ExitStack() as stack:
+        if backend == "service":
+            written = asyncio.run(run(stack.enter_context(service(tmp_path))))
+        elif address := os.environ.get("TEST_POSTGRES"):
+            options = {"schema": f"test_{uuid4().hex}", "connections": 4, "allow_single_node": True}
+            written = asyncio.run(run(f"{address}?sslmode=disable", **options))
+        else:
+            pytest.skip("TEST_POSTGRES is not set; run the tests under src/postgres/cluster")
+    assert written == ([] if deletes else ["later"])
+
+
+@pytest.mark.parametrize("barrier", ["delete", "close"])
+def test_barriers_cover_submits_that_have_started(ingest: Ingest, barrier: str) -> None:
+    async def run() -> None:
+        tasks = [asyncio.create_task(ingest.submit_async("notes", [{"id": str(k)}])) for k in range(300)]
+        await asyncio.sleep(0)
+        if barrier == "close":
+            ingest.close()
+        else:
+            ingest.delete("notes")
+        await asyncio.gather(*tasks)
+
+    asyncio.run(run())
+    assert barrier == "close" or list(ingest.read("notes")) == []
 
 
 def test_follow_continues_after_timeouts(ingest: Ingest) -> None:

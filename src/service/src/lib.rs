@@ -21,6 +21,7 @@ pub mod advance;
 mod auth;
 mod commits;
 pub mod config;
+mod epochs;
 mod error;
 mod ingest_service;
 mod limits;

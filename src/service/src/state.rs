@@ -6,14 +6,16 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use stratalog::backend::Epoch;
 use stratalog::ingest::{self, Cancellation, CollectionInfo, Ingest};
 use stratalog::{ErrorKind, LogOffset, StreamId};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, OwnedRwLockReadGuard, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::commits::CommitNotifier;
 use crate::config::Config;
+use crate::epochs::Epochs;
 use crate::error::{RpcResult, internal};
 use crate::ingest_service::instance::Instance;
 use crate::limits::{Budget, CallResources};
@@ -30,6 +32,7 @@ pub(crate) struct State {
     pub(crate) instance: Instance,
     pub(crate) commits: Arc<CommitNotifier>,
     pub(crate) push_locks: PushLocks,
+    epochs: Epochs,
     pub(crate) metrics: Arc<Metrics>,
     /// Unmarked collections for which Chroma has called `ScoutLogs`. They are also reported to the compactor.
     /// Earlier versions did not mark a collection before its first compaction. Losing an entry only delays
@@ -49,6 +52,7 @@ impl State {
             instance: Instance::new(&ingest, &config)?,
             commits: CommitNotifier::register(&ingest)?,
             push_locks: PushLocks::default(),
+            epochs: Epochs::default(),
             metrics: Arc::new(Metrics::new()),
             scouted: Mutex::default(),
             readiness: Mutex::new(Readiness::Ready),
@@ -64,6 +68,16 @@ impl State {
         if error.kind() == ErrorKind::Reopen {
             self.log_failed.notify_one();
         }
+    }
+
+    /// Checks the epoch of a write to a log directory. Hold the guard until the write is committed or
+    /// enqueued.
+    pub(crate) async fn admit(
+        &self,
+        token: &Cancellation,
+    ) -> ingest::Result<Option<OwnedRwLockReadGuard<u64>>> {
+        let Some(epoch) = token.epoch().filter(|_| self.ingest.log().is_some()) else { return Ok(None) };
+        self.epochs.admit(epoch).await.map(Some)
     }
 
     /// Runs a metadata lookup: inline if the backend serves it from memory, otherwise on the blocking pool.
@@ -90,9 +104,11 @@ impl State {
         call: impl FnOnce(&State) -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {
         let (state, resources) = (Arc::clone(self), CallResources::current());
+        let admitted = self.admit(&token).await?;
         let (tx, rx) = oneshot::channel();
         // Boxing avoids instantiating the runtime's task code for every closure.
         let task: Box<dyn FnOnce() + Send> = Box::new(move || {
+            let _admitted = admitted;
             // The request may have ended while the task waited for a thread.
             let active = token.check().map_err(|error| Status::cancelled(error.to_string()).into());
             let _ = tx.send(active.and_then(|()| resources.sync_scope(|| token.scope(|| call(&state)))));
@@ -128,13 +144,14 @@ impl Readiness {
 pub(crate) struct CancelOnDrop(Cancellation);
 
 tokio::task_local! {
-    /// The deadline that the client has set for the current call.
-    pub(crate) static CALL_DEADLINE: Option<std::time::Instant>;
+    /// The deadline and the epoch that the client has set for the current call.
+    pub(crate) static CALL: (Option<std::time::Instant>, Option<Epoch>);
 }
 
 impl Default for CancelOnDrop {
     fn default() -> Self {
-        CancelOnDrop(Cancellation::default().expiring_at(CALL_DEADLINE.try_with(|time| *time).ok().flatten()))
+        let (deadline, epoch) = CALL.try_with(|call| *call).unwrap_or_default();
+        CancelOnDrop(Cancellation::default().expiring_at(deadline).in_epoch(epoch))
     }
 }
 

@@ -371,7 +371,7 @@ pub enum Error {
         next: SeqId,
     },
     /// The call was cancelled through its [`Cancellation`](crate::ingest::Cancellation) before it wrote
-    /// anything.
+    /// anything, or a later write from the same client has overtaken it.
     #[error("the operation was cancelled; nothing was written")]
     Cancelled,
     /// An error that an ingest backend reported through the hub. A [`Log`](crate::Log) never returns it.

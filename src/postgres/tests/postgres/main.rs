@@ -12,6 +12,7 @@ mod costs;
 mod daemon;
 mod deadlines;
 mod failover;
+mod fencing;
 mod libpq;
 mod migrate;
 mod pooler;

@@ -32,7 +32,7 @@ class Append:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        """Cancel the append if it has not started. Its caller knows that it may not have been written."""
+        """Abandon the append if it has not ended. Its caller knows that it may not have been written."""
         IN_FLIGHT.pop(self, None)
         with self._lock:
             if self._result is None and self._error is None:

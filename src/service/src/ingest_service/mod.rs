@@ -294,8 +294,8 @@ impl ingest_server::Ingest for IngestService {
                 .max_log_bytes(request.max_log_bytes);
             let id = parse_optional_collection(&request.collection)?;
             // Retention commits in steps. If a disconnect interrupted it, the retry would report too few records.
-            let purged_records =
-                Cancellation::default().scope(|| state.ingest.apply_retention(&retention, id))?;
+            let token = Cancellation::default().in_epoch(Cancellation::current().epoch());
+            let purged_records = token.scope(|| state.ingest.apply_retention(&retention, id))?;
             info!(collection = id.map(field::display), purged_records, "a client purged by age or size");
             Ok(ApplyRetentionResponse { purged_records })
         })

@@ -79,8 +79,11 @@ impl Responder {
         state.metrics.record_request("Submit", code, received.elapsed());
         let outcome = match result? {
             Ok(appended) => Outcome::Submitted(to_response(&appended)),
-            // Another batch timed out. Ending the stream lets the client resend this one.
-            Err(status) if status.code() == Code::Cancelled => return Err(timed_out()),
+            // Another batch timed out, or the epoch is over. Ending the stream lets the client resend this
+            // one.
+            Err(status) if status.code() == Code::Cancelled => {
+                return Err(if self.guard.token().epoch().is_some() { status } else { timed_out() });
+            }
             Err(status) => Outcome::Error(status.into()),
         };
         Ok(Some((SubmitOutcome { outcome: Some(outcome) }, self)))
@@ -121,6 +124,7 @@ async fn enqueue(
     let _lock = state.push_locks.acquire(parse_collection(&request.collection)?, reads_log).await;
     let to_status = |error| to_status(state, error);
     if state.ingest.is_nonblocking() && !reads_log && count <= MAX_INLINE_RECORDS {
+        let _admitted = state.admit(token).await.map_err(|error| to_status(error.into()))?;
         match token.scope(|| submit_batch(state, &request, true)).map_err(to_status) {
             // Waiting for queue capacity would block this async worker, so retry on the blocking pool.
             Err(status) if status.code() == Code::ResourceExhausted && !request.fail_if_full => {}

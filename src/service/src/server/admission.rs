@@ -9,6 +9,9 @@ use axum::http::HeaderValue;
 use axum::http::header::AUTHORIZATION;
 use axum::middleware::Next;
 use axum::response::Response;
+use stratalog::backend::Epoch;
+use stratalog_proto::INSTANCES_HEADER;
+use stratalog_proto::epoch::{self, EPOCH_HEADER};
 use stratalog_proto::status::overloaded;
 use tokio::time;
 use tonic::Status;
@@ -21,7 +24,7 @@ use super::response_body::ResponseBody;
 use crate::auth::{Credentials, Role};
 use crate::error::internal;
 use crate::limits::{Budget, CallResources, Reservation};
-use crate::state::{CALL_DEADLINE, State};
+use crate::state::{CALL, State};
 use crate::throttle::Throttle;
 
 /// Health checks on anonymous connections must work when memory is short, so they are limited by number.
@@ -45,10 +48,20 @@ pub(super) async fn handle(
     request: Request,
     next: Next,
 ) -> Response {
-    CALL_DEADLINE
-        .scope(deadline(&request), admission.0.run(request, next))
-        .await
-        .unwrap_or_else(Status::into_http)
+    let call =
+        async { CALL.scope((deadline(&request), epoch(&request)?), admission.0.run(request, next)).await };
+    call.await.unwrap_or_else(Status::into_http)
+}
+
+fn epoch(request: &Request) -> Result<Option<Epoch>, Status> {
+    let Some(value) = request.headers().get(EPOCH_HEADER) else { return Ok(None) };
+    // The request could otherwise reach a restarted service, which has forgotten a directory's epochs.
+    if !request.headers().contains_key(INSTANCES_HEADER) {
+        return Err(Status::invalid_argument(format!(
+            "{EPOCH_HEADER} requires the {INSTANCES_HEADER} header"
+        )));
+    }
+    epoch::parse(value.as_bytes()).map(Some)
 }
 
 /// Parses the `grpc-timeout` header, which tonic enforces but does not expose.

@@ -13,6 +13,7 @@ mod conformance;
 mod cursors;
 #[cfg(feature = "postgres")]
 mod differential;
+mod fencing;
 mod full_volume;
 mod hostile_input;
 mod ingest_service;

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use parking_lot::Mutex;
-use tokio::io::{self, AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::io::{self, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::tcp::{OwnedWriteHalf, ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time;
 
 /// A proxy's target. While it is `None`, new connections are dropped.
@@ -93,4 +94,100 @@ pub(crate) async fn lossy(upstream: SocketAddr, discard: Arc<AtomicBool>) -> Soc
         }
     };
     spawn(move || Some(upstream), relay).await
+}
+
+/// The HTTP/2 frame layout and the types and flags that the proxy needs, from RFC 9113.
+const PREFACE_BYTES: usize = 24;
+const FRAME_HEADER_BYTES: usize = 9;
+const DATA: u8 = 0;
+const END_STREAM: u8 = 1;
+const HEADERS: u8 = 1;
+
+/// A proxy that can hold back one request, as a paused replica's socket does.
+pub(crate) struct Delaying {
+    pub(crate) address: SocketAddr,
+    trap: Arc<Mutex<Option<(String, oneshot::Sender<HeldRequest>)>>>,
+}
+
+/// A request that has left its client but has not reached the service. Nothing that follows it is forwarded.
+pub(crate) struct HeldRequest {
+    frames: Vec<u8>,
+    stream: u32,
+    server: OwnedWriteHalf,
+    /// The streams on which the service has sent a message or a status.
+    answered: mpsc::UnboundedReceiver<u32>,
+    client: std::net::TcpStream,
+}
+
+impl Delaying {
+    pub(crate) async fn start(upstream: Upstream) -> Delaying {
+        let trap = Arc::<Mutex<Option<(String, oneshot::Sender<HeldRequest>)>>>::default();
+        let shared = Arc::clone(&trap);
+        let relay = move |client: TcpStream, server: TcpStream| {
+            let (trap, client) = (Arc::clone(&shared), client.into_std().unwrap());
+            let (mut client_rx, mut client_tx) =
+                TcpStream::from_std(client.try_clone().unwrap()).unwrap().into_split();
+            let ((mut server_rx, mut server), (tx, answered)) =
+                (server.into_split(), mpsc::unbounded_channel());
+            tokio::spawn(async move {
+                while let Some((frame, stream)) = read_frame(&mut server_rx).await {
+                    let _ = client_tx.write_all(&frame).await;
+                    if frame[3] == DATA || (frame[3] == HEADERS && frame[4] & END_STREAM != 0) {
+                        let _ = tx.send(stream);
+                    }
+                }
+            });
+            async move {
+                let mut frames = vec![0; PREFACE_BYTES];
+                let _ = client_rx.read_exact(&mut frames).await;
+                while let Some((mut frame, stream)) = read_frame(&mut client_rx).await {
+                    let has_text =
+                        |text: &str| frame.windows(text.len()).any(|bytes| bytes == text.as_bytes());
+                    let sprung = trap.lock().take_if(|(text, _)| frame[3] == DATA && has_text(text));
+                    if let Some((_, tx)) = sprung {
+                        frame[4] |= END_STREAM;
+                        frames.extend(frame);
+                        return drop(tx.send(HeldRequest { frames, stream, server, answered, client }));
+                    }
+                    frames.extend(frame);
+                    // The service measures a call's timeout from its headers, so they are held too.
+                    if trap.lock().is_none() {
+                        let _ = server.write_all(&std::mem::take(&mut frames)).await;
+                    }
+                }
+            }
+        };
+        Delaying { address: spawn(move || *upstream.lock(), relay).await, trap }
+    }
+
+    /// Holds the next request that contains `text`, along with everything that is sent before it.
+    pub(crate) fn hold(&self, text: String) -> oneshot::Receiver<HeldRequest> {
+        let (tx, rx) = oneshot::channel();
+        *self.trap.lock() = Some((text, tx));
+        rx
+    }
+}
+
+impl HeldRequest {
+    /// Closes the client's side of the connection, unknown to the service.
+    pub(crate) fn disconnect(&self) {
+        let _ = self.client.shutdown(std::net::Shutdown::Both);
+    }
+
+    /// Delivers the request, and waits until the service has answered it. Then closes the connection.
+    pub(crate) async fn deliver(mut self) {
+        while self.answered.try_recv().is_ok() {}
+        self.server.write_all(&self.frames).await.unwrap();
+        while self.answered.recv().await.unwrap() != self.stream {}
+    }
+}
+
+/// Returns a whole frame and its stream ID.
+async fn read_frame(reader: &mut (impl AsyncRead + Unpin)) -> Option<(Vec<u8>, u32)> {
+    let mut frame = vec![0; FRAME_HEADER_BYTES];
+    reader.read_exact(&mut frame).await.ok()?;
+    frame.resize(FRAME_HEADER_BYTES + u32::from_be_bytes([0, frame[0], frame[1], frame[2]]) as usize, 0);
+    reader.read_exact(&mut frame[FRAME_HEADER_BYTES..]).await.ok()?;
+    let stream = u32::from_be_bytes([frame[5], frame[6], frame[7], frame[8]]);
+    Some((frame, stream))
 }

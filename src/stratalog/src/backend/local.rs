@@ -76,13 +76,11 @@ impl Backend for LocalBackend {
     }
 
     fn submit(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<PendingSubmit> {
-        Cancellation::check_current()?;
         let pending = self.log.submit_with(id, batch, &append_options(options))?;
         Ok(PendingSubmit::new(async move { Ok(pending.await?) }))
     }
 
     fn append(&self, id: StreamId, batch: &Batch, options: &SubmitOptions) -> Result<Appended> {
-        Cancellation::check_current()?;
         Ok(self.log.append_with(id, batch, &append_options(options))?)
     }
 
@@ -220,6 +218,7 @@ impl Backend for LocalBackend {
     }
 
     fn delete(&self, id: StreamId) -> Result<()> {
+        Cancellation::check_current()?;
         Ok(self.log.delete_stream(id)?)
     }
 

@@ -27,6 +27,7 @@ use crate::ingest::{
 };
 pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
+pub use crate::log::cancellation::Epoch;
 pub use crate::log::metadata::producers::ProducerState;
 use crate::log::stats::CompactReport;
 pub use crate::log::{CursorState, CursorUpdate};
@@ -273,6 +274,11 @@ pub trait Backend: Send + Sync {
     fn snapshot(&self, _target: &Path) -> Result<SnapshotReport> {
         Err(self.info().unsupported("snapshots; use its own backup tools"))
     }
+
+    /// Keeps the writes cancelled so far from committing after any later write. Must not block.
+    ///
+    /// The default suits a backend that checks the token and orders the write in one atomic step.
+    fn fence(&self) {}
 
     /// Waits for batches in flight and releases all resources. Must be idempotent.
     fn close(&self) -> Result<()>;

@@ -51,7 +51,8 @@ const MAX_CACHED_NAMES: usize = 100_000;
 ///
 /// Any fallible method can return a storage error, or [`LogError::Closed`] after `close`. Remote backends
 /// retry until their deadline, then return [`Error::Unreachable`] if nothing was written and
-/// [`Error::OutcomeUnknown`] otherwise. Methods list only their additional errors.
+/// [`Error::OutcomeUnknown`] otherwise. Such a write never takes effect after a later, successful write that
+/// this process makes to the same shard. Methods list only their additional errors.
 ///
 /// # Examples
 ///
@@ -184,8 +185,9 @@ impl Ingest {
 
     /// Enqueues a batch and returns a future for its result.
     ///
-    /// This blocks only while the queue is full or to evaluate [`Condition::NoneWritten`], which on some
-    /// backends takes until the batch is committed.
+    /// This blocks only while the queue is full, while another handle is writing a batch to the collection
+    /// whose future was dropped, or to evaluate [`Condition::NoneWritten`], which on some backends takes
+    /// until the batch is committed.
     ///
     /// # Errors
     /// The errors of [`submit_with`](Self::submit_with) are returned either here or by the future.
@@ -278,6 +280,15 @@ impl Ingest {
             }
             check_retry(appended, count)
         })
+    }
+
+    /// Ensures that the writes whose [`Cancellation`](super::Cancellation) has been cancelled take effect
+    /// before this process's next successful write to the same shard, or not at all.
+    ///
+    /// This does not block, and other writes in flight still complete. A write that has returned an error
+    /// needs no such call.
+    pub fn fence(&self) {
+        self.0.backend.fence();
     }
 
     /// Reads up to `max_records` committed records with up to `max_bytes` of payload, starting at `from`.
@@ -720,7 +731,8 @@ impl Ingest {
     /// This is idempotent.
     ///
     /// # Errors
-    /// Returns the error that prevented a clean shutdown. The backend is closed regardless.
+    /// Returns the error that prevented a clean shutdown, or that of a failed batch whose future has not
+    /// returned it. The backend is closed regardless.
     pub fn close(&self) -> Result<()> {
         self.0.subscriptions.close();
         let result = self.0.backend.close();

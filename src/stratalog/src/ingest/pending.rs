@@ -12,8 +12,9 @@ use crate::sync::thread::{self, Thread};
 
 /// A batch in flight. Await it on any executor, or block with [`wait`](Self::wait).
 ///
-/// Dropping it does not cancel the batch. It keeps the log open, even after the last handle is dropped. Its
-/// waker may make blocking calls to the log, including `close`.
+/// Dropping it does not cancel the batch, which still precedes this process's later writes to the collection.
+/// It keeps the log open, even after the last handle is dropped. Its waker may make blocking calls to the
+/// log, including `close`.
 #[must_use = "a batch is not known to be committed until `wait` or `.await` succeeds"]
 pub struct PendingSubmit {
     future: Pin<Box<dyn Future<Output = Result<Appended>> + Send>>,

@@ -12,19 +12,31 @@ thread_local! {
     static CURRENT: RefCell<Option<Cancellation>> = const { RefCell::new(None) };
 }
 
+/// A period in the life of one client, which ends when the client abandons a write.
+///
+/// Once a log has accepted a write, it rejects those from the same writer's earlier epochs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Epoch {
+    /// A random ID that identifies the client.
+    pub writer: u128,
+    /// The number of the epoch, from 0 to `i64::MAX`.
+    pub number: u64,
+}
+
 /// A token that stops a backend from starting a write that its caller has abandoned.
 ///
 /// A write that is queued or retried can outlive the request that asked for it, and then overwrite a later,
 /// acknowledged write. A server prevents that by calling the backend inside [`scope`](Self::scope) and
-/// cancelling the token when the request ends. An attempt that has already started may still commit.
+/// cancelling the token when the request ends. An attempt that has already started may still commit;
+/// see [`Ingest::fence`](crate::ingest::Ingest::fence).
 ///
-/// The local and PostgreSQL backends check the token after waiting in a queue and before each retry. Clones
-/// share one state.
+/// Backends check the token after waiting in a queue and before each retry. Clones share one state.
 #[derive(Debug, Clone, Default)]
 pub struct Cancellation {
     is_cancelled: Arc<AtomicBool>,
     expiry: Option<Instant>,
     deadline: Option<Instant>,
+    epoch: Option<Epoch>,
 }
 
 impl Cancellation {
@@ -66,6 +78,20 @@ impl Cancellation {
     #[must_use]
     pub fn expiry(&self) -> Option<Instant> {
         self.expiry
+    }
+
+    /// Returns a clone for the writes that a server makes on behalf of a client in `epoch`.
+    ///
+    /// The PostgreSQL backend cancels the token instead of committing a write after one from a later epoch.
+    #[must_use]
+    pub fn in_epoch(&self, epoch: Option<Epoch>) -> Cancellation {
+        Cancellation { epoch, ..self.clone() }
+    }
+
+    /// Returns the epoch passed to [`in_epoch`](Self::in_epoch).
+    #[must_use]
+    pub fn epoch(&self) -> Option<Epoch> {
+        self.epoch
     }
 
     /// Returns a clone under which several backend calls share one timeout.

@@ -65,6 +65,21 @@ pub(super) fn close_stops_delivery(backend: &mut dyn Backend) -> TestResult {
     Ok(())
 }
 
+pub(super) fn fork_and_delete_follow_batches_in_flight(ingest: &Client) -> TestResult {
+    let submit = |n| {
+        (0..n)
+            .map(|k| ingest.submit_async(collection(1), &[record(k)], &SubmitOptions::new()))
+            .collect::<Result<Vec<_>, _>>()
+    };
+    let mut pending = submit(300)?;
+    assert_eq!(ingest.fork_log(collection(1), collection(2), LogOffset(1))?, LogOffset(300));
+    pending.extend(submit(300)?);
+    ingest.delete_log(collection(1))?;
+    pending.into_iter().try_for_each(|submit| submit.wait().map(drop))?;
+    assert_eq!(ingest.log_offsets(collection(1))?, LogOffset(601)..LogOffset(601));
+    Ok(())
+}
+
 pub(super) fn close_is_idempotent(ingest: &Client) -> TestResult {
     ingest.submit_embedding(collection(1), &record(0))?;
     ingest.close()?;

@@ -313,6 +313,7 @@ cases! { $
         calls_after_close_fail
         close_stops_delivery [restarts]
         close_is_idempotent
+        fork_and_delete_follow_batches_in_flight
         reset_drops_collections_cursors_and_subscriptions
         numbering_continues_after_reset
         status_lists_subscriptions_and_cursors

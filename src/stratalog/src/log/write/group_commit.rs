@@ -454,6 +454,8 @@ impl Appender {
         let (bytes, limit) = (queued_bytes(batch, options), log.options.queue_bytes);
         let mut state = self.lock_running()?;
         loop {
+            // Under the lock, so that a cancelled batch cannot follow one that was appended afterwards.
+            Cancellation::check_current()?;
             if let Some(admission) = state.check_empty_or_retry(stream, batch, options)? {
                 return Ok((admission, state));
             }
@@ -470,7 +472,6 @@ impl Appender {
             }
             state = self.drive(log, state, Caller::QueueFull);
             state.check_running()?;
-            Cancellation::check_current()?;
         }
         state.check_conditions(stream, options, log.options.max_producers)?;
         self.request_witness(&mut state);

@@ -1,0 +1,76 @@
+//! The checks with which the server rolls back a write that its callers have given up on.
+
+use stratalog::backend::Epoch;
+use stratalog::ingest::Cancellation;
+use tokio::time::Instant;
+use tokio_postgres::error::DbError;
+use uuid::Uuid;
+
+use crate::failure::{DEADLINE_EXPIRED, Failure};
+use crate::query::{Param, params, to_bigint};
+use crate::shard::CANCELLATION;
+
+/// The reason for the failure of an attempt whose epoch is over.
+pub(crate) const FENCED: &str = "a write from a later epoch has committed";
+
+/// The conditions under which one attempt to write may commit.
+pub(crate) struct CommitCheck {
+    pub(crate) deadline: Instant,
+    /// In descending order, so that transactions lock the writers in the same order, and a group that spans
+    /// two epochs of a writer rejects the older one.
+    epochs: Vec<Epoch>,
+    tokens: Vec<Cancellation>,
+}
+
+impl CommitCheck {
+    /// Checks only the deadline.
+    pub(crate) fn new(deadline: Instant) -> Self {
+        CommitCheck { deadline, epochs: Vec::new(), tokens: Vec::new() }
+    }
+
+    /// Checks the expiries of the current request and of `batches`. If the write is fenced, and so has an
+    /// `epoch` of its own, also checks that and theirs.
+    pub(crate) fn for_callers(batches: &[Cancellation], deadline: Instant, epoch: Option<Epoch>) -> Self {
+        let batches = batches.iter().filter(|token| !token.is_cancelled()).cloned();
+        let tokens: Vec<_> = batches.chain(CANCELLATION.try_with(Cancellation::clone)).collect();
+        let expiries = tokens.iter().filter_map(Cancellation::expiry).map(Instant::from_std);
+        let callers = tokens.iter().filter_map(Cancellation::epoch).filter(|_| epoch.is_some());
+        let mut epochs: Vec<_> = callers.chain(epoch).collect();
+        epochs.sort_unstable_by(|a, b| b.cmp(a));
+        epochs.dedup();
+        CommitCheck { deadline: expiries.fold(deadline, Instant::min), epochs, tokens }
+    }
+
+    /// Returns an expression that raises an error unless the write may commit. Its parameters start at
+    /// `first`.
+    pub(crate) fn sql(&self, first: usize) -> String {
+        let epochs = match self.epochs[..] {
+            [] => String::new(),
+            _ => format!("check_epochs(${}, ${}) and ", first + 1, first + 2),
+        };
+        // Plain SQL has no way to raise an error, so the expression makes an invalid cast.
+        format!(
+            "(case when {epochs}clock_timestamp() < ${first} then 'true' \
+             else '{DEADLINE_EXPIRED}' end)::boolean"
+        )
+    }
+
+    /// Returns the parameters of [`sql`](Self::sql), given the deadline on the server's clock.
+    pub(crate) fn params(&self, deadline: std::time::SystemTime) -> Vec<Param> {
+        let (writers, numbers): (Vec<_>, Vec<_>) =
+            self.epochs.iter().map(|epoch| (Uuid::from_u128(epoch.writer), to_bigint(epoch.number))).unzip();
+        if writers.is_empty() { params![deadline] } else { params![deadline, writers, numbers] }
+    }
+
+    /// Classifies an error. If it says that an epoch is over, cancels its writes so that the retry omits
+    /// them.
+    pub(crate) fn failure(&self, error: tokio_postgres::Error) -> Failure {
+        let detail =
+            error.as_db_error().filter(|error| error.code().code() == "SL002").and_then(DbError::detail);
+        let Some(&ended) = detail.and_then(|index| self.epochs.get(index.parse::<usize>().ok()?)) else {
+            return error.into();
+        };
+        self.tokens.iter().filter(|token| token.epoch() == Some(ended)).for_each(Cancellation::cancel);
+        Failure::Transient(FENCED.to_owned())
+    }
+}

@@ -1,0 +1,167 @@
+//! A statement that a stalled server runs late never commits after its client's later writes.
+
+use std::thread;
+
+use stratalog::ingest::{Cancellation, Ingest, Producer, Result};
+use stratalog::{LogOffset, SeqId, StreamId};
+use testkit::wait_until;
+
+use crate::daemon::Daemon;
+use crate::shards::{NORTH, SOUTH};
+use crate::support::{address, direct_address, open, options, record, record_ids, schema, sql};
+
+type Write = fn(&Ingest, StreamId) -> Result<()>;
+
+/// Stalls one statement before it has locked any row.
+struct Stall<'a>(&'a str);
+
+impl<'a> Stall<'a> {
+    /// Stalls the next call of `function` in `schema`.
+    fn next(schema: &'a str, function: &str) -> Self {
+        let stall = Stall(schema);
+        stall.sql(&format!(
+            "drop table if exists S.resumed; create table S.resumed (); \
+            drop sequence if exists S.calls; create sequence S.calls; \
+            create or replace function S.check_version(client_version int) returns boolean \
+            language plpgsql as $$ \
+            begin \
+                if current_query() like '%{function}(%' then if nextval('S.calls') = 1 then \
+                    perform pg_advisory_xact_lock(hashtext('S')); \
+                    perform setval('S.calls', 1000); \
+                    while not exists (select from S.resumed) loop perform pg_sleep(0.01); end loop; \
+                end if; end if; \
+                return true; \
+            end $$"
+        ));
+        stall
+    }
+
+    fn sql(&self, statement: &str) -> String {
+        sql(&direct_address(), &statement.replace('S', self.0))
+    }
+
+    fn wait(&self) {
+        wait_until("a statement stalls", || self.sql("select last_value >= 1000 from S.calls") == "t");
+    }
+
+    /// Lets the statement run, and waits until its transaction has ended.
+    fn resume(self) {
+        self.sql("insert into S.resumed default values");
+        self.sql("select pg_advisory_xact_lock(hashtext('S'))");
+    }
+}
+
+fn append(log: &Ingest, id: StreamId, name: &str) -> Result<()> {
+    log.submit_embedding(id, &record(name)).map(drop)
+}
+
+fn contents(log: &Ingest, id: StreamId) -> Vec<String> {
+    record_ids(&log.read_log(id, log.log_offsets(id).unwrap().start, 100, u64::MAX).unwrap())
+}
+
+/// Cancels writes to `id`, which is stored in `schema`, on one handle, and follows each with a write on
+/// another.
+fn check_cancelled_writes(schema: &str, id: StreamId, [first, second]: &[Ingest; 2]) {
+    let (old, new): (Write, Write) = (|log, id| append(log, id, "old"), |log, id| append(log, id, "new"));
+    let delete: Write = |log, id| log.delete_log(id);
+    for (function, abandoned, later, expected) in [
+        ("append_batches", old, delete, &[][..]),
+        ("append_batches", old, new, &["new"]),
+        ("delete_collections", delete, new, &["new", "new"]),
+    ] {
+        let (stall, token) = (Stall::next(schema, function), Cancellation::default());
+        thread::scope(|scope| {
+            let call = scope.spawn(|| token.scope(|| abandoned(first, id)));
+            stall.wait();
+            token.cancel();
+            first.fence();
+            later(second, id).unwrap();
+            stall.resume();
+            call.join().unwrap().unwrap_err();
+        });
+        assert_eq!(contents(second, id), expected, "{function}");
+    }
+}
+
+fn connect_shards(north: &str, south: &str) -> Ingest {
+    options("unused")
+        .connect(&format!("north={0}?schema={north} south={0}?schema={south}", address()))
+        .unwrap()
+}
+
+#[test]
+fn cancelled_write_does_not_follow_a_later_one() {
+    let schema = schema();
+    check_cancelled_writes(&schema, NORTH, &[open(&schema), open(&schema)]);
+}
+
+#[test]
+fn cancelled_write_does_not_follow_a_later_one_through_another_replica() {
+    let (north, south) = (schema(), schema());
+    let replicas = [(); 2].map(|()| Daemon::start(&connect_shards(&north, &south)));
+    let clients = replicas.each_ref().map(|replica| stratalog_client::connect(&replica.url).unwrap());
+    check_cancelled_writes(&north, NORTH, &clients);
+    check_cancelled_writes(&south, SOUTH, &clients);
+}
+
+/// The call succeeds, so its caller cannot know that a copy of it is still running.
+#[test]
+fn first_attempt_does_not_follow_its_retry() {
+    let schema = schema();
+    let log = open(&schema);
+    let stall = Stall::next(&schema, "purge_collection");
+    assert_eq!(log.purge_log(NORTH).unwrap(), None);
+    append(&log, NORTH, "new").unwrap();
+    log.advance_cursor(NORTH, "reader", SeqId(1)).unwrap();
+    stall.resume();
+    assert_eq!(contents(&log, NORTH), ["new"]);
+}
+
+#[test]
+fn overtaken_writes_are_retried_if_they_are_still_wanted() {
+    let (north, south) = (schema(), schema());
+    let log = connect_shards(&north, &south);
+    let replica = Daemon::start(&connect_shards(&north, &south));
+    let client = stratalog_client::connect(&replica.url).unwrap();
+    let overtake = |log: &Ingest, stall: Stall<'_>, write: Write| {
+        thread::scope(|scope| {
+            let call = scope.spawn(|| write(log, NORTH));
+            stall.wait();
+            log.fence();
+            // Unary calls reach both shards while the submit stream waits.
+            (100..110).for_each(|n| log.delete_log(StreamId::from_u128(n)).unwrap());
+            stall.resume();
+            call.join().unwrap().unwrap();
+        });
+    };
+    for log in [&log, &client] {
+        overtake(log, Stall::next(&north, "append_batches"), |log, id| append(log, id, "slow"));
+    }
+    overtake(&client, Stall::next(&south, "begin_fork"), |log, id| {
+        log.fork_log(id, SOUTH, LogOffset(1)).map(drop)
+    });
+    assert_eq!([contents(&log, NORTH), contents(&log, SOUTH)], [["slow"; 2]; 2]);
+}
+
+#[test]
+fn only_abandoned_writes_leave_an_epoch_and_it_expires() {
+    let schema = schema();
+    let log = open(&schema);
+    let count_after_write = || {
+        append(&log, NORTH, "a").unwrap();
+        sql(&address(), &format!("select count(*) from {schema}.epochs"))
+    };
+    assert_eq!(count_after_write(), "0");
+    for _ in 0..2 {
+        log.fence();
+        assert_eq!(count_after_write(), "1");
+    }
+    for (days, expected) in [(29_i64, "1"), (2, "0")] {
+        sql(
+            &address(),
+            &format!("update {schema}.epochs set unix_micros = unix_micros - {}", days * 86_400_000_000),
+        );
+        log.reclaim().unwrap();
+        assert_eq!(sql(&address(), &format!("select count(*) from {schema}.epochs")), expected);
+    }
+}

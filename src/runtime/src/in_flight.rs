@@ -1,0 +1,287 @@
+//! Backpressure and barriers for the batches that a backend has accepted.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use stratalog::backend::BackendInfo;
+use stratalog::ingest::{Cancellation, Error, Result};
+use stratalog::{Error as LogError, StreamId};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time;
+
+use crate::{Runtime, Writer};
+
+/// Extra time for a barrier, so that batches in flight can fail with their own timeout first.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// A limit on the number and total size of batches in flight.
+#[derive(Debug)]
+pub struct InFlightLimit {
+    /// Holds one permit per byte.
+    semaphore: Arc<Semaphore>,
+    max_bytes: u32,
+    /// Charging every batch at least this much also bounds the number of batches.
+    min_charge: u32,
+    is_closing: AtomicBool,
+    address: String,
+    timeout: Duration,
+    batches: Arc<Batches>,
+}
+
+/// The batches that one handle has accepted.
+#[derive(Debug)]
+struct Batches {
+    state: Mutex<State>,
+    completed: Notify,
+    writer: Arc<Writer>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The collection and number of each batch in flight.
+    in_flight: BTreeSet<(StreamId, u64)>,
+    next_number: u64,
+    failed: Vec<Arc<Outcome>>,
+}
+
+impl State {
+    /// Returns whether a batch with a number below `end` is in flight for one collection, or for any.
+    fn has_batch(&self, id: Option<StreamId>, end: u64) -> bool {
+        match id {
+            Some(id) => self.in_flight.range((id, 0)..(id, end)).next().is_some(),
+            None => self.in_flight.iter().any(|(_, number)| *number < end),
+        }
+    }
+}
+
+/// The batches of one handle that have a number below `end`.
+#[derive(Debug, Clone)]
+struct Prefix {
+    batches: Arc<Batches>,
+    end: u64,
+}
+
+/// The batches in flight whose futures were dropped, by collection and by the address of the handle's
+/// batches.
+///
+/// Such a batch is still written. Its own handle keeps it ahead of later writes, but other handles must wait.
+#[derive(Debug, Default)]
+pub(crate) struct DroppedBatches(Mutex<BTreeMap<(StreamId, usize), Prefix>>);
+
+impl InFlightLimit {
+    /// Creates a limit. A batch larger than `max_bytes` is admitted when nothing else is in flight.
+    #[must_use]
+    pub fn new(backend: &BackendInfo, writer: Arc<Writer>, max_batches: u32, max_bytes: u32) -> Self {
+        InFlightLimit {
+            semaphore: Arc::new(Semaphore::new(max_bytes as usize)),
+            max_bytes,
+            min_charge: max_bytes.div_ceil(max_batches.max(1)),
+            is_closing: AtomicBool::new(false),
+            address: backend.address.clone(),
+            timeout: backend.timeout,
+            batches: Arc::new(Batches { state: Mutex::default(), completed: Notify::new(), writer }),
+        }
+    }
+
+    /// Reserves capacity for a batch of `bytes`, blocking for up to the backend's timeout. The batch keeps
+    /// the thread's current [`Cancellation`].
+    ///
+    /// # Errors
+    /// Returns [`LogError::QueueFull`] instead of blocking if `fail_if_full` is set, [`Error::Unreachable`]
+    /// on timeout, and [`LogError::Closed`] once [`close`](Self::close) has been called.
+    pub fn acquire(
+        &self,
+        runtime: &Runtime,
+        id: StreamId,
+        bytes: usize,
+        fail_if_full: bool,
+    ) -> Result<Permit> {
+        let check_open =
+            || if self.is_closing.load(Ordering::SeqCst) { Err(LogError::Closed) } else { Ok(()) };
+        check_open()?;
+        let queue_full = || {
+            let limit = u64::from(self.max_bytes);
+            LogError::QueueFull { queued_bytes: limit - self.semaphore.available_permits() as u64, limit }
+        };
+        match self.dropped_elsewhere(Some(id)) {
+            dropped if dropped.is_empty() => {}
+            _ if fail_if_full => return Err(queue_full().into()),
+            dropped => runtime.run(self.wait_for(dropped, Some(id)))??,
+        }
+        let charge = u32::try_from(bytes).unwrap_or(u32::MAX).clamp(self.min_charge, self.max_bytes);
+        let capacity = match Arc::clone(&self.semaphore).try_acquire_many_owned(charge) {
+            Ok(capacity) => capacity,
+            Err(_) if fail_if_full => return Err(queue_full().into()),
+            Err(_) => {
+                let (acquire, timeout) =
+                    (Arc::clone(&self.semaphore).acquire_many_owned(charge), self.timeout);
+                let capacity =
+                    runtime.run(async move { time::timeout(timeout, acquire).await.ok()?.ok() })?;
+                capacity.ok_or_else(|| timed_out(self.address.clone()))?
+            }
+        };
+        let mut state = self.batches.state.lock();
+        // Under the lock, so that `close` waits for every batch that passes.
+        check_open()?;
+        let key = (id, state.next_number);
+        state.next_number += 1;
+        state.in_flight.insert(key);
+        let outcome = Arc::new(Outcome { cancellation: Cancellation::current(), error: Mutex::default() });
+        Ok(Permit { batches: Arc::clone(&self.batches), key, outcome, _capacity: capacity })
+    }
+
+    /// Returns a future that waits for the batches now in flight for one collection, or for all.
+    ///
+    /// Batches and other writes take different paths, so a deletion could otherwise overtake an earlier
+    /// batch. The future fails with [`Error::Unreachable`] on timeout.
+    pub fn barrier(&self, id: Option<StreamId>) -> impl Future<Output = Result<()>> + Send + use<> {
+        let mut prefixes = self.dropped_elsewhere(id);
+        prefixes.push(self.accepted());
+        self.wait_for(prefixes, id)
+    }
+
+    fn accepted(&self) -> Prefix {
+        Prefix { batches: Arc::clone(&self.batches), end: self.batches.state.lock().next_number }
+    }
+
+    fn dropped_elsewhere(&self, id: Option<StreamId>) -> Vec<Prefix> {
+        let dropped = self.batches.writer.dropped.0.lock();
+        let entries = id.map_or(dropped.range(..), |id| dropped.range((id, 0)..=(id, usize::MAX)));
+        let prefixes = entries.map(|(_, prefix)| prefix);
+        prefixes.filter(|prefix| !Arc::ptr_eq(&prefix.batches, &self.batches)).cloned().collect()
+    }
+
+    fn wait_for(
+        &self,
+        prefixes: Vec<Prefix>,
+        id: Option<StreamId>,
+    ) -> impl Future<Output = Result<()>> + Send + use<> {
+        let (address, timeout) = (self.address.clone(), self.timeout.saturating_add(GRACE));
+        let wait = async move {
+            for Prefix { batches, end } in prefixes {
+                let mut completed = batches.completed.notified();
+                while batches.state.lock().has_batch(id, end) {
+                    completed.await;
+                    completed = batches.completed.notified();
+                }
+            }
+        };
+        async move { time::timeout(timeout, wait).await.map_err(|_| timed_out(address)) }
+    }
+
+    /// Rejects new batches and waits for those in flight.
+    ///
+    /// # Errors
+    /// Returns [`Error::OutcomeUnknown`] on timeout, and otherwise the first error of a batch that its caller
+    /// has neither received nor cancelled.
+    pub fn close(&self, runtime: &Runtime) -> Result<()> {
+        self.is_closing.store(true, Ordering::SeqCst);
+        // An outer error means that an earlier call has already closed the runtime.
+        if let Ok(Err(_)) = runtime.run(self.wait_for(vec![self.accepted()], None)) {
+            let reason = "batches were still in flight".to_owned();
+            return Err(Error::OutcomeUnknown { address: self.address.clone(), reason });
+        }
+        let failed = mem::take(&mut self.batches.state.lock().failed);
+        failed.iter().find_map(|outcome| outcome.unreported_error()).map_or(Ok(()), Err)
+    }
+}
+
+fn timed_out(address: String) -> Error {
+    Error::Unreachable { address, reason: "timed out waiting for earlier batches".to_owned() }
+}
+
+/// Capacity reserved for one batch, which counts as in flight until this is dropped.
+#[derive(Debug)]
+pub struct Permit {
+    batches: Arc<Batches>,
+    key: (StreamId, u64),
+    outcome: Arc<Outcome>,
+    _capacity: OwnedSemaphorePermit,
+}
+
+impl Permit {
+    /// Returns the handle that the caller's future holds until it returns the batch's result.
+    #[must_use]
+    pub fn receipt(&self) -> Receipt {
+        Receipt { batches: Arc::clone(&self.batches), key: self.key, outcome: Arc::clone(&self.outcome) }
+    }
+
+    /// Releases the capacity, and keeps the batch's error, if any, until its caller has received it.
+    pub fn finish(self, error: Option<&Error>) {
+        let Some(error) = error else { return };
+        *self.outcome.error.lock() = Some(error.clone());
+        let failed = &mut self.batches.state.lock().failed;
+        if failed.len() == failed.capacity() {
+            // Of the errors whose futures were dropped, only the first can ever be reported.
+            let mut has_dropped = false;
+            failed.retain(|outcome| {
+                let is_dropped = Arc::strong_count(outcome) == 1;
+                outcome.unreported_error().is_some() && !(is_dropped && mem::replace(&mut has_dropped, true))
+            });
+        }
+        failed.push(Arc::clone(&self.outcome));
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let (batches, id) = (&self.batches, self.key.0);
+        let mut state = batches.state.lock();
+        state.in_flight.remove(&self.key);
+        if let Entry::Occupied(entry) =
+            batches.writer.dropped.0.lock().entry((id, Arc::as_ptr(batches).addr()))
+            && !state.has_batch(Some(id), entry.get().end)
+        {
+            entry.remove();
+        }
+        drop(state);
+        batches.completed.notify_waiters();
+    }
+}
+
+/// A caller's interest in the result of a batch.
+#[derive(Debug)]
+pub struct Receipt {
+    batches: Arc<Batches>,
+    key: (StreamId, u64),
+    outcome: Arc<Outcome>,
+}
+
+impl Receipt {
+    /// Records that the caller has the batch's result.
+    pub fn confirm(self) {
+        *self.outcome.error.lock() = None;
+    }
+}
+
+impl Drop for Receipt {
+    fn drop(&mut self) {
+        let (batches, (id, number)) = (&self.batches, self.key);
+        let state = batches.state.lock();
+        // A cancelled batch is fenced instead.
+        if state.in_flight.contains(&self.key) && !self.outcome.cancellation.is_cancelled() {
+            let mut dropped = batches.writer.dropped.0.lock();
+            let entry = dropped.entry((id, Arc::as_ptr(batches).addr()));
+            let prefix = entry.or_insert_with(|| Prefix { batches: Arc::clone(batches), end: 0 });
+            prefix.end = prefix.end.max(number + 1);
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Outcome {
+    cancellation: Cancellation,
+    /// The batch's error, until its caller has received it.
+    error: Mutex<Option<Error>>,
+}
+
+impl Outcome {
+    fn unreported_error(&self) -> Option<Error> {
+        self.error.lock().clone().filter(|_| !self.cancellation.is_cancelled())
+    }
+}
