@@ -159,6 +159,8 @@ impl Watcher {
                     Ok(Some(response)) => {
                         // This wakes consumers, whose wakers must not block the runtime's only worker.
                         let is_valid = task::block_in_place(|| self.apply(response));
+                        // If the runtime was closed meanwhile, this ends the task before its timers can panic.
+                        task::yield_now().await;
                         made_progress |= is_valid;
                         is_valid
                     }
