@@ -31,7 +31,8 @@ pub(crate) enum Command {
     ImportPositions(ImportArgs),
     /// Move collections to another log, preserving their offsets, cursors, names and producers
     ///
-    /// Stop the writers first. If the command is interrupted, run it again to resume.
+    /// Stop the writers and consumers first. If the command is interrupted, run it again to resume. A copy
+    /// that an earlier run left in the target is brought up to date, including purges and deletions.
     Migrate(MigrateArgs),
 }
 

@@ -3,13 +3,17 @@
 //! Log offsets, cursors, names and producer sequence numbers are preserved. Nothing is deleted from the
 //! source until every collection has been copied and verified. Each step is idempotent, so an interrupted
 //! migration resumes when it is run again.
+//!
+//! Between runs, the source may purge records, and move back or remove cursors. The target follows only if it
+//! is an unused copy of the source, and otherwise the migration fails. A collection that was deleted looks
+//! like one that was moved, so both logs remember the progress of each collection in a [`Note`].
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use stratalog::backend::CollectionStart;
 use stratalog::ingest::{Condition, Error, Ingest, LogRecord, Producer as _, Result, SubmitOptions};
-use stratalog::{Batch, Cursor, Error as LogError, Location, Log, LogOffset, StreamId};
+use stratalog::{Batch, Cursor, Error as LogError, Location, Log, LogOffset, SeqId, StreamId};
 
 use crate::markers::{self, Marker};
 use crate::server::producers::is_clock_cursor;
@@ -20,6 +24,10 @@ const BATCH_BYTES: u64 = 4 << 20;
 
 /// The maximum number of consecutive retries without progress.
 const MAX_RETRIES: u32 = 10;
+
+const NOTE_PREFIX: &str = "migration:";
+/// The target's note from the start of a copy until its end.
+const COPYING: &str = "migration:copying";
 
 /// The totals of a migration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -73,12 +81,13 @@ fn open_with(location: &str, allow_single_node: bool, create: bool) -> Result<In
 ///
 /// `on_progress` is called after each batch with the number of records verified so far and the total.
 ///
-/// Stop the writers first. A record that is written to the source during the migration stays there.
+/// Stop the writers and consumers first. A record that is written to the source during the migration stays
+/// there. A copy left by an earlier run is brought up to date, including purges, deletions and cursors.
 ///
 /// # Errors
 /// Fails if the source and target are the same log, the source is empty or lacks a selected collection,
-/// retention has overrun one of its cursors, the target has conflicting records or purges unconsumed ones, or
-/// the source changes. Backend errors are also returned.
+/// retention has overrun one of its cursors, the target has conflicting records or cursors or purges
+/// unconsumed records, or the source changes. Backend errors are also returned.
 pub fn run(
     from: &Ingest,
     to: &Ingest,
@@ -86,8 +95,18 @@ pub fn run(
     keep_source: bool,
     mut on_progress: impl FnMut(u64, u64),
 ) -> Result<MigrationStats> {
-    check_distinct(from, to, keep_source)?;
-    let (collections, targets) = (Collection::select(from, selected)?, Collection::list(to)?);
+    let (from_id, to_id) = (from.status()?.log_id, to.status()?.log_id);
+    if !keep_source {
+        check_distinct(&from_id, &to_id)?;
+    }
+    let (listed, targets) = (Collection::select(from, selected)?, Collection::list(to)?);
+    let mut collections = listed.clone();
+    // A collection that had only cursors is no longer listed once they are removed.
+    for &id in targets.keys().filter(|id| selected.is_empty() && !listed.contains_key(id)) {
+        if !Note::read(to, &from_id, id)?.is_empty() {
+            collections.insert(id, Collection::new(id));
+        }
+    }
     if collections.is_empty() {
         return Err(invalid("the source has no collections; check its location"));
     }
@@ -101,13 +120,41 @@ pub fn run(
              use --keep-source to copy only its offsets",
         ));
     }
-    let mut starts = BTreeMap::new();
-    for (id, collection) in &collections {
+    // Nothing is changed until every collection has been checked.
+    let mut copies = Vec::new();
+    for (&id, collection) in &collections {
         collection.check_cursors(from)?;
-        targets.get(id).map_or(Ok(()), |target| collection.check_target(&target.offsets))?;
-        starts.insert(*id, CollectionStart { next: collection.offsets.start, cursor: None });
+        let target = targets.get(&id).cloned().unwrap_or_else(|| Collection::new(id));
+        let moved = Note::read(from, &to_id, id)?.moved_end();
+        let note = Note::read(to, &from_id, id)?;
+        let is_copy = moved.is_none() && (target.is_empty() || note.is(COPYING) || note.is(&target.copied()));
+        collection.check_target(&target.offsets, moved)?;
+        let difference = collection.find_stale(&target, moved);
+        match &difference {
+            _ if is_copy => copies.push((collection, target, note, difference.is_some())),
+            Some(difference) => {
+                return Err(collection.error(&format!(
+                    "{difference}, and the target is not an unused copy of the source; make the same change in \
+                     both logs, or migrate to a new directory or schema"
+                )));
+            }
+            None => {}
+        }
     }
-    to.continue_logs(starts)?;
+    let is_any_stale = copies.iter().any(|(.., is_stale)| *is_stale);
+    for (collection, mut target, note, is_stale) in copies {
+        note.replace(Some(COPYING))?;
+        if is_stale {
+            // The source's cursors are copied again below.
+            target.offsets.end = target.offsets.end.min(collection.offsets.start);
+            target.delete(to)?;
+        }
+    }
+    if is_any_stale {
+        to.reclaim()?;
+    }
+    let start = |collection: &Collection| CollectionStart { next: collection.offsets.start, cursor: None };
+    to.continue_logs(collections.iter().map(|(id, collection)| (*id, start(collection))).collect())?;
 
     let total =
         collections.values().map(|collection| collection.offsets.end.0 - collection.offsets.start.0).sum();
@@ -122,27 +169,35 @@ pub fn run(
         }
         collection.copy_metadata(to)?;
     }
-    for copy in to.collections()? {
-        let start = copy.status.log_offsets.start;
-        collections.get(&copy.id).map_or(Ok(()), |collection| collection.check_retained(start))?;
+    let copies = Collection::list(to)?;
+    for (id, copy) in &copies {
+        collections.get(id).map_or(Ok(()), |collection| collection.check_retained(copy.offsets.start))?;
     }
     let mut producers = from.producers()?;
     producers.retain(|producer| collections.contains_key(&producer.collection));
-    check_unchanged(from, selected, &collections)?;
+    check_unchanged(from, selected, &listed, |old, new| old.copied() == new.copied())?;
     to.restore_producers(&producers)?;
 
+    for (&id, collection) in &collections {
+        let note = Note::read(to, &from_id, id)?;
+        if !keep_source {
+            Note::read(from, &to_id, id)?.replace(Some(&collection.moved()))?;
+            note.replace(None)?;
+        } else if note.is(COPYING) {
+            note.replace(copies.get(&id).map(Collection::copied).as_deref())?;
+        }
+    }
     if !keep_source {
         collections.values().try_for_each(|collection| collection.delete(from))?;
         from.reclaim()?;
-        check_unchanged(from, selected, &collections)?;
+        check_unchanged(from, selected, &listed, |old, new| old.offsets.end == new.offsets.end)?;
     }
     Ok(MigrationStats { collections: collections.len() as u64, records })
 }
 
 /// Rejects migrating a log to itself, which would pass verification and then delete the only copy.
-fn check_distinct(from: &Ingest, to: &Ingest, keep_source: bool) -> Result<()> {
-    let (from, to) = (from.status()?.log_id, to.status()?.log_id);
-    if keep_source || from != to || from.is_empty() {
+fn check_distinct(from: &str, to: &str) -> Result<()> {
+    if from != to || from.is_empty() {
         return Ok(());
     }
     Err(invalid(format!(
@@ -150,18 +205,69 @@ fn check_distinct(from: &Ingest, to: &Ingest, keep_source: bool) -> Result<()> {
     )))
 }
 
-/// Fails if a record has been written to the source since `before` was listed.
-fn check_unchanged(from: &Ingest, selected: &[StreamId], before: &Collections) -> Result<()> {
-    for (id, collection) in Collection::list(from)? {
-        let is_changed =
-            before.get(&id).map_or(selected.is_empty(), |old| old.offsets.end != collection.offsets.end);
-        if is_changed {
-            return Err(collection.error(
-                "it was written to during the migration; stop its writers and run the command again",
+/// Fails unless each collection in the source `is_same` as when `before` was listed.
+fn check_unchanged(
+    from: &Ingest,
+    selected: &[StreamId],
+    before: &Collections,
+    is_same: impl Fn(&Collection, &Collection) -> bool,
+) -> Result<()> {
+    let after = Collection::list(from)?;
+    for &id in before.keys().chain(after.keys().filter(|_| selected.is_empty())) {
+        let absent = Collection::new(id);
+        let [old, new] = [before, &after].map(|listed| listed.get(&id).unwrap_or(&absent));
+        if !is_same(old, new) {
+            return Err(new.error(
+                "it changed during the migration; stop its writers and consumers, and run the command again",
             ));
         }
     }
     Ok(())
+}
+
+pub(crate) fn is_migration_cursor(name: &str) -> bool {
+    name.starts_with(NOTE_PREFIX)
+}
+
+/// What one log remembers about migrating a collection from or to another.
+///
+/// The target's note is [`COPYING`] or [`Collection::copied`], and the source's is [`Collection::moved`]. It
+/// is stored as the name of a cursor in a separate, empty collection, where it blocks no purge and is not
+/// inherited by forks.
+struct Note<'a> {
+    log: &'a Ingest,
+    stream: StreamId,
+    /// An interrupted replacement leaves both the old and the new value.
+    values: Vec<String>,
+}
+
+impl<'a> Note<'a> {
+    fn read(log: &'a Ingest, other_log: &str, collection: StreamId) -> Result<Self> {
+        let stream = StreamId::named(&format!("{NOTE_PREFIX}{other_log}:{collection}"));
+        Ok(Note { log, stream, values: log.cursor_names(stream)? })
+    }
+
+    fn is_empty(&self) -> bool {
+        self.values.is_empty()
+    }
+
+    fn is(&self, value: &str) -> bool {
+        self.values.iter().any(|stored| stored == value)
+    }
+
+    /// Returns the offset before which the source has handed its records over to the target.
+    fn moved_end(&self) -> Option<LogOffset> {
+        let end = |value: &String| value.strip_prefix(NOTE_PREFIX)?.strip_prefix("moved:")?.parse().ok();
+        self.values.iter().filter_map(end).max().map(LogOffset)
+    }
+
+    fn replace(self, value: Option<&str>) -> Result<()> {
+        if let Some(value) = value {
+            markers::advance_cursor(self.log, self.stream, value, SeqId(0))?;
+        }
+        let mut old = self.values.iter().filter(|old| Some(old.as_str()) != value);
+        old.try_for_each(|old| self.log.drop_cursor(self.stream, old).map(drop))
+    }
 }
 
 type Collections = BTreeMap<StreamId, Collection>;
@@ -176,6 +282,11 @@ struct Collection {
 }
 
 impl Collection {
+    /// Returns a collection that has never been used.
+    fn new(id: StreamId) -> Self {
+        Collection { id, name: None, offsets: LogOffset(1)..LogOffset(1), cursors: Vec::new() }
+    }
+
     /// Lists the collections that have a cursor or have ever had a record.
     fn list(ingest: &Ingest) -> Result<Collections> {
         // The cursors are read first, so that none of them is past the end of its collection.
@@ -189,10 +300,11 @@ impl Collection {
         let listed = ingest.collections()?.into_iter();
         let mut all: Collections =
             listed.map(|info| (info.id, new(info.id, info.name, info.status.log_offsets))).collect();
-        // Skip the producer expiry cursors, whose SeqIds would be meaningless in another log.
-        for cursor in status.cursors.into_iter().filter(|cursor| !is_clock_cursor(&cursor.name)) {
-            let id = cursor.stream;
-            all.entry(id).or_insert_with(|| new(id, None, LogOffset(1)..LogOffset(1))).cursors.push(cursor);
+        // Skip the notes and the producer expiry cursors, which would be meaningless in another log.
+        let is_copied =
+            |cursor: &Cursor| !is_clock_cursor(&cursor.name) && !is_migration_cursor(&cursor.name);
+        for cursor in status.cursors.into_iter().filter(is_copied) {
+            all.entry(cursor.stream).or_insert_with(|| Collection::new(cursor.stream)).cursors.push(cursor);
         }
         Ok(all)
     }
@@ -210,6 +322,21 @@ impl Collection {
     /// Returns whether the collection has no records or cursors, as is the case after its migration.
     fn is_empty(&self) -> bool {
         self.offsets.is_empty() && self.cursors.is_empty()
+    }
+
+    /// Returns the note for a finished copy in this state. It has a digest of the offsets and cursors, so it
+    /// no longer matches once the copy has been used.
+    fn copied(&self) -> String {
+        let mut state: Vec<_> =
+            self.cursors.iter().map(|cursor| format!("{} {}", cursor.log_offset, cursor.name)).collect();
+        state.sort_unstable();
+        state.push(format!("{} {}", self.offsets.start, self.offsets.end));
+        format!("{NOTE_PREFIX}copied:{}", StreamId::named(&state.join("\0")))
+    }
+
+    /// Returns the note that precedes the deletion of this collection from the source.
+    fn moved(&self) -> String {
+        format!("{NOTE_PREFIX}moved:{}", self.offsets.end.0)
     }
 
     /// Rejects a cursor that retention has overrun. The target cannot place a cursor before its first record,
@@ -233,19 +360,39 @@ impl Collection {
     }
 
     /// Checks that a collection with the offsets `target` can be extended to a copy of this one.
-    fn check_target(&self, target: &Range<LogOffset>) -> Result<()> {
+    fn check_target(&self, target: &Range<LogOffset>, moved: Option<LogOffset>) -> Result<()> {
         let (source, last) = (&self.offsets, target.end.previous());
         // Once a collection has been migrated, writers may add to it in the target.
-        let problem = if target.end > source.end && !self.is_empty() {
+        let is_moved = self.is_empty() && moved == Some(source.end);
+        let is_blank = self.is_empty() && target.is_empty();
+        let problem = if target.end > source.end && !is_moved && !is_blank {
             format!("the target ends at offset {last}, past the source at {}", source.end.previous())
         } else if target.start > source.start && !source.is_empty() {
             format!("the target has purged the offsets before {}, and they cannot be reused", target.start)
-        } else if target.end < source.start && !target.is_empty() {
-            format!("the target has records up to offset {last}, but the source starts at {}", source.start)
+        } else if moved.is_some_and(|moved| target.end < moved) {
+            format!("it was moved to the target before, but the target now ends at offset {last}")
         } else {
             return Ok(());
         };
         Err(self.error(&format!("{problem}; migrate to a new directory or schema")))
+    }
+
+    /// Describes something in `target` that this collection no longer has, unless a migration has removed it
+    /// by moving the offsets before `moved`.
+    fn find_stale(&self, target: &Collection, moved: Option<LogOffset>) -> Option<String> {
+        let (source, offsets) = (&self.offsets, &target.offsets);
+        let has_purged = offsets.start.max(moved.unwrap_or_default()) < source.start && !offsets.is_empty();
+        if has_purged {
+            return Some(format!("the source has purged or deleted the offsets before {}", source.start));
+        }
+        target.cursors.iter().find_map(|Cursor { name, log_offset, .. }| {
+            match self.cursors.iter().find(|cursor| cursor.name == *name) {
+                // The target cannot place a cursor before its first record.
+                Some(cursor) => (*log_offset > cursor.log_offset.max(source.start.previous()))
+                    .then(|| format!("cursor {name:?} is further ahead in the target")),
+                None => moved.is_none().then(|| format!("cursor {name:?} exists only in the target")),
+            }
+        })
     }
 
     /// Checks that a copy that starts at `start` still has every unconsumed record. The target's retention
@@ -303,20 +450,19 @@ impl Collection {
         }
         let id = self.id;
         for Cursor { name, log_offset, .. } in &self.cursors {
-            // An earlier run may have copied the cursor, and its consumer may have advanced it since.
             markers::advance_cursor(to, id, name, to.seq_id_at(id, *log_offset)?.unwrap_or_default())?;
         }
         Ok(())
     }
 
     /// Removes only the cursors and records that were listed, so that a concurrent write is not lost.
-    fn delete(&self, from: &Ingest) -> Result<()> {
+    fn delete(&self, log: &Ingest) -> Result<()> {
         for cursor in &self.cursors {
-            from.drop_cursor(self.id, &cursor.name)?;
+            log.drop_cursor(self.id, &cursor.name)?;
         }
         if !self.offsets.is_empty() {
-            let last = from.seq_id_at(self.id, self.offsets.end.previous())?;
-            from.purge_upto(self.id, last.unwrap_or_default())?;
+            let last = log.seq_id_at(self.id, self.offsets.end.previous())?;
+            log.purge_upto(self.id, last.unwrap_or_default())?;
         }
         Ok(())
     }

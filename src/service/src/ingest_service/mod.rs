@@ -27,6 +27,7 @@ use crate::auth::Role;
 use crate::error::{RpcError, RpcResult, invalid_argument};
 use crate::limits::CallResources;
 use crate::markers::{MAX_POSITION, Markers, is_chroma_cursor};
+use crate::migrate::is_migration_cursor;
 use crate::server::producers::is_clock_cursor;
 use crate::state::State;
 use crate::v1::locate_request::At;
@@ -378,7 +379,7 @@ fn update_cursor(
 
 /// Reserves the service's own cursors for admins, because they trigger purges and the expiry of producers.
 fn authorize_cursor<T>(request: &Request<T>, name: &str) -> Result<(), Status> {
-    let is_reserved = is_chroma_cursor(name) || is_clock_cursor(name);
+    let is_reserved = is_chroma_cursor(name) || is_clock_cursor(name) || is_migration_cursor(name);
     if is_reserved && request.extensions().get::<Role>() != Some(&Role::Admin) {
         let message = format!("cursor \"{name:.128}\" is reserved; changing it requires admin rights");
         return Err(Status::permission_denied(message));

@@ -89,6 +89,119 @@ fn source_is_intact_until_everything_is_copied() {
     assert_eq!([A, B].map(|id| offsets(&to, id)), [(1, 10), (1, 4)]);
 }
 
+/// Returns the offsets, record IDs and cursors of the collections numbered 1 to 7.
+fn contents(ingest: &Ingest) -> Vec<String> {
+    let describe = |id| {
+        let offsets = ingest.log_offsets(id).unwrap();
+        let records = ingest.read_log(id, offsets.start, 1_000, 1 << 20).unwrap();
+        let ids: Vec<_> = records.iter().map(|entry| entry.record.id()).collect();
+        let cursors = ingest.cursors(id).unwrap().into_iter().map(|cursor| (cursor.name, cursor.log_offset));
+        format!("{offsets:?} {ids:?} {:?}", cursors.collect::<Vec<_>>())
+    };
+    (1..=7).map(StreamId::from_u128).map(describe).collect()
+}
+
+fn append(ingest: &Ingest, id: StreamId, count: u32) {
+    let records: Vec<_> = (0..count).map(|n| OperationRecord::delete(n.to_string())).collect();
+    ingest.submit_embeddings(id, &records).unwrap();
+}
+
+fn seq_id(ingest: &Ingest, id: StreamId, offset: u64) -> SeqId {
+    ingest.seq_id_at(id, LogOffset(offset)).unwrap().unwrap()
+}
+
+#[test]
+fn copy_follows_changes_to_source() {
+    let [deleted, purged, overtaken, consumed, unwritten, refilled, fork] =
+        [1, 2, 3, 4, 5, 6, 7].map(StreamId::from_u128);
+    for (is_interrupted, keep_source) in [(false, false), (false, true), (true, false)] {
+        let mut logs = [TestLog::directory_only(), TestLog::new()];
+        logs.rotate_left(keep_source.into());
+        let [from, to] = logs.each_ref().map(TestLog::open);
+        for (id, count) in [(deleted, 5), (purged, 100), (overtaken, 3), (consumed, 9), (refilled, 2)] {
+            append(&from, id, count);
+            from.advance_cursor(id, "index", seq_id(&from, id, 2)).unwrap();
+        }
+        from.advance_cursor(consumed, "dropped", seq_id(&from, consumed, 1)).unwrap();
+        from.advance_cursor(unwritten, "index", SeqId(0)).unwrap();
+        let interrupt = |done, total| assert!(!is_interrupted || done < total, "interrupted");
+        let first_run = AssertUnwindSafe(|| migrate::run(&from, &to, &[], true, interrupt).unwrap());
+        assert_eq!(panic::catch_unwind(first_run).is_err(), is_interrupted);
+
+        from.fork_log(purged, fork, LogOffset(1)).unwrap();
+        append(&from, overtaken, 7);
+        for (id, last) in [(purged, 50), (overtaken, 8)] {
+            from.advance_cursor(id, "index", seq_id(&from, id, last + 1)).unwrap();
+            from.purge_upto(id, seq_id(&from, id, last)).unwrap();
+        }
+        from.rollback_cursor(consumed, "index", seq_id(&from, consumed, 1)).unwrap();
+        from.drop_cursor(consumed, "dropped").unwrap();
+        [deleted, unwritten, refilled].into_iter().for_each(|id| from.delete_log(id).unwrap());
+        append(&from, refilled, 4);
+        let expected = contents(&from);
+        for _ in 0..2 {
+            migrate::run(&from, &to, &[], keep_source, |_, _| ()).unwrap();
+            assert_eq!(contents(&to), expected);
+        }
+        assert_eq!([deleted, purged, fork].map(|id| offsets(&to, id)), [(6, 6), (51, 101), (1, 101)]);
+        assert!(keep_source || to.status().unwrap().cursors.iter().all(|cursor| cursor.name == "index"));
+    }
+}
+
+#[test]
+fn only_unused_copy_is_overwritten() {
+    let changes: [fn(&Ingest, &Ingest); 5] = [
+        |_, to| drop(to.advance_cursor(A, "index", seq_id(to, A, 3)).unwrap()),
+        |_, to| drop(to.advance_cursor(A, "new", seq_id(to, A, 1)).unwrap()),
+        |from, to| {
+            append(to, A, 1);
+            from.delete_log(A).unwrap();
+        },
+        // The purge hides that the two logs have different records at offset 4.
+        |from, to| {
+            [from, to].into_iter().for_each(|log| append(log, A, 1));
+            from.drop_cursor(A, "index").unwrap();
+            from.purge_upto(A, seq_id(from, A, 4)).unwrap();
+        },
+        |from, to| {
+            [from, to].into_iter().for_each(|log| append(log, B, 2));
+            from.delete_log(B).unwrap();
+        },
+    ];
+    for change in changes {
+        let (from, log) = (Ingest::ephemeral().unwrap(), TestLog::new());
+        let to = log.open();
+        append(&from, A, 3);
+        from.advance_cursor(A, "index", seq_id(&from, A, 1)).unwrap();
+        migrate::run(&from, &to, &[], true, |_, _| ()).unwrap();
+        change(&from, &to);
+        let before = [&from, &to].map(contents);
+        let error = migrate::run(&from, &to, &[], false, |_, _| ()).unwrap_err().to_string();
+        assert!(error.contains("new directory or schema"), "{error}");
+        assert_eq!([&from, &to].map(contents), before);
+    }
+}
+
+#[test]
+fn change_during_migration_is_detected() {
+    let changes: [fn(&Ingest); 3] = [
+        |from| from.delete_log(A).unwrap(),
+        |from| _ = from.purge_upto(A, seq_id(from, A, 1)).unwrap(),
+        |from| drop(from.rollback_cursor(A, "index", seq_id(from, A, 1)).unwrap()),
+    ];
+    for change in changes {
+        let (log, to) = (TestLog::new(), Ingest::ephemeral().unwrap());
+        let from = log.open();
+        append(&from, A, 3);
+        from.advance_cursor(A, "index", seq_id(&from, A, 2)).unwrap();
+        let error = migrate::run(&from, &to, &[], false, |_, _| change(&from)).unwrap_err().to_string();
+        assert!(error.contains("changed during the migration"), "{error}");
+        let expected = contents(&from);
+        migrate::run(&from, &to, &[], false, |_, _| ()).unwrap();
+        assert_eq!(contents(&to), expected);
+    }
+}
+
 #[test]
 fn migrated_source_does_not_spoil_another_target() {
     let logs = [TestLog::new(), TestLog::new(), TestLog::new()];
