@@ -187,11 +187,12 @@ impl ReplacementCheck {
 /// Gives the writer time to confirm its last commit. Returns whether more records became readable.
 pub(crate) fn wait_for_last_commit(log: &Ingest) -> Result<bool, CliError> {
     let Some(log) = log.log() else { return Ok(false) };
-    if log.unconfirmed_records()? == 0 {
-        return Ok(false);
+    let committed = log.committed();
+    if log.unconfirmed_records()? > 0 {
+        std::thread::sleep(WITNESS_WAIT);
+        log.refresh()?;
     }
-    std::thread::sleep(WITNESS_WAIT);
-    Ok(log.refresh()?)
+    Ok(log.committed() > committed)
 }
 
 /// Prints a note if a read-only log is hiding unconfirmed records.

@@ -250,3 +250,31 @@ fn follower_fails_when_log_is_replaced() {
         assert!(is_explained, "{command}: {stderr}");
     }
 }
+
+/// The reader is blocked on a full pipe, as in `cat | less`, while its segments are replaced.
+#[test]
+fn paused_readers_survive_compaction() {
+    let tmp = TestDir::new();
+    let dir = tmp.arg("log");
+    let ingest = |collection: &str, round: u32| {
+        let command = format!("ingest --dir {dir} --collection {collection} --load-id {round}");
+        run_with(&command, &bulk_records(200)).success();
+    };
+    ingest("kept", 0);
+    ingest("junk", 0);
+    let readers = ["cat", "tail -n 200", "subscribe --to 200"].map(|command| {
+        let mut reader = start(&format!("{command} --dir {dir} --collection kept"));
+        let mut first = [0];
+        std::io::Read::read_exact(reader.stdout.as_mut().unwrap(), &mut first).unwrap();
+        (reader, first)
+    });
+    for round in 1..3 {
+        ingest("junk", round);
+        run(&format!("delete --dir {dir} --collection junk --yes")).success();
+        run(&format!("compact --dir {dir}")).success();
+    }
+    for (reader, first) in readers {
+        let rest = CliOutput::from(reader.wait_with_output().unwrap()).success();
+        assert_eq!(ids(&[&first, &rest[..]].concat()), numbered_ids(0..200));
+    }
+}

@@ -423,9 +423,21 @@ fn inspect_segment(
     let footer_bytes = header_recovery::read_footer(file, name)?.map_or(0, |_| SEGMENT_HEADER_BYTES as u64);
     let size = size - footer_bytes;
     let mut expected_seq = header.base;
+    // A concurrent writer may have completed a frame since the scanner buffered it.
+    let reread = |cursor: &mut _, position| -> Result<bool> {
+        let mut current = FrameCursor { position, ..FrameCursor::new(file, name, header.salt)? };
+        let is_complete = current.scanner.frame_at(position)?.is_ok();
+        if is_complete {
+            *cursor = current;
+        }
+        Ok(is_complete)
+    };
     while cursor.position < size {
         let position = cursor.position;
         match cursor.frame()? {
+            Ok(frame)
+                if frame.corrupt_records.iter().any(|record| !record.checksum_ok)
+                    && reread(&mut cursor, position)? => {}
             Ok(frame) => {
                 expected_seq = frame.header.next_seq();
                 let info = frame_info(&mut cursor, frame)?;
@@ -435,6 +447,9 @@ fn inspect_segment(
                 let next_valid =
                     cursor.scanner.next_header(position + ALIGNMENT, |_| true)?.map(|(offset, _)| offset);
                 let written = cursor.scanner.torn_tail_bytes(position, expected_seq, header)?;
+                if reread(&mut cursor, position)? {
+                    continue;
+                }
                 if next_valid.is_some() || written > 0 {
                     let Mismatch { offset, expected, found } = error.mismatch();
                     visitor(InspectItem::Corruption {

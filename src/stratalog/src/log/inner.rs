@@ -22,13 +22,13 @@ use crate::log::metadata::Metadata;
 use crate::log::metadata::streams::inherit;
 use crate::log::notify::{AtomicWatermarks, MaintenanceSignal};
 use crate::log::observers::Observers;
-use crate::log::read::follower::Follower;
+use crate::log::read::follower::{Follower, Refreshed};
 use crate::log::recovery::apply::RecoveryReport;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::ScanStart;
 use crate::log::write::group_commit::{Appender, Caller, write_witness};
 use crate::options::{Durability, Maintenance, Options};
-use crate::segment::{LogContext, Segment};
+use crate::segment::{LogContext, OpenSegment, Segment};
 use crate::storage::Storage;
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::thread::{self, JoinHandle};
@@ -174,17 +174,30 @@ impl LogInner {
     /// Returns whether any of `segments` is no longer in the segment list. A follower reloads the list first.
     pub(crate) fn any_replaced(&self, segments: &[Arc<Segment>]) -> Result<bool> {
         if let Some(position) = &self.follower {
-            let _guard = position.lock();
-            Follower { log: self }.reload_segments()?;
+            Follower { log: self }.reload_segments(&mut position.lock())?;
         }
         let current = self.segments();
         Ok(segments.iter().any(|segment| !current.iter().any(|other| Arc::ptr_eq(other, segment))))
     }
 
-    /// Scans a read-only log for new commits, and returns whether there were any.
-    pub(crate) fn refresh(&self, mode: ScanMode) -> Result<bool> {
-        let Some(position) = &self.follower else { return Ok(false) };
-        Follower { log: self }.refresh(&mut position.lock(), mode)
+    /// Scans a read-only log for new commits.
+    pub(crate) fn refresh(&self) -> Result<Refreshed> {
+        let Some(position) = &self.follower else { return Ok(Refreshed::default()) };
+        Follower { log: self }.refresh(&mut position.lock(), ScanMode::Poll)
+    }
+
+    /// Refreshes a read-only log that has just opened a compacted file, which may lack records whose purge it
+    /// has not seen yet. Returns whether it did.
+    pub(crate) fn load_purges_of(&self, segment: &OpenSegment) -> Result<bool> {
+        if self.follower.is_none() || !segment.header.compacted || segment.purges_loaded.get().is_some() {
+            return Ok(false);
+        }
+        match self.refresh() {
+            // Corruption at the end of the log must not prevent reading what precedes it.
+            Err(error) if !error.is_corruption() => return Err(error),
+            _ => segment.purges_loaded.get_or_init(|| ()),
+        };
+        Ok(true)
     }
 
     /// Waits for a commit after the SeqId `last_seen`. Returns false if the timeout expires first.
@@ -207,7 +220,7 @@ impl LogInner {
     fn poll_for_commit(&self, timeout: Option<Duration>, is_ready: impl Fn() -> bool) -> Result<()> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
-            self.refresh(ScanMode::Poll)?;
+            self.refresh()?;
             let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             if is_ready() || remaining == Some(Duration::ZERO) {
                 return Ok(());

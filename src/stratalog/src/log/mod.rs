@@ -40,7 +40,6 @@ use crate::log::maintenance::{compaction, retention};
 use crate::log::metadata::claims::ClaimedCursor;
 use crate::log::metadata::{cursors, purge};
 use crate::log::read::start;
-use crate::log::recovery::rule::ScanMode;
 use crate::log::write::{fork, gap};
 use crate::options::{CompactOptions, Options, Retention};
 
@@ -533,10 +532,11 @@ impl Log {
     /// Returns the same errors as [`open_read_only`](Log::open_read_only).
     pub fn refresh(&self) -> Result<bool> {
         self.inner().check_open()?;
-        self.inner().refresh(ScanMode::Poll)
+        Ok(self.inner().refresh()?.has_new_records)
     }
 
-    /// Returns the number of complete records that a read-only log hides because they may not be durable.
+    /// [Refreshes](Log::refresh) a read-only log, and returns the number of complete records that it still
+    /// hides because they may not be durable.
     ///
     /// A running writer confirms such records shortly. If the writer has crashed, they are recovered when the
     /// log is next opened for writing. A writable log always returns 0.
@@ -545,7 +545,8 @@ impl Log {
     ///
     /// Returns the same errors as [`refresh`](Log::refresh).
     pub fn unconfirmed_records(&self) -> Result<u64> {
-        stats::unconfirmed_records(self)
+        self.inner().check_open()?;
+        Ok(self.inner().refresh()?.unconfirmed)
     }
 
     /// Returns statistics about the committed records of `stream`, or `None` if it has never had a record.
@@ -905,7 +906,8 @@ impl Log {
     /// Returns [`Error::Corrupt`] if a segment header or the scanned data is corrupt, [`Error::Io`] if
     /// reading fails, and [`Error::Closed`] if the log is closed.
     pub fn directory_stats(&self) -> Result<DirectoryStats> {
-        stats::directory_stats(self)
+        self.inner().check_open()?;
+        recovery::retry_conflicts(self.inner().storage(), || stats::directory_stats(self))
     }
 
     /// Returns the size of the log's files and the free space on its volume, without reading any file.

@@ -264,10 +264,9 @@ pub struct FileStats {
     pub bytes: u64,
 }
 
-/// Implements [`Log::directory_stats`].
-pub(crate) fn directory_stats(log: &Log) -> Result<DirectoryStats> {
+/// Makes one attempt at [`Log::directory_stats`]. Returns `None` if a segment was replaced meanwhile.
+pub(crate) fn directory_stats(log: &Log) -> Result<Option<DirectoryStats>> {
     let inner = log.inner();
-    inner.check_open()?;
     let storage = inner.storage();
     let listing = DirectoryListing::read(storage)?;
     let checkpoints = checkpoint::load(storage, inner.context.read_mode, &listing)?;
@@ -276,9 +275,10 @@ pub(crate) fn directory_stats(log: &Log) -> Result<DirectoryStats> {
     } else {
         (log.stats().watermarks, inner.checkpoint_trigger.bytes())
     };
+    let Some(segments) = all_segment_stats(inner)? else { return Ok(None) };
     let mut stats = DirectoryStats {
         watermarks,
-        segments: all_segment_stats(inner)?,
+        segments,
         bytes_since_checkpoint,
         corrupt_checkpoints: checkpoints.corrupt.iter().map(ToString::to_string).collect(),
         reserve: file_stats(storage, names::RESERVE)?,
@@ -307,7 +307,7 @@ pub(crate) fn directory_stats(log: &Log) -> Result<DirectoryStats> {
         stats.quarantined.extend(file_stats(storage, &name)?);
     }
     stats.quarantined.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-    Ok(stats)
+    Ok(Some(stats))
 }
 
 /// Scans a read-only log from its checkpoint. Returns the writer's watermarks and the number of bytes
@@ -340,22 +340,17 @@ fn file_stats(storage: &dyn Storage, name: &str) -> Result<Option<FileStats>> {
     Ok(Some(FileStats { name: name.to_owned(), bytes }))
 }
 
-fn all_segment_stats(log: &LogInner) -> Result<Vec<SegmentStats>> {
+fn all_segment_stats(log: &LogInner) -> Result<Option<Vec<SegmentStats>>> {
     let mut segments = Vec::new();
     for segment in log.segments().iter().filter(|segment| !segment.is_empty()) {
         match segment_stats(log, segment) {
             // A concurrent purge freed the segment and may have removed its file.
             _ if segment.is_freed() => {}
-            Err(error) if error.is_not_found() => {
-                // A follower may not have seen the writer's latest changes yet.
-                log.refresh(ScanMode::Poll)?;
-                // Start over if compaction has merged the segment into another one.
-                return if log.is_replaced(segment)? { all_segment_stats(log) } else { Err(error) };
-            }
+            Err(error) if error.is_not_found() && log.is_replaced(segment)? => return Ok(None),
             stats => segments.push(stats?),
         }
     }
-    Ok(segments)
+    Ok(Some(segments))
 }
 
 fn segment_stats(log: &LogInner, segment: &Segment) -> Result<SegmentStats> {
@@ -467,18 +462,6 @@ pub(crate) fn all_stream_stats(log: &Log) -> Result<Vec<StreamStats>> {
     }
     let states = streams::merge(&updates, &table);
     Ok(states.into_iter().map(|(id, state)| StreamStats::from_state(id, state)).collect())
-}
-
-/// Implements [`Log::unconfirmed_records`].
-pub(crate) fn unconfirmed_records(log: &Log) -> Result<u64> {
-    let inner = log.inner();
-    inner.check_open()?;
-    let Some(position) = &inner.follower else { return Ok(0) };
-    let start = *position.lock();
-    let listing = DirectoryListing::read(inner.storage())?;
-    let scan = Scan::run(inner.context.files(), &listing.segments, None, ScanMode::Poll, start)?;
-    let visible = scan.end.durable.max(scan.end.committed);
-    Ok((scan.end.next_seq - 1).saturating_sub(visible))
 }
 
 /// Returns the statistics of every stream from memory, sorted by ID.

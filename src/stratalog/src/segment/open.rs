@@ -64,6 +64,8 @@ pub(crate) struct OpenSegment {
     index: RwLock<SegmentIndex>,
     /// The index loaded from disk. Once set, it supersedes `index`.
     stored: OnceLock<SegmentIndex>,
+    /// Set once a follower knows of every purge that this file reflects.
+    pub(crate) purges_loaded: OnceLock<()>,
 }
 
 impl OpenSegment {
@@ -97,6 +99,7 @@ impl OpenSegment {
             sealed_view: OnceLock::new(),
             index: RwLock::new(SegmentIndex::Unloaded),
             stored: OnceLock::new(),
+            purges_loaded: OnceLock::new(),
         })
     }
 

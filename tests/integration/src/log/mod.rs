@@ -18,6 +18,7 @@ mod full_volume;
 mod group_commit;
 mod idle_fill;
 mod in_memory;
+mod live_reads;
 mod manual_maintenance;
 mod options;
 mod permissions;

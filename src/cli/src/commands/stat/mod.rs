@@ -4,12 +4,11 @@ mod directory;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io::ErrorKind;
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
 use stratalog::ingest::{CollectionInfo, Ingest, IngestStatus};
-use stratalog::{Cursor, Error, StreamId};
+use stratalog::{Cursor, StreamId};
 
 use crate::collection::{self, Names};
 use crate::error::{CliError, Exit};
@@ -17,9 +16,6 @@ use crate::formatting::{count, escape_control, quantity, table};
 use crate::output::Output;
 use crate::target::ReportArgs;
 use directory::DirectoryReport;
-
-/// Limits the retries when a concurrent purge removes a file while stats are being collected.
-const MAX_ATTEMPTS: u32 = 5;
 
 /// Show a log's streams, segments, disk usage and checkpoint.
 ///
@@ -63,17 +59,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     if args.segments {
         args.log.target().require_directory("--segments")?;
     }
-    let mut attempts = 1;
-    let report = loop {
-        match Report::read(args, &args.log.target().open_read_only()?) {
-            Err(Error::Io { source, .. })
-                if source.kind() == ErrorKind::NotFound && attempts < MAX_ATTEMPTS =>
-            {
-                attempts += 1;
-            }
-            result => break result?,
-        }
-    };
+    let report = Report::read(args, &args.log.target().open_read_only()?)?;
     out.result(args.log.json, &report)?;
     Ok(Exit::Success)
 }

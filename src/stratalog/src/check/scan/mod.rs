@@ -23,9 +23,8 @@ use crate::format::checkpoint::Checkpoint;
 use crate::ids::SeqId;
 use crate::log::metadata::control_state::ControlState;
 use crate::log::recovery::listing::{self, DirectoryListing, ListedFile, not_a_file};
-use crate::log::recovery::ownership;
-use crate::log::recovery::recover_state;
 use crate::log::recovery::rule::ScanMode;
+use crate::log::recovery::{ownership, recover_state, retry_conflicts};
 use crate::log::snapshot::read_origin;
 use crate::options::ReadMode;
 use crate::segment::LogFiles;
@@ -47,8 +46,25 @@ const MAX_RELOADS: usize = 100;
 /// Reads every file of the log without modifying it.
 ///
 /// # Errors
-/// Returns `NotALog` if `storage` holds no log, and an I/O error if the directory cannot be listed.
+/// Returns `NotALog` if `storage` holds no log, and an I/O error if the directory cannot be listed or a
+/// writer disturbs every attempt.
 pub(super) fn scan_log(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)) -> Result<ScanResult> {
+    let list = || Ok::<Vec<_>, Error>(list_log_files(storage)?.into_iter().map(|file| file.name).collect());
+    let mut previous = Vec::new();
+    retry_conflicts(storage, || {
+        let files = list()?;
+        let result = scan_once(storage, progress)?;
+        // If a writer has added or removed files meanwhile, only damage that is found twice is real.
+        let damage = result.report.findings.iter().filter(|finding| finding.severity > Severity::Note);
+        let damage: Vec<_> = damage.map(|finding| (finding.file.clone(), finding.position)).collect();
+        let is_certain = damage.is_empty() || damage == previous || list()? == files;
+        previous = damage;
+        Ok(is_certain.then_some(result))
+    })
+}
+
+/// Scans the log, starting over a few times if its files are inconsistent.
+fn scan_once(storage: &dyn Storage, progress: &mut dyn FnMut(Progress)) -> Result<ScanResult> {
     for _ in 0..MAX_RESTARTS {
         if let Some(result) = LogScan::new(storage, progress)?.run(true)? {
             return Ok(result);

@@ -17,17 +17,13 @@ use crate::format::segment_header::SegmentHeader;
 use crate::log::inner::LogInner;
 use crate::log::maintenance::checkpoint;
 use crate::log::metadata::streams::Streams;
-use crate::log::recovery::checkpoint_control_state;
 use crate::log::recovery::listing::{CompactedRanges, DirectoryListing};
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Replay, Scan, ScanStart};
+use crate::log::recovery::{checkpoint_control_state, retry_conflicts};
 use crate::segment::scan::read_header;
 use crate::segment::{FileEnd, Segment, names};
 use crate::storage::file_ops;
-
-/// Maximum number of attempts per refresh. To cause a retry, the writer has to write two checkpoints and
-/// remove a segment during a single attempt.
-const MAX_REFRESH_ATTEMPTS: u32 = 10;
 
 /// The starting point and result of a scan.
 type CompletedScan = (ScanStart, Replay);
@@ -50,30 +46,31 @@ enum State {
     Done(Result<CompletedScan>),
 }
 
+/// The result of a refresh.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Refreshed {
+    pub(crate) has_new_records: bool,
+    /// The number of SeqIds that stay hidden because they have no witness.
+    pub(crate) unconfirmed: u64,
+}
+
 /// Refreshes the segment list and metadata of a read-only log.
 pub(crate) struct Follower<'a> {
     pub(crate) log: &'a LogInner,
 }
 
 impl Follower<'_> {
-    /// Publishes the records committed after `tail` and advances it. Returns `true` if there were any.
-    pub(crate) fn refresh(&self, tail: &mut ScanStart, mode: ScanMode) -> Result<bool> {
-        let mut attempts = 0;
-        loop {
-            attempts += 1;
-            match self.try_refresh(tail, mode) {
-                // The writer removed a segment during the attempt.
-                Err(error) if error.is_not_found() && attempts < MAX_REFRESH_ATTEMPTS => {}
-                result => return result,
-            }
-        }
+    /// Publishes the records committed after `tail` and advances it.
+    pub(crate) fn refresh(&self, tail: &mut ScanStart, mode: ScanMode) -> Result<Refreshed> {
+        retry_conflicts(self.log.storage(), || self.try_refresh(tail, mode).map(Some))
     }
 
-    fn try_refresh(&self, tail: &mut ScanStart, mode: ScanMode) -> Result<bool> {
+    /// Like [`refresh`](Self::refresh), but may fail if the writer removes or replaces a file meanwhile.
+    pub(crate) fn try_refresh(&self, tail: &mut ScanStart, mode: ScanMode) -> Result<Refreshed> {
         let (start, replay) = self.scan_with_witnesses(*tail, mode)?;
         let end = &replay.end;
         let ends = visible_ends(&replay, end.durable.max(end.committed));
-        let Some(last) = ends.last() else { return Ok(false) };
+        let Some(last) = ends.last() else { return Ok(Refreshed::default()) };
         self.apply_controls(&replay, last.end_seq);
         self.publish_segments(&ends);
         let has_new_records = last.end_seq > self.log.watermarks.committed() + 1;
@@ -82,7 +79,7 @@ impl Follower<'_> {
         (tail.durable, tail.last_micros) = (end.durable.min(last.end_seq - 1), end.last_micros);
         self.log.watermarks.set(last.end_seq - 1, tail.durable);
         self.log.appender.lock().sequencer.next_seq = last.end_seq;
-        Ok(has_new_records)
+        Ok(Refreshed { has_new_records, unconfirmed: end.next_seq.saturating_sub(last.end_seq) })
     }
 
     /// Calls [`scan_from`](Self::scan_from), and consults the checkpoints if the last frames have no witness.
@@ -208,7 +205,15 @@ impl Follower<'_> {
     }
 
     /// Rebuilds the list of sealed segments from the directory, after the writer has merged some of them.
-    pub(crate) fn reload_segments(&self) -> Result<()> {
+    pub(crate) fn reload_segments(&self, tail: &mut ScanStart) -> Result<()> {
+        retry_conflicts(self.log.storage(), || {
+            self.list_segments()?;
+            // Until a freed segment is known as such, its predecessor appears to have absorbed it.
+            self.try_refresh(tail, ScanMode::Poll).map(|_| Some(()))
+        })
+    }
+
+    fn list_segments(&self) -> Result<()> {
         let mut listing = DirectoryListing::read(self.log.storage())?;
         let newest = checkpoint::load(self.log.storage(), self.log.context.read_mode, &listing)?.newest;
         let previous = self.log.segments();

@@ -17,7 +17,6 @@ use crate::log::Log;
 use crate::log::inner::LogInner;
 use crate::log::metadata::cursors;
 use crate::log::read::reader::Reader;
-use crate::log::recovery::rule::ScanMode;
 use crate::segment::{Frame, OpenSegment, Segment, View, search_first};
 
 /// A committed record.
@@ -143,6 +142,7 @@ pub(crate) fn read_record(log: &LogInner, seq_id: SeqId) -> Result<Option<Record
         Err(error) if error.is_not_found() && log.is_replaced(segment)? => return read_record(log, seq_id),
         open => open?,
     };
+    log.load_purges_of(&open)?;
     let mut view = View::random_access();
     let frame = open.find_frame(&mut view, seq_id.0)?;
     let header = &frame.header;
@@ -307,7 +307,7 @@ pub(crate) fn skip_unreadable<T>(
 pub(crate) fn is_freed(log: &LogInner, segment: &Segment) -> Result<bool> {
     if !segment.is_freed() {
         // A follower may not have seen the `Freed` record yet.
-        log.refresh(ScanMode::Poll)?;
+        log.refresh()?;
     }
     // The flag is not set on a `Segment` that has been replaced in the list, so check the metadata too.
     Ok(segment.is_freed() || log.metadata.read().is_freed(segment.base()))

@@ -670,8 +670,8 @@ impl Reader {
                 if let Scope::Stream { saw_rewritten, .. } = &mut self.scope {
                     *saw_rewritten |= open.header.rewritten;
                 }
-                location.open = Some(open);
-                Ok(true)
+                let open = location.open.insert(open);
+                Ok(!self.log.load_purges_of(open)?)
             }
             Err(error @ (Error::Corrupt(_) | Error::UnsupportedVersion { .. })) => {
                 location.unreadable = true;

@@ -44,7 +44,6 @@ fn has_reached(log: &Log, condition: impl Fn() -> Result<bool>) -> Result<bool> 
         return Ok(true);
     }
     let has_unconfirmed = log.unconfirmed_records()? > 0;
-    log.refresh()?;
     if has_unconfirmed && !condition()? {
         log.inner().wait_for_commit(log.committed().0, Some(CONFIRMATION_TIMEOUT))?;
     }

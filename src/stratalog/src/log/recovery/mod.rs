@@ -231,12 +231,13 @@ fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     write_state.stopped = Some(Error::ReadOnly);
     let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
     let mut inner = new_inner(options, context, &replay, metadata, segments, write_state, report);
-    inner.follower = Some(OrderedMutex::new(lock_order::FOLLOWER, start));
-    inner.refresh(ScanMode::Follow)?;
+    let (follower, mut tail) = (Follower { log: &inner }, start);
+    follower.try_refresh(&mut tail, ScanMode::Follow)?;
     check_segments(inner.context.files(), &mut listing, newest, &inner.metadata.read())?;
     if !listing.superseded.is_empty() {
-        Follower { log: &inner }.reload_segments()?;
+        follower.reload_segments(&mut tail)?;
     }
+    inner.follower = Some(OrderedMutex::new(lock_order::FOLLOWER, tail));
     inner.recovery_report.last_seq_id = SeqId(inner.watermarks.committed());
     inner.origin = snapshot::load_origin(inner.storage(), &listing)?;
     Ok(Log { owner: Arc::new(LogOwner::new(Arc::new(inner), Vec::new())) })

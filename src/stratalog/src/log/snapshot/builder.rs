@@ -161,7 +161,7 @@ impl<'a> SnapshotBuilder<'a> {
     fn try_capture(&mut self) -> Result<Option<SnapshotState>> {
         let (source, read_mode) = (self.transfer.source, self.log.context.read_mode);
         self.log.check_open()?;
-        self.log.refresh(ScanMode::Poll)?;
+        self.log.refresh()?;
         let durable = self.sync_writer()?;
         let bases = DirectoryListing::read(source)?.segments;
         for (base, _) in bases.iter().zip(bases.iter().skip(1)).filter(|(_, next)| **next - 1 <= durable) {
@@ -254,7 +254,7 @@ impl<'a> SnapshotBuilder<'a> {
     /// Returns the end of the committed records. A follower is refreshed.
     fn find_end(&self, newest: Option<&Checkpoint>) -> Result<SnapshotEnd> {
         let log = self.log;
-        log.refresh(ScanMode::Poll)?;
+        log.refresh()?;
         let (location, last_seq) = (log.segments.end(), Some(log.last_visible_seq()));
         // Ignore the salt of an empty segment, whose file may be replaced by one with the same base.
         let last =
