@@ -120,6 +120,9 @@ impl RemoteBackend {
             producer: Some(producer.to_proto()),
             condition: options.condition.clone().map(|condition| match condition {
                 Condition::NextOffset(next) => submit_request::Condition::NextLogOffset(next.0),
+                Condition::LastSequence(sequence) => {
+                    submit_request::Condition::LastSequence(v1::LastSequence { sequence })
+                }
                 Condition::NoneWritten { ids, since } => {
                     submit_request::Condition::NoneWritten(v1::NoneWritten { ids, since: since.0 })
                 }

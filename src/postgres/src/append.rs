@@ -27,7 +27,8 @@ use crate::query::{Outcome, Query, decode_sequence, encode_sequence, params, to_
 use crate::schema::versioned;
 use crate::store::{Collection, Store};
 
-const APPEND: &str = versioned!("append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)");
+const APPEND: &str =
+    versioned!("append_batches($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)");
 
 /// The throughput assumed when extending the timeout of a large group.
 const BYTES_PER_SECOND: u64 = 8 << 20;
@@ -48,6 +49,8 @@ pub(crate) struct QueuedBatch {
     pub(crate) producer: Option<(ProducerId, u64)>,
     /// The log offset at which a conditional batch must start.
     pub(crate) required_offset: Option<LogOffset>,
+    /// If set, the producer must have no batch after this one.
+    pub(crate) last_sequence: Option<Option<u64>>,
     /// If set, the batch is skipped if it equals the newest records and none of them predates this time.
     pub(crate) repeat_since: Option<i64>,
     pub(crate) deadline: Instant,
@@ -260,6 +263,8 @@ fn append_query(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, 
         })
         .collect();
     let repeat_since: Vec<_> = group.iter().map(|batch| batch.repeat_since).collect();
+    let first_conflict = |last: Option<u64>| encode_sequence(last.map_or(0, |last| last.saturating_add(1)));
+    let conflicts: Vec<_> = group.iter().map(|batch| batch.last_sequence.map(first_conflict)).collect();
     let extra_timeout = Duration::from_secs(records.len() as u64 / BYTES_PER_SECOND);
     let (row_sizes, row_counts) = payload::split_rows(&records, TARGET_ROW_BYTES);
     let (id, cached_next) = (uuid(id), to_bigint(cached_next));
@@ -276,7 +281,8 @@ fn append_query(id: StreamId, group: &[QueuedBatch], caller: Uuid, number: i64, 
         repeat_since,
         row_sizes,
         row_counts,
-        cached_next
+        cached_next,
+        conflicts
     ];
     let tokens = group.iter().map(|batch| batch.cancellation.clone()).collect();
     Query { extra_timeout, tokens, ..Query::write(APPEND, params) }
@@ -286,7 +292,11 @@ fn batch_result(id: StreamId, batch: &QueuedBatch, outcome: Outcome) -> Result<A
     match (outcome, batch.producer) {
         (Outcome::Done(first, count), _) => Ok(Appended::new(SeqId(first), LogOffset(first), count as u32)),
         (Outcome::StaleSequence(last), Some((producer, found))) => {
-            Err(LogError::StaleSequence { producer, last: decode_sequence(last), found }.into())
+            let last = decode_sequence(last);
+            Err(match batch.last_sequence.filter(|_| last < found) {
+                Some(expected) => LogError::SequenceGap { producer, expected, last: Some(last) }.into(),
+                None => LogError::StaleSequence { producer, last, found }.into(),
+            })
         }
         (Outcome::OtherCollection, Some((producer, sequence))) => Err(invalid(format!(
             "cannot retry batch {sequence} of producer {producer} in collection {id}: it was submitted to \

@@ -166,6 +166,10 @@ impl PostgresBackend {
                 Some(Condition::NextOffset(next)) => Some(next),
                 _ => None,
             },
+            last_sequence: match options.condition {
+                Some(Condition::LastSequence(last)) => Some(last),
+                _ => None,
+            },
             repeat_since,
             deadline,
             cancellation: Cancellation::current(),

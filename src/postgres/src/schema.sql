@@ -263,11 +263,13 @@ end $$;
 -- `required_offsets` holds its required first log offset, or null. A batch with an entry in `repeat_since` is
 -- skipped if it equals the newest records and none predates that time. `row_sizes` and `row_counts` split
 -- `payload` into rows, so that a small read does not have to fetch a large group. `known_next_offset` is the
--- end of the collection that the client has already seen.
+-- end of the collection that the client has already seen. A batch is rejected if its producer has reached its
+-- entry in `conflicting_sequences`.
 create function append_batches(
     target uuid, caller_id uuid, request bigint, payload bytea,
     sizes int[], counts int[], producers uuid[], sequences bigint[], required_offsets bigint[],
-    repeat_since bigint[], row_sizes int[], row_counts int[], known_next_offset bigint
+    repeat_since bigint[], row_sizes int[], row_counts int[], known_next_offset bigint,
+    conflicting_sequences bigint[] default null
 ) returns bigint[] language plpgsql as $$
 declare
     state collections := lock_collection(target);
@@ -299,7 +301,7 @@ begin
             elsif previous.number = sequences[i] then
                 results := results || previous.results;
                 continue;
-            elsif previous.number > sequences[i] then
+            elsif previous.number > sequences[i] or previous.number >= conflicting_sequences[i] then
                 results := results || array[2, previous.number, 0];
                 continue;
             end if;

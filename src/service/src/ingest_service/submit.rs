@@ -180,6 +180,9 @@ fn submit_options(request: &SubmitRequest, fail_if_full: bool) -> RpcResult<Subm
         Some(submit_request::Condition::NextLogOffset(next)) => {
             options.condition(Condition::NextOffset(LogOffset(next)))
         }
+        Some(submit_request::Condition::LastSequence(last)) => {
+            options.condition(Condition::LastSequence(last.sequence))
+        }
         Some(submit_request::Condition::NoneWritten(condition)) => options
             .condition(Condition::NoneWritten { ids: condition.ids, since: LogOffset(condition.since) }),
     })

@@ -262,8 +262,10 @@ fn append_options(submit: &SubmitOptions) -> AppendOptions {
     if let Some((producer, sequence)) = submit.producer {
         options = options.producer(producer, sequence);
     }
-    if let Some(Condition::NextOffset(next)) = submit.condition {
-        options = options.first_log_offset(next);
-    }
+    options = match submit.condition {
+        Some(Condition::NextOffset(next)) => options.first_log_offset(next),
+        Some(Condition::LastSequence(last)) => options.last_sequence(last),
+        Some(Condition::NoneWritten { .. }) | None => options,
+    };
     if submit.fail_if_full { options.fail_if_full() } else { options }
 }

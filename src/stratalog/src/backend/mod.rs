@@ -66,12 +66,12 @@ impl BackendInfo {
 
 /// The kinds of [`Condition`](crate::ingest::Condition) that a backend evaluates.
 ///
-/// If it supports only `NextOffset`, `NoneWritten` is evaluated by reading the collection.
+/// If it does not support `NoneWritten`, that condition is evaluated by reading the collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConditionSupport {
-    /// Only `NextOffset`, checked before [`Backend::submit`] returns.
+    /// `NextOffset` and `LastSequence`, checked before [`Backend::submit`] returns.
     OffsetOnSubmit,
-    /// Only `NextOffset`, checked when the batch is committed.
+    /// `NextOffset` and `LastSequence`, checked when the batch is committed.
     OffsetOnCommit,
     /// Every condition.
     All,

@@ -24,6 +24,13 @@ pub enum Condition {
         /// newest record.
         since: LogOffset,
     },
+    /// The last batch of the [producer](SubmitOptions::producer) must have this sequence number, or the
+    /// producer must be unknown if it is `None`. Otherwise the submit fails with an error of the kind
+    /// [`Conflict`](crate::ErrorKind::Conflict).
+    ///
+    /// This keeps processes that share a producer ID from writing the same records. PostgreSQL checks only
+    /// that there is no later batch, because each of its shards sees just some of a producer's batches.
+    LastSequence(Option<u64>),
 }
 
 /// Calls `write`, reducing [`Condition::NoneWritten`] to a scan and an offset condition if the backend needs
@@ -34,6 +41,10 @@ pub(super) fn enforce<T>(
     options: &SubmitOptions,
     write: impl Fn(&SubmitOptions) -> Result<T>,
 ) -> Result<T> {
+    if let (Some(Condition::LastSequence(_)), None) = (&options.condition, options.producer) {
+        let message = "Condition::LastSequence requires a producer; set one with SubmitOptions::producer";
+        return Err(LogError::Invalid(message.into()).into());
+    }
     let Some(Condition::NoneWritten { ids, since }) = &options.condition else { return write(options) };
     if backend.info().conditions == ConditionSupport::All {
         return write(options);

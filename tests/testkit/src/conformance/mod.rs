@@ -186,6 +186,7 @@ cases! { $
     conditions {
         offset_condition_accepts_next_offset
         offset_conflict_reports_both_offsets
+        sequence_condition_rejects_overlapping_batch
         id_condition_accepts_unwritten_ids
         id_conflict_reports_latest_write
         id_condition_ignores_earlier_writes
