@@ -224,6 +224,17 @@ def test_resume_after_fixing_a_row():
     assert [record["id"] for record in cat()] == ids + ["last"]
 
 
+@pytest.mark.parametrize("flags", ["--document-column text", "--id-column key", "--exclude-columns text"])
+def test_load_is_recognized_with_other_column_flags(flags):
+    columns = {"id": range(1000), "key": [f"k{n}" for n in range(1000)], "text": ["text"] * 1000}
+    records = ingest(columns, flags)
+    write(columns, compression="zstd", row_group_size=7)
+    assert "checksum mismatch" in run(f"{INGEST} --resume", 3)
+    assert "already loaded" in run(INGEST, 2)
+    assert json.loads(run(f"{INGEST} {flags} --resume --json"))["skipped_records"] == 1000
+    assert cat() == records
+
+
 def test_signal_stops_ingest():
     write({"id": np.arange(200_000)})
     os.mkfifo("acks")

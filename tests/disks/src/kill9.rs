@@ -79,8 +79,7 @@ fn rounds(options: &Kill9, base: &Path) -> Result<bool> {
         match fixture.recover_and_check(min_records) {
             Ok(count) => {
                 (max_records, min_records) = (max_records.max(count), count);
-                // The ingest may have been killed before it created its resume file.
-                resume = fixture.log.join("ingest.resume").exists();
+                resume = count > 0;
                 if count >= RECORDS || rng.u8(..40) == 0 {
                     fixture.complete(resume).with_context(|| format!("round {round}"))?;
                     logs += 1;

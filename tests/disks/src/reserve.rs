@@ -74,7 +74,7 @@ impl Volume<'_> {
     }
 
     fn test_filled_by_root_after_kill(&self) -> Result<()> {
-        let mut ingest = self.command("ingest --forget-interrupted --durability buffered").spawn()?;
+        let mut ingest = self.command("ingest --durability buffered").spawn()?;
         let mut input = ingest.stdin.take().context("the ingest's stdin is not piped")?;
         // Ingest buffers its input, so it is killed only once enough has reached the log.
         while self.count("d")? < 2_500 {
@@ -107,7 +107,7 @@ impl Volume<'_> {
 
     /// Ingests into the collections in turn until the volume is full.
     fn fill(&self, collections: &[&str]) -> Result<()> {
-        let mut ingest = self.command("ingest --forget-interrupted").spawn()?;
+        let mut ingest = self.command("ingest").spawn()?;
         let mut input = ingest.stdin.take().context("the ingest's stdin is not piped")?;
         let lines: String = collections.iter().map(|collection| line(collection).repeat(20)).collect();
         while input.write_all(lines.as_bytes()).is_ok() {}

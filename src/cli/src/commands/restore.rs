@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use stratalog::SnapshotOptions;
 
-use super::snapshot::{CopySummary, copy};
+use super::snapshot::CopySummary;
 use crate::error::{CliError, Exit};
 use crate::log_directory;
 use crate::output::Output;
@@ -30,8 +30,9 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let snapshot =
         log_directory::open_read_only(&args.snapshot).map_err(|error| error.in_log(&args.snapshot))?;
-    let report = copy(&snapshot, &args.dir, SnapshotOptions::new().create_new())
-        .map_err(|error| error.in_log(&args.snapshot))?;
+    let report = snapshot
+        .snapshot_with(&args.dir, &SnapshotOptions::new().create_new())
+        .map_err(|error| CliError::from(error).in_log(&args.snapshot))?;
     out.result(args.json, &CopySummary { directory: &args.dir, report })?;
     Ok(Exit::Success)
 }

@@ -6,9 +6,7 @@ use std::path::{Path, PathBuf};
 use serde::{Serialize, Serializer};
 use serde_json::json;
 use stratalog::stats::SnapshotReport;
-use stratalog::{Log, SnapshotOptions};
 
-use super::ingest::state;
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, quantity};
 use crate::log_directory;
@@ -42,17 +40,9 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     log_directory::check_is_path(&args.target)?;
     let log = args.log.target().open_read_only()?;
-    let report = match log.log() {
-        Some(local) => copy(local, &args.target, SnapshotOptions::new())?,
-        None => log.snapshot(&args.target)?,
-    };
+    let report = log.snapshot(&args.target)?;
     out.result(args.json, &CopySummary { directory: &args.target, report })?;
     Ok(Exit::Success)
-}
-
-/// Copies a log, including the state file that `ingest --resume` needs.
-pub(super) fn copy(log: &Log, target: &Path, options: SnapshotOptions) -> Result<SnapshotReport, CliError> {
-    Ok(log.snapshot_with(target, &options.file(state::FILE))?)
 }
 
 /// The result of a snapshot or restore.

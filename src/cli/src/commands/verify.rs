@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 use stratalog::check::{self, Finding, Severity, VerifyReport};
 use stratalog::storage::DiskStorage;
 
-use super::ingest::state;
 use crate::error::{CliError, Exit};
 use crate::formatting::{bytes, count, escape_control, quantity};
 use crate::log_directory::{self, LogArgs};
@@ -34,9 +33,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         bar.set_position(progress.done);
     });
     drop(bar);
-    let mut report = result?;
-    // The library does not recognize the CLI's state file.
-    report.findings.retain(|finding| finding.file != state::FILE);
+    let report = result?;
     out.result(args.log.json, &Summary(&report))?;
     if report.is_clean() {
         return Ok(Exit::Success);

@@ -48,7 +48,7 @@ fn killed_ingest_keeps_acked_records_and_resumes_without_duplicates() {
                 assert!(line_count(&actual) as u64 >= acked, "{context}: {} found", line_count(&actual));
                 assert_eq!(line_count(&actual) % BATCH, 0, "{context}: partial batch");
                 assert!(reference.starts_with(&actual), "{context}: not a prefix of the input");
-                // `--resume` also works if the process was killed before it wrote the state file.
+                // `--resume` also works if the process was killed before its first batch.
                 resume = "--resume";
             } else {
                 assert_eq!(acked, 0);
@@ -76,13 +76,14 @@ fn follower_survives_writer_crashes() {
     eventually("the follower prints the existing records", || line_count(&follower_output()) == 10);
     for round in 0..5 {
         let _ = std::fs::remove_file(tmp.path("acks"));
-        let mut ingest = start(&format!("ingest {input} --dir {dir} --batch 7 --acks {}", tmp.arg("acks")));
+        let load = format!("ingest --dir {dir} --load-id {round}");
+        let mut ingest = start(&format!("{load} {input} --batch 7 --acks {}", tmp.arg("acks")));
         eventually("an acknowledgement", || acknowledged(&tmp) > 0);
         std::thread::sleep(Duration::from_millis(2 * round));
         let _ = ingest.kill();
         ingest.wait().unwrap();
-        run(&format!("ingest {input} --dir {dir} --resume")).success();
-        run_with(&format!("ingest --dir {dir} --batch 1"), &numbered(0..20)).success();
+        run(&format!("{load} {input} --resume")).success();
+        run_with(&format!("{load} --batch 1"), &numbered(0..20)).success();
     }
     let all = run(&format!("cat --dir {dir}")).success();
     eventually("the follower catches up", || follower_output().len() >= all.len());

@@ -112,7 +112,7 @@ fn usage_errors_exit_with_code_2() {
         "ingest --dir x --producers 0",
         "ingest --dir x --durability maybe",
         "ingest --dir x --durability every:0ms",
-        "ingest --dir x --resume --forget-interrupted",
+        "ingest --dir x --load-id=",
         "tail --dir x -n many",
     ] {
         let output = run(line);

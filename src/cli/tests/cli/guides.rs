@@ -27,7 +27,6 @@ fn shell_examples_succeed() {
         let output = Command::new("bash")
             .args(["-euxo", "pipefail", "-c", &script])
             .env("PATH", format!("{}:{}", bin_dir.display(), env::var("PATH").unwrap()))
-            .env("XDG_STATE_HOME", dir.path())
             .current_dir(&dir)
             .output();
         CliOutput::from(output.unwrap()).success();

@@ -164,7 +164,7 @@ fn malformed_input_is_reported_with_location() {
 #[test]
 fn truncated_or_corrupt_zstd_is_rejected() {
     let tmp = TestDir::new();
-    let command = format!("ingest --dir {} --forget-interrupted", tmp.arg("log"));
+    let command = format!("ingest --dir {}", tmp.arg("log"));
     let frame = zstd(&numbered(0..10));
     for len in [4, frame.len() / 2, frame.len() - 4, frame.len() - 1] {
         run_with(&command, &frame[..len]).fails_with(3, "zstd input");
@@ -374,7 +374,7 @@ fn first_log_offset_preserves_offsets_of_migrated_collection() {
     // Resuming writes nothing, and a collection that has records cannot be renumbered.
     migrate("--resume").success();
     assert_eq!(cat(5_001).len(), 30);
-    migrate("").fails_with(2, "log_offset");
+    migrate("--load-id again").fails_with(2, "log_offset");
     assert_eq!(run(&format!("ingest {input} --dir {dir} --first-log-offset 7")).code, Some(2));
     assert_intact(&dir);
 }

@@ -10,6 +10,8 @@ use crate::support::*;
 /// The input files and their collections. The last collection is deleted repeatedly.
 const FILES: [(&str, &str); 4] = [("a", "kept"), ("b", "kept"), ("c", "purged"), ("d", "junk")];
 const JUNK: &str = "junk";
+/// The error for resuming a new file in a collection that another file has written to.
+const UNKNOWN_LOAD: &str = "no earlier load";
 
 struct Model {
     tmp: TestDir,
@@ -38,6 +40,9 @@ impl Model {
     fn complete(&mut self, command: &str) {
         let output = run(command);
         self.history.push(format!("{command}: {:?} {}", output.code, output.stderr));
+        if output.stderr.contains(UNKNOWN_LOAD) {
+            return self.complete(&command.replace(" --resume", ""));
+        }
         let is_missing = output.stderr.contains("there is no collection");
         assert!(output.code == Some(0) || is_missing, "{}", self.recent_history());
     }
@@ -48,6 +53,9 @@ impl Model {
         signal(&child, signal_name);
         let output: CliOutput = child.wait_with_output().unwrap().into();
         self.history.push(format!("{command}, {signal_name}: {:?} {}", output.code, output.stderr));
+        if output.stderr.contains(UNKNOWN_LOAD) {
+            return self.interrupt(&command.replace(" --resume", ""), signal_name);
+        }
         let is_expected =
             matches!(output.code, Some(0 | 130) | None) || output.stderr.contains("there is no collection");
         assert!(is_expected, "{}", self.recent_history());

@@ -2,6 +2,7 @@
 
 use std::io::Write as _;
 use std::path::Path;
+use std::process::Child;
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -10,6 +11,9 @@ use stratalog::storage::SimulatedStorage;
 use stratalog_service::{Config, Server};
 use tokio::runtime::Runtime;
 
+use crate::resume::{
+    self, changed_input_is_rejected, load_is_recognized_by_content, overlapping_loads_are_rejected,
+};
 use crate::support::*;
 
 const CERTIFICATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../service/tests/data");
@@ -71,8 +75,10 @@ on_each_backend!(
     commands_work,
     followers_see_new_records,
     rollback_stops_a_subscriber,
-    ingest_resumes,
-    ingests_run_concurrently
+    load_is_recognized_by_content,
+    changed_input_is_rejected,
+    overlapping_loads_are_rejected,
+    concurrent_loads_write_each_record_once
 );
 
 #[test]
@@ -198,36 +204,42 @@ fn followers_see_new_records(log: &str) {
     assert_eq!(cursor(log, "c").1, 2);
 }
 
-fn ingest_resumes(log: &str) {
-    let tmp = TestDir::new();
-    let file = tmp.file("input", &[numbered(0..20), b"?".to_vec()].concat());
-    run(&format!("ingest {file} --log {log} --batch 5")).failure(3);
-    run(&format!("ingest {file} --log {log}")).fails_with(2, "was interrupted");
-    let resume = format!("ingest {file} --log {log} --resume --json");
-    tmp.file("input", &[numbered(0..7), numbered(107..140)].concat());
-    run(&resume).fails_with(3, "checksum mismatch");
-    tmp.file("input", &numbered(0..30));
-    let elsewhere = stratalog().args(resume.split(' ')).env("XDG_STATE_HOME", tmp.path("state")).output();
-    CliOutput::from(elsewhere.unwrap()).fails_with(2, "no record of an ingest");
-    assert_eq!(run(&resume).json()["skipped_records"], 20);
-    assert_eq!(run(&resume).json()["records"], 0);
-    assert_eq!(log_ids(log), numbered_ids(0..30));
+/// Starts loading from a pipe, and waits until the log has its first record.
+fn start_load(log: &str) -> Child {
+    run(&format!("ingest --log {log}")).success();
+    let mut load = start(&format!("ingest --log {log} --linger 1ms"));
+    load.stdin.as_mut().unwrap().write_all(&numbered(0..1)).unwrap();
+    eventually("the first record is written", || !log_ids(log).is_empty());
+    load
 }
 
-fn ingests_run_concurrently(log: &str) {
-    let ingest = format!("ingest --log {log}");
-    let mut first = start(&format!("{ingest} --linger 1ms"));
-    first.stdin.as_mut().unwrap().write_all(&numbered(0..1)).unwrap();
-    eventually("the first record is written", || !run(&format!("cat {log}")).stdout.is_empty());
-    run_with(&format!("{ingest} --resume"), &numbered(0..2)).fails_with(5, "is running");
-    run_with(&ingest, &numbered(1..2)).success();
-    let tmp = TestDir::new();
-    let file = tmp.file("input", &numbered(2..3));
-    run(&format!("{ingest} {file}")).success();
-    assert!(first.wait().unwrap().success());
-    // The first ingest must not have overwritten the state of the others.
-    run(&format!("{ingest} {file} --resume")).success();
+fn finish_load(mut load: Child, input: &[u8]) -> CliOutput {
+    load.stdin.take().unwrap().write_all(input).unwrap();
+    load.wait_with_output().unwrap().into()
+}
+
+fn concurrent_loads_write_each_record_once(log: &str) {
+    let first = start_load(log);
+    run_with(&format!("ingest --log {log}"), &numbered(0..3)).fails_with(2, "already loaded");
+    run_with(&format!("ingest --log {log} --resume"), &numbered(0..3)).success();
+    // This batch overlaps the other process's, but ends after it.
+    finish_load(first, &numbered(1..9)).fails_with(5, "another process");
     assert_eq!(log_ids(log), numbered_ids(0..3));
+
+    let tmp = TestDir::new();
+    let file = tmp.file("input", &numbered(0..200));
+    let racing = [2, 3, 7].map(|batch| start(&format!("ingest {file} --log {log} --resume --batch {batch}")));
+    let codes = racing.map(|load| load.wait_with_output().unwrap().status.code().unwrap());
+    assert!(codes.contains(&0) && codes.iter().all(|code| [0, 5].contains(code)), "{codes:?}");
+    assert_eq!(log_ids(log), numbered_ids(0..200));
+}
+
+#[test]
+#[ignore = "needs a server from src/postgres/cluster"]
+fn postgres_load_survives_migration() {
+    let log = new_postgres_log();
+    let address = log.split(' ').next().unwrap();
+    resume::resume_after_migration(&log, || stratalog_service::migrate::open(address, true).unwrap());
 }
 
 #[test]
@@ -249,34 +261,17 @@ fn ingest_stops_at_rejected_batch() {
 }
 
 #[test]
-fn unacknowledged_batch_is_not_repeated_after_its_producer_expires() {
-    for was_written in [false, true] {
-        let (tmp, log) = (TestDir::new(), Ingest::ephemeral().unwrap());
-        let service = Service::with(log.clone(), Config::default());
-        let (url, file) = (&service.url, tmp.file("input", &numbered(0..3)));
-        let ingest = |flags: &[&str]| {
-            let mut command = stratalog();
-            command.args(["ingest", &file, "--log", url]).args(flags);
-            CliOutput::from(command.env("XDG_STATE_HOME", tmp.path("state")).output().unwrap())
-        };
-        ingest(&[]).success();
-        run_with(&format!("ingest --log {url}"), &numbered(3..4)).success();
-        // Recreate the state from before the first acknowledgement.
-        let directory = tmp.path("state/stratalog").read_dir().unwrap().next().unwrap().unwrap();
-        let path = directory.path().join("ingest.resume");
-        let mut state: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
-        state["runs"][0]["complete"] = false.into();
-        state["runs"][0]["acknowledged"] = 0.into();
-        if !was_written {
-            state["runs"][0]["sessions"][0]["after_seq_id"] = 3.into();
-        }
-        std::fs::write(path, state.to_string()).unwrap();
-        log.log().unwrap().forget_producers(stratalog::SeqId(4)).unwrap();
-
-        let output = ingest(&["--resume"]);
-        assert_eq!(output.stderr.contains("may have been written"), was_written, "{}", output.stderr);
-        assert_eq!(log_ids(url).len(), if was_written { 4 } else { 7 });
-    }
+fn expired_load_continues_but_is_not_resumed() {
+    let log = Ingest::ephemeral().unwrap();
+    let service = Service::with(log.clone(), Config::default());
+    let (url, local) = (&service.url, log.log().unwrap());
+    let expire = || assert_eq!(local.forget_producers(local.committed()).unwrap(), 1);
+    let load = start_load(url);
+    expire();
+    finish_load(load, &numbered(1..3)).success();
+    expire();
+    run_with(&format!("ingest --log {url} --resume"), &numbered(0..5)).fails_with(2, "no earlier load");
+    assert_eq!(log_ids(url), numbered_ids(0..3));
 }
 
 #[test]

@@ -162,12 +162,11 @@ fn interrupted_ingest_resumes_in_restored_log() {
     run(&format!("ingest {input} --dir {dir} --resume")).success();
 
     run(&format!("restore {target} --dir {restored}")).success();
-    run(&format!("ingest {input} --dir {restored}")).fails_with(2, "was interrupted");
+    run(&format!("ingest {input} --dir {restored}")).fails_with(2, "already loaded");
     let summary = run(&format!("ingest {input} --dir {restored} --resume --json")).json();
     assert_eq!((&summary["skipped_records"], &summary["records"]), (&20.into(), &30.into()));
     run(&format!("ingest {input} --dir {restored} --resume")).success();
     assert_eq!(log_ids(&restored), numbered_ids(0..50));
-    assert!(names(&tmp.path("restored")).contains(&"ingest.resume".to_owned()));
 }
 
 #[test]

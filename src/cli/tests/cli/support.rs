@@ -74,7 +74,7 @@ impl From<Output> for CliOutput {
 
 pub(crate) fn stratalog() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_stratalog"));
-    command.env("XDG_STATE_HOME", env!("CARGO_TARGET_TMPDIR")).env_remove("STRATALOG_TOKEN");
+    command.env_remove("STRATALOG_TOKEN");
     command
 }
 

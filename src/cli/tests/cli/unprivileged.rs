@@ -121,9 +121,12 @@ fn maintenance_by_an_administrator_does_not_lock_out_the_service_user() {
     let owner = |name: &str| sandbox.path(name).metadata().map(|file| (file.uid(), file.gid())).unwrap();
     // Covers a log that has been written to, one that has not, and an empty directory.
     for directory in ["log", "restored", "backup"] {
-        for arguments in
-            ["ingest work/input", "purge --collection default --to 10", "compact", "repair --yes"]
-        {
+        for arguments in [
+            "ingest work/input --load-id admin",
+            "purge --collection default --to 10",
+            "compact",
+            "repair --yes",
+        ] {
             if arguments.starts_with("repair") {
                 fs::write(sandbox.path(directory).join("checkpoint-0"), "corrupt").unwrap();
             }

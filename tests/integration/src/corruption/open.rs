@@ -155,7 +155,7 @@ fn log_can_be_created_in_volume_root() {
 #[test]
 fn empty_log_is_recognised_among_other_files() {
     for (log_files, other_files) in
-        [(&[][..], &["ingest.resume"][..]), (&["spare"], &["notes"]), (&["spare.tmp"], &["notes"])]
+        [(&[][..], &["application.state"][..]), (&["spare"], &["notes"]), (&["spare.tmp"], &["notes"])]
     {
         let dir = tempfile::tempdir().unwrap();
         let log = Log::open(dir.path()).unwrap();

@@ -24,8 +24,6 @@ pub(super) struct StreamBatch {
     pub(super) collection: String,
     pub(super) batch: Batch,
     pub(super) checksum: RecordsChecksum,
-    /// The checksum of the first record.
-    pub(super) first_checksum: u32,
     pub(super) first: Location,
     pub(super) last: Location,
 }
@@ -89,13 +87,6 @@ impl Encoder {
         Ok(self.last.1)
     }
 
-    /// Returns the stream and checksum of a line's record, or `None` if the line is invalid.
-    pub(super) fn identify(&mut self, line: &[u8], location: &Location) -> Option<(StreamId, u32)> {
-        let mut payload = Vec::new();
-        let stream = self.encode_line(line, location, &mut payload).ok()?;
-        Some((stream, RecordsChecksum::single(stream, &payload)))
-    }
-
     /// Encodes a chunk, starting a new batch whenever the collection changes.
     ///
     /// # Errors
@@ -115,18 +106,9 @@ impl Encoder {
                 _ => {
                     let mut checksum = RecordsChecksum::default();
                     checksum.add(stream, &payload);
-                    let first_checksum = RecordsChecksum::single(stream, &payload);
                     let (batch, first, last) = (Batch::one(&payload), location.clone(), location.clone());
                     let collection = self.last.0.clone();
-                    batches.push(StreamBatch {
-                        stream,
-                        collection,
-                        batch,
-                        checksum,
-                        first_checksum,
-                        first,
-                        last,
-                    });
+                    batches.push(StreamBatch { stream, collection, batch, checksum, first, last });
                 }
             }
         }

@@ -83,7 +83,7 @@ impl ReadControl {
     }
 }
 
-/// Returns the name used for an input in messages and in the state file.
+/// Returns the name used for an input in messages.
 pub(super) fn display_name(name: &OsStr) -> String {
     match name.to_str() {
         Some(name) => name.to_owned(),
@@ -234,6 +234,8 @@ pub(crate) struct Location {
     pub(super) line: u64,
     /// Whether the line is a row of a Parquet file.
     pub(super) is_row: bool,
+    /// For the first row of a Parquet file, the contents of all its columns.
+    pub(super) cells: Option<Arc<[u8]>>,
 }
 
 impl Location {
@@ -311,7 +313,12 @@ impl Lines {
                 continue;
             }
             input.lines_read += 1;
-            let location = Location { file: Arc::clone(&input.name), line: input.lines_read, is_row: false };
+            let location = Location {
+                file: Arc::clone(&input.name),
+                line: input.lines_read,
+                is_row: false,
+                cells: None,
+            };
             if line.len() as u64 > MAX_LINE_BYTES {
                 let mib = MAX_LINE_BYTES >> 20;
                 let message = format!("{location}: line exceeds the limit of {mib} MiB");

@@ -10,8 +10,6 @@ mod pipeline;
 mod position;
 mod resume;
 mod rows;
-pub(super) mod state;
-mod state_directory;
 mod summary;
 
 use std::collections::BTreeSet;
@@ -21,10 +19,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use stratalog::ingest::{Ingest, IngestOptions};
-use stratalog::storage::{DiskStorage, MemoryStorage, Storage};
-use stratalog::{Durability, LogOffset, Options, StreamId};
+use stratalog::{Durability, Log, LogOffset, Options, StreamId};
 
 use super::recover::RecoverySummary;
 use crate::error::{CliError, Exit};
@@ -37,14 +33,15 @@ use crate::{log_directory, parse, progress};
 use chunks::Chunks;
 use encoder::Encoder;
 use input::{Lines, ReadControl, STDIN};
-use pipeline::Pipeline;
+use pipeline::{AckStats, Pipeline};
+use resume::Load;
 use rows::Rows;
-use state::{IngestState, InputFile, Recorder};
-use state_directory::StateDirectory;
 use summary::Summary;
 
 /// The default linger time when reading from a pipe.
 const PIPE_LINGER: Duration = Duration::from_millis(200);
+
+const RESUME_HINT: &str = "to continue, give the same input from its start, with --resume";
 
 /// Append records from JSON Lines or Parquet, creating the log if necessary.
 ///
@@ -57,6 +54,9 @@ const PIPE_LINGER: Duration = Duration::from_millis(200);
 /// and end early at the end of a file, on a change of collection or after 16 MiB. If a line is invalid,
 /// neither its batch nor any later batch is written. Ctrl-C and SIGTERM commit the lines read so far and
 /// close the log.
+///
+/// The log recognizes a load by its first record and that record's collection, whatever the files are called.
+/// Repeating a load is an error without --resume or a new --load-id.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Input files, read in order; `-` or no files means standard input
@@ -87,13 +87,13 @@ pub(crate) struct Args {
     /// loss after a delay (every:200ms); only for a directory, where the default is sync
     #[arg(long, value_name = "sync|buffered|every:TIME", value_parser = durability)]
     durability: Option<Durability>,
-    /// Skip records that an earlier ingest of the same inputs wrote, even if they have since been purged.
-    /// Skipped lines are checked against the log, and new lines are appended
+    /// Skip the records that an earlier load of this input wrote, even if they have since been purged or
+    /// deleted. Skipped records are verified by checksum, and the rest are appended
     #[arg(long)]
     resume: bool,
-    /// Start over instead of resuming an interrupted ingest; its records stay in the log
-    #[arg(long, conflicts_with = "resume")]
-    forget_interrupted: bool,
+    /// Name that distinguishes this load from others that start with the same record; repeat it to resume
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    load_id: Option<String>,
     /// Append the last SeqId of each acknowledged batch to this file, one per line
     #[arg(long, value_name = "FILE")]
     acks: Option<PathBuf>,
@@ -106,24 +106,17 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let names = args.names()?;
-    let mut encoder = Encoder::new(args.collection.as_deref());
-    let inputs = check_inputs(args, &names, &mut encoder)?;
+    let encoder = Encoder::new(args.collection.as_deref());
+    let total_bytes = check_inputs(args, &names)?;
     let open_acks = |path: &PathBuf| {
         File::options().create(true).append(true).open(path).map_err(CliError::io("open", path))
     };
     let acks = args.acks.as_ref().map(open_acks).transpose()?;
     let stop = StopSignal::install()?;
-    let (log, mut state) = match args.log.target().directory()? {
+    let log = match args.log.target().directory()? {
         Some(dir) => open(args, dir)?,
         None => connect(args)?,
     };
-    match state.load() {
-        Err(_) if args.forget_interrupted => {}
-        result => result?,
-    }
-    let total_bytes = inputs.iter().map(|input| input.bytes).sum::<Option<u64>>();
-    // A pipe may not be replayable, so stopping it with a signal still completes the run.
-    let is_pipe = inputs.iter().all(|input| input.bytes.is_none());
     let template = match total_bytes {
         Some(_) => "{bar:10} {bytes}/{total_bytes}, {eta} left, {wide_msg}",
         None => "{spinner} {bytes}, {elapsed}, {wide_msg}",
@@ -132,36 +125,31 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let linger = args.linger.or(total_bytes.is_none().then_some(PIPE_LINGER));
     let lines = Lines::new(&names, Arc::new(ReadControl::new(stop))).with_parquet(&args.columns);
     let mut chunks = Chunks::start(lines, args.batch as usize, linger)?;
-    let start = resume::find_start(args, &log, &mut state, inputs, &mut chunks, &mut encoder, &progress)?;
-    if let (Some(first), Some(name), 0) = (args.first_log_offset, &args.collection, start.skipped_records()) {
+    let load = Load::find(args, &log, &mut chunks, encoder.clone(), &progress)?;
+    let skipped = load.as_ref().map_or(0, |load| load.start.records());
+    if let (Some(first), Some(name), 0) = (args.first_log_offset, &args.collection, skipped) {
         log.continue_log(StreamId::named(name), LogOffset(first))?;
     }
 
-    let (skipped, baseline) = (start.skipped_records(), log.log().map(|local| local.stats().commits));
-    let started = Instant::now();
-    let recorder = Mutex::new(Recorder::new(state, start.run.clone(), skipped));
-    let pipeline = Pipeline::new(&log, &start, &recorder, &progress, acks);
-    let (acked, result) = pipeline.run(&mut chunks, &encoder, args.producers as usize);
-    let result = result.and_then(|()| state::sync(&log));
+    let (baseline, started) = (log.log().map(|local| local.stats().commits), Instant::now());
+    let (acked, result) = match load {
+        Some(mut load) => {
+            let pipeline = Pipeline::new(&log, &load, &progress, acks);
+            pipeline.run(&mut chunks, &mut load, &encoder, args.producers as usize)
+        }
+        None => (AckStats::default(), Ok(())),
+    };
+    // A server applies its own durability setting.
+    let result = result.and_then(|()| Ok(log.log().map_or(Ok(()), Log::sync)?));
     let elapsed = started.elapsed();
     drop(progress);
-    let mut recorder = recorder.into_inner();
     let total = skipped + acked.records;
-    if let Err(error) = result {
-        if !recorder.has_started() {
-            return Err(error);
-        }
-        // The state file may count only durable records. Failing to update it is harmless, because the log
-        // is authoritative.
-        if state::sync(&log).is_ok() {
-            let _ = recorder.end(acked.records, false);
-        }
-        return Err(error.help(resume_hint(acked.records, is_pipe)));
-    }
+    result.map_err(|error| match total {
+        0 => error,
+        _ => error.help(format!("this run wrote {}; {RESUME_HINT}", quantity(acked.records, "record"))),
+    })?;
     let is_interrupted = chunks.is_interrupted();
     let summary = Summary::new(args.log.target().describe(&log), &log, baseline, &acked, skipped, elapsed)?;
-    // Update the state file before closing, while the write lock is still held.
-    recorder.end(acked.records, !is_interrupted || is_pipe)?;
     log.close()?;
     if encoder.saw_assigned_fields() {
         output::note(
@@ -173,24 +161,7 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
         return Ok(Exit::Success);
     }
     let message = format!("stopped by a signal after ingesting {}", quantity(total, "record"));
-    let error = CliError::new(Exit::Interrupted, message);
-    Err(error.help(match is_pipe {
-        true => {
-            "run the command again to ingest new data, adding --resume if the pipe replays from the start"
-        }
-        false => "run the same command with --resume to continue",
-    }))
-}
-
-fn resume_hint(records: u64, is_pipe: bool) -> String {
-    let written = quantity(records, "record");
-    match is_pipe {
-        false => format!("this run wrote {written}; run the same command with --resume to continue"),
-        true => format!(
-            "this run wrote {written}; replay the same input with --resume, or send only new data with \
-             --forget-interrupted"
-        ),
-    }
+    Err(CliError::new(Exit::Interrupted, message).help(RESUME_HINT))
 }
 
 impl Args {
@@ -206,8 +177,9 @@ impl Args {
     }
 }
 
-/// Checks that every input can be opened, before the log is created or modified.
-fn check_inputs(args: &Args, names: &[OsString], encoder: &mut Encoder) -> Result<Vec<InputFile>, CliError> {
+/// Checks that every input can be opened, before the log is created or modified. Returns their total size, if
+/// all of them are regular files.
+fn check_inputs(args: &Args, names: &[OsString]) -> Result<Option<u64>, CliError> {
     let (mut has_parquet, mut replaced) = (false, BTreeSet::new());
     let check = |name: &OsString| {
         let bytes = input::check(name)?;
@@ -215,17 +187,9 @@ fn check_inputs(args: &Args, names: &[OsString], encoder: &mut Encoder) -> Resul
             has_parquet = true;
             replaced.extend(rows.replaced_columns(args.collection.is_some()));
         }
-        // An unreadable line is reported when the ingest reaches it.
-        let first_checksum = bytes.and_then(|_| {
-            let mut line = Vec::new();
-            let mut lines =
-                Lines::new(std::slice::from_ref(name), Arc::default()).with_parquet(&args.columns);
-            let location = lines.next_line(&mut line).ok()??;
-            encoder.identify(&line, &location).map(|(_, checksum)| checksum)
-        });
-        Ok(InputFile { name: input::display_name(name), bytes, first_checksum })
+        Ok(bytes)
     };
-    let inputs = names.iter().map(check).collect::<Result<_, CliError>>()?;
+    let sizes: Vec<_> = names.iter().map(check).collect::<Result<_, CliError>>()?;
     if !has_parquet && args.columns != ColumnArgs::default() {
         return Err(CliError::new(Exit::Usage, "the column options apply only to Parquet files")
             .help("omit them; Parquet cannot be read from a pipe"));
@@ -236,45 +200,29 @@ fn check_inputs(args: &Args, names: &[OsString], encoder: &mut Encoder) -> Resul
             Vec::from_iter(replaced).join(", ")
         ));
     }
-    Ok(inputs)
+    Ok(sizes.into_iter().sum())
 }
 
-fn connect(args: &Args) -> Result<(Ingest, IngestState), CliError> {
-    const HINT: &str = "set XDG_STATE_HOME to a writable directory";
+fn connect(args: &Args) -> Result<Ingest, CliError> {
     if args.durability.is_some() {
         args.log.target().require_directory("--durability")?;
     }
-    let log = args.log.target().connect_or_create()?;
-    let status = log.status()?;
-    let state = match StateDirectory::create(&status) {
-        Ok(directory) => {
-            IngestState::new(Arc::new(DiskStorage::create(&directory.path)?), status, Some(directory))
-        }
-        Err(error) if args.resume => return Err(error.help(HINT)),
-        Err(error) => {
-            output::note(format_args!("this ingest cannot be resumed: {error}; {HINT}"));
-            IngestState::new(Arc::new(MemoryStorage::new()), status, None)
-        }
-    };
-    Ok((log, state))
+    args.log.target().connect_or_create()
 }
 
-fn open(args: &Args, dir: &Path) -> Result<(Ingest, IngestState), CliError> {
+fn open(args: &Args, dir: &Path) -> Result<Ingest, CliError> {
     log_directory::check_not_file(dir)?;
-    let storage: Arc<dyn Storage> = Arc::new(DiskStorage::create(dir)?);
     let options = Options::new()
         .durability(args.durability.unwrap_or(Durability::Sync))
         .max_record_bytes(encoder::MAX_RECORD_BYTES as u64)
         .max_batch_bytes(256 << 20)
-        // Each ingest registers a new producer.
+        // Each load registers a new producer.
         .max_producers(16 << 20);
-    let log = options.open_storage(Arc::clone(&storage))?;
+    let log = options.open(dir)?;
     if !log.recovery().clean {
         RecoverySummary(log.recovery()).to_string().lines().for_each(output::note);
     }
-    let log = IngestOptions::new().wrap(log)?;
-    let state = IngestState::new(storage, log.status()?, None);
-    Ok((log, state))
+    Ok(IngestOptions::new().wrap(log)?)
 }
 
 fn durability(text: &str) -> Result<Durability, String> {

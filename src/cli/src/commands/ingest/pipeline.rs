@@ -1,7 +1,8 @@
 //! Producer threads that encode chunks in parallel and submit them in input order.
 //!
 //! The log always holds a prefix of the input. Chunks are submitted in ticket order, and nothing is written
-//! after a failed batch.
+//! after a failed batch. Each batch is conditional on its predecessor being the last one of the load, so
+//! processes that load the same input concurrently cannot duplicate a record.
 
 use std::fs::File;
 use std::io::Write;
@@ -13,15 +14,14 @@ use std::time::Instant;
 use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
 use parking_lot::{Condvar, Mutex};
-use stratalog::ingest::{Ingest, SubmitOptions};
-use stratalog::{AppendOptions, Appended, PendingAppend, ProducerId, SeqId};
+use stratalog::ingest::{Condition, Error, Ingest, SubmitOptions};
+use stratalog::{AppendOptions, Appended, ErrorKind, PendingAppend, ProducerId, SeqId};
 
 use super::chunks::{Chunk, Chunks};
 use super::encoder::{Encoder, StreamBatch};
 use super::position::InputPosition;
-use super::resume::StartPoint;
-use super::state::Recorder;
-use crate::error::CliError;
+use super::resume::Load;
+use crate::error::{CliError, Exit};
 use crate::formatting;
 
 /// State shared by the producer threads.
@@ -29,7 +29,6 @@ pub(super) struct Pipeline<'a> {
     log: &'a Ingest,
     progress: &'a ProgressBar,
     producer: ProducerId,
-    recorder: &'a Mutex<Recorder>,
     order: Mutex<SubmitOrder>,
     order_changed: Condvar,
     stats: Mutex<AckStats>,
@@ -38,17 +37,10 @@ pub(super) struct Pipeline<'a> {
 /// Tracks which chunk may be submitted next.
 struct SubmitOrder {
     next_ticket: u64,
-    submitted: SubmitPosition,
+    /// The end of the input submitted so far.
+    submitted: InputPosition,
     /// The ticket and error of the earliest chunk that failed.
     failure: Option<(u64, CliError)>,
-}
-
-/// The end of the input submitted so far.
-#[derive(Debug, Clone)]
-struct SubmitPosition {
-    position: InputPosition,
-    /// The sequence number of the newest batch.
-    last_sequence: Option<u64>,
 }
 
 /// Stats for acknowledged batches.
@@ -68,20 +60,16 @@ pub(super) struct AckStats {
 impl<'a> Pipeline<'a> {
     pub(super) fn new(
         log: &'a Ingest,
-        start: &StartPoint,
-        recorder: &'a Mutex<Recorder>,
+        load: &Load<'_>,
         progress: &'a ProgressBar,
         acks: Option<File>,
     ) -> Self {
-        let StartPoint { run, position, last_sequence } = start;
-        let submitted = SubmitPosition { position: position.clone(), last_sequence: *last_sequence };
-        let order = SubmitOrder { next_ticket: 0, submitted, failure: None };
+        let order = SubmitOrder { next_ticket: 0, submitted: load.start.clone(), failure: None };
         let stats = AckStats { acks, latencies: Histogram::new(2).ok(), ..AckStats::default() };
         Pipeline {
             log,
             progress,
-            producer: run.producer(),
-            recorder,
+            producer: load.producer,
             order: Mutex::new(order),
             order_changed: Condvar::new(),
             stats: Mutex::new(stats),
@@ -92,6 +80,7 @@ impl<'a> Pipeline<'a> {
     pub(super) fn run(
         self,
         chunks: &mut Chunks,
+        load: &mut Load<'_>,
         encoder: &Encoder,
         producers: usize,
     ) -> (AckStats, Result<(), CliError>) {
@@ -110,7 +99,8 @@ impl<'a> Pipeline<'a> {
             // Drop this handle so that sending fails once all producers have exited.
             drop(rx);
             for ticket in 0.. {
-                match chunks.next_chunk() {
+                let check = |chunk: Chunk| load.check(&chunk).map(|()| chunk);
+                match chunks.next_chunk().and_then(|chunk| chunk.map(check).transpose()) {
                     Ok(Some(chunk)) => {
                         if tx.send((ticket, chunk)).is_err() {
                             break;
@@ -150,7 +140,7 @@ impl<'a> Pipeline<'a> {
 
     /// Submits a chunk in order and waits for it to commit. Returns `false` if an earlier chunk failed.
     fn write(&self, ticket: u64, batches: &[StreamBatch]) -> Result<bool, CliError> {
-        let Some(SubmitPosition { mut position, mut last_sequence }) = self.wait_for_turn(ticket) else {
+        let Some(mut position) = self.wait_for_turn(ticket) else {
             return Ok(false);
         };
         let local = self.log.log();
@@ -164,17 +154,13 @@ impl<'a> Pipeline<'a> {
             // Persist new names now so that readers can resolve them from the first record.
             local.checkpoint()?;
         }
-        if let (0, Some(first)) = (ticket, batches.first()) {
-            let committed = self.log.collection(first.stream)?.committed;
-            self.recorder.lock().begin(committed, first.first_checksum)?;
-        }
         let mut pending = Vec::with_capacity(batches.len());
         for batch in batches {
-            let started = Instant::now();
+            let (started, last_sequence) = (Instant::now(), position.last_sequence());
             position.advance_batch(batch.batch.len() as u64, &batch.checksum)?;
             let sequence = position.sequence();
             if let Some(local) = local {
-                // The batch is conditional on its predecessor, so both can be in flight.
+                // The condition lets the batch and its predecessor be in flight together.
                 let options =
                     AppendOptions::new().producer(self.producer, sequence).last_sequence(last_sequence);
                 match local.submit_with(batch.stream, &batch.batch, &options) {
@@ -185,17 +171,42 @@ impl<'a> Pipeline<'a> {
                     }
                 }
             } else {
-                // A server that rejects a batch still accepts the next, so only one may be in flight.
-                let options = SubmitOptions::new().producer(self.producer, sequence);
-                let appended = self.log.submit_batch(batch.stream, &batch.batch, &options);
-                self.record_ack(batch, appended.map_err(|error| batch_error(batch, error))?, started)?;
+                self.record_ack(batch, self.submit_remote(batch, last_sequence, sequence)?, started)?;
             }
-            last_sequence = Some(sequence);
         }
-        self.pass_turn(ticket, SubmitPosition { position, last_sequence });
+        self.pass_turn(ticket, position);
         self.wait_for_acks(batches, pending)?;
-        self.recorder.lock().record_ack(self.log)?;
         Ok(true)
+    }
+
+    /// Writes a batch to a server, provided that the load's last batch has the sequence number `last`.
+    fn submit_remote(
+        &self,
+        batch: &StreamBatch,
+        last: Option<u64>,
+        sequence: u64,
+    ) -> Result<Appended, CliError> {
+        let options = SubmitOptions::new().producer(self.producer, sequence);
+        let options = options.condition(Condition::LastSequence(last));
+        let error = match self.log.submit_batch(batch.stream, &batch.batch, &options) {
+            Ok(appended) => return Ok(appended),
+            Err(error @ Error::OutcomeUnknown { .. }) => return Err(batch_error(batch, error)),
+            Err(error) => error,
+        };
+        if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::InvalidArgument) {
+            match self.log.last_sequence(self.producer) {
+                Ok(current) if current > last => {
+                    let error = CliError::new(Exit::Locked, "another process is loading the same input");
+                    return Err(batch_error(batch, error.help("wait for it to end")));
+                }
+                // The producer expired while this process was waiting for input.
+                Ok(None) if last.is_some() && self.stats.lock().records > 0 => {
+                    return self.submit_remote(batch, None, sequence);
+                }
+                _ => {}
+            }
+        }
+        Err(batch_error(batch, error))
     }
 
     fn wait_for_acks(
@@ -235,7 +246,7 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Blocks until it is this ticket's turn. Returns `None` if an earlier chunk failed.
-    fn wait_for_turn(&self, ticket: u64) -> Option<SubmitPosition> {
+    fn wait_for_turn(&self, ticket: u64) -> Option<InputPosition> {
         let mut order = self.order.lock();
         loop {
             if order.failure.as_ref().is_some_and(|(failed, _)| *failed <= ticket) {
@@ -248,7 +259,7 @@ impl<'a> Pipeline<'a> {
         }
     }
 
-    fn pass_turn(&self, ticket: u64, submitted: SubmitPosition) {
+    fn pass_turn(&self, ticket: u64, submitted: InputPosition) {
         let mut order = self.order.lock();
         (order.next_ticket, order.submitted) = (ticket + 1, submitted);
         drop(order);

@@ -22,13 +22,6 @@ impl RecordsChecksum {
         self.0.update(&(payload.len() as u64).to_le_bytes());
         self.0.update(payload);
     }
-
-    /// Returns the checksum of a single record.
-    pub(super) fn single(stream: StreamId, payload: &[u8]) -> u32 {
-        let mut checksum = RecordsChecksum::default();
-        checksum.add(stream, payload);
-        checksum.0.finalize()
-    }
 }
 
 /// A position in the input, identified by the count and checksum of the records before it.
@@ -63,6 +56,11 @@ impl InputPosition {
     pub(super) fn sequence(&self) -> u64 {
         let checksum = u64::from(self.checksum.0.clone().finalize());
         self.records << CHECKSUM_BITS | checksum & ((1 << CHECKSUM_BITS) - 1)
+    }
+
+    /// Returns the sequence number of the batch that ends here, or `None` at the start of the input.
+    pub(super) fn last_sequence(&self) -> Option<u64> {
+        (self.records > 0).then(|| self.sequence())
     }
 
     /// Extracts the record count from a sequence number.

@@ -1,380 +1,193 @@
-//! Determines where an ingest starts, and validates the records that `--resume` skips.
+//! Recognizes an input that has been loaded before, and skips the records that are already in the log.
+//!
+//! The log holds all the state. A load is an idempotent producer whose ID is derived from its first record,
+//! and whose sequence number is its [position](super::position) in the input. File names, compression and
+//! batch sizes affect neither, and both are copied by snapshots and migrations.
 
-use std::collections::VecDeque;
+use std::collections::HashSet;
+use std::sync::Arc;
 
 use indicatif::ProgressBar;
 use stratalog::ingest::Ingest;
-use stratalog::{Error, Log, ProducerId, Reader, Record, SeqId, StreamId};
+use stratalog::{ProducerId, StreamId};
 use uuid::Uuid;
 
 use super::Args;
-use super::chunks::Chunks;
+use super::chunks::{Chunk, Chunks};
 use super::encoder::Encoder;
-use super::input::{Location, STDIN};
-use super::position::{InputPosition, RecordsChecksum};
-use super::state::{IngestState, InputFile, RESTART_HINT, Run, Session};
-use crate::collection::{self, Names};
+use super::input::Location;
+use super::position::InputPosition;
+use crate::collection;
 use crate::error::{CliError, Exit};
-use crate::formatting::{bytes, count, quantity};
+use crate::formatting::{count, quantity};
 use crate::output;
-use crate::reader::{RecordReader, Start};
 
-/// The point at which an ingest starts writing.
-pub(super) struct StartPoint {
-    pub(super) run: Run,
-    /// The position after the records that are already in the log.
-    pub(super) position: InputPosition,
-    /// The sequence number of `position`, or `None` for a new run.
-    pub(super) last_sequence: Option<u64>,
+/// The namespace of the name-based UUIDs that identify loads.
+const NAMESPACE: Uuid = Uuid::from_u128(0x3f0b_6c1e_8d52_4a97_b1c4_7e29_d05a_83f6);
+
+/// The inputs of one `ingest` command, across all its attempts.
+pub(super) struct Load<'a> {
+    log: &'a Ingest,
+    encoder: Encoder,
+    /// The value of `--load-id`.
+    id: &'a str,
+    pub(super) producer: ProducerId,
+    /// The position after the records that were already in the log.
+    pub(super) start: InputPosition,
+    /// The input of the last chunk.
+    input: Arc<str>,
+    /// The producers that the inputs so far would have if they were loaded separately.
+    inputs: HashSet<ProducerId>,
+    /// Whether the next chunk is the first one after the skipped records.
+    is_resuming: bool,
 }
 
-impl StartPoint {
-    fn new(run: Run) -> StartPoint {
-        StartPoint { run, position: InputPosition::default(), last_sequence: None }
-    }
-
-    pub(super) fn skipped_records(&self) -> u64 {
-        self.position.records()
-    }
-}
-
-/// Finds the start point and advances `chunks` to it.
-///
-/// # Errors
-/// Fails if these inputs have an interrupted run that is not being resumed, or if they have changed.
-pub(super) fn find_start(
-    args: &Args,
-    log: &Ingest,
-    state: &mut IngestState,
-    inputs: Vec<InputFile>,
-    chunks: &mut Chunks,
-    encoder: &mut Encoder,
-    progress: &ProgressBar,
-) -> Result<StartPoint, CliError> {
-    let current = Run::new(ProducerId::from_u128(Uuid::new_v4().as_u128()), inputs, args.collection.clone());
-    if args.forget_interrupted {
-        state.forget(&current);
-    }
-    state.claim(&current)?;
-    let previous = state.find(&current).cloned();
-    let is_running = match &previous {
-        Some(previous) => !state.claim(previous)?,
-        None => false,
-    };
-    if !args.resume {
-        return match previous {
-            Some(previous) if !is_running && !previous.complete && has_records(log, &previous)? => {
-                Err(previous.interrupted_error(&args.log.target().describe(log)))
+impl<'a> Load<'a> {
+    /// Identifies the load, and advances `chunks` past its records in the log. Returns `None` if the input is
+    /// empty.
+    ///
+    /// # Errors
+    /// Fails if continuing could duplicate or omit a record.
+    pub(super) fn find(
+        args: &'a Args,
+        log: &'a Ingest,
+        chunks: &mut Chunks,
+        mut encoder: Encoder,
+        progress: &ProgressBar,
+    ) -> Result<Option<Self>, CliError> {
+        let Some(chunk) = chunks.next_chunk()? else { return Ok(None) };
+        let Some((line, location)) = chunk.lines().next() else { return Ok(None) };
+        let id = args.load_id.as_deref().unwrap_or_default();
+        let (stream, producer) = identify(&mut encoder, id, line, location)?;
+        let input = Arc::clone(&location.file);
+        chunks.unread(chunk);
+        let (start, inputs) = (InputPosition::default(), HashSet::from([producer]));
+        let mut load = Load { log, encoder, id, producer, start, input, inputs, is_resuming: false };
+        match log.last_sequence(producer)? {
+            Some(sequence) if args.resume => load.skip(sequence, chunks, progress)?,
+            Some(sequence) => {
+                let (input, records) =
+                    (load.input, quantity(InputPosition::record_count(sequence), "record"));
+                let message = format!(
+                    "{input} was already loaded, or starts like an input that was ({records} so far)"
+                );
+                return Err(CliError::new(Exit::Usage, message).help(
+                    "nothing was written; pass --resume to continue that load, or a new --load-id to append \
+                     every record",
+                ));
             }
-            _ => Ok(StartPoint::new(current)),
-        };
-    }
-    if is_running {
-        let message = format!("an ingest of {} is running in another process", current.input_list());
-        return Err(CliError::new(Exit::Locked, message).help("wait for it to end"));
-    }
-    // The runs whose records could be duplicated, newest first.
-    let mut runs = Vec::new();
-    for run in state.runs().iter().rev() {
-        if has_records(log, run)? {
-            runs.push(run);
+            None if args.resume => check_nothing_to_resume(args, log, stream, &load.input)?,
+            None => {}
         }
+        Ok(Some(load))
     }
-    let Some(previous) = previous else {
-        if let Some(other) = runs.iter().find(|run| is_near_match(run, &current)) {
-            return Err(other.mismatch_error(&current));
+
+    /// Checks the next chunk that is to be written. If it starts an input or follows the skipped records, it
+    /// must not be the start of another load, as it is when separately loaded files are combined.
+    pub(super) fn check(&mut self, chunk: &Chunk) -> Result<(), CliError> {
+        let Some((line, location)) = chunk.lines().next() else { return Ok(()) };
+        let starts_input = !Arc::ptr_eq(&self.input, &location.file);
+        if !std::mem::take(&mut self.is_resuming) && !starts_input {
+            return Ok(());
         }
-        let stream = check_new_run(&runs, &current, chunks, encoder)?;
-        // This input may have been loaded from another machine, or into the log that this one was migrated from.
-        if let Some(stream) = stream
-            && !runs.iter().any(|run| run.collection == current.collection)
-            && let status = log.collection(stream)?
-            && collection::exists(&status)
-            // A run that was interrupted before its first batch may have set the first offset.
-            && args.first_log_offset != Some(status.log_offsets.end.0)
-        {
-            let name = args.collection.clone().unwrap_or_else(|| stream.to_string());
-            let message = format!("collection {name} exists, but there is no record of an ingest into it");
+        let (_, producer) = identify(&mut self.encoder, self.id, line, location)?;
+        self.input = Arc::clone(&location.file);
+        let is_repeated = starts_input && !self.inputs.insert(producer);
+        if is_repeated || producer != self.producer && self.log.last_sequence(producer)?.is_some() {
+            let message = format!("{location}: an input that starts with this record was already loaded");
             return Err(CliError::new(Exit::Usage, message).help(
-                "nothing was written; resume as the user and on the machine that started the ingest. If the log \
-                 was migrated or these are new records, ingest only the missing ones, without --resume",
+                "nothing was written from here on; ingest the rest separately, with --resume to continue that \
+                 load or a new --load-id to append every record",
             ));
         }
-        output::note("nothing to resume for these inputs; starting a new ingest");
-        return Ok(StartPoint::new(current));
-    };
-    if let Some(other) = runs.iter().find(|run| overlaps_added_inputs(run, &previous, &current)) {
-        return Err(other.mismatch_error(&current));
+        Ok(())
     }
-    for added in current.inputs.iter().skip(previous.inputs.len()) {
-        check_not_renamed(&runs, added, added.first_checksum)?;
+
+    /// Skips the records up to the position `sequence`, and verifies their checksum.
+    fn skip(&mut self, sequence: u64, chunks: &mut Chunks, progress: &ProgressBar) -> Result<(), CliError> {
+        let loaded = InputPosition::record_count(sequence);
+        let mut payload = Vec::new();
+        while self.start.records() < loaded {
+            let Some(chunk) = chunks.next_chunk()? else {
+                return Err(match chunks.is_interrupted() {
+                    true => {
+                        CliError::new(Exit::Interrupted, "stopped while comparing the input with the log")
+                            .help("nothing was written; run the same command again")
+                    }
+                    false => input_changed_error(format!(
+                        "the input ends after {}, but {} were already loaded",
+                        quantity(self.start.records(), "record"),
+                        count(loaded)
+                    )),
+                });
+            };
+            let remaining = (loaded - self.start.records()) as usize;
+            for (line, location) in chunk.lines().take(remaining) {
+                if !Arc::ptr_eq(&self.input, &location.file) {
+                    self.input = Arc::clone(&location.file);
+                    self.inputs.insert(identify(&mut self.encoder, self.id, line, location)?.1);
+                }
+                payload.clear();
+                let stream = self.encoder.encode_line(line, location, &mut payload)?;
+                self.start.advance(stream, &payload);
+            }
+            chunks.unread(chunk.skip(remaining));
+            progress.set_position(chunks.read_bytes());
+            progress.set_message(format!("comparing {}", quantity(self.start.records(), "record")));
+        }
+        if self.start.sequence() != sequence {
+            return Err(input_changed_error(format!(
+                "checksum mismatch in the first {}; they differ from those that were already loaded",
+                quantity(loaded, "record")
+            )));
+        }
+        self.is_resuming = true;
+        Ok(())
     }
-    let Some(sequence) = log.last_sequence(previous.producer())? else {
-        if previous.acknowledged > 0 {
-            return Err(missing_run_error(&previous, previous.acknowledged));
+}
+
+/// Returns the collection of a line, and the producer of the load `id` that starts with it.
+fn identify(
+    encoder: &mut Encoder,
+    id: &str,
+    line: &[u8],
+    location: &Location,
+) -> Result<(StreamId, ProducerId), CliError> {
+    let mut payload = Vec::new();
+    let stream = encoder.encode_line(line, location, &mut payload)?;
+    // The record of a Parquet row depends on the column options, but its cells do not.
+    let parts = [stream.as_bytes(), id.as_bytes(), location.cells.as_deref().unwrap_or(&payload)];
+    let uuid = parts.iter().fold(NAMESPACE, |namespace, part| Uuid::new_v5(&namespace, part));
+    Ok((stream, ProducerId::from_u128(uuid.as_u128())))
+}
+
+/// Fails if an unknown input may have been loaded nevertheless: the producer may have expired, the collection
+/// may be a fork, or the first record may have changed.
+fn check_nothing_to_resume(args: &Args, log: &Ingest, stream: StreamId, input: &str) -> Result<(), CliError> {
+    let (is_used, destination) = match &args.collection {
+        Some(name) => {
+            let status = log.collection(stream)?;
+            // An attempt that ended before its first batch may have set the first offset.
+            let is_at_first_offset = args.first_log_offset == Some(status.log_offsets.end.0);
+            (collection::exists(&status) && !is_at_first_offset, format!("collection {name}"))
         }
-        if let Some(stream) = check_new_run(&runs, &current, chunks, encoder)?
-            && may_have_first_record(log, &previous, stream)?
-        {
-            let message = format!(
-                "the first batch of {} may have been written, but the log no longer has its producer ID",
-                previous.input_list()
-            );
-            return Err(unknown_progress_error(message));
-        }
-        return Ok(StartPoint::new(current));
+        // The input can write to any collection.
+        None => (!log.list_collections(None, 1)?.is_empty(), "the log".to_owned()),
     };
-    let ingested = InputPosition::record_count(sequence);
-    if ingested < previous.acknowledged {
-        output::note(format_args!(
-            "{} records were acknowledged but the log has only {}, because it was restored from an older \
-             copy or lost unsynced writes; resuming from there",
-            count(previous.acknowledged),
-            count(ingested)
+    if is_used {
+        let message = format!("{destination} has had records, but no earlier load of {input} is known");
+        return Err(CliError::new(Exit::Usage, message).help(
+            "nothing was written; resume with the same inputs, --collection and --load-id. If the records are \
+             new, omit --resume. If the server has forgotten an idle load, ingest only the missing records",
         ));
     }
-    if !previous.complete {
-        note_size_changes(&previous, &current);
-    }
-    match skip(log, &previous, sequence, chunks, encoder, progress)? {
-        Some(position) => Ok(StartPoint {
-            run: Run { inputs: current.inputs, ..previous },
-            position,
-            last_sequence: Some(sequence),
-        }),
-        None => {
-            check_new_run(&runs, &current, chunks, encoder)?;
-            output::note("the input was replaced since the last completed ingest; starting a new one");
-            Ok(StartPoint::new(current))
-        }
-    }
-}
-
-/// Returns whether a run has written any records.
-fn has_records(log: &Ingest, run: &Run) -> Result<bool, CliError> {
-    Ok(run.complete || run.acknowledged > 0 || log.last_sequence(run.producer())?.is_some())
-}
-
-/// Returns whether `stream` may have received the first record of a run that saw no acknowledgement.
-fn may_have_first_record(log: &Ingest, run: &Run, stream: StreamId) -> Result<bool, CliError> {
-    let after = run.sessions.first().map_or(0, |session| session.after_seq_id);
-    let status = log.collection(stream)?;
-    if status.newest_seq_id.0 <= after {
-        return Ok(false);
-    }
-    if status.purged.is_some_and(|point| point.seq_id.0 > after) {
-        return Ok(true);
-    }
-    let start = Start::SeqId(SeqId(after + 1));
-    let mut reader = RecordReader::open(log, Some(stream), start, Some(status.newest_seq_id))?;
-    while let Some(record) = reader.next_record()? {
-        if RecordsChecksum::single(stream, &record.payload) == run.first_checksum {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-/// Checks that none of `runs` has loaded an input of `current`. Returns the stream of the first record.
-fn check_new_run(
-    runs: &[&Run],
-    current: &Run,
-    chunks: &mut Chunks,
-    encoder: &mut Encoder,
-) -> Result<Option<StreamId>, CliError> {
-    for input in &current.inputs {
-        check_not_renamed(runs, input, input.first_checksum)?;
-    }
-    // The first record of a pipe is not known in advance.
-    let (Some(input), Some(chunk)) = (current.inputs.first(), chunks.next_chunk()?) else { return Ok(None) };
-    let (stream, checksum) = chunk.lines().next().and_then(|(line, at)| encoder.identify(line, at)).unzip();
-    chunks.unread(chunk);
-    check_not_renamed(runs, input, checksum)?;
-    Ok(stream)
-}
-
-/// Fails if an input of `runs` starts with the same record as `input`, whose checksum is given.
-fn check_not_renamed(runs: &[&Run], input: &InputFile, checksum: Option<u32>) -> Result<(), CliError> {
-    let Some(original) = runs.iter().find_map(|run| run.input_starting_with(checksum?)) else {
-        return Ok(());
-    };
-    let message =
-        format!("{} starts with the same record as {original}, an input of an earlier ingest", input.name);
-    Err(CliError::new(Exit::Usage, message).help(
-        "nothing was written; resume with the original name, or omit --resume to append all its records",
-    ))
-}
-
-/// Returns whether the user may have meant to resume `previous` despite giving different inputs. Standard
-/// input could contain anything, so it matches any interrupted run.
-fn is_near_match(previous: &Run, current: &Run) -> bool {
-    let shares_input = previous.has_any(current.names());
-    match previous.complete {
-        true => shares_input && previous.collection == current.collection,
-        false => shares_input || [previous, current].iter().any(|run| run.names().any(|name| name == STDIN)),
-    }
-}
-
-/// Returns whether `other` already wrote an input that `current` adds to `previous`, which would duplicate
-/// records. Pipes read by a completed run do not count, because they now carry new data.
-fn overlaps_added_inputs(other: &Run, previous: &Run, current: &Run) -> bool {
-    let added = current.inputs.iter().skip(previous.inputs.len());
-    let added = added.filter(|input| !other.complete || input.bytes.is_some());
-    other.producer != previous.producer
-        && other.collection == current.collection
-        && other.has_any(added.map(|input| input.name.as_str()))
-}
-
-fn missing_run_error(run: &Run, acknowledged: u64) -> CliError {
-    let message = format!(
-        "at least {} records of {} were acknowledged, but the log has no trace of that ingest; it was \
-         restored from an older copy or its producers have expired",
-        count(acknowledged),
-        run.input_list()
-    );
-    unknown_progress_error(message)
-}
-
-fn unknown_progress_error(message: String) -> CliError {
-    CliError::failed(message)
-        .suggest("cat", "shows the records in the log")
-        .help("--forget-interrupted ingests the entire input again")
-}
-
-fn note_size_changes(previous: &Run, current: &Run) {
-    let format_size = |size: Option<u64>| size.map_or("an unknown size".to_owned(), bytes);
-    for (old, new) in previous.inputs.iter().zip(&current.inputs).filter(|(old, new)| old.bytes != new.bytes)
-    {
-        let (name, old, new) = (&new.name, format_size(old.bytes), format_size(new.bytes));
-        output::note(format_args!("{name} changed from {old} to {new}; comparing it with the log"));
-    }
-}
-
-/// Skips the records that are already in the log and returns the position after them.
-///
-/// All skipped records are verified by checksum, and unpurged ones in a local log are also compared
-/// individually. Returns `None` if the run completed and the first record differs, which indicates a new
-/// input.
-fn skip(
-    log: &Ingest,
-    run: &Run,
-    sequence: u64,
-    chunks: &mut Chunks,
-    encoder: &mut Encoder,
-    progress: &ProgressBar,
-) -> Result<Option<InputPosition>, CliError> {
-    let ingested = InputPosition::record_count(sequence);
-    let mut reader = log.log().map(|local| RunReader::new(local, &run.sessions));
-    let (mut position, mut payload) = (InputPosition::default(), Vec::new());
-    while position.records() < ingested {
-        let Some(chunk) = chunks.next_chunk()? else {
-            return Err(match chunks.is_interrupted() {
-                true => CliError::new(Exit::Interrupted, "stopped while comparing the input with the log")
-                    .help("nothing was written; run the same command again"),
-                false => input_changed_error(format!(
-                    "the input ends after {} records, but {} were already ingested",
-                    count(position.records()),
-                    count(ingested)
-                )),
-            });
-        };
-        let mut skipped = 0;
-        for (line, location) in chunk.lines() {
-            if position.records() == ingested {
-                break;
-            }
-            payload.clear();
-            let stream = encoder.encode_line(line, location, &mut payload)?;
-            let first_differs =
-                position.records() == 0 && RecordsChecksum::single(stream, &payload) != run.first_checksum;
-            if first_differs && run.complete {
-                chunks.unread(chunk.skip(0));
-                return Ok(None);
-            }
-            if let Some(reader) = &mut reader
-                && let Some(record) = reader.next(position.records(), stream)?
-                && (record.stream != stream || record.payload != payload)
-            {
-                return Err(input_changed_error(describe_mismatch(
-                    &record,
-                    location,
-                    stream,
-                    &Names::load(log, None)?,
-                )));
-            }
-            if first_differs {
-                return Err(input_changed_error(format!(
-                    "{location}: record differs from the first one ingested"
-                )));
-            }
-            position.advance(stream, &payload);
-            skipped += 1;
-        }
-        chunks.unread(chunk.skip(skipped));
-        progress.set_position(chunks.read_bytes());
-        progress.set_message(format!("comparing {}", quantity(position.records(), "record")));
-    }
-    match position.sequence() == sequence {
-        true => Ok(Some(position)),
-        false => Err(input_changed_error(format!(
-            "checksum mismatch in the first {} records; the input differs from what was ingested",
-            count(ingested)
-        ))),
-    }
+    output::note("nothing to resume; starting a new load");
+    Ok(())
 }
 
 fn input_changed_error(message: String) -> CliError {
-    CliError::new(Exit::BadInput, message)
-        .help(format!("the input has changed: resume with the original input, {RESTART_HINT}"))
-}
-
-fn describe_mismatch(record: &Record, line: &Location, stream: StreamId, names: &Names) -> String {
-    let (seq_id, expected) = (record.seq_id, names.get(record.stream));
-    if stream == record.stream {
-        format!("{line}: record differs from SeqId {seq_id} in the log")
-    } else {
-        format!(
-            "{line}: expected a record of collection {expected} (SeqId {seq_id}), found collection {}",
-            names.get(stream)
-        )
-    }
-}
-
-/// Reads back the records that a run wrote.
-///
-/// A session holds the write lock, so its records are consecutive. Streams purged since then are skipped.
-struct RunReader<'a> {
-    log: &'a Log,
-    sessions: VecDeque<Session>,
-    current: Option<(Session, Reader)>,
-}
-
-impl<'a> RunReader<'a> {
-    fn new(log: &'a Log, sessions: &[Session]) -> Self {
-        RunReader { log, sessions: sessions.iter().copied().collect(), current: None }
-    }
-
-    /// Returns the stored record that follows `records` input records, or `None` if it is unavailable.
-    fn next(&mut self, records: u64, stream: StreamId) -> Result<Option<Record>, CliError> {
-        while let Some(session) = self.sessions.pop_front_if(|session| session.records <= records) {
-            self.current = Some((session, self.log.reader(SeqId(session.after_seq_id + 1)..)?));
-        }
-        let Some((session, reader)) = &mut self.current else { return Ok(None) };
-        let after = session.after_seq_id;
-        let is_purged = |stream| self.log.purge_point(stream).is_some_and(|point| point.seq_id.0 > after);
-        if is_purged(stream) {
-            return Ok(None);
-        }
-        loop {
-            match reader.next_record() {
-                Ok(Some(record)) if is_purged(record.stream) => {}
-                Ok(record) => return Ok(record),
-                Err(Error::Gone { .. } | Error::Purged { .. }) => {
-                    self.current = None;
-                    return Ok(None);
-                }
-                Err(error) => return Err(error.into()),
-            }
-        }
-    }
+    CliError::new(Exit::BadInput, message).help(
+        "nothing was written; resume with the original inputs and column options, or pass a new --load-id to \
+         append every record",
+    )
 }

@@ -71,7 +71,8 @@ impl Rows {
         self.reported_bytes = share;
 
         let Some(row) = row else { return Ok(None) };
-        let location = Location { file: self.name.clone(), line: read, is_row: true };
+        let cells = (read == 1).then(|| self.reader.first_cells().into());
+        let location = Location { file: self.name.clone(), line: read, is_row: true, cells };
         let collection = row.collection.as_deref().unwrap_or(crate::collection::DEFAULT);
         line.extend_from_slice(&collection.len().to_ne_bytes());
         line.extend_from_slice(collection.as_bytes());
