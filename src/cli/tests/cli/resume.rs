@@ -78,9 +78,21 @@ pub(crate) fn overlapping_loads_are_rejected(log: &str) {
     ingest(format!("{a} {c} {b} --resume")).fails_with(2, "already loaded");
     ingest(format!("{a} {c} {c} --resume")).fails_with(2, "already loaded");
     ingest(format!("{a} {c} {a} --resume")).fails_with(2, "already loaded");
-    ingest(format!("{c} {a} --resume")).fails_with(2, "no earlier load");
+    ingest(format!("{c} {a} --resume")).fails_with(3, "checksum mismatch");
     ingest(format!("{d} {b}")).fails_with(2, "already loaded");
     assert_eq!(log_ids(log), numbered_ids(0..20));
+
+    // An input is also recognized if it was not the first of its load.
+    ingest(c.clone()).fails_with(2, "already loaded");
+    ingest(format!("{b} {c} --resume")).fails_with(2, "already loaded");
+    // A load can end just after the first record of an input.
+    let [e, f, g] = [20, 21, 22].map(|n| tmp.file(&n.to_string(), &numbered(n..n + 1)));
+    assert_eq!(resume(&format!("--log {log} {d} {e} {f}"), b""), [5, 2]);
+    assert_eq!(resume(&format!("--log {log} {d} {e} {f} {g}"), b""), [7, 1]);
+    tmp.file("22", &numbered(22..30));
+    assert_eq!(resume(&format!("--log {log} {d} {e} {f} {g}"), b""), [8, 7]);
+    assert_eq!(resume(&format!("--log {log}"), &numbered(15..31)), [15, 1]);
+    assert_eq!(log_ids(log), numbered_ids(0..31));
 }
 
 /// `log` is the empty target of the migration, and `target` is a handle to it.

@@ -43,6 +43,13 @@ impl Chunk {
         rest
     }
 
+    /// Returns a copy of the first line.
+    pub(super) fn first(&self) -> Chunk {
+        let mut first = Chunk::default();
+        self.lines().take(1).for_each(|(line, location)| first.push(line, location.clone()));
+        first
+    }
+
     fn push(&mut self, line: &[u8], location: Location) {
         self.text.extend_from_slice(line);
         self.ends.push((self.text.len(), location));

@@ -51,9 +51,9 @@ const RESUME_HINT: &str = "to continue, give the same input from its start, with
 /// field supplies that field, and other columns become metadata. The default operation is ADD.
 ///
 /// The log always holds a prefix of the input, in order, even with several producers. Batches are atomic,
-/// and end early at the end of a file, on a change of collection or after 16 MiB. If a line is invalid,
-/// neither its batch nor any later batch is written. Ctrl-C and SIGTERM commit the lines read so far and
-/// close the log.
+/// and end early around the first record of each further file, on a change of collection or after 16 MiB. If
+/// a line is invalid, neither its batch nor any later batch is written. Ctrl-C and SIGTERM commit the lines
+/// read so far and close the log.
 ///
 /// The log recognizes a load by its first record and that record's collection, whatever the files are called.
 /// Repeating a load is an error without --resume or a new --load-id.

@@ -39,8 +39,20 @@ struct SubmitOrder {
     next_ticket: u64,
     /// The end of the input submitted so far.
     submitted: InputPosition,
+    /// The sequence number of the last batch that the load's own producer has submitted.
+    last_sequence: Option<u64>,
+    /// The number of chunks that have been committed.
+    committed: u64,
     /// The ticket and error of the earliest chunk that failed.
     failure: Option<(u64, CliError)>,
+}
+
+/// A chunk that is waiting for a producer thread.
+struct Job {
+    ticket: u64,
+    chunk: Chunk,
+    /// The producer of the chunk's only record, if that is a [marker](super::resume).
+    marker: Option<ProducerId>,
 }
 
 /// Stats for acknowledged batches.
@@ -64,7 +76,13 @@ impl<'a> Pipeline<'a> {
         progress: &'a ProgressBar,
         acks: Option<File>,
     ) -> Self {
-        let order = SubmitOrder { next_ticket: 0, submitted: load.start.clone(), failure: None };
+        let order = SubmitOrder {
+            next_ticket: 0,
+            submitted: load.start.clone(),
+            last_sequence: load.last_sequence,
+            committed: 0,
+            failure: None,
+        };
         let stats = AckStats { acks, latencies: Histogram::new(2).ok(), ..AckStats::default() };
         Pipeline {
             log,
@@ -84,7 +102,7 @@ impl<'a> Pipeline<'a> {
         encoder: &Encoder,
         producers: usize,
     ) -> (AckStats, Result<(), CliError>) {
-        let (tx, rx) = sync_channel::<(u64, Chunk)>(producers);
+        let (tx, rx) = sync_channel::<Job>(producers);
         let rx = Arc::new(Mutex::new(rx));
         thread::scope(|scope| {
             for _ in 0..producers {
@@ -99,10 +117,14 @@ impl<'a> Pipeline<'a> {
             // Drop this handle so that sending fails once all producers have exited.
             drop(rx);
             for ticket in 0.. {
-                let check = |chunk: Chunk| load.check(&chunk).map(|()| chunk);
+                let check = |chunk: Chunk| load.check(&chunk).map(|marker| (chunk, marker));
                 match chunks.next_chunk().and_then(|chunk| chunk.map(check).transpose()) {
-                    Ok(Some(chunk)) => {
-                        if tx.send((ticket, chunk)).is_err() {
+                    Ok(Some((mut chunk, marker))) => {
+                        if marker.is_some() {
+                            chunks.unread(chunk.skip(1));
+                            chunk = chunk.first();
+                        }
+                        if tx.send(Job { ticket, chunk, marker }).is_err() {
                             break;
                         }
                     }
@@ -120,14 +142,14 @@ impl<'a> Pipeline<'a> {
         (self.stats.into_inner(), failure.map_or(Ok(()), |(_, error)| Err(error)))
     }
 
-    fn produce(&self, rx: Arc<Mutex<Receiver<(u64, Chunk)>>>, mut encoder: Encoder) {
+    fn produce(&self, rx: Arc<Mutex<Receiver<Job>>>, mut encoder: Encoder) {
         loop {
             let message = rx.lock().recv();
-            let Ok((ticket, chunk)) = message else { return };
+            let Ok(Job { ticket, chunk, marker }) = message else { return };
             let guard = PanicGuard { pipeline: self, ticket };
             let result = encoder.encode_chunk(&chunk).and_then(|batches| {
                 drop(chunk);
-                self.write(ticket, &batches)
+                self.write(ticket, &batches, marker)
             });
             std::mem::forget(guard);
             match result {
@@ -139,10 +161,18 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Submits a chunk in order and waits for it to commit. Returns `false` if an earlier chunk failed.
-    fn write(&self, ticket: u64, batches: &[StreamBatch]) -> Result<bool, CliError> {
-        let Some(mut position) = self.wait_for_turn(ticket) else {
+    fn write(
+        &self,
+        ticket: u64,
+        batches: &[StreamBatch],
+        marker: Option<ProducerId>,
+    ) -> Result<bool, CliError> {
+        // No condition orders a marker relative to the load's other batches, so it is in flight alone.
+        let Some((mut position, load_sequence)) = self.wait_for_turn(ticket, marker.is_some()) else {
             return Ok(false);
         };
+        let (producer, mut last_sequence) =
+            marker.map_or((self.producer, load_sequence), |marker| (marker, None));
         let local = self.log.log();
         let name_count = local.filter(|_| ticket == 0).map(|local| local.stream_names().len());
         for batch in batches {
@@ -156,13 +186,12 @@ impl<'a> Pipeline<'a> {
         }
         let mut pending = Vec::with_capacity(batches.len());
         for batch in batches {
-            let (started, last_sequence) = (Instant::now(), position.last_sequence());
+            let started = Instant::now();
             position.advance_batch(batch.batch.len() as u64, &batch.checksum)?;
             let sequence = position.sequence();
             if let Some(local) = local {
                 // The condition lets the batch and its predecessor be in flight together.
-                let options =
-                    AppendOptions::new().producer(self.producer, sequence).last_sequence(last_sequence);
+                let options = AppendOptions::new().producer(producer, sequence).last_sequence(last_sequence);
                 match local.submit_with(batch.stream, &batch.batch, &options) {
                     Ok(submitted) => pending.push((submitted, started)),
                     // If a predecessor failed, its error is the cause of this one.
@@ -171,22 +200,35 @@ impl<'a> Pipeline<'a> {
                     }
                 }
             } else {
-                self.record_ack(batch, self.submit_remote(batch, last_sequence, sequence)?, started)?;
+                self.record_ack(
+                    batch,
+                    self.submit_remote(batch, producer, last_sequence, sequence)?,
+                    started,
+                )?;
             }
+            last_sequence = Some(sequence);
         }
-        self.pass_turn(ticket, position);
-        self.wait_for_acks(batches, pending)?;
+        if marker.is_some() {
+            self.wait_for_acks(batches, pending)?;
+            self.pass_turn(ticket, position, load_sequence);
+        } else {
+            self.pass_turn(ticket, position, last_sequence);
+            self.wait_for_acks(batches, pending)?;
+        }
+        self.order.lock().committed += 1;
+        self.order_changed.notify_all();
         Ok(true)
     }
 
-    /// Writes a batch to a server, provided that the load's last batch has the sequence number `last`.
+    /// Writes a batch to a server, provided that the producer's last batch has the sequence number `last`.
     fn submit_remote(
         &self,
         batch: &StreamBatch,
+        producer: ProducerId,
         last: Option<u64>,
         sequence: u64,
     ) -> Result<Appended, CliError> {
-        let options = SubmitOptions::new().producer(self.producer, sequence);
+        let options = SubmitOptions::new().producer(producer, sequence);
         let options = options.condition(Condition::LastSequence(last));
         let error = match self.log.submit_batch(batch.stream, &batch.batch, &options) {
             Ok(appended) => return Ok(appended),
@@ -194,14 +236,14 @@ impl<'a> Pipeline<'a> {
             Err(error) => error,
         };
         if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::InvalidArgument) {
-            match self.log.last_sequence(self.producer) {
+            match self.log.last_sequence(producer) {
                 Ok(current) if current > last => {
                     let error = CliError::new(Exit::Locked, "another process is loading the same input");
                     return Err(batch_error(batch, error.help("wait for it to end")));
                 }
                 // The producer expired while this process was waiting for input.
                 Ok(None) if last.is_some() && self.stats.lock().records > 0 => {
-                    return self.submit_remote(batch, None, sequence);
+                    return self.submit_remote(batch, producer, None, sequence);
                 }
                 _ => {}
             }
@@ -245,23 +287,25 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-    /// Blocks until it is this ticket's turn. Returns `None` if an earlier chunk failed.
-    fn wait_for_turn(&self, ticket: u64) -> Option<InputPosition> {
+    /// Blocks until it is this ticket's turn and, if `drain` is set, until all earlier chunks are committed.
+    ///
+    /// Returns the position and last sequence number of the load, or `None` if an earlier chunk failed.
+    fn wait_for_turn(&self, ticket: u64, drain: bool) -> Option<(InputPosition, Option<u64>)> {
         let mut order = self.order.lock();
         loop {
             if order.failure.as_ref().is_some_and(|(failed, _)| *failed <= ticket) {
                 return None;
             }
-            if order.next_ticket == ticket {
-                return Some(order.submitted.clone());
+            if order.next_ticket == ticket && (!drain || order.committed == ticket) {
+                return Some((order.submitted.clone(), order.last_sequence));
             }
             self.order_changed.wait(&mut order);
         }
     }
 
-    fn pass_turn(&self, ticket: u64, submitted: InputPosition) {
+    fn pass_turn(&self, ticket: u64, submitted: InputPosition, last_sequence: Option<u64>) {
         let mut order = self.order.lock();
-        (order.next_ticket, order.submitted) = (ticket + 1, submitted);
+        (order.next_ticket, order.submitted, order.last_sequence) = (ticket + 1, submitted, last_sequence);
         drop(order);
         self.order_changed.notify_all();
     }

@@ -58,11 +58,6 @@ impl InputPosition {
         self.records << CHECKSUM_BITS | checksum & ((1 << CHECKSUM_BITS) - 1)
     }
 
-    /// Returns the sequence number of the batch that ends here, or `None` at the start of the input.
-    pub(super) fn last_sequence(&self) -> Option<u64> {
-        (self.records > 0).then(|| self.sequence())
-    }
-
     /// Extracts the record count from a sequence number.
     pub(super) fn record_count(sequence: u64) -> u64 {
         sequence >> CHECKSUM_BITS

@@ -3,6 +3,9 @@
 //! The log holds all the state. A load is an idempotent producer whose ID is derived from its first record,
 //! and whose sequence number is its [position](super::position) in the input. File names, compression and
 //! batch sizes affect neither, and both are copied by snapshots and migrations.
+//!
+//! The first record of each further input is a *marker*: it is written by the producer that the input would
+//! have on its own. The input is thus recognized when it appears in any other load.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -34,6 +37,8 @@ pub(super) struct Load<'a> {
     pub(super) producer: ProducerId,
     /// The position after the records that were already in the log.
     pub(super) start: InputPosition,
+    /// The last sequence number of `producer`, which precedes `start` if markers follow it.
+    pub(super) last_sequence: Option<u64>,
     /// The input of the last chunk.
     input: Arc<str>,
     /// The producers that the inputs so far would have if they were loaded separately.
@@ -62,8 +67,10 @@ impl<'a> Load<'a> {
         let input = Arc::clone(&location.file);
         chunks.unread(chunk);
         let (start, inputs) = (InputPosition::default(), HashSet::from([producer]));
-        let mut load = Load { log, encoder, id, producer, start, input, inputs, is_resuming: false };
-        match log.last_sequence(producer)? {
+        let last_sequence = log.last_sequence(producer)?;
+        let mut load =
+            Load { log, encoder, id, producer, start, last_sequence, input, inputs, is_resuming: false };
+        match last_sequence {
             Some(sequence) if args.resume => load.skip(sequence, chunks, progress)?,
             Some(sequence) => {
                 let (input, records) =
@@ -84,11 +91,13 @@ impl<'a> Load<'a> {
 
     /// Checks the next chunk that is to be written. If it starts an input or follows the skipped records, it
     /// must not be the start of another load, as it is when separately loaded files are combined.
-    pub(super) fn check(&mut self, chunk: &Chunk) -> Result<(), CliError> {
-        let Some((line, location)) = chunk.lines().next() else { return Ok(()) };
+    ///
+    /// If the chunk starts with a marker, returns the marker's producer.
+    pub(super) fn check(&mut self, chunk: &Chunk) -> Result<Option<ProducerId>, CliError> {
+        let Some((line, location)) = chunk.lines().next() else { return Ok(None) };
         let starts_input = !Arc::ptr_eq(&self.input, &location.file);
         if !std::mem::take(&mut self.is_resuming) && !starts_input {
-            return Ok(());
+            return Ok(None);
         }
         let (_, producer) = identify(&mut self.encoder, self.id, line, location)?;
         self.input = Arc::clone(&location.file);
@@ -100,7 +109,7 @@ impl<'a> Load<'a> {
                  load or a new --load-id to append every record",
             ));
         }
-        Ok(())
+        Ok(starts_input.then_some(producer))
     }
 
     /// Skips the records up to the position `sequence`, and verifies their checksum.
@@ -142,7 +151,24 @@ impl<'a> Load<'a> {
             )));
         }
         self.is_resuming = true;
+        while self.skip_marker(chunks)? {}
         Ok(())
+    }
+
+    /// Skips the next record if this load has written it as a marker, and returns whether it did.
+    fn skip_marker(&mut self, chunks: &mut Chunks) -> Result<bool, CliError> {
+        let Some(chunk) = chunks.next_chunk()? else { return Ok(false) };
+        let Some((line, location)) = chunk.lines().next() else { return Ok(false) };
+        let (mut position, mut payload) = (self.start.clone(), Vec::new());
+        position.advance(self.encoder.encode_line(line, location, &mut payload)?, &payload);
+        let (_, producer) = identify(&mut self.encoder, self.id, line, location)?;
+        let is_written =
+            producer != self.producer && self.log.last_sequence(producer)? == Some(position.sequence());
+        if is_written {
+            (self.start, self.input) = (position, Arc::clone(&location.file));
+        }
+        chunks.unread(if is_written { chunk.skip(1) } else { chunk });
+        Ok(is_written)
     }
 }
 
