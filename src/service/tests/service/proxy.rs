@@ -103,10 +103,13 @@ const DATA: u8 = 0;
 const END_STREAM: u8 = 1;
 const HEADERS: u8 = 1;
 
+/// The method whose next request is to be held, and the receiver of that request.
+type Trap = (String, oneshot::Sender<HeldRequest>);
+
 /// A proxy that can hold back one request, as a paused replica's socket does.
 pub(crate) struct Delaying {
     pub(crate) address: SocketAddr,
-    trap: Arc<Mutex<Option<(String, oneshot::Sender<HeldRequest>)>>>,
+    trap: Arc<Mutex<Option<Trap>>>,
 }
 
 /// A request that has left its client but has not reached the service. Nothing that follows it is forwarded.
