@@ -648,6 +648,18 @@ impl Log {
         purge::delete_stream(self, stream)
     }
 
+    /// Returns the position from which a consumer must resume. A missing cursor is created at the purge point.
+    ///
+    /// Call this before creating the consumer's [`Reader`], so that [`advance_cursor`](Log::advance_cursor)
+    /// detects any later rollback. Subscriptions and pull consumers do so themselves.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is invalid, and returns any error of [`append`](Log::append).
+    pub fn open_cursor(&self, stream: StreamId, name: &str) -> Result<Cursor> {
+        Ok(self.claim_cursor(stream, name)?.open()?.0)
+    }
+
     /// Records that the consumer `name` has processed `stream` up to and including `seq_id`.
     ///
     /// Creates the cursor if it does not exist, and does nothing if it is already at `seq_id`. The update is
@@ -658,8 +670,8 @@ impl Log {
     /// * [`Error::NotCommitted`] if `seq_id` is not committed.
     /// * [`Error::CursorDirection`] if the cursor is past `seq_id`. See
     ///   [`rollback_cursor`](Log::rollback_cursor).
-    /// * [`Error::CursorReset`] if the cursor was rolled back or removed after a subscription or pull
-    ///   consumer started from it. End that consumer, and start a new one from the cursor.
+    /// * [`Error::CursorReset`] if the cursor was rolled back since it was [opened](Log::open_cursor), or
+    ///   removed under a subscription or pull consumer. End its consumers, and open it again.
     /// * [`Error::Purged`] if `seq_id` is before the purge point.
     /// * [`Error::OutOfRange`] if the name is empty, or [`Error::Limit`] if it exceeds 255 bytes.
     /// * Any error of [`append`](Log::append).
@@ -701,7 +713,8 @@ impl Log {
 
     /// Moves a cursor back, so that its consumer receives the records after `seq_id` again.
     ///
-    /// A consumer that is already running fails with [`Error::CursorReset`] when it next advances the cursor.
+    /// A consumer that has already [opened](Log::open_cursor) the cursor fails with [`Error::CursorReset`]
+    /// when it next advances it.
     ///
     /// # Errors
     ///

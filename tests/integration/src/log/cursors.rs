@@ -23,6 +23,17 @@ fn cursor(n: u128, name: &str, seq_id: u64, log_offset: u64) -> Cursor {
 }
 
 #[test]
+fn opened_cursor_does_not_overwrite_a_rollback() {
+    let log = populated_log(&MemoryStorage::new());
+    assert_eq!(log.open_cursor(stream(0), "index").unwrap(), cursor(0, "index", 0, 0));
+    log.advance_cursor(stream(0), "index", SeqId(7)).unwrap();
+    log.clone().rollback_cursor(stream(0), "index", SeqId(1)).unwrap();
+    assert!(matches!(log.advance_cursor(stream(0), "index", SeqId(9)), Err(Error::CursorReset { .. })));
+    assert_eq!(log.open_cursor(stream(0), "index").unwrap(), cursor(0, "index", 1, 1));
+    assert_eq!(log.advance_cursor(stream(0), "index", SeqId(3)).unwrap(), cursor(0, "index", 3, 2));
+}
+
+#[test]
 fn cursor_survives_crash_and_close() {
     let storage = MemoryStorage::new();
     let log = populated_log(&storage);
