@@ -211,7 +211,11 @@ impl<'a> RecordPrinter<'a> {
     /// Skips purged or lost records, and corrupt ones if requested. Returns any other error.
     pub(crate) fn skip(&mut self, out: &mut Output, error: Error) -> Result<(), CliError> {
         if let Error::Purged { seq_id, log_offset, .. } = &error {
-            if !self.skip_purged {
+            if !self.skip_purged && self.args.collection.is_none() {
+                // Starting after the purge point would also skip the records of the other collections.
+                let help = "add `--skip-purged` to print all remaining records, or choose a --collection";
+                return Err(CliError::failed(error.to_string()).help(help));
+            } else if !self.skip_purged {
                 let (seq_id, log_offset) = (seq_id.next(), log_offset.0 + 1);
                 return Err(CliError::from(error).help(format!(
                     "use `--from {seq_id}` or `--offset {log_offset}`, or add `--skip-purged` to print all \

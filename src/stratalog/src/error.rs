@@ -345,7 +345,7 @@ pub enum Error {
     #[error("stream {stream} was purged up to SeqId {seq_id} (log offset {log_offset}); {}", if *past_cursor {
         "retention dropped records that a cursor had not consumed, so advance the cursor to that SeqId"
     } else {
-        "resume reading after that position"
+        "resume reading that stream after that position"
     })]
     Purged {
         /// The purged stream.

@@ -207,7 +207,8 @@ fn reads_return_records_after_purge_point() {
     let tail = |options: &str| ids(&run(&format!("tail --dir {dir} --collection b {options}")).success());
     assert_eq!(tail("-n 3"), remaining[7..]);
     assert_eq!(tail("-n 25"), remaining);
-    run(&format!("cat --dir {dir} --from 55 --to 62")).fails_with(1, "--skip-purged");
+    let stderr = run(&format!("cat --dir {dir} --from 55 --to 62")).failure(1);
+    assert!(stderr.contains("--skip-purged") && !stderr.contains("--from 61"), "{stderr}");
     assert_eq!(
         ids(&run(&format!("cat --dir {dir} --from 55 --to 62 --skip-purged")).success()),
         ["r55", "r56", "r58", "r59", "r61", "r62"]
