@@ -194,8 +194,10 @@ impl From<Error> for CliError {
             Error::BlockedByCursor { .. } => with_exit(Exit::Failed)
                 .help("nothing was purged")
                 .suggest("cursors", "lists every cursor and its lag"),
-            Error::CursorReset { .. } => with_exit(Exit::Failed)
-                .help("run the command again to continue from the cursor's new position"),
+            Error::CursorReset { .. } => with_exit(Exit::Failed).help(
+                "run the command again to continue from the cursor's new position; with --output, give a new \
+                 file, because an existing one resumes at its end",
+            ),
             Error::CursorNotFound { .. } => {
                 with_exit(Exit::Failed).suggest("cursors", "lists the cursors of the log")
             }
