@@ -126,6 +126,16 @@ fn purging_inherited_records_affects_only_readers_of_the_fork() {
     assert_eq!(outcomes(log.stream_reader_by_seq_id(stream(2), SeqId(3)..).unwrap()), [0]);
 }
 
+#[test]
+fn skipped_log_offsets_are_not_missing_records() {
+    let log = open(&manual_options(), &MemoryStorage::new());
+    log.continue_stream_at(stream(1), LogOffset(100)).unwrap();
+    let seq_id = log.append(stream(1), &batch(0, 1, 100)).unwrap().first_seq_id;
+    assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [seq_id.0]);
+    log.purge(stream(1), seq_id).unwrap();
+    assert_eq!(outcomes(log.reader(SeqId(1)..).unwrap()), [0]);
+}
+
 /// Returns a repaired log that has lost its second segment, and the first and last SeqId of that segment.
 /// Stream 1 has records before, in and after the segment, and stream 2 ends in it.
 fn repaired_log() -> (Log, u64, u64) {

@@ -890,10 +890,11 @@ impl Reader {
         let mut candidates = metadata.read().purge_points_from(first);
         candidates.sort_unstable_by_key(|(stream, upto)| Reverse((upto.seq, *stream)));
         let (stream, upto) = candidates.into_iter().find(|(stream, upto)| {
-            // The purge point of a fork may precede its own records.
+            // A fork and a stream that skipped log offsets start with a purge point before their own records.
             let state = self.log.appender.stream(*stream);
             let first_seq = state.map_or_else(|| metadata.first_seq_hint(stream), |state| state.first_seq);
-            first_seq <= upto.seq && first_seq < self.end_seq && metadata.inherited(*stream).is_none()
+            let has_own = first_seq < upto.seq || (first_seq == upto.seq && upto.log_offset == 1);
+            has_own && first_seq < self.end_seq && metadata.inherited(*stream).is_none()
         })?;
         self.accepted_purges = upto.seq;
         Some(metadata.purged_error(stream, upto))
