@@ -62,12 +62,7 @@ pub(crate) struct Range {
 
 impl Range {
     pub(crate) fn open(self, handle: &Handle) -> ingest::Result<stratalog::Pull> {
-        let Range { stream, mut start, end, max_records } = self;
-        if start == Start::After(SeqId(0)) {
-            // Reading from the beginning skips purged records instead of failing.
-            let purged = handle.ingest.collection(stream)?.purged;
-            start = Start::After(purged.map_or(SeqId(0), |point| point.seq_id));
-        }
+        let Range { stream, start, end, max_records } = self;
         let options = PullOptions::new().start(start).end(end.map(SeqId)).max_batch_records(max_records);
         handle.ingest.pull(stream, options)
     }

@@ -1,5 +1,6 @@
 """Tests of the producer and consumer guarantees, on every backend."""
 
+import asyncio
 import threading
 import time
 from collections.abc import Callable
@@ -189,6 +190,19 @@ def test_purge_stops_at_slowest_cursor(ingest: Ingest) -> None:
     assert ingest.backlog("notes", "slow") == 2
     with pytest.raises(errors.PurgedError):
         ingest.subscribe("notes", print, 0)
+
+
+@pytest.mark.parametrize("start", [0, 1])
+def test_read_from_a_purged_position_fails(ingest: Ingest, start: int) -> None:
+    async def follow() -> None:
+        await anext(ingest.follow("notes", start))
+
+    ingest.purge("notes", ingest.submit("notes", ids("a", "b", "c"))[1])
+    with pytest.raises(errors.PurgedError):
+        next(ingest.read("notes", start))
+    with pytest.raises(errors.PurgedError):
+        asyncio.run(follow())
+    assert [record.id for record in ingest.read("notes")] == ["c"]
 
 
 def test_rollback_and_drop_cursor(ingest: Ingest) -> None:

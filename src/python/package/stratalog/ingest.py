@@ -212,22 +212,31 @@ class Ingest(BaseLog):
         return await self._append_async(collection, batch, producer, next_offset) if batch else range(0)
 
     def read(
-        self, collection: StreamName, start: int | str = 0, end: int | None = None
+        self, collection: StreamName, start: int | str | None = None, end: int | None = None
     ) -> Iterator[_native.LogRecord]:
-        """Yield existing records after ``start`` (a SeqId or cursor name), up to and including ``end``."""
+        """Yield existing records after ``start`` (a SeqId or cursor name), up to and including ``end``.
+
+        By default, the read begins at the oldest remaining record.
+
+        Raises:
+            PurgedError: Records after ``start`` have been purged.
+            NotCommittedError: The log ends before ``start``, for example because it lost unsynced records.
+        """
         for batch in self.read_batches(collection, start, end):
             yield from batch
 
     def read_batches(
         self,
         collection: StreamName,
-        start: int | str = 0,
+        start: int | str | None = None,
         end: int | None = None,
         *,
         max_batch_records: int = 1024,
     ) -> Iterator[_native.Records]:
         """Yield the same records as ``read``, in batches that provide column access."""
-        if isinstance(start, str):
+        if start is None:
+            start, _, _ = self._store.positions(collection)
+        elif isinstance(start, str):
             self._store.cursor(collection, start)  # Raises if it is missing, whereas pull would create it.
         pull = self._store.pull(collection, start, end, max_batch_records)
         while batch := pull.try_next():

@@ -401,7 +401,8 @@ def leave(path: str | os.PathLike[str]) -> int:
             db.execute("DELETE FROM embeddings_queue")
         for stream, count in counts.items():
             topic = create_topic_name("default", "default", stream)  # type: ignore[arg-type]
-            pull = store.pull(stream, 0, None, 1000)
+            purged, _, _ = store.positions(stream)
+            pull = store.pull(stream, purged, None, 1000)
             while records := pull.try_next():
                 db.executemany(insert, [_to_row(topic, record) for record in CODEC.log_records(records)])
             total += count

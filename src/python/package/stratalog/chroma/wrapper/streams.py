@@ -103,12 +103,10 @@ class Stream:
         """Yield all records after SeqId ``after``, through the record ``last``, or raise."""
         if after >= last:
             return
-        for batch in self.log.read_batches(self.name, after, last):
-            # A read from 0 silently starts at the purge point.
-            if after == 0 and batch[0].log_offset != 1:
-                break
-            after = batch[-1].seq_id
-            yield batch
+        with suppress(PurgedError):  # It is raised again below, with advice.
+            for batch in self.log.read_batches(self.name, after, last):
+                after = batch[-1].seq_id
+                yield batch
         if after < last:
             if (purged := self.positions().purged) > after:
                 raise PurgedError(
