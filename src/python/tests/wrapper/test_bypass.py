@@ -1,5 +1,6 @@
 """Writes through an unwrapped client must reach the history or cause an error."""
 
+import sys
 from shutil import copytree, rmtree
 from unittest.mock import Mock
 
@@ -19,6 +20,7 @@ CHANGES = {
     "replace": lambda c: (c.delete("c"), c.add("d", [0, 0, 1], {"time": 1.7e9}, "z")),
     "document": lambda c: c.update("a", [1, 0, 0], documents="new"),
     "metadata": lambda c: c.update("a", metadatas={"new": True}),
+    "list": lambda c: c.update("a", metadatas={"new": [1.5]}),
     "float": lambda c: c.update("a", metadatas={"time": 1.7e9 + 0.01}),
     "embedding": lambda c: c.update("a", [1, 0.01, 0]),
     "length": lambda c: c.update("a", [2, 0, 0]),
@@ -156,6 +158,39 @@ def test_rounding_is_not_a_change(stock, server, log, monkeypatch):
     collection.add(list(map(str, range(300))), vectors, [{"one": x, "many": [x, -x]} for x in numbers])
     wrap(stock, log, history=True).close()
     assert rebuild(server.client, log)[1:] == ({"main": 300}, [])
+
+
+def test_lists_of_a_deleted_collection_do_not_prevent_rebuild(stock, fresh, log):
+    with wrap(stock, log, history=True) as client:
+        client.create_collection("old").add("a", [1], {"tags": ["deleted"]})
+        client.flush()
+        client.delete_collection("old")
+        client.create_collection("new").add("b", [1])
+    assert rebuild(fresh, log).collections == {"new": 1}
+    assert fresh.get_collection("new").get()["metadatas"] == [None]
+
+
+def test_failed_rebuild_leaves_no_lists_behind(stock, fresh, log):
+    with wrap(stock, log, history=True) as client:
+        client.create_collection("main").add(["a", "b"], [[1], [2]], [{"tags": ["deleted"]}, None])
+        client.flush()
+        stock.get_collection("main").delete("a")
+    with pytest.raises(IncompleteHistoryError):
+        rebuild(fresh, log)
+    wrap(stock, log, resync=True).close()
+    rebuild(fresh, log)
+    assert fresh.get_collection("main").get()["metadatas"] == [None]
+
+
+def test_working_directory_does_not_disable_the_survey(stock, fresh, log, tmp_path, monkeypatch):
+    with wrap(stock, log, history=True) as client:
+        fill(client, "main")
+    CHANGES["add"](stock.get_collection("main"))
+    (tmp_path / "random.py").touch()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(filter(None, sys.path)))
+    with pytest.raises(IncompleteHistoryError):
+        rebuild(fresh, log)
 
 
 def test_older_backup_does_not_prevent_rebuild(tmp_path, log, fresh):

@@ -24,16 +24,17 @@ FLOAT_TOLERANCE = 8
 VECTOR_TOLERANCE = 1e-5
 """Relative to a vector's length. The errors of different records are independent."""
 PROJECTIONS = 4
+DIFFERENT_LISTS = "different metadata lists"
 
 
 class Fingerprint(NamedTuple):
     """Summarizes a collection in constant space. Fields that were not computed are ``None``."""
 
     records: int
-    digest: int | None = None
-    """Covers IDs, documents, URIs, and metadata other than the values of floats."""
-    floats: int = 0
-    float_weights: int = 0
+    fields: list[int] | None = None
+    """The ``_Checksum.sums`` of IDs, documents, URIs, and metadata other than lists."""
+    lists: list[int] | None = None
+    """Kept apart, because Chroma 1.5.9 can attach the lists of a deleted collection to new records."""
     vectors: list[float] | None = None
 
     @classmethod
@@ -48,39 +49,60 @@ class Fingerprint(NamedTuple):
         """Describe how this differs from ``expected``. The sizes may differ by ``margin`` records."""
         if abs(self.records - expected.records) > margin:
             return f"{self.records} records instead of {expected.records}"
-        if self.digest is None or expected.digest is None:
-            return None
-        if self.digest != expected.digest:
+        if _Checksum.differ(self.fields, expected.fields):
             return "different IDs, documents or metadata"
-        if abs(self.floats - expected.floats) > FLOAT_TOLERANCE * self.float_weights:
-            return "different metadata"
         if self.vectors is not None and expected.vectors is not None:
             if math.dist(self.vectors, expected.vectors) > VECTOR_TOLERANCE * math.sqrt(self.records):
                 return "different embeddings"
-        return None
+        return DIFFERENT_LISTS if _Checksum.differ(self.lists, expected.lists) else None
 
     @classmethod
     def _scan(
         cls, database: Database, id: str, on_page: Callable[[], object], embeddings: bool
     ) -> Fingerprint:
-        records = digest = floats = float_weights = 0
+        records, fields, lists = 0, _Checksum(), _Checksum()
         vectors = np.zeros(PROJECTIONS)
         for page in database.pages(id, embeddings):
             on_page()
             seeds = []
-            for *fields, metadata in zip(page["ids"], page["documents"], page["uris"], page["metadatas"]):
-                numbers: list[float] = []
-                items = [(key, _without_floats(metadata[key], numbers)) for key in sorted(metadata or {})]
-                seeds.append(seed := _hash(json.dumps([fields, items], default=repr)))
-                digest = (digest + seed) % 2**128
-                for index, number in enumerate(numbers):
-                    weight = 2**16 + _hash(f"{seed} {index}") % 2**16
-                    floats += weight * struct.unpack("<q", struct.pack("<d", number + 0.0))[0]
-                    float_weights += weight
+            for *texts, metadata in zip(page["ids"], page["documents"], page["uris"], page["metadatas"]):
+                items = [[key, metadata[key]] for key in sorted(metadata or {})]
+                seeds.append(fields.add([texts, [item for item in items if not isinstance(item[1], list)]]))
+                if list_items := [item for item in items if isinstance(item[1], list)]:
+                    lists.add([texts[0], list_items])
             records += len(seeds)
             if embeddings and seeds:
                 vectors += _project(page["embeddings"], seeds)
-        return cls(records, digest, floats, float_weights, vectors.tolist() if embeddings else None)
+        return cls(records, fields.sums(), lists.sums(), vectors.tolist() if embeddings else None)
+
+
+class _Checksum:
+    """Summarizes a set of nested lists, exactly except for their floats."""
+
+    def __init__(self) -> None:
+        self._digest = self._floats = self._weights = 0
+
+    def add(self, value: list[Any]) -> int:
+        """Add a value and return its hash, which ignores the floats."""
+        numbers: list[float] = []
+        seed = _hash(json.dumps(_without_floats(value, numbers), default=repr))
+        self._digest = (self._digest + seed) % 2**128
+        for index, number in enumerate(numbers):
+            weight = 2**16 + _hash(f"{seed} {index}") % 2**16
+            self._floats += weight * struct.unpack("<q", struct.pack("<d", number + 0.0))[0]
+            self._weights += weight
+        return seed
+
+    def sums(self) -> list[int]:
+        return [self._digest, self._floats, self._weights]
+
+    @staticmethod
+    def differ(first: list[int] | None, second: list[int] | None) -> bool:
+        """Compare two results of ``sums``, if both are known."""
+        if first is None or second is None:
+            return False
+        (digest, floats, weights), (other_digest, other_floats, _) = first, second
+        return digest != other_digest or abs(floats - other_floats) > FLOAT_TOLERANCE * weights
 
 
 def _hash(text: str) -> int:

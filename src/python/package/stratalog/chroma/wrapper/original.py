@@ -54,7 +54,8 @@ def inspect(location: str, tenant: str, database: str) -> dict[str, tuple[str, F
     with TemporaryDirectory(prefix="stratalog-") as scratch:
         output, errors = Path(scratch, "output"), Path(scratch, "errors")
         program = f"import sys; from {__name__} import _main; _main(*sys.argv[1:])"
-        command = [sys.executable, "-c", program, location, tenant, database, scratch]
+        # Without -P, a file such as `random.py` in the working directory would be imported.
+        command = [sys.executable, "-P", "-c", program, location, tenant, database, scratch]
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "ANONYMIZED_TELEMETRY": "False"}
         with output.open("wb") as out, errors.open("wb") as err, suppress(OSError):
             child = subprocess.Popen(

@@ -22,9 +22,9 @@ from ..._native import LogRecord
 from ...errors import ConflictError, InvalidArgumentError, ReadOnlyError
 from .batching import steps
 from .catalog import Base, Catalog, Entry, Rebuild
-from .database import Database, check_client, is_rejection, lock_directory
+from .database import PAGE_RECORDS, Database, check_client, convert_panics, is_rejection, lock_directory
 from .dead_letters import DeadLetters
-from .fingerprint import Fingerprint
+from .fingerprint import DIFFERENT_LISTS, Fingerprint
 from .progress import Progress
 from .streams import LogSource, Stream, Streams, is_directory, open_log, split_id
 from .survey import ADVICE, Evidence, Expectation
@@ -45,7 +45,7 @@ class RebuildReport(NamedTuple):
     collections: dict[str, int]
     """The number of records in each collection, by name."""
     warnings: list[str]
-    """The writes that Chroma rejected and the original never had, and what ``allow_incomplete`` accepted."""
+    """Writes that Chroma rejected, and the differences from the original that were accepted."""
 
 
 def rebuild(
@@ -103,7 +103,7 @@ def rebuild(
             with ExitStack() as undo, suppress(_CollectionDamaged):
                 attempt = _Attempt(streams, database, catalog, allow_incomplete, damaging)
                 report = attempt.run(
-                    evidence, end, progress, lambda name: undo.callback(_delete, stock, name)
+                    evidence, end, progress, lambda name: undo.callback(_delete, stock, database, name)
                 )
                 if until is None:
                     with suppress(ReadOnlyError):
@@ -166,7 +166,12 @@ def _create(database: Database, name: str, entry: Entry) -> str:
     return str(model.id)
 
 
-def _delete(client: ClientAPI, name: str) -> None:
+def _delete(client: ClientAPI, database: Database, name: str) -> None:
+    # Chroma 1.5.9 would attach the collection's metadata lists to the records of the next attempt.
+    with suppress(Exception), convert_panics():  # The collection may be missing or damaged.
+        collection = database.collection(str(client.get_collection(name, None).id))
+        for _ in range(0, collection.count(), PAGE_RECORDS):
+            collection.delete(collection.get(limit=PAGE_RECORDS, include=[])["ids"])
     with suppress(NotFoundError):
         client.delete_collection(name)
 
@@ -363,7 +368,12 @@ class _Attempt:
             return
         else:
             difference = original.difference(Fingerprint.of(self._database, self.ids[key]), margin)
-        if difference:
+        if difference == DIFFERENT_LISTS and any(e.state != "live" for e in self._catalog.entries.values()):
+            self._warnings.append(
+                f"collection {name!r} has {difference} in the original, probably because Chroma gave it "
+                "those of a deleted collection"
+            )
+        elif difference:
             self._incomplete(
                 f"collection {name!r} was changed outside the log: it has {difference}; {ADVICE}"
             )
