@@ -222,3 +222,16 @@ def test_rebuild_does_not_silently_omit_a_stored_record(stock, fresh, log, monke
     with pytest.raises(InternalError, match="injected"):
         rebuild(fresh, log)
     assert rebuild(fresh, log, allow_incomplete=True).collections == {"main": 2}
+
+
+def test_modify_does_not_overlap_with_a_batch(stock, log, monkeypatch):
+    def modify(**_):
+        with pytest.raises(RetryError):
+            client.flush(0.5)
+
+    with wrap(stock, log) as client:
+        collection = client.create_collection("main")
+        collection.add("a", [1])
+        monkeypatch.setattr(stock._server, "_modify", modify)
+        collection.modify(metadata={"new": True})
+        assert collection.count() == 1

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partialmethod
 from typing import Any
@@ -131,7 +131,9 @@ class LoggedServer:
 
     def _modify(self, **arguments: Any) -> None:
         session = self.session(arguments["tenant"], arguments["database"])
-        self._server._modify(**arguments)
+        # An embedded Chroma fails with "database is locked" if this overlaps with a batch.
+        with nullcontext() if session.database.remote else session.paused():
+            self._server._modify(**arguments)
         session.describe(arguments["id"])
 
     def delete_collection(self, *, name: str, tenant: str, database: str) -> None:
