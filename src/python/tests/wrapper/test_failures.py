@@ -177,7 +177,7 @@ def test_outage_rejects_nothing(error, outage, stock, log, monkeypatch):
             failed = fail(patch, stock, "_add", error, condition)
             for number in range(4):
                 pair[number % 2].add(str(number), [1])
-            wait_until(lambda: len(failed) > 30)
+            wait_until(lambda: len(failed) > 60)
             with pytest.raises(RetryError):
                 client.flush(0)
         assert [collection.count() for collection in pair] == [2, 2]

@@ -144,7 +144,7 @@ class Database:
                 scope = {"collection_id": UUID(id), "tenant": self.tenant, "database": self.name}
                 getattr(self.server, f"_{operation}")(ids=[], embeddings=[], **scope)
         except Exception as error:
-            if not is_rejection(error):
+            if not is_rejection(error) or isinstance(error, errors.NotFoundError):
                 raise
 
     def pages(self, id: str, embeddings: bool = True) -> Iterator[Any]:

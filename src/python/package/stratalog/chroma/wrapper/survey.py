@@ -37,7 +37,7 @@ CLOCK_TICK_SECONDS = 0.02
 
 ADVICE = (
     "wrap the original database with resync=True to accept its contents, or rebuild with "
-    "allow_incomplete=True to accept the log's"
+    "allow_incomplete=True to accept the log's, for example if a crash has damaged the original"
 )
 
 
