@@ -1,5 +1,6 @@
 """Writes through an unwrapped client must reach the history or cause an error."""
 
+import os
 import sys
 from shutil import copytree, rmtree
 from unittest.mock import Mock
@@ -205,7 +206,8 @@ def test_older_backup_does_not_prevent_rebuild(tmp_path, log, fresh):
     assert rebuild(fresh, log).collections == {"main": 2}
 
 
-def test_original_that_hangs_chroma_does_not_prevent_rebuild(stock, fresh, tmp_path, monkeypatch, caplog):
+@pytest.mark.parametrize("hangs", [False, True])
+def test_damaged_original_does_not_prevent_rebuild(hangs, stock, fresh, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(original, "SILENCE_SECONDS", 2)
     with stratalog.Ingest.ephemeral() as log:
         with wrap(stock, log, history=True) as client:
@@ -214,6 +216,9 @@ def test_original_that_hangs_chroma_does_not_prevent_rebuild(stock, fresh, tmp_p
             )
         (header,) = tmp_path.glob("chroma/*/header.bin")
         header.write_bytes(header.read_bytes()[:10])
+        if hangs:  # Chroma does not hang on every truncated header, but opening a FIFO always blocks.
+            header.unlink()
+            os.mkfifo(header)
         (tmp_path / "chroma/chroma.sqlite3").touch()
         assert rebuild(fresh, log).collections == {"main": 3}
-    assert "could not check" in caplog.text
+    assert not hangs or "could not check" in caplog.text
