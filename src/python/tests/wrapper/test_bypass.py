@@ -52,6 +52,16 @@ def test_rebuild_refuses_history_with_missing_writes(stock, fresh, ingest):
     assert rebuild(fresh, ingest).collections == {"main": 10}
 
 
+def test_rebuild_says_when_it_cannot_check_the_history(stock, tmp_path, log, fresh, monkeypatch):
+    monkeypatch.setattr(survey.Surveyor, "record", Mock())  # As after a crash, no survey is stored.
+    with wrap(stock, log, history=True) as client:
+        fill(client, "main")
+        CHANGES["add"](stock.get_collection("main"))
+    rmtree(tmp_path / "chroma")
+    (warning,) = rebuild(fresh, log).warnings
+    assert "['main'] could not be compared" in warning
+
+
 @pytest.mark.parametrize("remote", [False, True])
 def test_close_records_changes_although_the_original_is_lost(remote, request, tmp_path, log, fresh):
     server = request.getfixturevalue("server") if remote else None

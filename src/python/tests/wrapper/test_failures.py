@@ -199,7 +199,8 @@ def test_write_that_destroys_its_collection(remote, request, fresh, log, monkeyp
     wrap(stock, log, resync=True).close()
     report = rebuild(fresh, log)
     assert report.collections == {"bad": 2, "good": 1}
-    assert len(report.warnings) == 1 and "'long'" in report.warnings[0]
+    rejected, unchecked = report.warnings
+    assert "'long'" in rejected and "['bad'] could not be compared" in unchecked
 
 
 def test_resync_with_only_a_damaged_collection(tmp_path, log, fresh):

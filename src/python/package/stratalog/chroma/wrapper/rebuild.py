@@ -45,7 +45,8 @@ class RebuildReport(NamedTuple):
     collections: dict[str, int]
     """The number of records in each collection, by name."""
     warnings: list[str]
-    """Writes that Chroma rejected, and the differences from the original that were accepted."""
+    """The known and possible differences from the original: writes that Chroma rejected, collections that
+    could not be compared, and what ``allow_incomplete`` accepted."""
 
 
 def rebuild(
@@ -238,6 +239,13 @@ class _Attempt:
             self.ids[key] = names[name] = _create(self._database, name, entry)
         self._replay(bases, [item for item in expected if item.key in bases], end, progress)
         self._verify_settings(entries)
+        checked = {self.ids.get(item.key) for item in expected if item.position >= self._applied}
+        unchecked = sorted(name for name, id in names.items() if id not in checked)
+        if unchecked and end >= self._applied:
+            self._warnings.append(
+                f"{unchecked} could not be compared with the original, and may lack writes that bypassed "
+                "the log"
+            )
         self._database.sync()
         return RebuildReport(
             end, {name: self._database.count(id) for name, id in names.items()}, self._warnings
