@@ -202,7 +202,7 @@ impl Workload {
         if matches!(error, Error::Poisoned(_)) {
             self.poisoned.store(true, Ordering::SeqCst);
             self.stop.store(true, Ordering::Relaxed);
-        } else if !matches!(error, Error::Io { .. }) {
+        } else if !matches!(error, Error::Io { .. } | Error::SubmitFailed { .. }) {
             bail!("unexpected error: {error}");
         }
         self.history.write(&Message::from(error))

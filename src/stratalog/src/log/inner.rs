@@ -118,9 +118,10 @@ impl LogInner {
     /// Commits the batches in flight and calls `persist`, then fails if any submitted batch was not written.
     pub(crate) fn barrier(&self, persist: impl FnOnce() -> Result<()>) -> Result<()> {
         let flushed = self.appender.flush(self);
+        let submitted = self.appender.check_submitted();
         // The failure of one batch must not keep the others from becoming durable.
         let persisted = self.appender.check_running().and_then(|()| persist());
-        flushed.and(persisted).and_then(|()| self.appender.check_submitted())
+        flushed.and(persisted).and(submitted)
     }
 
     /// See [`Checkpointer::write`].

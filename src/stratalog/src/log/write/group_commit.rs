@@ -400,6 +400,7 @@ impl Appender {
 
     /// Fails if a submitted batch has failed and its owner has not received the error.
     pub(crate) fn check_submitted(&self) -> Result<()> {
+        self.check_process()?;
         self.lock().unreported.check()
     }
 
