@@ -6,7 +6,7 @@
 //!
 //! Between runs, the source may purge records, and move back or remove cursors. The target follows only if it
 //! is an unused copy of the source, and otherwise the migration fails. A collection that was deleted looks
-//! like one that was moved, so both logs remember the progress of each collection in a [`Note`].
+//! like one that was moved, so both logs remember the progress of each collection in a note.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -226,6 +226,8 @@ impl<'a> SessionRunner<'a> {
         let cursor = |stream: u64, name: u64| log.cursor(stream_id(stream), cursor_name(name));
         match step {
             Step::Batch { .. } | Step::PartialRetention { .. } => false,
+            // A rollback to the current position leaves no trace, so it cannot show that a write succeeded.
+            Step::Cursor { stream, name, to } if live.cursors.get(&(*stream, *name)) == Some(to) => false,
             Step::Cursor { stream, name, to } => {
                 cursor(*stream, *name).is_some_and(|cursor| cursor.log_offset.0 == *to)
             }
