@@ -425,3 +425,20 @@ fn concurrent_snapshot_is_consistent() {
         }
     });
 }
+
+#[test]
+fn compaction_deletes_a_freed_segment_that_recovery_could_not_delete() {
+    let (storage, options) = (testkit::faults::FaultyStorage::default(), testkit::manual_options());
+    let log = open(&options, &storage);
+    testkit::fill(&log, stream(1), 40);
+    let first = testkit::segment_names(&storage).remove(0);
+    storage.fail("remove", std::io::ErrorKind::Other);
+    log.delete_stream(stream(1)).unwrap_err();
+    drop(log);
+
+    let log = open(&options, &storage);
+    log.compact(&CompactOptions::new()).unwrap_err();
+    storage.heal();
+    log.compact(&CompactOptions::new()).unwrap();
+    assert!(!testkit::segment_names(&storage).contains(&first));
+}

@@ -172,6 +172,14 @@ impl DirectoryListing {
         Ok(compacted)
     }
 
+    /// Returns the names of the files that hold records but are not part of the log.
+    pub(crate) fn obsolete_segments(&self) -> impl Iterator<Item = String> {
+        let is_segment =
+            |name: &&String| matches!(names::parse(name.trim_end_matches(TEMP_SUFFIX)), FileKind::Segment(_));
+        let bases = self.freed.iter().chain(&self.superseded);
+        bases.map(|base| names::segment(*base)).chain(self.temporary.iter().filter(is_segment).cloned())
+    }
+
     /// Returns `true` if nothing has ever been appended to the log.
     pub(crate) fn is_new(&self) -> bool {
         self.segments.is_empty() && self.checkpoints.is_empty()

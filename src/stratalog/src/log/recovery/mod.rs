@@ -20,6 +20,7 @@ pub(crate) mod ownership;
 pub(crate) mod rule;
 pub(crate) mod scan;
 
+use std::collections::HashSet;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -178,6 +179,10 @@ fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log>
         ..new_inner(options, context, &replay, metadata, segments, write_state, report)
     });
     inner.checkpoint_trigger.finish(checkpoint_bytes);
+    let removed: HashSet<_> = inner.recovery_report.removed_files.iter().collect();
+    inner
+        .compactor
+        .set_leftovers(listing.obsolete_segments().filter(|name| !removed.contains(name)).collect());
     telemetry::recovery_seconds(timer.seconds());
     let threads = maintenance::spawn_threads(&inner)?;
     Ok(Log { owner: Arc::new(LogOwner::new(inner, threads)) })

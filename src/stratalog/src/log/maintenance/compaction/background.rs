@@ -281,7 +281,7 @@ impl Step<'_> {
     /// Copies the next chunk, and installs the new segment if it is complete.
     fn continue_copy(&self, active_copy: ActiveCopy, state: &mut CompactorState) -> Result<()> {
         let ActiveCopy { group, segments, copy } = active_copy;
-        let CompactorState { pending_removals, background } = state;
+        let CompactorState { pending_removals, background, .. } = state;
         let Some(filter) = &background.filter else { return Ok(()) };
         let (files, mut read_bytes) = (self.compaction.log.context.files(), 0);
         let progress = copy.copy_chunk(files, filter, STEP_BYTES, &mut read_bytes);

@@ -71,6 +71,8 @@ pub(crate) struct Compactor {
 pub(crate) struct CompactorState {
     /// The bases of merged segments whose files have yet to be deleted.
     pending_removals: Vec<u64>,
+    /// Obsolete files that recovery failed to delete. They may contain purged records.
+    leftovers: Vec<String>,
     background: BackgroundState,
 }
 
@@ -78,6 +80,11 @@ impl Compactor {
     pub(crate) fn new(any_purged: bool) -> Self {
         let state = OrderedMutex::new(lock_order::COMPACTION, CompactorState::default());
         Compactor { state, schedule: Schedule::new(any_purged), closing_thread: OnceLock::new() }
+    }
+
+    /// Makes the next compaction delete `names`.
+    pub(crate) fn set_leftovers(&self, names: Vec<String>) {
+        self.state.lock().leftovers = names;
     }
 
     /// Blocks other compactions until the guard is dropped. Aborts and reschedules any background round.
@@ -181,6 +188,8 @@ impl Compaction<'_> {
         options: &CompactOptions,
         report: &mut CompactReport,
     ) -> Result<CompactionPlan> {
+        state.leftovers.iter().try_for_each(|name| file_ops::remove(self.log.storage(), name))?;
+        state.leftovers.clear();
         self.remove_merged(&mut state.pending_removals)?;
         self.seal_last(options)?;
         report.freed += self.free_dead_segments()?;
@@ -459,6 +468,10 @@ pub(crate) fn compact(log: &Log, options: &CompactOptions) -> Result<CompactRepo
         // A recycled file would keep purged records on disk.
         let _recycling_guard = allocator.recycled.suspend(storage);
         allocator.remove_recycled(storage)?;
+        // The pool ignores failures to delete its files.
+        files_of_kind(inner, FileKind::Recycled)?
+            .iter()
+            .try_for_each(|name| file_ops::remove(storage, name))?;
         let compaction = Compaction { log: inner, check_cancelled: &check_cancelled };
         loop {
             check_cancelled()?;
@@ -472,7 +485,7 @@ pub(crate) fn compact(log: &Log, options: &CompactOptions) -> Result<CompactRepo
         let _compaction_guard = inner.compactor.lock(storage);
         report.freed += compaction.free_dead_segments()?;
     }
-    report.quarantined = quarantined_files(inner)?;
+    report.quarantined = files_of_kind(inner, FileKind::Quarantined)?;
     if options.remove_quarantined {
         report.removed_quarantined = std::mem::take(&mut report.quarantined);
         report.removed_quarantined.iter().try_for_each(|name| file_ops::remove(inner.storage(), name))?;
@@ -496,10 +509,9 @@ fn total_file_bytes(log: &LogInner) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Returns the names of the quarantined files.
-fn quarantined_files(log: &LogInner) -> Result<Vec<String>> {
-    let files =
-        listing::list_files(log.storage())?.into_iter().filter(|file| file.kind == FileKind::Quarantined);
+/// Returns the names of the log's files of one kind.
+fn files_of_kind(log: &LogInner, kind: FileKind) -> Result<Vec<String>> {
+    let files = listing::list_files(log.storage())?.into_iter().filter(|file| file.kind == kind);
     Ok(files.map(|file| file.name).collect())
 }
 
