@@ -195,17 +195,22 @@ impl StreamTracker {
         table: &StreamTable,
         checkpoint_end: u64,
     ) -> (Vec<(StreamId, StreamState)>, bool) {
+        let mut only_in_table = 0_u64;
         for (stream, stored) in table.iter() {
             let state = self.streams.entry(stream).or_insert(StreamState { next_log_offset: 1, ..stored });
-            self.unattributed -=
-                self.unattributed.min(stored.next_log_offset.saturating_sub(state.next_log_offset));
+            only_in_table =
+                only_in_table.saturating_add(stored.next_log_offset.saturating_sub(state.next_log_offset));
             state.next_log_offset = state.next_log_offset.max(stored.next_log_offset);
             state.first_seq = state.first_seq.min(stored.first_seq);
             state.last_seq = state.last_seq.max(stored.last_seq);
         }
         let lost_since_checkpoint =
             self.lost.iter().map(|lost| lost.end.saturating_sub(lost.first.max(checkpoint_end))).sum();
-        self.unattributed = self.unattributed.min(lost_since_checkpoint);
+        // The table also counts freed records, which must not explain a loss after the checkpoint.
+        let lost_before_checkpoint =
+            self.lost.iter().map(|lost| lost.end.min(checkpoint_end).saturating_sub(lost.first)).sum();
+        let attributed = only_in_table.min(lost_before_checkpoint);
+        self.unattributed = self.unattributed.saturating_sub(attributed).min(lost_since_checkpoint);
         let controls_lost = self.apply_corrupt_headers(checkpoint_end);
         if let Some(last) = self.lost.last().filter(|_| self.unattributed > 0) {
             for state in self.streams.values_mut().filter(|state| state.last_seq < last.first) {
