@@ -755,6 +755,13 @@ impl<'a> SessionRunner<'a> {
                 }
                 next_offset = Some(record.log_offset.0 + 1);
             }
+            let read = next_offset.map(|next_offset| next_offset - 1);
+            let last = follower.stream(stream_id(n))?.map(|stats| stats.last_log_offset.0);
+            if read.is_some() && last < read {
+                let expected =
+                    format!("the follower's statistics of stream {n} to reach log offset {read:?}");
+                return Err(Violation::new("P5", expected, format!("{last:?}")).into());
+            }
             let witnessed =
                 |entry: &Entry| entry.seq.is_some_and(|seq| witnessed.is_some_and(|last| seq <= last));
             // Inherited records predate the fork, and the fork itself may not have a witness yet.

@@ -169,13 +169,7 @@ impl Backend for LocalBackend {
     }
 
     fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {
-        if !self.log.is_read_only() {
-            return Ok(self.log.backlog(id, name));
-        }
-        // A read-only log has to read its newest records to count them.
-        let offsets = self.collection(id)?.log_offsets;
-        let unconsumed = self.log.cursor(id, name).map_or(offsets.start, |cursor| cursor.log_offset.next());
-        Ok(offsets.end.0.saturating_sub(unconsumed.max(offsets.start).0))
+        Ok(self.log.backlog(id, name))
     }
 
     fn backlogs(&self, name: &str, min_records: u64) -> Result<Vec<Backlog>> {

@@ -64,6 +64,15 @@ impl StreamState {
     /// The state of a stream that has never been appended to.
     pub(crate) const EMPTY: StreamState = StreamState { next_log_offset: 1, first_seq: 0, last_seq: 0 };
 
+    /// Returns the state after adding the records that `later` describes, unless it ends no later.
+    pub(crate) fn followed_by(self, later: StreamState) -> StreamState {
+        match self.next_log_offset {
+            next if next >= later.next_log_offset => self,
+            1 => later,
+            _ => StreamState { first_seq: self.first_seq, ..later },
+        }
+    }
+
     /// Checks that the stream has at least one record and that each can have its own SeqId below `next_seq`.
     fn is_valid(&self, next_seq: u64) -> bool {
         self.next_log_offset > 1
@@ -103,9 +112,9 @@ impl CheckpointHeader {
     }
 }
 
-/// Reads the next SeqId from a header without validating it.
-pub(crate) fn unchecked_next_seq(header: &[u8; HEADER_BYTES]) -> u64 {
-    NextSeq::get(header)
+/// Reads the generation and the next SeqId from a header without validating it.
+pub(crate) fn unchecked_position(header: &[u8; HEADER_BYTES]) -> (u64, u64) {
+    (Generation::get(header), NextSeq::get(header))
 }
 
 #[derive(Debug, Clone)]

@@ -318,7 +318,7 @@ impl Log {
     /// Returns the sequence number of a producer's last batch, or `None` if the producer is unknown.
     ///
     /// A restarted producer can use this to resume. Batches that are in flight or already purged are
-    /// included. A read-only log returns the value stored in the checkpoint.
+    /// included.
     #[must_use]
     pub fn last_sequence(&self, producer: ProducerId) -> Option<u64> {
         self.inner().appender.last_sequence(producer)
@@ -514,7 +514,7 @@ impl Log {
     /// offset if there is none.
     ///
     /// The time is in microseconds since the Unix epoch. This checks the index of each segment from that time
-    /// onwards until it finds a record. If there is none, a read-only log also calls [`stream`](Log::stream).
+    /// onwards until it finds a record.
     ///
     /// # Errors
     ///
@@ -551,25 +551,20 @@ impl Log {
 
     /// Returns statistics about the committed records of `stream`, or `None` if it has never had a record.
     ///
-    /// A writable log serves this from memory. A read-only log reads the records appended to the stream since
-    /// the last checkpoint.
-    ///
     /// # Errors
     ///
-    /// Fails only if the log is read-only and those records cannot be read.
+    /// Never fails, because the statistics are kept in memory.
     pub fn stream(&self, stream: StreamId) -> Result<Option<StreamStats>> {
-        stats::stream_stats(self, stream)
+        Ok(self.cached_stream_stats(stream))
     }
 
     /// Returns statistics for every stream, sorted by ID.
     ///
-    /// A read-only log reads all records committed since the last checkpoint.
-    ///
     /// # Errors
     ///
-    /// Fails only if the log is read-only and those records cannot be read.
+    /// Never fails, because the statistics are kept in memory.
     pub fn streams(&self) -> Result<Vec<StreamStats>> {
-        stats::all_stream_stats(self)
+        Ok(stats::all_stream_stats(self))
     }
 
     /// Registers a stream name and returns its ID, which equals [`StreamId::named(name)`](StreamId::named).
@@ -771,8 +766,7 @@ impl Log {
 
     /// Returns the number of records in `stream` after the cursor `name`, without reading them.
     ///
-    /// If the cursor does not exist, all unpurged records are counted. A read-only log counts only the
-    /// records up to the last checkpoint.
+    /// If the cursor does not exist, all unpurged records are counted.
     #[must_use]
     pub fn backlog(&self, stream: StreamId, name: &str) -> u64 {
         let last_offset = self.cached_stream_stats(stream).map_or(0, |stats| stats.last_log_offset.0);
@@ -785,8 +779,7 @@ impl Log {
     /// counted.
     ///
     /// This reads one record per returned stream. The first call for a name also scans all streams to build
-    /// an index. At most 16 names are indexed, and none in a read-only log; other names need a scan on every
-    /// call.
+    /// an index. At most 16 names are indexed; other names need a scan on every call.
     ///
     /// # Errors
     ///
@@ -992,7 +985,7 @@ impl Log {
         read::log_offset_at(self, stream, seq_id)
     }
 
-    /// Returns a stream's statistics from memory. In a read-only log, they date from the last checkpoint.
+    /// Returns a stream's statistics from memory.
     pub(crate) fn cached_stream_stats(&self, stream: StreamId) -> Option<StreamStats> {
         let state = self.inner().committed_stream(stream)?;
         (state.next_log_offset > 1).then(|| StreamStats::from_state(stream, state))

@@ -1,16 +1,11 @@
 //! Statistics about a log, and the reports of recovery, compaction and snapshots.
 
-use std::sync::Arc;
-
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{Checkpoint, StreamState};
-use crate::format::control::Point;
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Log;
 use crate::log::inner::LogInner;
 use crate::log::maintenance::checkpoint;
-use crate::log::metadata::streams::{self, StreamStates, inherit};
-use crate::log::read::reader::Reader;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Scan, ScanStart};
@@ -404,68 +399,8 @@ impl StreamStats {
     }
 }
 
-/// Implements [`Log::stream`].
-pub(crate) fn stream_stats(log: &Log, stream: StreamId) -> Result<Option<StreamStats>> {
-    if !log.is_read_only() {
-        return Ok(log.cached_stream_stats(stream));
-    }
-    let metadata = &log.inner().metadata;
-    let (hint, next_seq) = metadata.hint(stream);
-    let mut state = hint.filter(|state| state.next_log_offset > 1);
-    log.inner().check_open()?;
-    let tail = Reader::for_stream_by_seq(Arc::clone(log.inner()), stream, &(SeqId(next_seq)..));
-    for record in tail.skip_purged() {
-        let record = record?;
-        include_record(&mut state, record.log_offset, record.seq_id);
-    }
-    include_purged(&mut state, metadata.purge_point(stream));
-    if let Some((ancestor, fork_point)) = metadata.inherited(stream) {
-        let first_seq = match metadata.hint(ancestor).0 {
-            Some(hint) => hint.first_seq,
-            // The ancestor is newer than the checkpoint, so read the first record instead.
-            None => log.stream_reader(stream, ..)?.peek_position()?.map_or(fork_point.seq, |(seq, _)| seq),
-        };
-        inherit(&mut state, first_seq, fork_point);
-    }
-    Ok(state.map(|state| StreamStats::from_state(stream, state)))
-}
-
 /// Implements [`Log::streams`].
-pub(crate) fn all_stream_stats(log: &Log) -> Result<Vec<StreamStats>> {
-    if !log.is_read_only() {
-        return Ok(all_cached_stream_stats(log));
-    }
-    let metadata = &log.inner().metadata;
-    let (table, next_seq) = metadata.hints();
-    let mut updates = StreamStates::default();
-    log.inner().check_open()?;
-    for record in Reader::for_log(Arc::clone(log.inner()), &(SeqId(next_seq)..)).skip_purged() {
-        let record = record?;
-        let id = record.stream;
-        let mut state = updates.get(&id).copied().or_else(|| table.find(&id));
-        state = state.filter(|state| state.next_log_offset > 1);
-        include_record(&mut state, record.log_offset, record.seq_id);
-        updates.extend(state.map(|state| (id, state)));
-    }
-    for (id, purge_point) in metadata.read().purge_points() {
-        let mut state = updates.get(&id).copied().or_else(|| table.find(&id));
-        include_purged(&mut state, purge_point);
-        updates.extend(state.map(|state| (id, state)));
-    }
-    let forks: Vec<_> = metadata.read().forks().fork_points().collect();
-    for (id, fork_point) in forks {
-        let lookup = |id: &StreamId| updates.get(id).copied().or_else(|| table.find(id));
-        let ancestor = metadata.inherited(id).and_then(|(ancestor, _)| lookup(&ancestor));
-        let mut state = lookup(&id);
-        inherit(&mut state, ancestor.map_or(fork_point.seq, |ancestor| ancestor.first_seq), fork_point);
-        updates.extend(state.map(|state| (id, state)));
-    }
-    let states = streams::merge(&updates, &table);
-    Ok(states.into_iter().map(|(id, state)| StreamStats::from_state(id, state)).collect())
-}
-
-/// Returns the statistics of every stream from memory, sorted by ID.
-pub(crate) fn all_cached_stream_stats(log: &Log) -> Vec<StreamStats> {
+pub(crate) fn all_stream_stats(log: &Log) -> Vec<StreamStats> {
     let inner = log.inner();
     let mut states = inner.appender.lock().sequencer.committed_streams(inner.last_visible_seq());
     let forks: Vec<_> = inner.metadata.read().forks().fork_points().map(|(id, _)| id).collect();
@@ -476,18 +411,4 @@ pub(crate) fn all_cached_stream_stats(log: &Log) -> Vec<StreamStats> {
         }
     }
     states.into_iter().map(|(id, state)| StreamStats::from_state(id, state)).collect()
-}
-
-/// Extends `state` to end at the given record.
-fn include_record(state: &mut Option<StreamState>, log_offset: LogOffset, seq_id: SeqId) {
-    let first_seq = state.map_or(seq_id.0, |state| state.first_seq);
-    *state = Some(StreamState { next_log_offset: log_offset.next().0, first_seq, last_seq: seq_id.0 });
-}
-
-/// Extends `state` to the purge point, since readers skip the records purged after the checkpoint.
-fn include_purged(state: &mut Option<StreamState>, purge_point: Point) {
-    if purge_point.log_offset > 0 && state.is_none_or(|state| state.next_log_offset <= purge_point.log_offset)
-    {
-        include_record(state, LogOffset(purge_point.log_offset), SeqId(purge_point.seq));
-    }
 }

@@ -8,7 +8,9 @@ use std::thread;
 use fastrand::Rng;
 use parking_lot::Mutex;
 use stratalog::storage::{MemoryStorage, Storage};
-use stratalog::{AppendOptions, CompactOptions, Durability, Log, ProducerId, Reader, Result, SeqId};
+use stratalog::{
+    AppendOptions, CompactOptions, Durability, Log, LogOffset, ProducerId, Reader, Result, SeqId,
+};
 use testkit::wrapped::{Hooks, WrappedStorage};
 use testkit::{abandon, batch, manual_options, open, open_follower, stream};
 
@@ -41,6 +43,13 @@ fn read_seq_ids(log: &Log) -> Vec<Vec<SeqId>> {
     seen
 }
 
+/// Describes everything that a log answers from its stream and producer tables.
+fn tables(log: &Log) -> String {
+    let sequences = [1, 2, 3].map(|n| log.last_sequence(ProducerId::from_u128(n)));
+    let (streams, backlogs) = (log.streams().unwrap(), log.backlogs("index", 1).unwrap());
+    format!("{streams:?} {backlogs:?} {sequences:?} {}", log.stats().producers)
+}
+
 impl Follower {
     fn new(storage: &MemoryStorage) -> Self {
         let log = open_follower(&manual_options(), storage);
@@ -60,6 +69,14 @@ impl Follower {
             "after {context}: regressed from {before} to {committed:?}"
         );
         drain(&mut self.readers, &mut self.seen);
+        for (n, seen) in (0..).zip(&self.seen[1..]) {
+            let stats = self.log.stream(stream(n)).unwrap();
+            assert_eq!(stats.map(|stats| stats.last_seq_id), seen.last().copied(), "after {context}");
+            assert_eq!(self.log.backlog(stream(n), "none"), seen.len() as u64, "after {context}");
+        }
+        if committed.0 == committed.1 {
+            assert_eq!(tables(&self.log), tables(&reopened), "after {context}");
+        }
     }
 
     /// Asserts that the readers saw the same records as a new follower. The writer must have stopped.
@@ -187,5 +204,50 @@ fn catches_up_after_many_short_sessions() {
     }
     for (n, mut follower) in followers.into_iter().enumerate() {
         follower.assert_caught_up(&format!("since session {n}"));
+    }
+}
+
+#[test]
+fn answers_from_the_same_state_as_the_writer() {
+    let storage = MemoryStorage::new();
+    let log = open(&manual_options().durability(Durability::Buffered), &storage);
+    let follower = open_follower(&manual_options(), &storage);
+    let append = |id, producer, sequence| {
+        let options = AppendOptions::new().producer(ProducerId::from_u128(producer), sequence);
+        log.append_with(stream(id), &batch(0, 3, 10), &options).map(drop)
+    };
+    let steps: [&dyn Fn() -> Result<()>; 11] = [
+        &|| append(0, 1, 1),
+        &|| log.advance_cursor(stream(0), "index", log.committed()).map(drop),
+        &|| log.rollback_cursor(stream(0), "index", SeqId(1)).map(drop),
+        &|| log.fork(stream(0), stream(1), LogOffset(2)).map(drop),
+        &|| append(1, 2, 7),
+        &|| log.checkpoint(),
+        &|| append(0, 1, 2),
+        &|| log.forget_producers(log.committed()).map(drop),
+        &|| log.continue_stream_at(stream(2), LogOffset(500)),
+        &|| append(2, 3, 1),
+        &|| log.delete_stream(stream(0)),
+    ];
+    for (n, step) in steps.into_iter().enumerate() {
+        step().unwrap();
+        follower.refresh().unwrap();
+        assert_eq!(tables(&follower), tables(&log), "step {n}");
+        assert_eq!(tables(&open_follower(&manual_options(), &storage)), tables(&log), "step {n}");
+    }
+}
+
+#[test]
+fn does_not_count_unconfirmed_batches() {
+    let storage = MemoryStorage::new();
+    let log = open(&manual_options().durability(Durability::Sync), &storage);
+    let follower = open_follower(&manual_options(), &storage);
+    let producer = ProducerId::from_u128(1);
+    for sequence in 1..=3 {
+        log.append_with(stream(0), &batch(0, 2, 10), &AppendOptions::new().producer(producer, sequence))
+            .unwrap();
+        assert_eq!(follower.unconfirmed_records().unwrap(), 2);
+        assert_eq!(follower.last_sequence(producer).unwrap_or(0), sequence - 1);
+        assert_eq!(follower.backlog(stream(0), "index"), 2 * (sequence - 1));
     }
 }

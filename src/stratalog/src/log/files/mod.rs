@@ -64,9 +64,8 @@ impl SegmentList {
         *list = Arc::new(new_list);
     }
 
-    /// Replaces the list and returns the old one.
-    pub(crate) fn replace(&self, segments: Vec<Arc<Segment>>) -> Arc<Vec<Arc<Segment>>> {
-        std::mem::replace(&mut *self.list.write(), Arc::new(segments))
+    pub(crate) fn replace(&self, segments: Vec<Arc<Segment>>) {
+        let _previous = std::mem::replace(&mut *self.list.write(), Arc::new(segments));
     }
 
     /// Removes freed segments. Readers that hold them can continue to read.

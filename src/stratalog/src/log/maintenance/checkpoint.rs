@@ -86,7 +86,7 @@ pub(crate) fn durable_after(
         let Some(file) = file_ops::find(storage, name)? else { continue };
         let mut header = [0; checkpoint::HEADER_BYTES];
         file_ops::read(file.as_ref(), name, &mut header, 0)?;
-        if checkpoint::unchecked_next_seq(&header).saturating_sub(1) <= known_durable {
+        if checkpoint::unchecked_position(&header).1.saturating_sub(1) <= known_durable {
             continue;
         }
         // A checkpoint that cannot be decoded proves nothing.
@@ -94,6 +94,18 @@ pub(crate) fn durable_after(
         durable = durable.max(decoded.ok().map(|checkpoint| checkpoint.header.next_seq - 1));
     }
     Ok(durable)
+}
+
+/// Returns the generation and the next SeqId that the newest checkpoint claims, reading only the headers.
+pub(crate) fn peek_newest(storage: &dyn Storage) -> Result<(u64, u64)> {
+    let mut newest = (0, 0);
+    for name in names::CHECKPOINTS {
+        let Some(file) = file_ops::find(storage, name)? else { continue };
+        let mut header = [0; checkpoint::HEADER_BYTES];
+        file_ops::read(file.as_ref(), name, &mut header, 0)?;
+        newest = newest.max(checkpoint::unchecked_position(&header));
+    }
+    Ok(newest)
 }
 
 /// Reads an entire file, memory-mapping it if `mode` and the storage allow.

@@ -13,7 +13,6 @@ use crate::log::metadata::Metadata;
 use crate::log::metadata::claims::{Claims, CursorStore};
 use crate::log::metadata::purge::{PurgePoint, last_assigned_offset};
 use crate::log::read::reader::Reader;
-use crate::log::stats::all_cached_stream_stats;
 use crate::sync::atomic::{AtomicU32, Ordering};
 
 /// The maximum number of cursors in a log. All cursors are held in memory.
@@ -339,14 +338,13 @@ fn read_backlog(log: &Log, stream: StreamId, name: &str, min_records: u64) -> Re
 
 /// Returns a sorted superset of the streams that have records after the cursor `name`.
 fn backlog_candidates(log: &Log, name: &str) -> Vec<StreamId> {
-    if log.is_read_only() {
-        return all_cached_stream_stats(log).into_iter().map(|stats| stats.stream).collect();
-    }
     let inner = log.inner();
     let mut index = inner.metadata.backlog_index();
-    let dirty = inner.appender.lock().sequencer.streams.take_dirty().unwrap_or_default();
-    for streams in index.values_mut() {
-        streams.extend(dirty.iter().copied());
+    let dirty = inner.appender.lock().sequencer.streams.take_dirty();
+    match dirty {
+        Some(dirty) => index.values_mut().for_each(|streams| streams.extend(dirty.iter().copied())),
+        // A follower has replaced its table.
+        None => index.clear(),
     }
     if !index.contains_key(name) {
         let states = inner.appender.lock().sequencer.streams.all();

@@ -1,5 +1,6 @@
 //! Log metadata: streams, producers, cursors, purge points and forks.
 
+pub(crate) mod changes;
 pub(crate) mod claims;
 pub(crate) mod control_state;
 pub(crate) mod cursors;
@@ -144,12 +145,6 @@ impl Metadata {
     pub(crate) fn hint(&self, stream: StreamId) -> (Option<StreamState>, u64) {
         let hints = self.hints.read();
         (hints.table.find(&stream), hints.next_seq)
-    }
-
-    /// Returns the stream table of the last checkpoint, and the first SeqId after that checkpoint.
-    pub(crate) fn hints(&self) -> (StreamTable, u64) {
-        let hints = self.hints.read();
-        (hints.table.clone(), hints.next_seq)
     }
 
     /// Returns a lower bound for the SeqIds of the stream's records, excluding inherited ones.

@@ -205,6 +205,12 @@ impl Producers {
         self.frozen = None;
     }
 
+    /// Replaces everything before `next_seq` with the table of another process's checkpoint.
+    pub(crate) fn rebase(&mut self, table: ProducerTable, next_seq: u64) {
+        self.forget(|last| last.first_seq >= next_seq, table);
+        self.live.shrink_to_fit();
+    }
+
     /// Merges the frozen changes back after a failed checkpoint.
     pub(crate) fn thaw(&mut self) {
         if let Some(frozen) = self.frozen.take() {

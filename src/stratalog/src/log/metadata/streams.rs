@@ -69,6 +69,13 @@ impl Streams {
         );
     }
 
+    /// Adds the records that `later` describes to a stream.
+    pub(crate) fn extend(&mut self, stream: &StreamId, later: StreamState) {
+        let state = self.find(stream).unwrap_or(StreamState::EMPTY).followed_by(later);
+        self.mark_dirty(stream);
+        self.live.insert(*stream, state);
+    }
+
     /// Records that a backlog of the stream may have grown.
     pub(crate) fn mark_dirty(&mut self, stream: &StreamId) {
         if let Some(dirty) = &mut self.dirty {
@@ -111,6 +118,13 @@ impl Streams {
     pub(crate) fn install(&mut self, table: StreamTable) {
         self.table = table;
         self.frozen = None;
+    }
+
+    /// Replaces everything before `next_seq` with the table of another process's checkpoint.
+    pub(crate) fn rebase(&mut self, table: StreamTable, next_seq: u64) {
+        self.live.retain(|_, state| state.last_seq >= next_seq);
+        self.live.shrink_to_fit();
+        self.table = table;
     }
 
     /// Merges the frozen changes back after a failed checkpoint.

@@ -11,37 +11,48 @@ use std::io;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::format::DATA_START;
-use crate::format::checkpoint::Checkpoint;
-use crate::format::segment_header::SegmentHeader;
+use crate::format::checkpoint::{Checkpoint, StreamTable};
 use crate::log::inner::LogInner;
 use crate::log::maintenance::checkpoint;
+use crate::log::metadata::control_state::ControlState;
+use crate::log::metadata::producers::Producers;
 use crate::log::metadata::streams::Streams;
 use crate::log::recovery::listing::{CompactedRanges, DirectoryListing};
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Replay, Scan, ScanStart};
-use crate::log::recovery::{checkpoint_control_state, retry_conflicts};
+use crate::log::recovery::{checkpoint_state, retry_conflicts};
 use crate::segment::scan::read_header;
 use crate::segment::{FileEnd, Segment, names};
 use crate::storage::file_ops;
 
 /// The starting point and result of a scan.
-type CompletedScan = (ScanStart, Replay);
+struct CompletedScan {
+    start: ScanStart,
+    replay: Replay,
+    /// The state at `start`, unless that is the follower's tail.
+    restart: Option<Restart>,
+}
+
+/// The state that replaces a follower's own when it cannot resume at its tail.
+///
+/// It is not merged, because a checkpoint does not record what was dropped or rolled back.
+struct Restart {
+    streams: StreamTable,
+    producers: Producers,
+    control: ControlState,
+    sealed: Vec<Arc<Segment>>,
+}
 
 /// The states of a refresh attempt.
 enum State {
-    /// The tail's file is unchanged, so the scan resumes at the tail.
+    /// The files up to the tail are unchanged, so the scan resumes there.
     Tailing,
-    /// Recovery copied frames before the tail to the segment at `base`, which is scanned from its start.
-    Rewritten { base: u64 },
     /// The scan did not reach the last segment. Its result is used unless there is a newer checkpoint.
     Incomplete(Result<CompletedScan>),
-    /// The tail's segment was freed or compacted, so the scan must restart, from a checkpoint if possible.
-    Freed,
-    /// The follower replaces its metadata with this checkpoint and scans from there.
-    FromCheckpoint(Box<Checkpoint>),
-    /// There is no checkpoint, so the scan starts at SeqId 1.
-    FromStart,
+    /// The frames at or before the tail were freed, compacted or rewritten, so the scan must restart.
+    Replaced,
+    /// The scan starts at this checkpoint, or at SeqId 1 if there is none.
+    Restarting(Option<Box<Checkpoint>>),
     /// The attempt has finished.
     Done(Result<CompletedScan>),
 }
@@ -67,19 +78,64 @@ impl Follower<'_> {
 
     /// Like [`refresh`](Self::refresh), but may fail if the writer removes or replaces a file meanwhile.
     pub(crate) fn try_refresh(&self, tail: &mut ScanStart, mode: ScanMode) -> Result<Refreshed> {
-        let (start, replay) = self.scan_with_witnesses(*tail, mode)?;
-        let end = &replay.end;
-        let ends = visible_ends(&replay, end.durable.max(end.committed));
+        let CompletedScan { start, mut replay, restart } = self.scan_with_witnesses(*tail, mode)?;
+        let ends = visible_ends(&replay, replay.end.confirmed());
         let Some(last) = ends.last() else { return Ok(Refreshed::default()) };
-        self.apply_controls(&replay, last.end_seq);
-        self.publish_segments(&ends);
         let has_new_records = last.end_seq > self.log.watermarks.committed() + 1;
-        tail.clean = start.clean && last.base == start.base && !has_new_records;
-        (tail.base, tail.position, tail.next_seq) = (last.base, last.end.position, last.end_seq);
-        (tail.durable, tail.last_micros) = (end.durable.min(last.end_seq - 1), end.last_micros);
+        let (generation, newer) = self.newer_checkpoint(start.generation, last.end_seq)?;
+        replay.changes.confirm(last.end_seq - 1);
+        let controls = replay.controls.partition_point(|(seq, _)| *seq < last.end_seq);
+        let controls = replay.controls.get(..controls).unwrap_or_default();
+
+        // The write lock guards the tables, so they never appear to be behind or ahead of the records.
+        let (metadata, sequencer) = (&self.log.metadata, &mut self.log.appender.lock().sequencer);
+        let mut sealed = None;
+        if let Some(restart) = restart {
+            *metadata.write() = restart.control;
+            metadata.bump_purge_epoch();
+            metadata.set_hints(restart.streams.clone(), start.next_seq);
+            (sequencer.streams, sequencer.producers) = (Streams::new(restart.streams), restart.producers);
+            sealed = Some(restart.sealed);
+        }
+        metadata.apply(controls);
+        controls.iter().for_each(|(_, control)| sequencer.streams.mark_dirty(&control.stream()));
+        replay.changes.apply(&mut sequencer.streams, &mut sequencer.producers);
+        self.publish_segments(sealed, &ends);
+        if let Some(Checkpoint { header, streams, producers, .. }) = newer {
+            metadata.set_hints(streams.clone(), header.next_seq);
+            sequencer.streams.rebase(streams, header.next_seq);
+            sequencer.producers.rebase(producers, header.next_seq);
+        }
+        sequencer.next_seq = last.end_seq;
+
+        let end = &replay.end;
+        *tail = ScanStart {
+            base: last.base,
+            position: last.end.position,
+            next_seq: last.end_seq,
+            last_micros: end.last_micros,
+            durable: end.durable.min(last.end_seq - 1),
+            clean: start.clean && last.base == start.base && !has_new_records,
+            generation,
+        };
         self.log.watermarks.set(last.end_seq - 1, tail.durable);
-        self.log.appender.lock().sequencer.next_seq = last.end_seq;
         Ok(Refreshed { has_new_records, unconfirmed: end.next_seq.saturating_sub(last.end_seq) })
+    }
+
+    /// Loads the newest checkpoint if it is not `known` and ends by `end_seq`. Also returns its generation.
+    ///
+    /// No frame records that producers were forgotten or imported. Adopting the checkpoint's tables also
+    /// bounds the follower's memory.
+    fn newer_checkpoint(&self, known: u64, end_seq: u64) -> Result<(u64, Option<Checkpoint>)> {
+        let storage = self.log.storage();
+        let (generation, next_seq) = checkpoint::peek_newest(storage)?;
+        if generation == known || next_seq > end_seq {
+            return Ok((known, None));
+        }
+        let newest =
+            checkpoint::load(storage, self.log.context.read_mode, &DirectoryListing::read(storage)?)?.newest;
+        let is_expected = |newest: &Checkpoint| newest.header.generation == generation && generation > known;
+        Ok((generation, newest.filter(is_expected)))
     }
 
     /// Calls [`scan_from`](Self::scan_from), and consults the checkpoints if the last frames have no witness.
@@ -87,8 +143,8 @@ impl Follower<'_> {
     /// A checkpoint can be the only witness if the segment is full or the writer was killed after writing it.
     fn scan_with_witnesses(&self, tail: ScanStart, mode: ScanMode) -> Result<CompletedScan> {
         let scanned = self.scan_from(tail, mode)?;
-        let end = &scanned.1.end;
-        let visible = end.durable.max(end.committed);
+        let end = &scanned.replay.end;
+        let visible = end.confirmed();
         if visible + 1 >= end.next_seq {
             return Ok(scanned);
         }
@@ -97,73 +153,48 @@ impl Follower<'_> {
             return Ok(scanned);
         };
         // Scan again, because recovery may have replaced those frames before the checkpoint was written.
-        let (start, mut replay) = self.scan_from(tail, mode)?;
-        replay.end.durable = replay.end.durable.max(durable.min(replay.end.next_seq - 1));
-        Ok((start, replay))
+        let mut scanned = self.scan_from(tail, mode)?;
+        let end = &mut scanned.replay.end;
+        end.durable = end.durable.max(durable.min(end.next_seq - 1));
+        Ok(scanned)
     }
 
     /// Runs the state machine to completion.
     fn scan_from(&self, tail: ScanStart, mode: ScanMode) -> Result<CompletedScan> {
         let mut listing = DirectoryListing::read(self.log.storage())?;
         self.exclude_superseded(&mut listing, tail)?;
-        let mut state = self.initial_state(&listing, tail)?;
+        let mut state = if self.is_replaced(&listing, tail)? { State::Replaced } else { State::Tailing };
         loop {
-            let scan = |listing: &DirectoryListing, start: ScanStart| {
-                let replay = Scan::run(self.log.context.files(), &listing.segments, None, mode, start)?;
-                Ok::<_, Error>((start, replay))
-            };
             state = match state {
-                State::Tailing => match scan(&listing, tail) {
-                    // A segment was freed or compacted after the listing, so there is a checkpoint past it.
-                    Err(error) if error.is_not_found() => State::Freed,
-                    scanned => state_after_scan(scanned, &listing),
-                },
-                State::Rewritten { base } => {
-                    let start =
-                        ScanStart { base, position: DATA_START, next_seq: base, clean: false, ..tail };
-                    state_after_scan(scan(&listing, start), &listing)
+                State::Tailing => {
+                    match Scan::run(self.log.context.files(), &listing.segments, None, mode, tail) {
+                        // A segment was freed or compacted after the listing, so there is a checkpoint past it.
+                        Err(error) if error.is_not_found() => State::Replaced,
+                        replay => {
+                            let scanned =
+                                replay.map(|replay| CompletedScan { start: tail, replay, restart: None });
+                            state_after_scan(scanned, &listing)
+                        }
+                    }
                 }
                 State::Incomplete(scanned) => {
                     let reached_seq =
-                        scanned.as_ref().map_or(tail.next_seq, |(_, replay)| replay.end.next_seq);
+                        scanned.as_ref().map_or(tail.next_seq, |scanned| scanned.replay.end.next_seq);
                     match self.checkpoint_after(&listing, reached_seq, tail)? {
-                        Some(newest) => State::FromCheckpoint(newest),
                         None => State::Done(scanned),
+                        newest => State::Restarting(newest),
                     }
                 }
-                State::Freed => match self.checkpoint_after(&listing, 0, tail)? {
-                    Some(newest) => State::FromCheckpoint(newest),
-                    None => State::FromStart,
-                },
-                State::FromCheckpoint(newest) => {
-                    listing = DirectoryListing::read(self.log.storage())?;
-                    let start = ScanStart::from_checkpoint(&newest);
-                    if listing.is_missing(start.base) {
-                        let error =
-                            io::Error::new(io::ErrorKind::NotFound, "freed concurrently by the writer");
-                        return Err(Error::io("find", names::segment(start.base), error));
-                    }
-                    let scanned = scan(&listing, start)?;
-                    self.install_checkpoint(&mut listing, &newest, &scanned.1)?;
-                    State::Done(Ok(scanned))
-                }
-                State::FromStart => State::Done(scan(&listing, ScanStart::FIRST)),
+                State::Replaced => State::Restarting(self.checkpoint_after(&listing, 0, tail)?),
+                State::Restarting(newest) => State::Done(self.restart(newest.as_deref(), mode)),
                 State::Done(scanned) => return scanned,
             };
         }
     }
 
-    fn initial_state(&self, listing: &DirectoryListing, tail: ScanStart) -> Result<State> {
-        if listing.is_missing(tail.base) {
-            return Ok(State::Freed);
-        }
-        let replacement_header = self.replacement_header(tail)?;
-        if replacement_header.is_some_and(|header| header.compacted) {
-            // Compaction may have dropped control records after the tail, which only checkpoints still have.
-            return Ok(State::Freed);
-        }
-        let base = self.rewritten_before(listing, tail).or(replacement_header.map(|header| header.base));
-        Ok(base.map_or(State::Tailing, |base| State::Rewritten { base }))
+    /// Returns whether frames up to the tail are no longer in the files in which they were scanned.
+    fn is_replaced(&self, listing: &DirectoryListing, tail: ScanStart) -> Result<bool> {
+        Ok(listing.is_missing(tail.base) || self.has_new_file(tail)? || self.is_rewritten(listing, tail))
     }
 
     /// Removes the leftovers of an interrupted compaction from `listing`, so that they are not mistaken for
@@ -181,27 +212,27 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Returns the base of the first new segment that starts before the tail. Recovery creates such a segment
-    /// when it rewrites frames that this follower has already scanned.
-    fn rewritten_before(&self, listing: &DirectoryListing, tail: ScanStart) -> Option<u64> {
+    /// Returns whether a new segment starts before the tail. The writer creates one when it rewrites or rolls
+    /// back frames that this follower has already scanned.
+    fn is_rewritten(&self, listing: &DirectoryListing, tail: ScanStart) -> bool {
         let segments = self.log.segments();
         let is_new = |base: &u64| {
             let is_known = segments.iter().any(|segment| segment.base() == *base);
             *base > tail.base || (*base < tail.base && !is_known && !self.log.metadata.read().is_freed(*base))
         };
-        listing.segments.iter().copied().find(|base| *base < tail.next_seq && is_new(base))
+        listing.segments.iter().any(|base| *base < tail.next_seq && is_new(base))
     }
 
-    /// Returns the new header of the tail's segment if its file has been replaced since the last scan.
-    fn replacement_header(&self, tail: ScanStart) -> Result<Option<SegmentHeader>> {
+    /// Returns whether the file of the tail's segment has been replaced since the last scan.
+    fn has_new_file(&self, tail: ScanStart) -> Result<bool> {
         let segments = self.log.segments();
         let Some(segment) = segments.iter().find(|segment| segment.base() == tail.base) else {
-            return Ok(None);
+            return Ok(false);
         };
         let name = names::segment(tail.base);
         let file = file_ops::open(self.log.storage(), &name)?;
         let header = read_header(file.as_ref(), &name)?;
-        Ok(segment.salt().is_some_and(|salt| salt != header.salt).then_some(header))
+        Ok(segment.salt().is_some_and(|salt| salt != header.salt))
     }
 
     /// Rebuilds the list of sealed segments from the directory, after the writer has merged some of them.
@@ -255,48 +286,32 @@ impl Follower<'_> {
         Ok((header.next_seq > reached_seq || closed_before_tail).then(|| Box::new(newest)))
     }
 
-    /// Replaces the metadata and segment list with those of `newest`. `replay` holds the frames after it.
-    fn install_checkpoint(
-        &self,
-        listing: &mut DirectoryListing,
-        newest: &Checkpoint,
-        replay: &Replay,
-    ) -> Result<()> {
-        let start = ScanStart::from_checkpoint(newest);
-        let mut new_state = checkpoint_control_state(newest);
+    /// Scans from `newest`, or from SeqId 1 if there is no checkpoint.
+    fn restart(&self, newest: Option<&Checkpoint>, mode: ScanMode) -> Result<CompletedScan> {
+        let context = &self.log.context;
+        let mut listing = DirectoryListing::read(self.log.storage())?;
+        let start = newest.map_or(ScanStart::FIRST, ScanStart::from_checkpoint);
+        if listing.is_missing(start.base) {
+            let error = io::Error::new(io::ErrorKind::NotFound, "freed concurrently by the writer");
+            return Err(Error::io("find", names::segment(start.base), error));
+        }
+        let replay = Scan::run(context.files(), &listing.segments, None, mode, start)?;
+        let (streams, mut control, producers) = checkpoint_state(newest);
         // The writer may have freed segments since the checkpoint. Apply the later control records first,
         // or those segments would be mistaken for the deleted inputs of a merge.
-        let visible = replay.end.durable.max(replay.end.committed);
-        for (_, control) in replay.controls.iter().take_while(|(seq, _)| *seq <= visible) {
-            new_state.apply(control);
+        for (_, record) in replay.controls.iter().take_while(|(seq, _)| *seq <= replay.end.confirmed()) {
+            control.apply(record);
         }
-        listing.exclude_superseded(self.log.context.files(), Some(newest), &new_state)?;
-        // Replace rather than merge, because a checkpoint does not record that a cursor was reset or dropped.
-        let log = self.log;
-        let mut state = log.metadata.write();
-        *state = new_state;
-        let list = listing.sealed_before(&log.context, &state, start.base);
-        let previous = log.segments.replace(list);
-        previous
-            .iter()
-            .filter(|segment| state.is_freed(segment.base()))
-            .for_each(|segment| segment.set_freed());
-        drop(state);
-        log.metadata.bump_purge_epoch();
-        log.metadata.set_hints(newest.streams.clone(), start.next_seq);
-        self.log.appender.lock().sequencer.streams = Streams::new(newest.streams.clone());
-        Ok(())
+        listing.exclude_superseded(context.files(), newest, &control)?;
+        let sealed = listing.sealed_before(context, &control, start.base);
+        Ok(CompletedScan { start, replay, restart: Some(Restart { streams, producers, control, sealed }) })
     }
 
-    /// Applies the control records before `end_seq`.
-    fn apply_controls(&self, replay: &Replay, end_seq: u64) {
-        let visible = replay.controls.partition_point(|(seq, _)| *seq < end_seq);
-        self.log.metadata.apply(replay.controls.get(..visible).unwrap_or_default());
-    }
-
-    /// Updates the segment list so that readers see the frames up to `ends`.
-    fn publish_segments(&self, ends: &[VisibleEnd]) {
-        let mut list: Vec<Arc<Segment>> = self.log.segments().to_vec();
+    /// Updates the segment list so that readers see the frames up to `ends`. After a restart, `sealed` holds
+    /// the segments before them.
+    fn publish_segments(&self, sealed: Option<Vec<Arc<Segment>>>, ends: &[VisibleEnd]) {
+        let previous = self.log.segments();
+        let mut list = sealed.unwrap_or_else(|| previous.to_vec());
         for end in ends {
             // Drop the entry if its file was replaced. An entry without a salt was never opened, so it is
             // safe to recreate as well.
@@ -310,14 +325,16 @@ impl Follower<'_> {
             }
         }
         let state = self.log.metadata.read();
-        list.iter().filter(|segment| state.is_freed(segment.base())).for_each(|freed| freed.set_freed());
-        list.retain(|segment| !segment.is_freed());
+        list.retain(|segment| !state.is_freed(segment.base()));
         list.sort_by_key(|segment| segment.base());
-        // A segment ends where the next segment or a freed range begins, even if an earlier scan saw more
-        // frames in it.
-        for (segment, next) in list.iter().zip(list.iter().skip(1)) {
-            let end = state.segment_end(segment.base(), next.base());
-            if segment.end_seq() > end {
+        // Readers may still hold the previous segments. One ends where the next segment or a freed range
+        // begins, even if an earlier scan saw more frames in it.
+        for segment in previous.iter().chain(&list) {
+            let next = list.get(list.partition_point(|next| next.base() <= segment.base()));
+            let end = next.map_or(u64::MAX, |next| state.segment_end(segment.base(), next.base()));
+            if state.is_freed(segment.base()) {
+                segment.set_freed();
+            } else if segment.end_seq() > end {
                 segment.set_end(end, None);
             }
         }
@@ -329,7 +346,7 @@ impl Follower<'_> {
 /// Returns the next state, depending on whether the scan reached the last segment.
 fn state_after_scan(scanned: Result<CompletedScan>, listing: &DirectoryListing) -> State {
     let is_incomplete = match &scanned {
-        Ok((_, replay)) => listing.segments.last().is_some_and(|last| *last > replay.end.next_seq),
+        Ok(scanned) => listing.segments.last().is_some_and(|last| *last > scanned.replay.end.next_seq),
         Err(error) => error.is_corruption(),
     };
     if is_incomplete { State::Incomplete(scanned) } else { State::Done(scanned) }

@@ -174,14 +174,7 @@ pub(crate) fn log_offset_at(log: &Log, stream: StreamId, seq_id: SeqId) -> Resul
     if seq_id > committed {
         return Err(Error::NotCommitted { seq_id, committed });
     }
-    if !log.is_read_only() {
-        return cursors::log_offset_at(log.inner(), stream, seq_id).map(LogOffset);
-    }
-    let next = log.stream_reader_by_seq_id(stream, seq_id.next()..)?.peek_position()?;
-    match next {
-        Some((_, log_offset)) => Ok(LogOffset(log_offset).previous()),
-        None => Ok(log.stream(stream)?.map_or(LogOffset(0), |stats| stats.last_log_offset)),
-    }
+    cursors::log_offset_at(log.inner(), stream, seq_id).map(LogOffset)
 }
 
 /// Implements [`Log::seq_id_at`].
@@ -221,8 +214,8 @@ pub(crate) fn first_seq_id_since(log: &Log, unix_micros: i64) -> Result<SeqId> {
 pub(crate) fn first_log_offset_since(log: &Log, stream: StreamId, unix_micros: i64) -> Result<LogOffset> {
     let inner = log.inner();
     inner.check_open()?;
-    let stats = if log.is_read_only() { None } else { Some(log.cached_stream_stats(stream)) };
-    let last_seq = stats.map_or(u64::MAX, |stats| stats.map_or(0, |stats| stats.last_seq_id.0));
+    let stats = log.cached_stream_stats(stream);
+    let last_seq = stats.map_or(0, |stats| stats.last_seq_id.0);
     let mut after = inner.metadata.purge_point(stream).log_offset;
     let result = loop {
         // A fork's inherited records are stored in its ancestors' frames. They are older, so they come first.
@@ -236,11 +229,7 @@ pub(crate) fn first_log_offset_since(log: &Log, stream: StreamId, unix_micros: i
         }
         after = part.upto.log_offset;
     };
-    match (result, stats) {
-        (Some(offset), _) => Ok(LogOffset(offset)),
-        (None, Some(stats)) => Ok(stats.map_or(LogOffset(1), |stats| stats.last_log_offset.next())),
-        (None, None) => Ok(log.stream(stream)?.map_or(LogOffset(1), |stats| stats.last_log_offset.next())),
-    }
+    Ok(result.map_or_else(|| stats.map_or(LogOffset(1), |stats| stats.last_log_offset.next()), LogOffset))
 }
 
 /// Returns the SeqId of the first batch appended at or after `unix_micros`, including purged batches.

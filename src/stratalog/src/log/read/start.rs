@@ -17,7 +17,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Fails if the log is closed, or if `range` starts after the next SeqId.
 pub(crate) fn check_seq_ids(log: &Log, range: &impl RangeBounds<SeqId>) -> Result<()> {
     let (first, _) = bounds(range, |seq_id| seq_id.0);
-    if has_reached(log, || Ok(first - 1 <= log.committed().0))? {
+    if has_reached(log, || first - 1 <= log.committed().0)? {
         return Ok(());
     }
     Err(Error::NotCommitted { seq_id: SeqId(first - 1), committed: log.committed() })
@@ -26,26 +26,22 @@ pub(crate) fn check_seq_ids(log: &Log, range: &impl RangeBounds<SeqId>) -> Resul
 /// Fails if the log is closed, or if `range` starts after the stream's next log offset.
 pub(crate) fn check_offsets(log: &Log, stream: StreamId, range: &impl RangeBounds<LogOffset>) -> Result<()> {
     let first = LogOffset(bounds(range, |offset| offset.0).0);
-    let previous = first.previous();
-    let is_cached = || log.cached_stream_stats(stream).is_some_and(|stats| previous <= stats.last_log_offset);
-    // A follower's statistics date from the last checkpoint, so it has to look up newer records.
-    let is_found = || Ok::<_, Error>(log.is_read_only() && log.seq_id_at(stream, previous)?.is_some());
-    if has_reached(log, || Ok(previous == LogOffset(0) || is_cached() || is_found()?))? {
+    let last = || log.cached_stream_stats(stream).map_or(LogOffset(0), |stats| stats.last_log_offset);
+    if has_reached(log, || first.previous() <= last())? {
         return Ok(());
     }
-    let next = log.stream(stream)?.map_or(LogOffset(1), |stats| stats.last_log_offset.next());
-    Err(Error::read_past_end(stream, first, next))
+    Err(Error::read_past_end(stream, first, last().next()))
 }
 
 /// Evaluates `condition`. A follower that is merely behind its writer catches up first.
-fn has_reached(log: &Log, condition: impl Fn() -> Result<bool>) -> Result<bool> {
+fn has_reached(log: &Log, condition: impl Fn() -> bool) -> Result<bool> {
     log.inner().check_open()?;
-    if condition()? {
+    if condition() {
         return Ok(true);
     }
     let has_unconfirmed = log.unconfirmed_records()? > 0;
-    if has_unconfirmed && !condition()? {
+    if has_unconfirmed && !condition() {
         log.inner().wait_for_commit(log.committed().0, Some(CONFIRMATION_TIMEOUT))?;
     }
-    condition()
+    Ok(condition())
 }

@@ -370,7 +370,7 @@ fn replay_from(
 }
 
 /// Returns the metadata stored in `checkpoint`, or empty metadata if there is none.
-fn checkpoint_state(checkpoint: Option<&Checkpoint>) -> (StreamTable, ControlState, Producers) {
+pub(crate) fn checkpoint_state(checkpoint: Option<&Checkpoint>) -> (StreamTable, ControlState, Producers) {
     let Some(checkpoint) = checkpoint else { return Default::default() };
     let producers = Producers::new(checkpoint.producers.clone());
     (checkpoint.streams.clone(), checkpoint_control_state(checkpoint), producers)

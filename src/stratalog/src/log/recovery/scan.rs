@@ -9,12 +9,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::format::checkpoint::Checkpoint;
+use crate::format::checkpoint::{Checkpoint, StreamState};
 use crate::format::control::{Control, ProducerEntry};
 use crate::format::frame::{FrameHeader, Kind};
 use crate::format::segment_header::SegmentHeader;
 use crate::format::{ALIGNMENT, DATA_START, FRAME_HEADER_BYTES, FormatError, Mismatch};
 use crate::ids::LogOffset;
+use crate::log::metadata::changes::{Extent, TableChanges};
 use crate::log::metadata::producers::LastBatches;
 use crate::log::metadata::streams::Streams;
 use crate::log::recovery::rule::{self, Decision, FrameProbe, Lookahead, ScanMode, ScanPoint, Witness};
@@ -33,12 +34,21 @@ pub(crate) struct ScanStart {
     pub(crate) durable: u64,
     /// Whether the log was closed cleanly at `position`, so that the segment has no further frames.
     pub(crate) clean: bool,
+    /// The generation of the checkpoint that the state before `position` is based on, or 0.
+    pub(crate) generation: u64,
 }
 
 impl ScanStart {
     /// The beginning of the log.
-    pub(crate) const FIRST: ScanStart =
-        ScanStart { base: 1, position: DATA_START, next_seq: 1, last_micros: 0, durable: 0, clean: false };
+    pub(crate) const FIRST: ScanStart = ScanStart {
+        base: 1,
+        position: DATA_START,
+        next_seq: 1,
+        last_micros: 0,
+        durable: 0,
+        clean: false,
+        generation: 0,
+    };
 
     /// Returns the position recorded in `checkpoint`.
     pub(crate) fn from_checkpoint(checkpoint: &Checkpoint) -> ScanStart {
@@ -50,6 +60,7 @@ impl ScanStart {
             last_micros: header.last_micros,
             durable: checkpoint.durable(),
             clean: header.ends_scan(),
+            generation: header.generation,
         }
     }
 }
@@ -78,7 +89,10 @@ pub(crate) struct Replay {
     pub(crate) bytes: u64,
     /// Control records and their SeqIds, in order.
     pub(crate) controls: Vec<(u64, Control)>,
+    /// The last batch of each producer, if the scan was given a stream table.
     pub(crate) last_batches: LastBatches,
+    /// What the frames add to the stream and producer tables, if it was not.
+    pub(crate) changes: TableChanges,
 }
 
 /// A scan in progress.
@@ -128,6 +142,7 @@ impl<'a> Scan<'a> {
             bytes: 0,
             controls: Vec::new(),
             last_batches: LastBatches::default(),
+            changes: TableChanges::default(),
         };
         Scan { files, segments, streams, mode, replay, lost: Vec::new() }.replay_segments(start)
     }
@@ -253,6 +268,7 @@ impl<'a> Scan<'a> {
                 Kind::Witness => {}
             }
             self.replay.end.advance(current.header.base, current.position, &header);
+            self.replay.changes.confirm(self.replay.end.confirmed());
             self.replay.bytes += header.frame_bytes();
             current.position += header.frame_bytes();
         }
@@ -280,19 +296,22 @@ impl<'a> Scan<'a> {
             let to_error = |error| invalid_control_error(name, position + offset, error);
             let control = Control::decode_at(bytes, seq).map_err(to_error)?;
             after_gap |= declared_gap(header, Some(&control)).is_some();
+            let (stream, point) = (control.stream(), control.point());
+            // A fork or a gap moves the end of a stream without a batch.
+            let last_seq =
+                if let Control::Fork(_) = control { Some(seq) } else { after_gap.then_some(point.seq) };
+            let next_log_offset = point.log_offset + 1;
+            let state =
+                last_seq.map(|last_seq| StreamState { next_log_offset, first_seq: last_seq, last_seq });
             if let Some(streams) = &mut self.streams {
-                let (stream, point) = (control.stream(), control.point());
-                if after_gap && point.log_offset >= streams.next_log_offset(&stream) {
-                    streams.continue_at(&stream, point.log_offset + 1, point.seq);
-                }
-                if let Control::Fork(fork) = &control {
-                    streams.continue_at(&stream, fork.upto.log_offset + 1, seq);
-                }
+                state.into_iter().for_each(|state| streams.extend(&stream, state));
                 // Stream lengths are unknown once records have been lost.
                 if self.lost.is_empty() {
                     let last_offset = streams.next_log_offset(&control.source_stream()) - 1;
                     control.check_max_offset(last_offset).map_err(to_error)?;
                 }
+            } else if let Some(state) = state {
+                self.replay.changes.push(Extent { seq, stream, state, producer: None });
             }
             self.replay.controls.push((seq, control));
         }
@@ -303,14 +322,19 @@ impl<'a> Scan<'a> {
     fn replay_batch(&mut self, current: &mut CurrentSegment<'_>, header: &FrameHeader) -> Result<()> {
         let count = u64::from(header.count);
         self.replay.records += count;
-        if header.has_producer {
-            let content = current.scanner.frame_content(current.position, header)?;
-            let last = ProducerEntry::from_frame(header, content);
-            self.replay.last_batches.extend(last.map(|last| (last.id.producer, Some(last))));
-        }
+        let producer = match header.has_producer {
+            true => {
+                ProducerEntry::from_frame(header, current.scanner.frame_content(current.position, header)?)
+            }
+            false => None,
+        };
         let Some(streams) = self.streams.as_deref_mut() else {
+            let (seq, next_log_offset) = (header.next_seq() - 1, header.next_log_offset());
+            let state = StreamState { next_log_offset, first_seq: header.first_seq, last_seq: seq };
+            self.replay.changes.push(Extent { seq, stream: header.stream, state, producer });
             return Ok(());
         };
+        self.replay.last_batches.extend(producer.map(|last| (last.id.producer, Some(last))));
         let expected = streams.next_log_offset(&header.stream);
         let actual = header.first_log_offset;
         // Records that a repair removed from this or any earlier segment may have belonged to the stream.
@@ -535,6 +559,11 @@ pub(crate) struct LogEnd {
 }
 
 impl LogEnd {
+    /// Returns the SeqId up to which the writer can no longer roll frames back.
+    pub(crate) fn confirmed(&self) -> u64 {
+        self.durable.max(self.committed)
+    }
+
     /// Advances past the valid frame at `position` in the segment at `base`.
     pub(crate) fn advance(&mut self, base: u64, position: u64, header: &FrameHeader) {
         self.durable = self.durable.max(header.durable_upto);
