@@ -734,6 +734,7 @@ impl Ingest {
     /// Returns the error that prevented a clean shutdown, or that of a failed batch whose future has not
     /// returned it. The backend is closed regardless.
     pub fn close(&self) -> Result<()> {
+        crate::log::deferred::check_not_in_waker()?;
         self.0.subscriptions.close();
         let result = self.0.backend.close();
         if let Source::Remote(feed) = &self.0.source {

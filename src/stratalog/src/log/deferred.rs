@@ -1,9 +1,9 @@
 //! Defers user callbacks until the current thread has released the log's locks.
 //!
-//! Wakers and observers may call back into the log, so running them under a lock could deadlock. However, a
-//! thread that purges, frees segments, syncs or writes a checkpoint may lead a group commit or poison the log
-//! while it holds a lock. Such locks are wrapped in a [`DeferGuard`], and callbacks are queued until the
-//! thread drops its last guard.
+//! Wakers and observers may read from the log or drop its last handle, so running them under a lock could
+//! deadlock. However, a thread that purges, frees segments, syncs or writes a checkpoint may lead a group
+//! commit or poison the log while it holds a lock. Such locks are wrapped in a [`DeferGuard`], and callbacks
+//! are queued until the thread drops its last guard.
 
 use std::cell::{Cell, RefCell};
 use std::mem;
@@ -11,12 +11,12 @@ use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::task::Waker;
 
+use crate::error::{Error, Result};
 use crate::sync::{OrderedMutex, OrderedMutexGuard, thread_local};
 
 thread_local! {
     static THREAD: RefCell<ThreadState> = const { RefCell::new(ThreadState { guards: 0, callbacks: Vec::new() }) };
-    /// The number of nested waker calls on this thread.
-    static WAKER_DEPTH: Cell<u32> = const { Cell::new(0) };
+    static IN_WAKER: Cell<bool> = const { Cell::new(false) };
 }
 
 struct ThreadState {
@@ -104,14 +104,36 @@ impl<G: DerefMut> DerefMut for DeferGuard<G> {
 
 /// Returns whether this thread is inside a waker called by a log or hub, and so may be blocking a commit.
 pub(crate) fn in_waker() -> bool {
-    WAKER_DEPTH.try_with(|depth| depth.get() > 0).unwrap_or(false)
+    IN_WAKER.try_with(Cell::get).unwrap_or(false)
+}
+
+/// Fails in a waker. It may be running on the committer, so waiting for a commit could deadlock.
+#[inline]
+pub(crate) fn check_not_in_waker() -> Result<()> {
+    if in_waker() { Err(waker_error()) } else { Ok(()) }
+}
+
+#[cold]
+fn waker_error() -> Error {
+    let message = "a waker cannot write to the log or close it; schedule the task instead of running it";
+    Error::Invalid(message.to_owned())
+}
+
+/// Runs `call` as if this thread were not inside a waker.
+pub(crate) fn outside_waker<T>(call: impl FnOnce() -> T) -> T {
+    with_in_waker(false, call)
 }
 
 /// Calls `waker` and catches any panic, so that a faulty executor cannot affect the leader or other waiters.
 pub(crate) fn wake(waker: Waker) {
-    let _ = WAKER_DEPTH.try_with(|depth| depth.set(depth.get() + 1));
-    if let Err(payload) = catch_unwind(AssertUnwindSafe(|| waker.wake())) {
+    if let Err(payload) = with_in_waker(true, || catch_unwind(AssertUnwindSafe(|| waker.wake()))) {
         drop_catching_panic(payload);
     }
-    let _ = WAKER_DEPTH.try_with(|depth| depth.set(depth.get() - 1));
+}
+
+fn with_in_waker<T>(in_waker: bool, call: impl FnOnce() -> T) -> T {
+    let previous = IN_WAKER.try_with(|flag| flag.replace(in_waker)).unwrap_or(false);
+    let result = call();
+    let _ = IN_WAKER.try_with(|flag| flag.set(previous));
+    result
 }

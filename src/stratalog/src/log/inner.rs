@@ -4,33 +4,27 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::error::{Error, Result};
-use crate::format::MIN_SEGMENT_BYTES;
 use crate::format::checkpoint::StreamState;
 use crate::format::control::ProducerEntry;
 use crate::format::origin::OriginFile;
 use crate::ids::{ProducerId, SeqId, StreamId};
-use crate::log::deferred::in_waker;
-use crate::log::files::SegmentList;
-use crate::log::files::allocator::{SegmentAllocator, SpareFile, SpareSlot};
-use crate::log::files::reserve::SpaceReserve;
-use crate::log::files::unsynced::UnsyncedFiles;
-use crate::log::maintenance::checkpoint::{CheckpointTrigger, Checkpointer};
+use crate::log::deferred;
+use crate::log::files::SegmentStore;
+use crate::log::maintenance::checkpoint::Checkpointer;
 use crate::log::maintenance::compaction::Compactor;
 use crate::log::maintenance::reclaim::Reclaimer;
 use crate::log::maintenance::retention::RetentionEnforcer;
 use crate::log::metadata::Metadata;
 use crate::log::metadata::streams::inherit;
-use crate::log::notify::{AtomicWatermarks, MaintenanceSignal};
-use crate::log::observers::Observers;
+use crate::log::notify::Signals;
 use crate::log::read::follower::{Follower, Refreshed};
 use crate::log::recovery::apply::RecoveryReport;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::ScanStart;
-use crate::log::write::group_commit::{Appender, Caller, write_witness};
-use crate::options::{Durability, Maintenance, Options};
-use crate::segment::{LogContext, OpenSegment, Segment};
-use crate::storage::Storage;
-use crate::sync::atomic::{AtomicU64, Ordering};
+use crate::log::write::group_commit::Appender;
+use crate::options::Options;
+use crate::segment::{OpenSegment, Segment};
+use crate::sync::atomic::Ordering;
 use crate::sync::thread::{self, JoinHandle};
 use crate::sync::{Instant, Mutex, OrderedMutex};
 
@@ -43,18 +37,10 @@ const FOLLOWER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub(crate) struct LogInner {
     pub(crate) options: Options,
-    pub(crate) context: Arc<LogContext>,
-    pub(crate) watermarks: AtomicWatermarks,
-    pub(crate) segments: SegmentList,
-    pub(crate) unsynced: UnsyncedFiles,
-    pub(crate) metadata: Metadata,
-    pub(crate) allocator: SegmentAllocator,
-    pub(crate) reserve: SpaceReserve,
-    pub(crate) checkpoint_trigger: CheckpointTrigger,
-    pub(crate) counters: Counters,
-    pub(crate) maintenance: MaintenanceSignal,
-    pub(crate) observers: Observers,
-    pub(crate) appender: Appender,
+    pub(crate) store: Arc<SegmentStore>,
+    pub(crate) metadata: Arc<Metadata>,
+    pub(crate) signals: Arc<Signals>,
+    pub(crate) appender: Arc<Appender>,
     pub(crate) checkpointer: Checkpointer,
     pub(crate) reclaimer: Reclaimer,
     pub(crate) retention: RetentionEnforcer,
@@ -68,60 +54,17 @@ pub(crate) struct LogInner {
     pub(crate) follower: Option<OrderedMutex<ScanStart>>,
 }
 
+impl std::ops::Deref for LogInner {
+    type Target = SegmentStore;
+
+    fn deref(&self) -> &SegmentStore {
+        &self.store
+    }
+}
+
 impl LogInner {
-    pub(crate) fn storage(&self) -> &dyn Storage {
-        self.context.storage.as_ref()
-    }
-
-    /// Returns whether batches are synced before they are committed.
-    pub(crate) fn syncs_each_group(&self) -> bool {
-        self.options.durability == Durability::Sync
-    }
-
-    pub(crate) fn has_threads(&self) -> bool {
-        self.options.maintenance == Maintenance::Threads
-    }
-
-    /// Returns the last SeqId that is visible to readers.
-    ///
-    /// A commit becomes visible in its segment just before the watermark advances. Both are consulted, so
-    /// that a caller who has read a record can immediately pass its SeqId to another method.
-    pub(crate) fn last_visible_seq(&self) -> u64 {
-        self.segments.end_seq().saturating_sub(1).max(self.watermarks.committed())
-    }
-
-    pub(crate) fn segments(&self) -> Arc<Vec<Arc<Segment>>> {
-        self.segments.snapshot()
-    }
-
-    /// Returns a file of `capacity` bytes for the next segment, unless it would use reserved space.
-    pub(crate) fn allocate_for_appends(&self, slot: &mut SpareSlot<'_>, capacity: u64) -> Result<SpareFile> {
-        self.allocator.check_space(slot, self.storage(), &self.reserve, &self.segments(), capacity)?;
-        self.allocator.allocate(slot, self.storage(), capacity)
-    }
-
-    /// Fails if the log is closed. A poisoned log passes this check, because it can still be read.
     pub(crate) fn check_open(&self) -> Result<()> {
-        if self.maintenance.is_stopped() { Err(Error::Closed) } else { Ok(()) }
-    }
-
-    /// Syncs every segment that has unsynced data, oldest first. A failure poisons the log.
-    pub(crate) fn sync_all(&self) -> Result<()> {
-        if let Err(error @ Error::Poisoned(_)) = self.appender.check_running() {
-            return Err(error);
-        }
-        let syncs = self.unsynced.sync_all(&self.watermarks).map_err(|e| self.appender.poison(self, e))?;
-        self.counters.record_syncs(syncs);
-        Ok(())
-    }
-
-    /// Commits the batches in flight and calls `persist`, then fails if any submitted batch was not written.
-    pub(crate) fn barrier(&self, persist: impl FnOnce() -> Result<()>) -> Result<()> {
-        let flushed = self.appender.flush(self);
-        let submitted = self.appender.check_submitted();
-        // The failure of one batch must not keep the others from becoming durable.
-        let persisted = self.appender.check_running().and_then(|()| persist());
-        flushed.and(persisted).and(submitted)
+        self.signals.check_open()
     }
 
     /// See [`Checkpointer::write`].
@@ -134,15 +77,6 @@ impl LogInner {
         self.appender.check_running()?;
         self.appender.lock().sequencer.last_micros = self.storage().unix_micros();
         self.checkpoint(false)
-    }
-
-    /// Implements [`Log::check_writable`](crate::Log::check_writable).
-    pub(crate) fn check_writable(&self) -> Result<()> {
-        // Once an append has been rejected, space for a small segment does not show that a retry would fit.
-        let was_rejected = self.appender.lock_running()?.target.volume_full;
-        let capacity = if was_rejected { self.options.segment_bytes } else { MIN_SEGMENT_BYTES };
-        let mut slot = self.allocator.lock_spare();
-        self.allocator.check_space(&mut slot, self.storage(), &self.reserve, &self.segments(), capacity)
     }
 
     /// Implements [`Log::forget_producers_by`](crate::Log::forget_producers_by).
@@ -204,13 +138,13 @@ impl LogInner {
     /// Waits for a commit after the SeqId `last_seen`. Returns false if the timeout expires first.
     pub(crate) fn wait_for_commit(&self, last_seen: u64, timeout: Option<Duration>) -> Result<bool> {
         let watermarks = &self.watermarks;
-        let is_ready = || watermarks.committed() > last_seen || self.maintenance.is_stopped();
+        let is_ready = || watermarks.committed() > last_seen || self.signals.maintenance.is_stopped();
         if self.follower.is_some() {
             self.poll_for_commit(timeout, is_ready)?;
         } else {
-            if !self.has_threads() {
+            if !self.appender.has_committer() {
                 // Without a committer thread, submitted batches might otherwise never be committed.
-                self.appender.request_commit(self, Caller::Opportunistic);
+                self.appender.assist();
             }
             watermarks.wait(timeout, is_ready);
         }
@@ -246,31 +180,6 @@ impl LogInner {
     }
 }
 
-/// Commit counters, accumulated since the log was opened.
-#[derive(Debug, Default)]
-pub(crate) struct Counters {
-    pub(crate) syncs: AtomicU64,
-    pub(crate) groups: AtomicU64,
-    pub(crate) records: AtomicU64,
-    pub(crate) bytes: AtomicU64,
-}
-
-impl Counters {
-    /// Counts a written group. Only one thread writes at a time, so no atomic read-modify-write is needed.
-    pub(crate) fn record_group(&self, records: u64, bytes: u64) {
-        let add = |counter: &AtomicU64, amount| {
-            counter.store(counter.load(Ordering::Relaxed) + amount, Ordering::Relaxed);
-        };
-        add(&self.groups, 1);
-        add(&self.records, records);
-        add(&self.bytes, bytes);
-    }
-
-    pub(crate) fn record_syncs(&self, count: u64) {
-        self.syncs.fetch_add(count, Ordering::Relaxed);
-    }
-}
-
 /// Closes the log when dropped. Only `Log` handles own it, so readers and threads do not keep the log open.
 pub(crate) struct LogOwner {
     pub(crate) inner: Arc<LogInner>,
@@ -294,17 +203,12 @@ impl LogOwner {
             }
             return Err(error);
         }
+        deferred::check_not_in_waker()?;
         let current_thread = thread::current().id();
-        let mut threads = if in_waker() {
-            // A close that is already in progress may be waiting for this thread, or running on it.
-            let Some(threads) = self.threads.try_lock() else { return Ok(()) };
-            threads
-        } else {
-            self.threads.lock()
-        };
-        let flushed = log.follower.is_none().then(|| stop_appending(log)).flatten();
+        let mut threads = self.threads.lock();
+        let flushed = log.follower.is_none().then(|| log.appender.begin_close()).flatten();
         let _ = log.compactor.closing_thread.set(current_thread);
-        log.maintenance.stop();
+        log.signals.maintenance.stop();
         log.appender.stop_committer();
         for thread in threads.drain(..).filter(|thread| thread.thread().id() != current_thread) {
             // A thread that panicked has poisoned the log already.
@@ -327,37 +231,29 @@ impl LogOwner {
             drop(lock);
         }
         log.watermarks.wake_waiters();
-        log.observers.closed();
+        log.appender.observers.closed();
         self.close_result.get_or_init(|| result).clone()
     }
 }
 
 impl Drop for LogOwner {
     fn drop(&mut self) {
+        // A waker may drop the last handle. No other call can be in progress then, so blocking is safe.
         // The error cannot be reported here. The next open recovers from an incomplete shutdown.
-        let _ = self.close();
+        let _ = deferred::outside_waker(|| self.close());
     }
-}
-
-/// Rejects new appends and commits the submitted ones. Returns `None` if the log was already closed.
-fn stop_appending(log: &LogInner) -> Option<Result<()>> {
-    let commit = |barrier| {
-        log.appender.request_commit(log, Caller::Close(&barrier));
-        barrier.wait()
-    };
-    log.appender.begin_close().transpose().map(|barrier| barrier.and_then(commit))
 }
 
 /// Syncs the log, writes the final checkpoint and indexes, and releases unused space.
 fn finish_clean_shutdown(log: &LogInner) -> Result<()> {
-    log.sync_all()?;
-    let has_writes = log.counters.groups.load(Ordering::Relaxed) > 0;
+    log.appender.sync_all()?;
+    let has_writes = log.appender.counters().groups.load(Ordering::Relaxed) > 0;
     // Wait for a concurrent checkpoint, which either satisfies the pending request or restores it.
     drop(log.checkpointer.lock());
-    let trigger = &log.checkpoint_trigger;
+    let trigger = &log.signals.checkpoint;
     let is_dirty = !log.recovery_report.clean || has_writes || trigger.is_due();
     if log.watermarks.committed() > 0 && is_dirty || trigger.is_requested() {
-        write_witness(log);
+        log.appender.write_witness();
         log.checkpoint(true)?;
     }
     let active = log.appender.lock().target.active.take();

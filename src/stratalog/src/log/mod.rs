@@ -210,7 +210,7 @@ impl Log {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn append(&self, stream: StreamId, batch: &Batch) -> Result<Appended> {
-        self.inner().appender.append(self.inner(), stream, batch, &AppendOptions::default())
+        self.inner().appender.append(stream, batch, &AppendOptions::default())
     }
 
     /// Appends a batch conditionally or idempotently. See [`AppendOptions`] for an example.
@@ -225,7 +225,7 @@ impl Log {
     /// * [`Error::Limit`] if a new producer would exceed [`Options::max_producers`].
     /// * [`Error::QueueFull`] if the queue is full and [`AppendOptions::fail_if_full`] is set.
     pub fn append_with(&self, stream: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Appended> {
-        self.inner().appender.append(self.inner(), stream, batch, options)
+        self.inner().appender.append(stream, batch, options)
     }
 
     /// Queues a batch for `stream` without waiting for it to be committed.
@@ -253,7 +253,7 @@ impl Log {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn submit(&self, stream: StreamId, batch: &Batch) -> Result<PendingAppend> {
-        self.inner().appender.submit(self.inner(), stream, batch, &AppendOptions::default())
+        self.inner().appender.submit(stream, batch, &AppendOptions::default())
     }
 
     /// Queues a batch like [`submit`](Log::submit), with the given options.
@@ -269,7 +269,7 @@ impl Log {
         batch: &Batch,
         options: &AppendOptions,
     ) -> Result<PendingAppend> {
-        self.inner().appender.submit(self.inner(), stream, batch, options)
+        self.inner().appender.submit(stream, batch, options)
     }
 
     /// Makes everything that was appended or submitted before the call durable, in every durability mode.
@@ -300,7 +300,7 @@ impl Log {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn sync(&self) -> Result<()> {
-        self.inner().barrier(|| self.inner().sync_all())
+        self.inner().appender.barrier(|| self.inner().appender.sync_all())
     }
 
     /// Returns the last committed SeqId, or 0 if nothing has been committed.
@@ -876,7 +876,7 @@ impl Log {
     /// Returns [`Error::Io`] if writing fails, in which case the previous checkpoint remains valid. A
     /// checkpoint includes a [`sync`](Log::sync), and also returns its errors.
     pub fn checkpoint(&self) -> Result<()> {
-        self.inner().barrier(|| self.inner().checkpoint(false))
+        self.inner().appender.barrier(|| self.inner().checkpoint(false))
     }
 
     /// Runs pending background work on the calling thread.
@@ -931,7 +931,7 @@ impl Log {
     ///
     /// Fails if the log is closed, read-only or poisoned, or if the [volume is full](Error::is_volume_full).
     pub fn check_writable(&self) -> Result<()> {
-        self.inner().check_writable()
+        self.inner().appender.check_writable()
     }
 
     /// Sets the [gauges](crate::telemetry#gauges) of this log. Requires the `metrics` feature.
@@ -968,7 +968,7 @@ impl Log {
     /// Notifies `observer` of every commit until it is dropped. A read-only log never commits, so it must be
     /// polled with [`refresh`](Log::refresh) instead.
     pub(crate) fn observe(&self, observer: Weak<dyn CommitObserver>) {
-        self.inner().observers.add(observer);
+        self.inner().appender.observers.add(observer);
     }
 
     /// Fails in a forked child of the process that opened the log for writing.

@@ -2,9 +2,14 @@
 
 use std::time::Duration;
 
+use crate::error::{Error, Result};
 use crate::segment::{OpenSegment, Segment};
 use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use crate::sync::{Condvar, Instant, Mutex};
+
+/// Minimum number of bytes appended between checkpoints, as a multiple of the checkpoint's size. This bounds
+/// write amplification.
+const INTERVAL_SIZE_FACTOR: u64 = 8;
 
 /// The last committed and last durable SeqIds.
 ///
@@ -120,6 +125,21 @@ impl TailNotifier {
     }
 }
 
+/// Lets the write path ask for maintenance without depending on the components that perform it.
+#[derive(Debug)]
+pub(crate) struct Signals {
+    /// Wakes the maintenance thread. It is stopped when the log closes.
+    pub(crate) maintenance: MaintenanceSignal,
+    pub(crate) checkpoint: CheckpointTrigger,
+}
+
+impl Signals {
+    /// Fails if the log is closed. A poisoned log passes this check, because it can still be read.
+    pub(crate) fn check_open(&self) -> Result<()> {
+        if self.maintenance.is_stopped() { Err(Error::Closed) } else { Ok(()) }
+    }
+}
+
 /// Wakes a background thread. A notification sent while the thread is busy is kept for its next wait.
 #[derive(Debug, Default)]
 pub(crate) struct MaintenanceSignal {
@@ -154,5 +174,83 @@ impl MaintenanceSignal {
             }
         }
         *notified = false;
+    }
+}
+
+/// Decides when to write a checkpoint, based on the number of bytes that recovery would have to scan.
+#[derive(Debug)]
+pub(crate) struct CheckpointTrigger {
+    min_interval: u64,
+    bytes: AtomicU64,
+    interval: AtomicU64,
+    /// Set after a metadata change that is not recorded in any frame.
+    requested: AtomicBool,
+}
+
+/// The trigger's state when a checkpoint began, saved so that it can be restored on failure.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TriggerState {
+    bytes: u64,
+    requested: bool,
+}
+
+impl CheckpointTrigger {
+    /// Creates a trigger. Counting the bytes that recovery scanned ensures that a log in a crash loop still
+    /// gets checkpointed.
+    pub(crate) fn new(checkpoint_bytes: u64, scanned_bytes: u64) -> Self {
+        CheckpointTrigger {
+            min_interval: checkpoint_bytes,
+            bytes: AtomicU64::new(scanned_bytes),
+            interval: AtomicU64::new(checkpoint_bytes),
+            requested: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_due(&self) -> bool {
+        self.bytes() >= self.interval.load(Ordering::Relaxed) || self.is_requested() && self.is_worthwhile(0)
+    }
+
+    /// Returns `true` if there are changes that only a checkpoint can persist.
+    pub(crate) fn is_requested(&self) -> bool {
+        self.requested.load(Ordering::Relaxed)
+    }
+
+    /// Returns `true` if reclaiming `freed_bytes` bytes justifies two early checkpoints. Small checkpoints
+    /// are always worthwhile.
+    pub(crate) fn is_worthwhile(&self, freed_bytes: u64) -> bool {
+        let interval = self.interval.load(Ordering::Relaxed);
+        interval == self.min_interval || freed_bytes / 4 >= interval
+    }
+
+    /// Requests an early checkpoint. A large checkpoint still waits for the regular interval.
+    pub(crate) fn request(&self) {
+        self.requested.store(true, Ordering::Relaxed);
+    }
+
+    /// Counts appended bytes and returns `true` if a checkpoint is due.
+    pub(crate) fn add(&self, bytes: u64) -> bool {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.interval.load(Ordering::Relaxed)
+    }
+
+    /// Resets the trigger at the start of a checkpoint.
+    pub(crate) fn begin(&self) -> TriggerState {
+        let requested = self.requested.swap(false, Ordering::Relaxed);
+        TriggerState { bytes: self.bytes.swap(0, Ordering::Relaxed), requested }
+    }
+
+    /// Adjusts the interval after a checkpoint of `size` bytes has been written.
+    pub(crate) fn finish(&self, size: u64) {
+        self.interval
+            .store(self.min_interval.max(size.saturating_mul(INTERVAL_SIZE_FACTOR)), Ordering::Relaxed);
+    }
+
+    /// Undoes [`begin`](Self::begin) after a failed checkpoint.
+    pub(crate) fn abort(&self, trigger_state: TriggerState) {
+        self.bytes.fetch_add(trigger_state.bytes, Ordering::Relaxed);
+        self.requested.fetch_or(trigger_state.requested, Ordering::Relaxed);
     }
 }

@@ -86,7 +86,7 @@ pub(crate) fn log_stats(log: &Log) -> LogStats {
         let appended = SeqId(sequencer.next_seq).previous();
         (appended, state.queued_bytes, sequencer.producers.count(), sequencer.last_micros)
     };
-    let (counters, segments) = (&inner.counters, inner.segments());
+    let (counters, segments) = (&inner.appender.counters(), inner.segments());
     let background_error = inner.background_error.lock().clone();
     let background_error = background_error.or_else(|| inner.compactor.schedule.error());
     LogStats {
@@ -101,7 +101,7 @@ pub(crate) fn log_stats(log: &Log) -> LogStats {
         segments: segments.iter().filter(|segment| !segment.is_empty()).count(),
         open_segments: segments.iter().filter(|segment| segment.is_open()).count(),
         checkpoint_generation: inner.checkpointer.generation(),
-        bytes_since_checkpoint: inner.checkpoint_trigger.bytes(),
+        bytes_since_checkpoint: inner.signals.checkpoint.bytes(),
         retention: inner.retention.stats(),
         compaction: inner.compactor.schedule.stats(),
         producers,
@@ -268,7 +268,7 @@ pub(crate) fn directory_stats(log: &Log) -> Result<Option<DirectoryStats>> {
     let (watermarks, bytes_since_checkpoint) = if log.is_read_only() {
         scan_tail(log, checkpoints.newest.as_ref(), &listing)?
     } else {
-        (log.stats().watermarks, inner.checkpoint_trigger.bytes())
+        (log.stats().watermarks, inner.signals.checkpoint.bytes())
     };
     let Some(segments) = all_segment_stats(inner)? else { return Ok(None) };
     let mut stats = DirectoryStats {

@@ -40,7 +40,7 @@ fn gated_log(maintenance: Maintenance) -> (Log, Gate) {
 }
 
 /// Asserts that `call` returns when invoked from a waker while a callback is blocked.
-fn assert_returns_in_waker(delivery: Delivery, call: fn(Hub, &SubscriptionId)) {
+fn assert_returns_in_waker(call: fn(Hub, &SubscriptionId)) {
     for wake_pull in [false, true] {
         let (log, gate) = gated_log(Maintenance::Threads);
         let hub = hub(&log);
@@ -51,7 +51,8 @@ fn assert_returns_in_waker(delivery: Delivery, call: fn(Hub, &SubscriptionId)) {
             release_rx.recv()?;
             Ok(())
         };
-        let id = hub.subscribe(stream(1), SubscribeOptions::new().delivery(delivery), consume).unwrap();
+        let id =
+            hub.subscribe(stream(1), SubscribeOptions::new().delivery(Delivery::Threaded), consume).unwrap();
         log.append(stream(1), &batch(0, 1, 20)).unwrap();
         entered_rx.recv_timeout(TIMEOUT).unwrap();
         let mut pull = hub.pull(stream(2), PullOptions::new()).unwrap();
@@ -77,24 +78,17 @@ fn assert_returns_in_waker(delivery: Delivery, call: fn(Hub, &SubscriptionId)) {
 
 #[test]
 fn waker_can_close_hub() {
-    assert_returns_in_waker(Delivery::Threaded, |hub, _| hub.close());
+    assert_returns_in_waker(|hub, _| hub.close());
 }
 
 #[test]
 fn waker_can_drop_last_handle() {
-    assert_returns_in_waker(Delivery::Threaded, |hub, _| drop(hub));
+    assert_returns_in_waker(|hub, _| drop(hub));
 }
 
 #[test]
 fn waker_can_unsubscribe() {
-    assert_returns_in_waker(Delivery::Threaded, |hub, id| hub.unsubscribe(id));
-}
-
-#[test]
-fn waker_can_append_to_inline_stream() {
-    assert_returns_in_waker(Delivery::Inline, |hub, _| {
-        hub.append(stream(1), &batch(1, 1, 20)).unwrap();
-    });
+    assert_returns_in_waker(|hub, id| hub.unsubscribe(id));
 }
 
 /// The subscription is marked as running on the thread that creates its cursor, so waiting would deadlock.

@@ -74,7 +74,7 @@ const FAULTS: [(Fault, &str); 26] = [
     (Fault::ResetKeepsRecords, "reset_drops_collections_cursors_and_subscriptions"),
     (Fault::CloseDoesNothing, "calls_after_close_fail"),
     (Fault::PullEndsAtNewest, "pull_returns_stored_then_live_records"),
-    (Fault::WakesUnderLock, "waker_can_block_on_submit"),
+    (Fault::WakesUnderLock, "submit_in_waker_returns"),
 ];
 
 #[test]

@@ -1,10 +1,13 @@
 //! A read from an explicit position returns everything from there, or fails.
 
+use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use stratalog::storage::{MemoryStorage, SimulatedStorage, Storage, Survives};
 use stratalog::{CompactOptions, Durability, Error, Log, LogOffset, Reader, SeqId, check};
+use testkit::wrapped::{Hook, HookedStorage, no_hook};
 use testkit::{batch, fill, manual_options, open, open_follower, quiet_options, segment_names, stream};
 
 /// Returns the SeqIds of the records, with 0 in place of each error that reports missing records.
@@ -139,6 +142,10 @@ fn skipped_log_offsets_are_not_missing_records() {
 /// Returns a repaired log that has lost its second segment, and the first and last SeqId of that segment.
 /// Stream 1 has records before, in and after the segment, and stream 2 ends in it.
 fn repaired_log() -> (Log, u64, u64) {
+    (open(&manual_options(), &repaired_storage()), 4, 6)
+}
+
+fn repaired_storage() -> MemoryStorage {
     let storage = MemoryStorage::new();
     for streams in [&[1, 2, 1][..], &[1, 2, 1], &[3, 1, 1]] {
         // Every session starts a new segment. Large records keep the segments from being merged.
@@ -148,7 +155,33 @@ fn repaired_log() -> (Log, u64, u64) {
     }
     storage.remove(&segment_names(&storage)[1]).unwrap();
     assert_eq!(check::repair(Arc::new(storage.clone())).unwrap().lost, [SeqId(4)..=SeqId(6)]);
-    (open(&manual_options(), &storage), 4, 6)
+    storage
+}
+
+#[test]
+fn io_error_does_not_hide_lost_records() {
+    let storage = repaired_storage();
+    for (n, first, expected) in [(1, 6, &[0, 8, 9][..]), (2, 3, &[0])] {
+        for failing_call in 0.. {
+            let countdown = Arc::new(AtomicI64::new(-1));
+            let hook_countdown = Arc::clone(&countdown);
+            let before: Hook = Arc::new(move |_, _| match hook_countdown.fetch_sub(1, Ordering::SeqCst) {
+                0 => Err(io::Error::other("injected failure")),
+                _ => Ok(()),
+            });
+            let copy = HookedStorage::around(Arc::new(storage.copy().unwrap()), before, no_hook());
+            let log = open(&manual_options(), &copy);
+            let mut reader = log.stream_reader_by_seq_id(stream(n), SeqId(first)..).unwrap();
+            countdown.store(failing_call, Ordering::SeqCst);
+            let results = std::iter::from_fn(|| reader.next_record().transpose());
+            let results = results.filter(|result| !matches!(result, Err(Error::Io { .. })));
+            let seq_ids: Vec<_> = results.map(|result| result.map_or(0, |record| record.seq_id.0)).collect();
+            assert_eq!(seq_ids, expected, "stream {n}, failing call {failing_call}");
+            if countdown.swap(-1, Ordering::SeqCst) >= 0 {
+                break;
+            }
+        }
+    }
 }
 
 #[test]

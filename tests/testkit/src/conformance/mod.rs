@@ -262,9 +262,9 @@ cases! { $
         inline_callback_can_unsubscribe_itself
         callback_can_subscribe
         callback_can_advance_cursor
-        waker_can_block_on_submit
+        submit_in_waker_returns
         waker_can_unsubscribe_while_callback_submits
-        waker_can_close_backend
+        close_in_waker_returns
         panicking_waker_does_not_block_submits
         panicking_observer_is_isolated
     }

@@ -9,9 +9,68 @@ use std::sync::Arc;
 
 use crate::error::Result;
 use crate::format::DATA_START;
+use crate::log::files::allocator::{SegmentAllocator, SpareFile, SpareSlot};
+use crate::log::files::reserve::SpaceReserve;
+use crate::log::files::unsynced::UnsyncedFiles;
 use crate::log::lock_order;
-use crate::segment::Segment;
+use crate::log::notify::AtomicWatermarks;
+use crate::segment::{LogContext, Segment};
+use crate::storage::Storage;
 use crate::sync::{OrderedMutex, OrderedRwLock};
+
+/// The segment files of a log: those that exist, how far they are committed and durable, and the space for
+/// future ones.
+#[derive(Debug)]
+pub(crate) struct SegmentStore {
+    pub(crate) context: Arc<LogContext>,
+    pub(crate) segments: SegmentList,
+    pub(crate) watermarks: AtomicWatermarks,
+    pub(crate) unsynced: UnsyncedFiles,
+    pub(crate) allocator: SegmentAllocator,
+    pub(crate) reserve: SpaceReserve,
+}
+
+impl SegmentStore {
+    /// Creates a store in which everything up to `last_seq` is committed and durable.
+    pub(crate) fn new(
+        context: Arc<LogContext>,
+        segments: Vec<Arc<Segment>>,
+        last_seq: u64,
+        spare: Option<SpareFile>,
+        reserve: SpaceReserve,
+    ) -> Self {
+        SegmentStore {
+            context,
+            segments: SegmentList::new(segments),
+            watermarks: AtomicWatermarks::new(last_seq),
+            unsynced: UnsyncedFiles::default(),
+            allocator: SegmentAllocator::new(spare),
+            reserve,
+        }
+    }
+
+    pub(crate) fn storage(&self) -> &dyn Storage {
+        self.context.storage.as_ref()
+    }
+
+    pub(crate) fn segments(&self) -> Arc<Vec<Arc<Segment>>> {
+        self.segments.snapshot()
+    }
+
+    /// Returns the last SeqId that is visible to readers.
+    ///
+    /// A commit becomes visible in its segment just before the watermark advances. Both are consulted, so
+    /// that a caller who has read a record can immediately pass its SeqId to another method.
+    pub(crate) fn last_visible_seq(&self) -> u64 {
+        self.segments.end_seq().saturating_sub(1).max(self.watermarks.committed())
+    }
+
+    /// Returns a file of `capacity` bytes for the next segment, unless it would use reserved space.
+    pub(crate) fn allocate_for_appends(&self, slot: &mut SpareSlot<'_>, capacity: u64) -> Result<SpareFile> {
+        self.allocator.check_space(slot, self.storage(), &self.reserve, &self.segments(), capacity)?;
+        self.allocator.allocate(slot, self.storage(), capacity)
+    }
+}
 
 /// The segments of a log, ordered by their first SeqId (the *base*).
 #[derive(Debug)]
@@ -23,7 +82,7 @@ pub(crate) struct SegmentList {
 }
 
 impl SegmentList {
-    pub(crate) fn new(segments: Vec<Arc<Segment>>) -> Self {
+    fn new(segments: Vec<Arc<Segment>>) -> Self {
         SegmentList {
             list: OrderedRwLock::new(lock_order::SEGMENTS, Arc::new(segments)),
             unindexed: OrderedMutex::new(lock_order::UNINDEXED, Vec::new()),

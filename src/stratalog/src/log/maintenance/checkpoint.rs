@@ -16,23 +16,19 @@ use crate::log::inner::LogInner;
 use crate::log::lock_order;
 use crate::log::metadata::producers::FrozenProducers;
 use crate::log::metadata::streams::{StreamStates, merge};
+use crate::log::notify::TriggerState;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::write::completion::Ticket;
-use crate::log::write::group_commit::{Caller, WriteGuard};
+use crate::log::write::group_commit::WriteGuard;
 use crate::options::ReadMode;
 use crate::segment::names;
 use crate::segment::scan::read_table;
 use crate::storage::{Storage, atomic_file, file_ops};
 use crate::sync::OrderedMutex;
-use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::telemetry::{self, Timer, event};
 
 /// Maximum number of attempts to write a checkpoint that concurrent changes keep invalidating.
 const MAX_ATTEMPTS: usize = 16;
-
-/// Minimum number of bytes appended between checkpoints, as a multiple of the checkpoint's size. This bounds
-/// write amplification.
-const INTERVAL_SIZE_FACTOR: u64 = 8;
 
 /// The result of reading both checkpoint files.
 #[derive(Debug, Default)]
@@ -187,7 +183,7 @@ impl Checkpointer {
             let result = self.write_pending(log, pending);
             let mut state = log.appender.lock();
             if let Ok(Some(checkpoint)) = result {
-                log.checkpoint_trigger.finish(checkpoint.file_bytes);
+                log.signals.checkpoint.finish(checkpoint.file_bytes);
                 log.metadata.set_hints(checkpoint.streams.clone(), next_seq);
                 state.sequencer.streams.install(checkpoint.streams);
                 state.sequencer.producers.install(checkpoint.producers);
@@ -198,7 +194,7 @@ impl Checkpointer {
             }
             state.sequencer.streams.thaw();
             state.sequencer.producers.thaw();
-            log.checkpoint_trigger.abort(trigger_state);
+            log.signals.checkpoint.abort(trigger_state);
             match result {
                 // An append that this checkpoint waited for was rolled back, so retry without it.
                 Err(error)
@@ -221,12 +217,12 @@ impl Checkpointer {
         // Encode before syncing, so that the checkpoint never refers to records that are not yet durable.
         let mut controls = log.metadata.read().encode();
         producers.encode_into(&mut controls);
-        if !log.syncs_each_group() {
+        if !log.appender.syncs_each_group() {
             // A fork appears in the metadata just before its group can be synced, so wait for that group.
             let barrier = lock_for_barrier(log, header.clean)?.stage_barrier();
             commit(log, &barrier, header.clean)?;
         }
-        log.sync_all()?;
+        log.appender.sync_all()?;
         let segments = log.segments();
         let bases = segments.iter().map(|segment| segment.base()).filter(|base| *base <= header.scan_base);
         let bases: Vec<u64> = bases.collect();
@@ -243,7 +239,7 @@ impl Checkpointer {
         log.reserve.set_checkpoint_bytes(bytes.len() as u64);
         log.reserve.with_fallback(|| atomic_file::write(log.storage(), name, &bytes))?;
         // Poison the log on failure, because later directory syncs could succeed without persisting anything.
-        file_ops::sync_directory(log.storage()).map_err(|e| log.appender.poison(log, e))?;
+        file_ops::sync_directory(log.storage()).map_err(|e| log.appender.poison(e))?;
         files.generation = header.generation;
         files.scan_bases[slot] = header.scan_base;
         let contents = read_file(log.storage(), log.context.read_mode, name)?;
@@ -264,8 +260,7 @@ fn lock_for_barrier(log: &LogInner, clean: bool) -> Result<WriteGuard<'_>> {
 
 /// Blocks until `barrier` is committed. A `clean` checkpoint is written after the committer has exited.
 fn commit(log: &LogInner, barrier: &Ticket, clean: bool) -> Result<()> {
-    log.appender.request_commit(log, if clean { Caller::Close(barrier) } else { Caller::Wait(barrier) });
-    barrier.wait()
+    if clean { log.appender.commit_unassisted(barrier) } else { log.appender.wait(barrier) }
 }
 
 /// Captures the current state. Returns `None` if another checkpoint is in progress.
@@ -283,86 +278,8 @@ fn capture(log: &LogInner, clean: bool) -> Result<Option<PendingCheckpoint>> {
         last_micros: state.sequencer.last_micros,
         clean,
     };
-    let trigger_state = log.checkpoint_trigger.begin();
+    let trigger_state = log.signals.checkpoint.begin();
     let producers = state.sequencer.producers.freeze();
     let (rollbacks, barrier) = (state.sequencer.rollbacks, state.stage_barrier());
     Ok(Some(PendingCheckpoint { header, rollbacks, dirty_streams, table, producers, barrier, trigger_state }))
-}
-
-/// Decides when to write a checkpoint, based on the number of bytes that recovery would have to scan.
-#[derive(Debug)]
-pub(crate) struct CheckpointTrigger {
-    min_interval: u64,
-    bytes: AtomicU64,
-    interval: AtomicU64,
-    /// Set after a metadata change that is not recorded in any frame.
-    requested: AtomicBool,
-}
-
-/// The trigger's state when a checkpoint began, saved so that it can be restored on failure.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct TriggerState {
-    bytes: u64,
-    requested: bool,
-}
-
-impl CheckpointTrigger {
-    /// Creates a trigger. Counting the bytes that recovery scanned ensures that a log in a crash loop still
-    /// gets checkpointed.
-    pub(crate) fn new(checkpoint_bytes: u64, scanned_bytes: u64) -> Self {
-        CheckpointTrigger {
-            min_interval: checkpoint_bytes,
-            bytes: AtomicU64::new(scanned_bytes),
-            interval: AtomicU64::new(checkpoint_bytes),
-            requested: AtomicBool::new(false),
-        }
-    }
-
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn is_due(&self) -> bool {
-        self.bytes() >= self.interval.load(Ordering::Relaxed) || self.is_requested() && self.is_worthwhile(0)
-    }
-
-    /// Returns `true` if there are changes that only a checkpoint can persist.
-    pub(crate) fn is_requested(&self) -> bool {
-        self.requested.load(Ordering::Relaxed)
-    }
-
-    /// Returns `true` if reclaiming `freed_bytes` bytes justifies two early checkpoints. Small checkpoints
-    /// are always worthwhile.
-    pub(crate) fn is_worthwhile(&self, freed_bytes: u64) -> bool {
-        let interval = self.interval.load(Ordering::Relaxed);
-        interval == self.min_interval || freed_bytes / 4 >= interval
-    }
-
-    /// Requests an early checkpoint. A large checkpoint still waits for the regular interval.
-    pub(crate) fn request(&self) {
-        self.requested.store(true, Ordering::Relaxed);
-    }
-
-    /// Counts appended bytes and returns `true` if a checkpoint is due.
-    pub(crate) fn add(&self, bytes: u64) -> bool {
-        self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.interval.load(Ordering::Relaxed)
-    }
-
-    /// Resets the trigger at the start of a checkpoint.
-    pub(crate) fn begin(&self) -> TriggerState {
-        let requested = self.requested.swap(false, Ordering::Relaxed);
-        TriggerState { bytes: self.bytes.swap(0, Ordering::Relaxed), requested }
-    }
-
-    /// Adjusts the interval after a checkpoint of `size` bytes has been written.
-    pub(crate) fn finish(&self, size: u64) {
-        self.interval
-            .store(self.min_interval.max(size.saturating_mul(INTERVAL_SIZE_FACTOR)), Ordering::Relaxed);
-    }
-
-    /// Undoes [`begin`](Self::begin) after a failed checkpoint.
-    pub(crate) fn abort(&self, trigger_state: TriggerState) {
-        self.bytes.fetch_add(trigger_state.bytes, Ordering::Relaxed);
-        self.requested.fetch_or(trigger_state.requested, Ordering::Relaxed);
-    }
 }

@@ -22,7 +22,6 @@ use crate::error::{Error, Result};
 use crate::log::Log;
 use crate::log::inner::LogInner;
 use crate::log::maintenance::compaction::background::{self, CompactionThread};
-use crate::log::write::group_commit::{run_committer, write_witness};
 use crate::options::Durability;
 use crate::sync::thread::{Builder, JoinHandle};
 use crate::telemetry;
@@ -32,7 +31,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the committer and the maintenance thread, if the log is configured to use threads.
 pub(crate) fn spawn_threads(log: &Arc<LogInner>) -> Result<Vec<JoinHandle<()>>> {
-    if !log.has_threads() {
+    if !log.appender.has_committer() {
         return Ok(Vec::new());
     }
     let spawn = |name: &str, run: fn(&Arc<LogInner>)| {
@@ -42,13 +41,13 @@ pub(crate) fn spawn_threads(log: &Arc<LogInner>) -> Result<Vec<JoinHandle<()>>> 
             .spawn(move || run(&log))
             .map_err(|e| Error::io("start thread", name, e))
     };
-    let committer = spawn("stratalog-commit", |log| run_committer(log))?;
+    let committer = spawn("stratalog-commit", |log| log.appender.run_committer())?;
     match spawn("stratalog-maint", run_maintenance_thread) {
         Ok(maintenance) => Ok(vec![committer, maintenance]),
         Err(error) => {
             // Otherwise the committer would keep the log and its directory lock alive until the process
             // exits.
-            log.maintenance.stop();
+            log.signals.maintenance.stop();
             log.appender.stop_committer();
             let _ = committer.join();
             Err(error)
@@ -59,13 +58,13 @@ pub(crate) fn spawn_threads(log: &Arc<LogInner>) -> Result<Vec<JoinHandle<()>>> 
 /// Implements [`Log::run_maintenance`].
 pub(crate) fn run_maintenance(log: &Log) -> Result<()> {
     let inner = log.inner();
-    inner.appender.settle(inner)?;
+    inner.appender.settle()?;
     let maintenance_result = maintain(inner, matches!(inner.options.durability, Durability::SyncEvery(_)));
     // Run these even if `maintain` failed, because they can free space on a full disk.
     let retention_result = inner.retention.run(inner, false);
     let compaction_result = background::run(inner, false);
     maintenance_result.and(retention_result).and(compaction_result)?;
-    write_witness(inner);
+    inner.appender.write_witness();
     inner.appender.check_running()
 }
 
@@ -75,7 +74,7 @@ fn run_maintenance_thread(log: &Arc<LogInner>) {
         _ => None,
     };
     let (mut retry, mut stopped, mut compaction) = (false, false, CompactionThread::default());
-    let signal = &log.maintenance;
+    let signal = &log.signals.maintenance;
     while !signal.is_stopped() {
         let delays = [log.retention.next_run_in(&log.options), log.compactor.schedule.thread_start_in(log)];
         let delays = delays.into_iter().flatten().filter(|_| !stopped);
@@ -108,10 +107,10 @@ fn report_error(task: &str, error: &Error) {
 
 /// Syncs, preallocates, checkpoints, indexes and reclaims as needed.
 fn maintain(log: &LogInner, periodic_sync: bool) -> Result<()> {
-    let checkpoint_is_due = log.checkpoint_trigger.is_due();
+    let checkpoint_is_due = log.signals.checkpoint.is_due();
     // A checkpoint syncs everything, too.
     if periodic_sync || log.unsynced.should_sync() && !checkpoint_is_due {
-        log.sync_all()?;
+        log.appender.sync_all()?;
     }
     let spare_result = prepare_spare(log);
     if checkpoint_is_due {

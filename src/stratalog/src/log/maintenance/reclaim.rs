@@ -100,7 +100,7 @@ impl Reclaimer {
         let bytes =
             |segment: &Arc<Segment>| segment.end().map_or(log.options.segment_bytes, |end| end.position);
         let should_checkpoint =
-            is_urgent || log.checkpoint_trigger.is_worthwhile(dead.iter().map(bytes).sum());
+            is_urgent || log.signals.checkpoint.is_worthwhile(dead.iter().map(bytes).sum());
         if should_checkpoint && let Some(last) = dead.last() {
             log.checkpointer.advance_past(log, last.base())?;
         }
@@ -108,18 +108,16 @@ impl Reclaimer {
         dead.retain(|segment| segment.base() < scan_base);
         for run in dead.chunk_by(|a, b| a.end_seq() == b.base()) {
             if let (Some(first), Some(last)) = (run.first(), run.last()) {
-                log.appender
-                    .commit_control(log, Control::Freed { first: first.base(), end: last.end_seq() })?;
+                log.appender.commit_control(Control::Freed { first: first.base(), end: last.end_seq() })?;
             }
         }
         if let Some(last) = dead.last() {
-            if log.syncs_each_group() {
+            if log.appender.syncs_each_group() {
                 // Followers only apply a control record once a later frame proves that it is durable.
                 // Repeat the record so that they see it before the files disappear.
-                log.appender
-                    .commit_control(log, Control::Freed { first: last.base(), end: last.end_seq() })?;
+                log.appender.commit_control(Control::Freed { first: last.base(), end: last.end_seq() })?;
             }
-            log.sync_all()?;
+            log.appender.sync_all()?;
             // If the log was closed or poisoned, the sync guarantees nothing. Leave the files to recovery.
             log.appender.check_running()?;
             log.segments.remove(&dead);
@@ -194,10 +192,10 @@ mod tests {
         let inner = log.inner();
         let first = (inner.segments()[0].base(), inner.segments()[0].end_seq());
         let upto = crate::format::control::Point { seq: 9, log_offset: 9 };
-        inner.appender.commit_control(inner, Control::Purge { stream, upto }).unwrap();
+        inner.appender.commit_control(Control::Purge { stream, upto }).unwrap();
         (0..2).for_each(|_| assert!(log.checkpoint().is_ok()));
         let freed = Control::Freed { first: first.0, end: first.1 };
-        inner.appender.commit_control(inner, freed).unwrap();
+        inner.appender.commit_control(freed).unwrap();
 
         log.close().unwrap();
         let names: Vec<String> = storage.list().unwrap().into_iter().map(|entry| entry.name).collect();

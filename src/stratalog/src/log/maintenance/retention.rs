@@ -97,7 +97,7 @@ impl RetentionEnforcer {
             return Ok(());
         }
         let should_yield =
-            || time_sliced && (start.elapsed() >= ROUND_TIME_BUDGET || log.maintenance.is_stopped());
+            || time_sliced && (start.elapsed() >= ROUND_TIME_BUDGET || log.signals.maintenance.is_stopped());
         let committed = log.watermarks.committed();
         // Sizes and cursors only change with a commit.
         let has_new_commits = state.committed != Some(committed);
@@ -316,7 +316,7 @@ impl RetentionRound<'_> {
             for (stream, upto) in group {
                 controls.extend(self.prepare_purge(*stream, *upto, &mut dropped)?);
             }
-            self.log.appender.commit_controls(self.log, &controls, false)?;
+            self.log.appender.commit_controls(&controls, false)?;
             self.dropped = dropped;
             drop(guard);
         }

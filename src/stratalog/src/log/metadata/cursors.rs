@@ -185,7 +185,7 @@ fn advance(log: &Arc<LogInner>, stream: StreamId, name: &str, to: SeqId, expecte
     // Retention may have purged past the cursor.
     metadata.check_not_purged(stream, to)?;
     let to = Point { seq: to.0, log_offset: log_offset_at(log, stream, to)? };
-    log.appender.commit_control(log, Control::Advance { stream, name: name.to_owned(), to, generation })?;
+    log.appender.commit_control(Control::Advance { stream, name: name.to_owned(), to, generation })?;
     Ok(read_cursor(metadata, stream, name))
 }
 
@@ -204,7 +204,7 @@ fn rollback(log: &Arc<LogInner>, stream: StreamId, name: &str, to: SeqId, expect
         Point { seq: to.0, log_offset: log_offset_at(log, stream, to)? }
     };
     let generation = metadata.generations.next();
-    log.appender.commit_control(log, Control::Rollback { stream, name: name.to_owned(), to, generation })?;
+    log.appender.commit_control(Control::Rollback { stream, name: name.to_owned(), to, generation })?;
     log.appender.lock().sequencer.streams.mark_dirty(&stream);
     Ok((Some(to), generation))
 }
@@ -216,7 +216,7 @@ fn remove(log: &LogInner, stream: StreamId, name: &str, expected: u64) -> Result
     let (current, _) = check_generation(metadata, stream, name, expected)?;
     metadata.generations.renew_missing(stream);
     if current.is_some() {
-        log.appender.commit_control(log, Control::Drop { stream, name: name.to_owned() })?;
+        log.appender.commit_control(Control::Drop { stream, name: name.to_owned() })?;
         log.appender.lock().sequencer.streams.mark_dirty(&stream);
     }
     Ok((current, metadata.generations.of_missing(stream)))

@@ -196,8 +196,8 @@ pub(crate) fn name_stream(log: &Log, name: &str) -> Result<StreamId> {
         generation: 0,
     };
     metadata.write().apply(&control);
-    inner.checkpoint_trigger.request();
-    inner.maintenance.notify();
+    inner.signals.checkpoint.request();
+    inner.signals.maintenance.notify();
     Ok(stream)
 }
 

@@ -77,7 +77,7 @@ pub(crate) fn delete_stream(log: &Log, stream: StreamId) -> Result<()> {
     if has_records || has_cursors {
         // `upto` is filled in under the write lock, so that it covers concurrent appends.
         let delete = Control::Delete { stream, upto: Point::default() };
-        inner.appender.commit_control(inner, delete)?;
+        inner.appender.commit_control(delete)?;
         event!(INFO, "deleted a stream", log = inner.storage().name(), id = stream);
     }
     drop(guard);
@@ -92,7 +92,7 @@ pub(crate) fn last_assigned_offset(log: &LogInner, stream: StreamId) -> u64 {
 
 fn write_purge(log: &LogInner, stream: StreamId, upto: Point) -> Result<()> {
     if let Some(purge) = purge_record(log, stream, upto)? {
-        log.appender.commit_control(log, purge)?;
+        log.appender.commit_control(purge)?;
         event!(DEBUG, "purged a stream", log = log.storage().name(), id = stream, upto = upto.log_offset);
     }
     Ok(())

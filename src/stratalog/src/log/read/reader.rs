@@ -575,8 +575,16 @@ impl Reader {
             let gap = first > *next_log_offset && *next_log_offset < *end_log_offset;
             let may_follow_loss =
                 || *saw_rewritten || metadata.read().any_freed_in(self.next_seq, header.first_seq);
-            let follows_loss = || is_lost(&self.log, *id, first - 1, self.next_seq..header.first_seq);
-            if gap && (*offset_known || corruption.is_some() || may_follow_loss() && follows_loss()) {
+            let mut is_missing = gap && (*offset_known || corruption.is_some());
+            if gap && !is_missing && may_follow_loss() {
+                let result = is_lost(&self.log, *id, first - 1, self.next_seq..header.first_seq);
+                is_missing = result.inspect_err(|_| {
+                    // The next call examines this frame again.
+                    location.frames.push_front(position);
+                    location.visited_upto = position - 1;
+                })?;
+            }
+            if is_missing {
                 let missing_offset = if *offset_known { *next_log_offset } else { first - 1 };
                 if self.log.metadata.purge_point(*id).log_offset >= missing_offset {
                     location.frames.push_front(position);
@@ -723,7 +731,10 @@ impl Reader {
             *next_log_offset < stream_state.next_log_offset.min(*end_log_offset)
         } else {
             let unread = self.next_seq..stream_state.last_seq + 1;
-            is_lost(&self.log, *id, stream_state.next_log_offset - 1, unread)
+            match is_lost(&self.log, *id, stream_state.next_log_offset - 1, unread) {
+                Ok(is_lost) => is_lost,
+                Err(error) => return Some(error),
+            }
         };
         let visible = visible.min(self.end_seq.saturating_sub(1));
         if !missing || visible < stream_state.last_seq {
@@ -991,17 +1002,19 @@ impl fmt::Debug for Reader {
 /// A reader that starts at a SeqId does not know which log offset to expect first, so this is its only way to
 /// detect a gap.
 #[cold]
-fn is_lost(log: &Arc<LogInner>, stream: StreamId, log_offset: u64, seq_ids: Range<u64>) -> bool {
-    let lookup = || {
-        let offset = LogOffset(log_offset);
-        Reader::for_stream(Arc::clone(log), stream, &(offset..=offset)).peek_position()
-    };
-    if seq_ids.is_empty() || !matches!(lookup(), Err(Error::Gone { .. })) {
-        return false;
+fn is_lost(log: &Arc<LogInner>, stream: StreamId, log_offset: u64, seq_ids: Range<u64>) -> Result<bool> {
+    if seq_ids.is_empty() {
+        return Ok(false);
+    }
+    let offset = LogOffset(log_offset);
+    match Reader::for_stream(Arc::clone(log), stream, &(offset..=offset)).peek_position() {
+        Err(Error::Gone { .. }) => {}
+        Err(error @ Error::Io { .. }) => return Err(error),
+        _ => return Ok(false),
     }
     let is_freed = log.metadata.read().any_freed_in(seq_ids.start, seq_ids.end);
     let range = SeqId(seq_ids.start)..SeqId(seq_ids.end);
-    is_freed || Reader::for_log(Arc::clone(log), &range).skip_purged().any(|record| record.is_err())
+    Ok(is_freed || Reader::for_log(Arc::clone(log), &range).skip_purged().any(|record| record.is_err()))
 }
 
 /// Converts a range of one-based positions to an inclusive start and an exclusive end.

@@ -30,15 +30,12 @@ use byteorder::{ByteOrder, LittleEndian};
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{Checkpoint, StreamTable};
 use crate::ids::{LogId, SeqId};
-use crate::log::files::SegmentList;
-use crate::log::files::allocator::{self, CapacityPlan, SegmentAllocator};
+use crate::log::files::SegmentStore;
+use crate::log::files::allocator::{self, CapacityPlan};
 use crate::log::files::reserve::SpaceReserve;
-use crate::log::files::unsynced::UnsyncedFiles;
-use crate::log::inner::{Counters, LogInner, LogOwner};
+use crate::log::inner::{LogInner, LogOwner};
 use crate::log::maintenance;
-use crate::log::maintenance::checkpoint::{
-    self, CheckpointFiles, CheckpointTrigger, Checkpointer, LoadedCheckpoints,
-};
+use crate::log::maintenance::checkpoint::{self, CheckpointFiles, Checkpointer, LoadedCheckpoints};
 use crate::log::maintenance::compaction::Compactor;
 use crate::log::maintenance::reclaim::Reclaimer;
 use crate::log::maintenance::retention::RetentionEnforcer;
@@ -46,8 +43,7 @@ use crate::log::metadata::control_state::ControlState;
 use crate::log::metadata::producers::Producers;
 use crate::log::metadata::streams::Streams;
 use crate::log::metadata::{Metadata, StreamHints};
-use crate::log::notify::{AtomicWatermarks, MaintenanceSignal};
-use crate::log::observers::Observers;
+use crate::log::notify::{CheckpointTrigger, MaintenanceSignal, Signals};
 use crate::log::read::follower::Follower;
 use crate::log::recovery::apply::RecoveryReport;
 use crate::log::recovery::listing::DirectoryListing;
@@ -55,10 +51,11 @@ use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Replay, Scan, ScanStart};
 use crate::log::write::group_commit::Appender;
 use crate::log::write::staging::{Sequencer, WriteState};
+use crate::log::write::writer::GroupWriter;
 use crate::log::{Log, lock_order, snapshot};
 use crate::options::Options;
 use crate::segment::scan::read_header;
-use crate::segment::{LogContext, LogFiles, Segment, names};
+use crate::segment::{LogContext, LogFiles, names};
 use crate::storage::{DiskStorage, Storage, file_ops};
 use crate::sync::OrderedMutex;
 use crate::telemetry::{self, Timer};
@@ -171,14 +168,13 @@ fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     let hints = StreamHints { table: streams.table().clone(), next_seq: start.next_seq };
     let write_state = WriteState::new(new_sequencer(&replay, streams, producers), capacity, Some(lock));
     let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
+    let store = SegmentStore::new(context, segments, replay.end.next_seq - 1, spare, reserve);
     let inner = Arc::new(LogInner {
-        reserve,
         origin,
-        allocator: SegmentAllocator::new(spare),
         checkpointer: new_checkpointer(&checkpoints),
-        ..new_inner(options, context, &replay, metadata, segments, write_state, report)
+        ..new_inner(options, store, &replay, metadata, write_state, report)
     });
-    inner.checkpoint_trigger.finish(checkpoint_bytes);
+    inner.signals.checkpoint.finish(checkpoint_bytes);
     let removed: HashSet<_> = inner.recovery_report.removed_files.iter().collect();
     inner
         .compactor
@@ -235,7 +231,9 @@ fn try_open_follower(options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     let mut write_state = WriteState::new(sequencer, capacity, None);
     write_state.stopped = Some(Error::ReadOnly);
     let metadata = Metadata::new(control, hints, write_state.sequencer.next_seq);
-    let mut inner = new_inner(options, context, &replay, metadata, segments, write_state, report);
+    let reserve = SpaceReserve::disabled(Arc::clone(&context.storage), options.segment_bytes);
+    let store = SegmentStore::new(context, segments, replay.end.next_seq - 1, None, reserve);
+    let mut inner = new_inner(options, store, &replay, metadata, write_state, report);
     let (follower, mut tail) = (Follower { log: &inner }, start);
     follower.try_refresh(&mut tail, ScanMode::Follow)?;
     check_segments(inner.context.files(), &mut listing, newest, &inner.metadata.read())?;
@@ -256,25 +254,19 @@ fn new_checkpointer(checkpoints: &LoadedCheckpoints) -> Checkpointer {
 /// Builds the state common to writable and read-only logs. Everything in `replay` counts as durable.
 fn new_inner(
     options: Options,
-    context: Arc<LogContext>,
+    store: SegmentStore,
     replay: &Replay,
     metadata: Metadata,
-    segments: Vec<Arc<Segment>>,
     write_state: WriteState,
     report: RecoveryReport,
 ) -> LogInner {
     let compactor = Compactor::new(metadata.read().any_purged());
+    let (store, metadata) = (Arc::new(store), Arc::new(metadata));
+    let checkpoint = CheckpointTrigger::new(options.checkpoint_bytes, replay.bytes);
+    let signals = Arc::new(Signals { maintenance: MaintenanceSignal::default(), checkpoint });
+    let writer = GroupWriter::new(&store, &metadata, &signals, options.durability);
     LogInner {
-        watermarks: AtomicWatermarks::new(replay.end.next_seq - 1),
-        segments: SegmentList::new(segments),
-        unsynced: UnsyncedFiles::default(),
-        allocator: SegmentAllocator::new(None),
-        reserve: SpaceReserve::disabled(Arc::clone(&context.storage), options.segment_bytes),
-        checkpoint_trigger: CheckpointTrigger::new(options.checkpoint_bytes, replay.bytes),
-        counters: Counters::default(),
-        maintenance: MaintenanceSignal::default(),
-        observers: Observers::default(),
-        appender: Appender::new(write_state),
+        appender: Arc::new(Appender::new(&options, &store, &signals, writer, write_state)),
         checkpointer: Checkpointer::new(CheckpointFiles::default()),
         reclaimer: Reclaimer::default(),
         retention: RetentionEnforcer::default(),
@@ -285,7 +277,8 @@ fn new_inner(
         metadata,
         recovery_report: report,
         options,
-        context,
+        store,
+        signals,
     }
 }
 

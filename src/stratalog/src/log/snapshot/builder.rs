@@ -211,7 +211,7 @@ impl<'a> SnapshotBuilder<'a> {
     fn sync_writer(&self) -> Result<u64> {
         if self.log.follower.is_none() {
             self.log.appender.check_running()?;
-            self.log.sync_all()?;
+            self.log.appender.sync_all()?;
             // Write the indexes now so that the snapshot includes them. Errors are ignored, because a missing
             // index only slows reads.
             let _ = self.log.segments.store_indexes();
@@ -371,7 +371,7 @@ impl<'a> SnapshotBuilder<'a> {
 pub(crate) fn last_seq(log: &Log) -> Result<u64> {
     let log = log.inner();
     if log.follower.is_none() {
-        log.appender.settle(log)?;
+        log.appender.settle()?;
         return Ok(log.last_visible_seq());
     }
     let (next_seq, _) = retry_conflicts(log.storage(), || scan_tail(log).map(Some))?.next_seq_and_time();

@@ -11,7 +11,6 @@ use crate::ids::{LogOffset, StreamId};
 use crate::log::inner::LogInner;
 use crate::log::metadata::cursors::check_cursor_count;
 use crate::log::metadata::purge::last_assigned_offset;
-use crate::log::write::staging::FrameStamp;
 use crate::log::{Log, Reader};
 
 /// The maximum number of cursors that a fork or gap can update, since all updates must fit in one frame.
@@ -88,11 +87,11 @@ fn commit_fork(
     if state.target.volume_full {
         // A fork adds data, so it may not use the reserved disk space.
         drop(state);
-        state = log.appender.resume_appends(log, 0)?;
+        state = log.appender.resume_appends(0)?;
     }
-    let stamp = FrameStamp::now(log);
-    let staged = state.stage_fork(source, target, controls, stamp, || log.storage().random() as u32)?;
+    let stamp = log.appender.stamp();
+    let staged = state.stage_fork(source, target, controls, stamp, || log.appender.new_salt())?;
     let Some((last_offset, ticket)) = staged else { return Ok(LogOffset(0)) };
     log.appender.request_witness(&mut state);
-    log.appender.commit(log, &ticket, state).map(|()| last_offset)
+    log.appender.commit(&ticket, state).map(|()| last_offset)
 }

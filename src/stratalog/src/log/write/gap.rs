@@ -17,7 +17,7 @@ use crate::log::inner::LogInner;
 use crate::log::metadata::cursors::MAX_CURSORS;
 use crate::log::write::fork::MAX_CURSORS_PER_FRAME;
 use crate::log::write::group_commit::WriteGuard;
-use crate::log::write::staging::{FrameStamp, WriteState};
+use crate::log::write::staging::WriteState;
 use crate::segment::Segment;
 
 /// Implements [`Log::continue_at`].
@@ -111,10 +111,10 @@ fn skip_ahead(log: &Log, mut plan: impl FnMut(&WriteState) -> Result<Option<Gap>
         let mut is_at_target = || plan(&inner.appender.lock()).map(|gap| gap.is_none());
         if is_at_target()? {
             // The check included batches in flight, which may still be rolled back.
-            inner.appender.settle(inner)?;
+            inner.appender.settle()?;
             if is_at_target()? {
                 // An earlier call may have committed the gap and then failed before syncing it.
-                return inner.sync_all();
+                return inner.appender.sync_all();
             }
         }
         prepare_gap(inner)?;
@@ -185,7 +185,7 @@ fn prepare_gap(log: &LogInner) -> Result<()> {
     if is_last_segment_empty(&log.segments()) {
         // Recovery crosses a gap only from a non-empty segment, so write a control record that has no effect.
         let noop = Control::Drop { stream: StreamId::NIL, name: "none".to_owned() };
-        log.appender.commit_control(log, noop)?;
+        log.appender.commit_control(noop)?;
     }
     // Recovery treats freed SeqIds in a log without a checkpoint as a sign that the checkpoint was lost.
     if log.checkpointer.generation() == 0 { log.checkpoint(false) } else { Ok(()) }
@@ -202,6 +202,6 @@ fn commit_gap(log: &LogInner, plan: impl FnOnce(&WriteState) -> Result<Option<Ga
     let controls = gap_records(log, &state, &gap);
     Resource::BatchRecords.check(controls.len(), MAX_CONTROLS_PER_FRAME)?;
     log.appender.request_witness(&mut state);
-    let ticket = state.stage_gap(&gap, controls, FrameStamp::now(log), || log.storage().random() as u32)?;
-    log.appender.commit(log, &ticket, state).map(|()| true)
+    let ticket = state.stage_gap(&gap, controls, log.appender.stamp(), || log.appender.new_salt())?;
+    log.appender.commit(&ticket, state).map(|()| true)
 }

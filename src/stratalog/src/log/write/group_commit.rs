@@ -50,16 +50,19 @@ use crate::format::control::Control;
 use crate::format::{DATA_START, MIN_SEGMENT_BYTES};
 use crate::ids::{ProducerId, StreamId};
 use crate::log::cancellation::Cancellation;
-use crate::log::deferred::{self, in_waker};
+use crate::log::deferred;
+use crate::log::files::SegmentStore;
 use crate::log::files::allocator::{self, CapacityPlan};
-use crate::log::inner::LogInner;
 use crate::log::lock_order;
-use crate::log::write::completion::Ticket;
+use crate::log::notify::Signals;
+use crate::log::observers::Observers;
+use crate::log::write::completion::{GroupCompletion, Ticket};
 use crate::log::write::staging::{
     Admission, CommitGroup, FrameStamp, WriteState, check_limits, queued_bytes,
 };
-use crate::log::write::writer::{GroupWriter, WriteFailure};
+use crate::log::write::writer::{Counters, GroupWriter, WriteFailure, WriteProgress};
 use crate::log::write::{AppendOptions, Appended, PendingAppend};
+use crate::options::{Maintenance, Options};
 use crate::storage::ForkGuard;
 use crate::sync::{Condvar, OrderedMutex, OrderedMutexGuard, thread};
 use crate::telemetry::event;
@@ -78,18 +81,14 @@ enum Enqueued<'a> {
 
 /// The reason why a thread wants the staged group to be committed.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Caller<'a> {
+enum Caller {
     /// The thread has just staged a frame and is about to block on its ticket.
-    Append(&'a Ticket),
+    Append,
     /// The thread has just staged a batch and must not block.
     Submit,
-    /// The thread is about to block on a ticket that it received earlier.
-    Wait(&'a Ticket),
-    /// The thread is closing the log, so the committer may have exited.
-    Close(&'a Ticket),
     /// The thread cannot stage its batch until the queue drains.
     QueueFull,
-    /// The thread has no ticket, and commits only if no other thread is doing so.
+    /// The thread commits only if no other thread is doing so.
     Opportunistic,
     /// The thread is the committer.
     Committer,
@@ -106,44 +105,20 @@ enum Role {
     AwaitLeader,
 }
 
-impl<'a> Caller<'a> {
+impl Caller {
     /// Decides whether the calling thread leads or waits. Returns `None` if there is nothing for it to do.
-    ///
-    /// `unassisted` is the result of [`unassisted_ticket`](Self::unassisted_ticket).
     #[inline(always)]
-    fn role(self, state: &mut WriteState, has_committer: bool, unassisted: Option<&Ticket>) -> Option<Role> {
-        let has_leader = state.leader.has_leader();
-        if let Some(ticket) = unassisted {
-            let is_pending = ticket.try_result().is_none() && !state.is_idle();
-            return is_pending.then_some(if has_leader { Role::AwaitLeader } else { Role::Lead });
-        }
+    fn role(self, state: &mut WriteState, has_committer: bool) -> Option<Role> {
         match self {
-            Caller::Append(_) => {
+            Caller::Append => {
                 let leads = state.leader.should_lead(state.group.blocked_threads, has_committer);
                 Some(if leads { Role::Lead } else { Role::Delegate })
             }
             Caller::Submit => Some(Role::Delegate),
-            Caller::QueueFull if !has_leader && (!has_committer || in_waker()) => Some(Role::Lead),
+            Caller::QueueFull if !state.leader.has_leader() && !has_committer => Some(Role::Lead),
             Caller::QueueFull => Some(Role::AwaitLeader),
             // Leading saves a context switch to the committer.
-            Caller::Wait(_) | Caller::Close(_) | Caller::Opportunistic | Caller::Committer => {
-                state.needs_leader().then_some(Role::Lead)
-            }
-        }
-    }
-
-    /// Returns the caller's ticket if the caller cannot rely on the committer to complete it.
-    ///
-    /// The committer may have exited, or it may be running a waker that cannot return before this call does:
-    /// the call may come from that waker, or hold a lock that the waker needs.
-    #[inline(always)]
-    fn unassisted_ticket(self) -> Option<&'a Ticket> {
-        match self {
-            Caller::Close(ticket) => Some(ticket),
-            Caller::Append(ticket) | Caller::Wait(ticket) if in_waker() || deferred::is_deferring() => {
-                Some(ticket)
-            }
-            _ => None,
+            Caller::Opportunistic | Caller::Committer => state.needs_leader().then_some(Role::Lead),
         }
     }
 }
@@ -155,6 +130,11 @@ pub(crate) type WriteGuard<'a> = OrderedMutexGuard<'a, WriteState>;
 /// The write lock is never held while a thread writes or waits for a group.
 #[derive(Debug)]
 pub(crate) struct Appender {
+    options: Options,
+    store: Arc<SegmentStore>,
+    signals: Arc<Signals>,
+    pub(super) writer: GroupWriter,
+    pub(crate) observers: Observers,
     /// The process that opened the log for writing. `None` if the log is read-only.
     owner: Option<ForkGuard>,
     state: OrderedMutex<WriteState>,
@@ -165,10 +145,47 @@ pub(crate) struct Appender {
 }
 
 impl Appender {
-    pub(crate) fn new(state: WriteState) -> Self {
-        let owner = state.directory_lock.as_ref().map(|_| ForkGuard::new());
-        let state = OrderedMutex::new(lock_order::WRITE_STATE, state);
-        Appender { owner, state, group_finished: Condvar::new(), work_available: Condvar::new() }
+    pub(crate) fn new(
+        options: &Options,
+        store: &Arc<SegmentStore>,
+        signals: &Arc<Signals>,
+        writer: GroupWriter,
+        state: WriteState,
+    ) -> Self {
+        Appender {
+            options: options.clone(),
+            store: Arc::clone(store),
+            signals: Arc::clone(signals),
+            writer,
+            observers: Observers::default(),
+            owner: state.directory_lock.as_ref().map(|_| ForkGuard::new()),
+            state: OrderedMutex::new(lock_order::WRITE_STATE, state),
+            group_finished: Condvar::new(),
+            work_available: Condvar::new(),
+        }
+    }
+
+    /// Returns whether batches are synced before they are committed.
+    pub(crate) fn syncs_each_group(&self) -> bool {
+        self.writer.syncs_each_group
+    }
+
+    pub(crate) fn has_committer(&self) -> bool {
+        self.options.maintenance == Maintenance::Threads
+    }
+
+    pub(crate) fn counters(&self) -> &Counters {
+        &self.writer.counters
+    }
+
+    /// Returns the stamp for a frame that is staged now.
+    pub(crate) fn stamp(&self) -> FrameStamp {
+        self.writer.stamp()
+    }
+
+    /// Returns a checksum salt for a new segment.
+    pub(crate) fn new_salt(&self) -> u32 {
+        self.store.storage().random() as u32
     }
 
     pub(crate) fn lock(&self) -> WriteGuard<'_> {
@@ -185,9 +202,10 @@ impl Appender {
         }
     }
 
-    /// Acquires the write lock. Fails if the log is closed, read-only or poisoned.
+    /// Acquires the write lock. Fails if the log is closed, read-only or poisoned, and in a waker.
     pub(crate) fn lock_running(&self) -> Result<WriteGuard<'_>> {
         self.check_process()?;
+        deferred::check_not_in_waker()?;
         let state = self.lock();
         state.check_running()?;
         Ok(state)
@@ -237,7 +255,7 @@ impl Appender {
         }
     }
 
-    /// Asks the committer to write a [witness](write_witness) when the log next becomes idle.
+    /// Asks the committer to write a [witness](Self::write_witness) when the log next becomes idle.
     pub(crate) fn request_witness(&self, state: &mut WriteState) {
         if !state.needs_witness {
             state.needs_witness = true;
@@ -252,36 +270,39 @@ impl Appender {
         self.work_available.notify_all();
     }
 
-    /// Rejects new appends and returns a ticket for all submitted batches, or `None` if the log is already
-    /// closed.
-    pub(crate) fn begin_close(&self) -> Result<Option<Ticket>> {
+    /// Rejects new appends and commits the submitted ones. Returns `None` if the log was already closed.
+    pub(crate) fn begin_close(&self) -> Option<Result<()>> {
         let mut state = self.lock();
         match &state.stopped {
-            Some(Error::Closed) => return Ok(None),
-            Some(stopped) => return Err(stopped.clone()),
+            Some(Error::Closed) => return None,
+            Some(stopped) => return Some(Err(stopped.clone())),
             None => state.stopped = Some(Error::Closed),
         }
         let barrier = state.stage_barrier();
         drop(state);
         self.group_finished.notify_all();
-        Ok(Some(barrier))
+        Some(self.commit_unassisted(&barrier))
     }
 
     /// Poisons the log, which fails all pending and future writes. Returns `error` with the directory added.
-    pub(crate) fn poison(&self, log: &LogInner, error: Error) -> Error {
-        let error = error.in_directory(|| log.storage().name());
+    pub(crate) fn poison(&self, error: Error) -> Error {
+        let error = error.in_directory(|| self.store.storage().name());
         event!(ERROR, "the log rejects writes until it is reopened", error = error);
         let mut state = self.lock();
         state.stopped = Some(error.poisoned());
-        // If there is a leader, it fails both groups when it reacquires the lock and sees the error.
-        let next_seq = log.watermarks.committed() + 1;
-        let staged = (!state.leader.has_leader()).then(|| state.discard_staged(next_seq));
-        drop(state);
         self.group_finished.notify_all();
-        if let Some(staged) = staged {
-            staged.complete(0, Some(error.clone()));
+        // A leader fails the staged group itself, when it reacquires the lock and sees the error.
+        if !state.leader.has_leader() {
+            self.fail_staged(state, error.clone());
         }
         error
+    }
+
+    /// Rolls back the staged group and fails its tickets. There must be no leader.
+    fn fail_staged(&self, mut state: WriteGuard<'_>, error: Error) {
+        let staged = state.discard_staged(self.store.watermarks.committed() + 1);
+        drop(state);
+        staged.complete(0, Some(error));
     }
 
     /// Blocks until there is no leader. A leader may still be writing after the log has been poisoned.
@@ -295,39 +316,37 @@ impl Appender {
     /// Appends a batch and blocks until it is committed.
     pub(crate) fn append(
         &self,
-        log: &LogInner,
         stream: StreamId,
         batch: &Batch,
         options: &AppendOptions,
     ) -> Result<Appended> {
-        match self.enqueue(log, stream, batch, options)? {
+        match self.enqueue(stream, batch, options)? {
             Enqueued::Committed(appended) => Ok(appended),
-            Enqueued::Staged(appended, ticket, state) => self.commit(log, &ticket, state).map(|()| appended),
+            Enqueued::Staged(appended, ticket, state) => self.commit(&ticket, state).map(|()| appended),
         }
     }
 
     /// Assigns SeqIds to the batch without waiting for its commit.
     pub(crate) fn submit(
-        &self,
-        log: &Arc<LogInner>,
+        self: &Arc<Self>,
         stream: StreamId,
         batch: &Batch,
         options: &AppendOptions,
     ) -> Result<PendingAppend> {
-        let (appended, ticket) = match self.enqueue(log, stream, batch, options)? {
+        let (appended, ticket) = match self.enqueue(stream, batch, options)? {
             Enqueued::Committed(appended) => (appended, None),
             Enqueued::Staged(appended, ticket, mut state) => {
                 state.group.submitted.push(ticket.seq());
-                drop(self.drive(log, state, Caller::Submit));
+                drop(self.drive(state, Caller::Submit));
                 (appended, Some(ticket))
             }
         };
-        Ok(PendingAppend::new(Arc::clone(log), ticket, appended))
+        Ok(PendingAppend::new(Arc::clone(self), ticket, appended))
     }
 
     /// Writes a control record, blocks until it is committed and applied, and returns its SeqId.
-    pub(crate) fn commit_control(&self, log: &LogInner, control: Control) -> Result<u64> {
-        self.commit_controls(log, &[control], false)
+    pub(crate) fn commit_control(&self, control: Control) -> Result<u64> {
+        self.commit_controls(&[control], false)
     }
 
     /// Commits control records in one group, in a new segment if `new_segment` is set. Returns the last
@@ -335,12 +354,7 @@ impl Appender {
     ///
     /// If the volume is full, the whole group fails. Control records are idempotent, so they are then
     /// retried in a group that has no batches and may use the reserved disk space.
-    pub(crate) fn commit_controls(
-        &self,
-        log: &LogInner,
-        controls: &[Control],
-        new_segment: bool,
-    ) -> Result<u64> {
+    pub(crate) fn commit_controls(&self, controls: &[Control], new_segment: bool) -> Result<u64> {
         let mut attempts = 1;
         loop {
             let mut state = self.lock_running()?;
@@ -350,12 +364,14 @@ impl Appender {
             self.request_witness(&mut state);
             let mut last = None;
             for control in controls {
-                let new_salt = || log.storage().random() as u32;
-                last = Some(state.stage_control(control.clone(), FrameStamp::now(log), new_salt)?);
+                let new_salt = || self.new_salt();
+                last = Some(state.stage_control(control.clone(), self.stamp(), new_salt)?);
             }
             let Some((seq, ticket)) = last else { return Ok(0) };
-            match self.commit(log, &ticket, state) {
-                Err(error) if log.reserve.can_recover_from(&error) && attempts < MAX_CONTROL_ATTEMPTS => {
+            match self.commit(&ticket, state) {
+                Err(error)
+                    if self.store.reserve.can_recover_from(&error) && attempts < MAX_CONTROL_ATTEMPTS =>
+                {
                     attempts += 1
                 }
                 result => return result.map(|()| seq),
@@ -368,34 +384,64 @@ impl Appender {
         self.lock().target.volume_full
     }
 
+    /// Implements [`Log::check_writable`](crate::Log::check_writable).
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        // Once an append has been rejected, space for a small segment does not show that a retry would fit.
+        let was_rejected = self.lock_running()?.target.volume_full;
+        let capacity = if was_rejected { self.options.segment_bytes } else { MIN_SEGMENT_BYTES };
+        let store = &*self.store;
+        let mut slot = store.allocator.lock_spare();
+        store.allocator.check_space(&mut slot, store.storage(), &store.reserve, &store.segments(), capacity)
+    }
+
     /// Accepts appends again after the volume was full, if a segment for a frame of `bytes` can be allocated.
     #[cold]
-    pub(crate) fn resume_appends(&self, log: &LogInner, bytes: u64) -> Result<WriteGuard<'_>> {
-        let initial = allocator::initial_capacity(None, log.options.segment_bytes);
-        let capacity = log.reserve.fit_segment(initial, &log.segments()).unwrap_or(MIN_SEGMENT_BYTES);
-        let mut slot = log.allocator.lock_spare();
-        *slot = Some(log.allocate_for_appends(&mut slot, capacity.max(DATA_START + bytes))?);
+    pub(crate) fn resume_appends(&self, bytes: u64) -> Result<WriteGuard<'_>> {
+        let initial = allocator::initial_capacity(None, self.options.segment_bytes);
+        let capacity =
+            self.store.reserve.fit_segment(initial, &self.store.segments()).unwrap_or(MIN_SEGMENT_BYTES);
+        let mut slot = self.store.allocator.lock_spare();
+        *slot = Some(self.store.allocate_for_appends(&mut slot, capacity.max(DATA_START + bytes))?);
         drop(slot);
         let mut state = self.lock_running()?;
         state.target.volume_full = false;
-        state.target.capacity = CapacityPlan::new(initial, log.options.segment_bytes);
+        state.target.capacity = CapacityPlan::new(initial, self.options.segment_bytes);
         state.target.capacity.record_allocation(capacity, initial);
         Ok(state)
     }
 
     /// Blocks until everything staged so far has been committed or rolled back. Fails in the latter case.
-    pub(crate) fn flush(&self, log: &LogInner) -> Result<()> {
+    pub(crate) fn flush(&self) -> Result<()> {
         let mut state = self.lock_running()?;
         if state.is_idle() {
             return Ok(());
         }
         let ticket = state.stage_barrier();
-        self.commit(log, &ticket, state)
+        self.commit(&ticket, state)
     }
 
     /// Like [`flush`](Self::flush), but leaves it to the owners of failed batches to handle their errors.
-    pub(crate) fn settle(&self, log: &LogInner) -> Result<()> {
-        self.flush(log).or_else(|_| self.check_running())
+    pub(crate) fn settle(&self) -> Result<()> {
+        self.flush().or_else(|_| self.check_running())
+    }
+
+    /// Syncs every segment that has unsynced data, oldest first. A failure poisons the log.
+    pub(crate) fn sync_all(&self) -> Result<()> {
+        if let Err(error @ Error::Poisoned(_)) = self.check_running() {
+            return Err(error);
+        }
+        let syncs = self.store.unsynced.sync_all(&self.store.watermarks).map_err(|e| self.poison(e))?;
+        self.writer.counters.record_syncs(syncs);
+        Ok(())
+    }
+
+    /// Commits the batches in flight and calls `persist`, then fails if any submitted batch was not written.
+    pub(crate) fn barrier(&self, persist: impl FnOnce() -> Result<()>) -> Result<()> {
+        let flushed = self.flush();
+        let submitted = self.check_submitted();
+        // The failure of one batch must not keep the others from becoming durable.
+        let persisted = self.check_running().and_then(|()| persist());
+        flushed.and(persisted).and(submitted)
     }
 
     /// Fails if a submitted batch has failed and its owner has not received the error.
@@ -413,29 +459,26 @@ impl Appender {
     }
 
     /// Admits a batch, then commits it directly if possible and stages it otherwise.
-    fn enqueue(
-        &self,
-        log: &LogInner,
-        stream: StreamId,
-        batch: &Batch,
-        options: &AppendOptions,
-    ) -> Result<Enqueued<'_>> {
-        check_limits(batch, &log.options)?;
-        let (admission, mut state) = self.admit(log, stream, batch, options)?;
+    fn enqueue(&self, stream: StreamId, batch: &Batch, options: &AppendOptions) -> Result<Enqueued<'_>> {
+        check_limits(batch, &self.options)?;
+        let (admission, mut state) = self.admit(stream, batch, options)?;
         let (appended, ticket) = match admission {
             Admission::Empty => return Ok(Enqueued::Committed(Appended::EMPTY)),
             Admission::Retry(appended, ticket) => (appended, ticket),
             Admission::New => {
-                let stamp = FrameStamp::now(log);
-                let direct =
-                    options.producer.is_none().then(|| state.append_direct(log, stream, batch, stamp));
+                let stamp = self.stamp();
+                let direct = options
+                    .producer
+                    .is_none()
+                    .then(|| state.append_direct(&self.writer, stream, batch, stamp));
                 if let Some(result) = direct.flatten() {
                     drop(state);
-                    let appended = result?;
-                    log.observers.committed([stream].into_iter());
+                    let appended =
+                        result.map_err(|error| error.in_directory(|| self.store.storage().name()))?;
+                    self.observers.committed([stream].into_iter());
                     return Ok(Enqueued::Committed(appended));
                 }
-                state.stage(stream, batch, options, stamp, || log.storage().random() as u32)?
+                state.stage(stream, batch, options, stamp, || self.new_salt())?
             }
         };
         Ok(Enqueued::Staged(appended, ticket, state))
@@ -447,12 +490,11 @@ impl Appender {
     /// flight.
     fn admit(
         &self,
-        log: &LogInner,
         stream: StreamId,
         batch: &Batch,
         options: &AppendOptions,
     ) -> Result<(Admission, WriteGuard<'_>)> {
-        let (bytes, limit) = (queued_bytes(batch, options), log.options.queue_bytes);
+        let (bytes, limit) = (queued_bytes(batch, options), self.options.queue_bytes);
         let mut state = self.lock_running()?;
         loop {
             // Under the lock, so that a cancelled batch cannot follow one that was appended afterwards.
@@ -462,7 +504,7 @@ impl Appender {
             }
             if state.target.volume_full {
                 drop(state);
-                state = self.resume_appends(log, bytes)?;
+                state = self.resume_appends(bytes)?;
                 continue;
             }
             if state.queued_bytes == 0 || state.queued_bytes + bytes <= limit {
@@ -471,69 +513,78 @@ impl Appender {
             if options.fail_if_full {
                 return Err(Error::QueueFull { queued_bytes: state.queued_bytes, limit });
             }
-            state = self.drive(log, state, Caller::QueueFull);
+            state = self.drive(state, Caller::QueueFull);
             state.check_running()?;
         }
-        state.check_conditions(stream, options, log.options.max_producers)?;
+        state.check_conditions(stream, options, self.options.max_producers)?;
         self.request_witness(&mut state);
         Ok((Admission::New, state))
     }
 
     /// Blocks until the frame that was just staged under `state` is committed.
-    pub(crate) fn commit<'a>(
-        &'a self,
-        log: &LogInner,
-        ticket: &Ticket,
-        mut state: WriteGuard<'a>,
-    ) -> Result<()> {
+    pub(crate) fn commit<'a>(&'a self, ticket: &Ticket, mut state: WriteGuard<'a>) -> Result<()> {
         state.group.blocked_threads += 1;
-        drop(self.drive(log, state, Caller::Append(ticket)));
+        drop(self.drive(state, Caller::Append));
         ticket.wait()
     }
 
-    /// Commits the staged group if `caller` is chosen to lead. The caller must still wait for its ticket.
-    pub(crate) fn request_commit(&self, log: &LogInner, caller: Caller<'_>) {
+    /// Commits the staged group, unless another thread is doing so.
+    pub(crate) fn assist(&self) {
+        drop(self.drive(self.lock(), Caller::Opportunistic));
+    }
+
+    /// Blocks until a ticket that was issued earlier has completed.
+    pub(crate) fn wait(&self, ticket: &Ticket) -> Result<()> {
         // A completed ticket must not contend for the write lock.
-        if !matches!(caller, Caller::Wait(ticket) if ticket.try_result().is_some()) {
-            drop(self.drive(log, self.lock(), caller));
+        if ticket.try_result().is_none() {
+            self.assist();
         }
+        ticket.wait()
+    }
+
+    /// Like [`wait`](Self::wait), for a thread that cannot rely on the committer, which may have exited or
+    /// may be this thread.
+    pub(crate) fn commit_unassisted(&self, ticket: &Ticket) -> Result<()> {
+        let mut state = self.lock();
+        while ticket.try_result().is_none() && !state.is_idle() {
+            if state.leader.has_leader() {
+                state.wait(&self.group_finished);
+            } else {
+                state = self.drive(state, Caller::Opportunistic);
+            }
+        }
+        drop(state);
+        ticket.wait()
     }
 
     /// Carries out the caller's [`Role`]. Every group commit starts here.
     // On the append path `caller` is a constant, so inlining removes the branches of the other callers.
     #[inline(always)]
-    fn drive<'a>(&'a self, log: &LogInner, mut state: WriteGuard<'a>, caller: Caller<'_>) -> WriteGuard<'a> {
-        let has_committer = log.has_threads();
-        let unassisted = caller.unassisted_ticket();
-        while let Some(role) = caller.role(&mut state, has_committer, unassisted) {
-            match role {
-                Role::Lead => {
-                    state = self.lead(log, state);
-                    // Threads that staged batches in the meantime rely on this leader to commit or delegate
-                    // them.
-                    while !has_committer && state.needs_leader() {
-                        state = self.lead(log, state);
-                    }
-                    if !state.group.is_empty() && !matches!(caller, Caller::Committer) {
-                        self.wake_committer(&mut state);
-                    }
+    fn drive<'a>(&'a self, mut state: WriteGuard<'a>, caller: Caller) -> WriteGuard<'a> {
+        let has_committer = self.has_committer();
+        match caller.role(&mut state, has_committer) {
+            Some(Role::Lead) => {
+                state = self.lead(state);
+                // Threads that staged batches in the meantime rely on this leader to commit or delegate them.
+                while !has_committer && state.needs_leader() {
+                    state = self.lead(state);
                 }
-                Role::Delegate => self.wake_committer(&mut state),
-                Role::AwaitLeader => {
+                if !state.group.is_empty() && !matches!(caller, Caller::Committer) {
                     self.wake_committer(&mut state);
-                    state.wait(&self.group_finished);
                 }
             }
-            // Only an unassisted caller must keep going until its own ticket completes.
-            if unassisted.is_none() {
-                break;
+            Some(Role::Delegate) => self.wake_committer(&mut state),
+            Some(Role::AwaitLeader) => {
+                self.wake_committer(&mut state);
+                state.wait(&self.group_finished);
             }
+            None => {}
         }
         state
     }
 
     /// Commits the staged group and completes its tickets. The lock is released during I/O and callbacks.
-    fn lead<'a>(&'a self, log: &LogInner, mut state: WriteGuard<'a>) -> WriteGuard<'a> {
+    fn lead<'a>(&'a self, mut state: WriteGuard<'a>) -> WriteGuard<'a> {
         state.leader.begin();
         let process_check = self.check_process();
         let mut group = state.take_group();
@@ -541,24 +592,43 @@ impl Appender {
         drop(state);
 
         // The leader now owns the group and the active segment, so it can write without the lock.
-        let guard = PanicGuard { appender: self, group: &group };
-        let mut progress = GroupWriter { log }.write_group(&mut active, &group, process_check);
-        log.metadata.apply(group.controls_before(progress.next_seq));
+        let guard = PanicGuard { appender: self, group: Some(&group.completion) };
+        let mut progress = self.writer.write_group(&mut active, &group, process_check);
         mem::forget(guard);
 
         let mut state = self.lock();
-        let waiters = group.blocked_threads + state.group.blocked_threads;
-        state.leader.end(waiters);
+        state.target.active = active;
+        let failed_next_group = self.step_down(&mut state, &mut group, &mut progress);
+        drop(state);
+
+        let error = progress.failure.map(|failure| failure.error);
+        // Complete both groups before running any waker. A waker may drop the last handle, which joins threads
+        // that may be waiting for the second group.
+        let defer_wakers = failed_next_group.is_some().then(|| deferred::defer_while(()));
+        for completion in [Some(&group.completion), failed_next_group.as_ref()].into_iter().flatten() {
+            completion.complete(progress.next_seq, error.clone());
+        }
+        drop(defer_wakers);
+        self.observers.committed(group.streams.iter().copied());
+        group.clear();
+        let mut state = self.lock();
+        state.spare_group = Some(group);
+        state
+    }
+
+    /// Ends the leader's turn and records what was committed. After a failure, it rolls back the rest and
+    /// returns the staged group, which the caller must complete.
+    fn step_down(
+        &self,
+        state: &mut WriteState,
+        group: &mut CommitGroup,
+        progress: &mut WriteProgress,
+    ) -> Option<Arc<GroupCompletion>> {
+        state.leader.end(group.blocked_threads + state.group.blocked_threads);
         if let Some(time) = progress.sync_time {
             state.sync_time = (state.sync_time * 7 + time) / 8;
-        }
-        state.target.active = active;
-        let is_request = group.records > 0 || !group.controls.is_empty();
-        let can_fill = state.target.active.as_ref().is_some_and(|active| active.zero_filler.is_enabled());
-        if is_request && can_fill && progress.sync_time.is_some() && state.is_idle() && log.has_threads() {
-            state.pauses.begin_pause(log.storage().unix_micros());
-            if state.needs_idle_fill() {
-                self.wake_committer(&mut state);
+            if group.records > 0 || !group.controls.is_empty() {
+                self.begin_pause(state);
             }
         }
         if let Some(error @ Error::Poisoned(_)) = &state.stopped {
@@ -567,43 +637,112 @@ impl Appender {
             progress.failure = Some(WriteFailure { error: error.clone(), poison: true });
         }
         state.queued_bytes = state.queued_bytes.saturating_sub(group.bytes.len() as u64);
-        let committed = log.watermarks.committed();
+        let committed = self.store.watermarks.committed();
         state.sequencer.commit(committed, &mut group.streams);
-        if let Some(failure) = &mut progress.failure {
-            failure.error = failure.error.clone().in_directory(|| log.storage().name());
-            if log.reserve.can_recover_from(&failure.error) && !state.target.volume_full {
-                state.target.volume_full = true;
-                log.reserve.request_reclaim();
-                log.maintenance.notify();
-            }
-            let submitted = group.submitted.iter().chain(&state.group.submitted);
-            let failed = submitted.filter(|seq| **seq >= progress.next_seq).count();
-            state.unreported.add(failed as u64, &failure.error);
-        }
-        let failure = progress.failure.as_ref();
-        let staged = failure.map(|failure| state.roll_back(committed, failure));
         self.group_finished.notify_all();
-        drop(state);
-        let error = progress.failure.map(|failure| failure.error);
-        // Complete both groups before running any waker. A waker may close the log, which joins threads that
-        // may be waiting for the second group.
-        let defer_wakers = staged.is_some().then(|| deferred::defer_while(()));
-        for completion in [Some(&group.completion), staged.as_ref()].into_iter().flatten() {
-            completion.complete(progress.next_seq, error.clone());
+
+        let failure = progress.failure.as_mut()?;
+        failure.error = failure.error.clone().in_directory(|| self.store.storage().name());
+        if self.store.reserve.can_recover_from(&failure.error) && !state.target.volume_full {
+            state.target.volume_full = true;
+            self.store.reserve.request_reclaim();
+            self.signals.maintenance.notify();
         }
-        drop(defer_wakers);
-        log.observers.committed(group.streams.iter().copied());
-        group.clear();
+        let submitted = group.submitted.iter().chain(&state.group.submitted);
+        let failed = submitted.filter(|seq| **seq >= progress.next_seq).count();
+        state.unreported.add(failed as u64, &failure.error);
+        Some(state.roll_back(committed, failure))
+    }
+
+    /// Starts to time a pause if the log has become idle, and wakes the committer if it should zero-fill.
+    fn begin_pause(&self, state: &mut WriteState) {
+        let can_fill = state.target.active.as_ref().is_some_and(|active| active.zero_filler.is_enabled());
+        if can_fill && state.is_idle() && self.has_committer() {
+            state.pauses.begin_pause(self.store.storage().unix_micros());
+            if state.needs_idle_fill() {
+                self.wake_committer(state);
+            }
+        }
+    }
+
+    /// Zero-fills ahead of the next group. Becoming the leader keeps other threads away from the file.
+    fn fill_while_idle(&self, mut state: WriteGuard<'_>) {
+        let Some(mut active) = state.target.active.take() else { return };
+        state.leader.begin();
+        drop(state);
+
+        let guard = PanicGuard { appender: self, group: None };
+        self.writer.counters.record_syncs(1);
+        let error = active.fill_while_idle().err().map(|error| self.poison(error));
+        mem::forget(guard);
+
         let mut state = self.lock();
-        state.spare_group = Some(group);
-        state
+        let waiters = state.group.blocked_threads;
+        state.leader.end(waiters);
+        state.target.active = Some(active);
+        self.group_finished.notify_all();
+        if let Some(poisoned @ Error::Poisoned(_)) = state.stopped.clone() {
+            self.fail_staged(state, error.unwrap_or(poisoned));
+        }
+    }
+
+    /// Runs the committer thread, which commits delegated groups. When the log is idle, it zero-fills ahead
+    /// of the next group and writes a witness.
+    pub(crate) fn run_committer(&self) {
+        crate::storage::minimize_timer_slack();
+        let mut state = self.lock();
+        loop {
+            if state.leader.should_delay(state.group.blocked_threads) {
+                state = self.delay_group(state);
+            }
+            state.leader.clear_wakeup();
+            if state.needs_leader() {
+                state = self.drive(state, Caller::Committer);
+            } else if self.signals.maintenance.is_stopped() {
+                return;
+            } else if state.needs_idle_fill() {
+                self.fill_while_idle(state);
+                state = self.lock();
+            } else if state.needs_witness && state.stopped.is_none() {
+                let next_seq = state.sequencer.next_seq;
+                let timed_out = state.wait_for(&self.work_available, self.options.idle_sync_delay);
+                if timed_out && state.sequencer.next_seq == next_seq && state.is_idle() {
+                    drop(state);
+                    self.write_witness();
+                    state = self.lock();
+                }
+            } else {
+                state.wait(&self.work_available);
+            }
+        }
+    }
+
+    /// Syncs the log and appends a *witness*: an empty frame which records that all earlier frames are
+    /// durable.
+    ///
+    /// The witness lets recovery distinguish corruption of the last records from a torn tail. Errors are not
+    /// returned, because they either poison the log or are harmless.
+    pub(crate) fn write_witness(&self) {
+        if self.sync_all().is_err() {
+            return;
+        }
+        let mut state = self.lock();
+        let is_durable = self.store.watermarks.durable() + 1 == state.sequencer.next_seq;
+        if !state.needs_witness || !state.is_idle() || !is_durable {
+            return;
+        }
+        state.needs_witness = false;
+        if state.stage_witness(self.store.storage().unix_micros()) {
+            drop(self.drive(state, Caller::Opportunistic));
+        }
     }
 }
 
 /// Poisons the log and fails all tickets if the leader panics, so that no thread waits forever.
 struct PanicGuard<'a> {
     appender: &'a Appender,
-    group: &'a CommitGroup,
+    /// The group being written, if any.
+    group: Option<&'a Arc<GroupCompletion>>,
 }
 
 impl Drop for PanicGuard<'_> {
@@ -616,59 +755,8 @@ impl Drop for PanicGuard<'_> {
         drop(state);
         self.appender.group_finished.notify_all();
         let _defer_wakers = deferred::defer_while(());
-        for completion in [&self.group.completion, &staged.completion] {
+        for completion in self.group.into_iter().chain([&staged.completion]) {
             completion.complete(0, Some(error.clone()));
         }
-    }
-}
-
-/// Runs the committer thread, which commits delegated groups. When the log is idle, it zero-fills ahead of
-/// the next group and writes a witness.
-pub(crate) fn run_committer(log: &LogInner) {
-    crate::storage::minimize_timer_slack();
-    let appender = &log.appender;
-    let mut state = appender.lock();
-    loop {
-        if state.leader.should_delay(state.group.blocked_threads) {
-            state = appender.delay_group(state);
-        }
-        state.leader.clear_wakeup();
-        if state.needs_leader() {
-            state = appender.drive(log, state, Caller::Committer);
-        } else if log.maintenance.is_stopped() {
-            return;
-        } else if state.needs_idle_fill() {
-            // Leading keeps appends away from the file, and reuses the handling of a failed sync.
-            state.group.is_idle_fill = true;
-            state = appender.lead(log, state);
-        } else if state.needs_witness && state.stopped.is_none() {
-            let next_seq = state.sequencer.next_seq;
-            let timed_out = state.wait_for(&appender.work_available, log.options.idle_sync_delay);
-            if timed_out && state.sequencer.next_seq == next_seq && state.is_idle() {
-                drop(state);
-                write_witness(log);
-                state = appender.lock();
-            }
-        } else {
-            state.wait(&appender.work_available);
-        }
-    }
-}
-
-/// Syncs the log and appends a *witness*: an empty frame which records that all earlier frames are durable.
-///
-/// The witness lets recovery distinguish corruption of the last records from a torn tail. Errors are not
-/// returned, because they either poison the log or are harmless.
-pub(crate) fn write_witness(log: &LogInner) {
-    if log.sync_all().is_err() {
-        return;
-    }
-    let mut state = log.appender.lock();
-    if !state.needs_witness || !state.is_idle() || log.watermarks.durable() + 1 != state.sequencer.next_seq {
-        return;
-    }
-    state.needs_witness = false;
-    if state.stage_witness(log.storage().unix_micros()) {
-        drop(log.appender.drive(log, state, Caller::Opportunistic));
     }
 }

@@ -18,9 +18,9 @@ use std::task::{Context, Poll};
 use crate::error::{Error, Result};
 use crate::format::control::ProducerSequence;
 use crate::ids::{LogOffset, ProducerId, SeqId};
-use crate::log::inner::LogInner;
+use crate::log::deferred::in_waker;
 use crate::log::write::completion::Ticket;
-use crate::log::write::group_commit::Caller;
+use crate::log::write::group_commit::Appender;
 use crate::sync::atomic::{AtomicBool, Ordering};
 
 /// Options that make an append conditional or idempotent.
@@ -164,11 +164,14 @@ impl Appended {
 /// [`Maintenance::Caller`](crate::Maintenance::Caller), the thread that waits or polls performs the commit,
 /// so polling may block.
 ///
+/// The future's [`Waker`](std::task::Waker) runs on the committing thread, and should only schedule its task,
+/// as ordinary executors do. Writing to the log or closing it from a waker fails with [`Error::Invalid`].
+///
 /// Dropping a `PendingAppend` does not cancel the append. [`Log::sync`](crate::Log::sync) waits for it, and
 /// reports its failure.
 #[must_use = "the append may still fail; call `wait` or use `.await` to get its result"]
 pub struct PendingAppend {
-    log: Arc<LogInner>,
+    appender: Arc<Appender>,
     /// `None` if the batch was committed during submission.
     ticket: Option<Ticket>,
     appended: Appended,
@@ -177,8 +180,8 @@ pub struct PendingAppend {
 }
 
 impl PendingAppend {
-    fn new(log: Arc<LogInner>, ticket: Option<Ticket>, appended: Appended) -> Self {
-        PendingAppend { log, ticket, appended, reported: AtomicBool::new(false) }
+    fn new(appender: Arc<Appender>, ticket: Option<Ticket>, appended: Appended) -> Self {
+        PendingAppend { appender, ticket, appended, reported: AtomicBool::new(false) }
     }
 
     /// Blocks until the batch is committed.
@@ -189,9 +192,13 @@ impl PendingAppend {
     /// the batch. After any other error, the batch does not become visible while the log stays open.
     pub fn wait(self) -> Result<Appended> {
         let Some(ticket) = &self.ticket else { return Ok(self.appended) };
-        self.log.appender.check_process()?;
-        self.log.appender.request_commit(&self.log, Caller::Wait(ticket));
-        self.report(ticket.wait())
+        self.appender.check_process()?;
+        // An error would wrongly imply that the batch was not written, so this is permitted even in a waker.
+        self.report(if in_waker() {
+            self.appender.commit_unassisted(ticket)
+        } else {
+            self.appender.wait(ticket)
+        })
     }
 
     /// Returns the result without blocking, or `None` if the batch is still in flight.
@@ -212,7 +219,7 @@ impl PendingAppend {
     /// Converts the ticket's result for the caller, who then becomes responsible for a failure.
     fn report(&self, result: Result<()>) -> Result<Appended> {
         if result.is_err() && !self.reported.swap(true, Ordering::Relaxed) {
-            self.log.appender.mark_failure_reported();
+            self.appender.mark_failure_reported();
         }
         result.map(|()| self.appended)
     }
@@ -222,11 +229,11 @@ impl Future for PendingAppend {
     type Output = Result<Appended, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let PendingAppend { log, ticket, appended, .. } = &mut *self;
+        let PendingAppend { appender, ticket, appended, .. } = &mut *self;
         let Some(ticket) = ticket else { return Poll::Ready(Ok(*appended)) };
-        log.appender.check_process()?;
-        if !log.has_threads() {
-            log.appender.request_commit(log, Caller::Wait(ticket));
+        appender.check_process()?;
+        if !appender.has_committer() && ticket.try_result().is_none() {
+            appender.assist();
         }
         match ticket.poll(context.waker()) {
             Some(result) => Poll::Ready(self.report(result)),

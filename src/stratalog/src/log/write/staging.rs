@@ -16,7 +16,6 @@ use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
 use crate::format::{DATA_START, MIN_SEGMENT_BYTES, RECORD_ENTRY_BYTES};
 use crate::ids::{LogOffset, ProducerId, SeqId, StreamId};
 use crate::log::files::allocator::{self, CapacityPlan};
-use crate::log::inner::LogInner;
 use crate::log::metadata::producers::Producers;
 use crate::log::metadata::streams::Streams;
 use crate::log::write::completion::{GroupCompletion, Ticket};
@@ -76,7 +75,7 @@ pub(crate) struct WriteState {
     /// An exponential moving average of the duration of a sync.
     pub(crate) sync_time: Duration,
     pub(super) pauses: PausePredictor,
-    /// Whether frames have been staged since the last [witness](super::group_commit::write_witness).
+    /// Whether frames have been staged since the last [witness](super::group_commit::Appender::write_witness).
     pub(crate) needs_witness: bool,
     pub(super) unreported: UnreportedFailures,
     /// The error to return for writes if the log is closed, read-only or poisoned.
@@ -369,13 +368,13 @@ impl WriteState {
     /// handoff of a group commit, which dominate the cost of a small append.
     pub(crate) fn append_direct(
         &mut self,
-        log: &LogInner,
+        writer: &GroupWriter,
         stream: StreamId,
         batch: &Batch,
         stamp: FrameStamp,
     ) -> Option<Result<Appended>> {
         let len = batch.frame_bytes();
-        let is_eligible = !log.syncs_each_group() && self.is_idle();
+        let is_eligible = !writer.syncs_each_group && self.is_idle();
         let tail = self.target.position.filter(|tail| tail.position + len as u64 <= tail.capacity)?;
         if !is_eligible {
             return None;
@@ -389,15 +388,11 @@ impl WriteState {
         self.header_buffer.clear();
         let seed = frame::seed(tail.salt, tail.position);
         header.encode_into(batch.table().iter().copied(), seed, &mut self.header_buffer);
-        let writer = GroupWriter { log };
-        let result = self.target.active.as_mut().map(|active| {
-            active.write_frame(log, &self.header_buffer, batch.body())?;
-            writer.publish(active, header.next_seq())
-        })?;
-        if let Err(mut failure) = result {
-            failure.error = failure.error.in_directory(|| log.storage().name());
-            let staged = self.roll_back(log.watermarks.committed(), &failure);
-            staged.complete(0, Some(failure.error.clone()));
+        let active = self.target.active.as_mut()?;
+        if let Err(failure) = writer.write_frame(active, &self.header_buffer, batch.body(), header.next_seq())
+        {
+            // The log is idle, so there are no tickets to complete.
+            self.roll_back(header.first_seq - 1, &failure);
             return Some(Err(failure.error));
         }
         writer.record_write(u64::from(header.count), len as u64);
@@ -547,8 +542,6 @@ pub(crate) struct CommitGroup {
     /// The SeqId after the last one in the group.
     pub(crate) next_seq: u64,
     pub(crate) records: u64,
-    /// Whether this is an empty group for which the leader zero-fills instead of writing frames.
-    pub(crate) is_idle_fill: bool,
 }
 
 impl CommitGroup {
@@ -573,7 +566,6 @@ impl CommitGroup {
         self.streams.clear();
         self.controls.clear();
         self.records = 0;
-        self.is_idle_fill = false;
     }
 }
 
@@ -621,16 +613,6 @@ pub(crate) struct FrameStamp {
     pub(crate) committed_when_written: bool,
     pub(crate) durable_upto: u64,
     pub(crate) now_micros: i64,
-}
-
-impl FrameStamp {
-    pub(crate) fn now(log: &LogInner) -> FrameStamp {
-        FrameStamp {
-            committed_when_written: !log.syncs_each_group(),
-            durable_upto: log.watermarks.durable(),
-            now_micros: log.storage().unix_micros(),
-        }
-    }
 }
 
 impl Sequencer {

@@ -15,13 +15,16 @@ use crate::error::{Error, Result};
 use crate::format::DATA_START;
 use crate::format::control::Control;
 use crate::format::segment_header::SegmentHeader;
-use crate::log::inner::LogInner;
-use crate::log::write::staging::{CommitGroup, SegmentRoll};
-use crate::options::ReadMode;
+use crate::log::files::SegmentStore;
+use crate::log::metadata::Metadata;
+use crate::log::notify::Signals;
+use crate::log::write::staging::{CommitGroup, FrameStamp, SegmentRoll};
+use crate::options::{Durability, ReadMode};
 use crate::segment::names::{self, SPARE};
 use crate::segment::{OpenSegment, Segment};
 use crate::storage::StorageFile;
 use crate::sync::Instant;
+use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::telemetry::{self, Timer, event};
 
 /// Unsynced writes up to this size go through the memory map, which is cheaper than a system call.
@@ -58,11 +61,41 @@ pub(crate) struct WriteProgress {
 }
 
 /// Writes, syncs and publishes frames. It is used by one thread at a time: the leader or a direct append.
-pub(crate) struct GroupWriter<'a> {
-    pub(crate) log: &'a LogInner,
+#[derive(Debug)]
+pub(crate) struct GroupWriter {
+    store: Arc<SegmentStore>,
+    metadata: Arc<Metadata>,
+    signals: Arc<Signals>,
+    /// Whether batches are synced before they are committed.
+    pub(super) syncs_each_group: bool,
+    pub(super) counters: Counters,
 }
 
-impl GroupWriter<'_> {
+impl GroupWriter {
+    pub(crate) fn new(
+        store: &Arc<SegmentStore>,
+        metadata: &Arc<Metadata>,
+        signals: &Arc<Signals>,
+        durability: Durability,
+    ) -> Self {
+        GroupWriter {
+            store: Arc::clone(store),
+            metadata: Arc::clone(metadata),
+            signals: Arc::clone(signals),
+            syncs_each_group: durability == Durability::Sync,
+            counters: Counters::default(),
+        }
+    }
+
+    /// Returns the stamp for a frame that is staged now.
+    pub(crate) fn stamp(&self) -> FrameStamp {
+        FrameStamp {
+            committed_when_written: !self.syncs_each_group,
+            durable_upto: self.store.watermarks.durable(),
+            now_micros: self.store.storage().unix_micros(),
+        }
+    }
+
     /// Writes and commits a group. If `process_check` failed, this is a forked child and nothing is written.
     pub(crate) fn write_group(
         &self,
@@ -70,9 +103,9 @@ impl GroupWriter<'_> {
         group: &CommitGroup,
         process_check: Result<()>,
     ) -> WriteProgress {
-        let next_seq = self.log.watermarks.committed() + 1;
+        let next_seq = self.store.watermarks.committed() + 1;
         let mut progress = WriteProgress { next_seq, bytes: 0, sync_time: None, failure: None };
-        if group.bytes.is_empty() && !group.is_idle_fill {
+        if group.bytes.is_empty() {
             progress.next_seq = group.next_seq.max(progress.next_seq);
             return progress;
         }
@@ -80,13 +113,9 @@ impl GroupWriter<'_> {
             progress.failure = Some(WriteFailure { error, poison: true });
             return progress;
         }
-        if group.is_idle_fill {
-            progress.failure = active.as_mut().and_then(|active| active.fill_while_idle(self.log).err());
-            return progress;
-        }
         let timer = Timer::start();
         if let Err(failure) = self.write_parts(active, group, &mut progress) {
-            event!(ERROR, "failed to commit", log = self.log.storage().name(), error = failure.error);
+            event!(ERROR, "failed to commit", log = self.store.storage().name(), error = failure.error);
             progress.failure = Some(failure);
         } else if group.records > 0 {
             telemetry::commit_seconds(timer.seconds());
@@ -94,6 +123,7 @@ impl GroupWriter<'_> {
         }
         // After a failure, only the records that precede it were written.
         self.record_write(group.records.min(progress.next_seq - next_seq), progress.bytes as u64);
+        self.metadata.apply(group.controls_before(progress.next_seq));
         progress
     }
 
@@ -127,11 +157,11 @@ impl GroupWriter<'_> {
 
     /// Updates the counters after a write, and wakes the maintenance thread if a checkpoint is needed.
     pub(crate) fn record_write(&self, records: u64, bytes: u64) {
-        self.log.counters.record_group(records, bytes);
+        self.counters.record_group(records, bytes);
         telemetry::written_records(records);
         telemetry::written_bytes(bytes);
-        if self.log.checkpoint_trigger.add(bytes) {
-            self.log.maintenance.notify();
+        if self.signals.checkpoint.add(bytes) {
+            self.signals.maintenance.notify();
         }
     }
 
@@ -146,39 +176,73 @@ impl GroupWriter<'_> {
         let Some(active) = active else {
             return Err(WriteFailure::internal("no active segment"));
         };
-        let sync = self.log.syncs_each_group();
+        let sync = self.syncs_each_group;
         let result = if sync {
             active.write_before_sync(part)
         } else {
             active.write_buffered(part, active.position, part.len())
         };
-        result.map_err(|e| active.roll_back_write(self.log, e))?;
+        result.map_err(|e| self.roll_back_write(active, e))?;
         active.position += part.len() as u64;
         let mut sync_time = None;
         if sync {
-            self.log.counters.record_syncs(1);
+            self.counters.record_syncs(1);
             let (start, name) = (Instant::now(), active.segment.name());
             active
                 .file
                 .sync()
                 .map_err(|e| WriteFailure { error: Error::io("sync", name, e), poison: true })?;
             sync_time = Some(start.elapsed());
-            self.log.watermarks.advance_durable(next_seq - 1);
+            self.store.watermarks.advance_durable(next_seq - 1);
         }
         let controls = group.controls_before(next_seq);
         if controls.iter().any(|(_, control)| matches!(control, Control::Fork(_))) {
             // Apply forks before publishing. Otherwise a reader could see a fork's own records first and skip
             // the inherited ones.
-            self.log.metadata.apply(controls);
+            self.metadata.apply(controls);
         }
         self.publish(active, next_seq)?;
         Ok(sync_time)
     }
 
+    /// Writes and commits a single frame without syncing it. The header is written last, because it tells
+    /// followers that the frame is complete.
+    pub(crate) fn write_frame(
+        &self,
+        active: &mut ActiveSegment,
+        header: &[u8],
+        body: &[u8],
+        next_seq: u64,
+    ) -> Result<(), WriteFailure> {
+        let total_len = header.len() + body.len();
+        let result = active
+            .write_buffered(body, active.position + header.len() as u64, total_len)
+            .and_then(|()| active.write_buffered(header, active.position, total_len));
+        result.map_err(|e| self.roll_back_write(active, e))?;
+        active.position += total_len as u64;
+        self.publish(active, next_seq)
+    }
+
+    /// Truncates the data left by a failed write, and poisons the log if that fails too.
+    ///
+    /// The data is never overwritten, because the next frame starts a new segment. It must still be removed
+    /// durably: in the buffered modes, a follower would treat a complete frame as committed, and once the
+    /// segment is freed, leftover frames would look like records that were never purged.
+    fn roll_back_write(&self, active: &ActiveSegment, e: io::Error) -> WriteFailure {
+        let mut result = active.file.set_len(active.position);
+        if self.syncs_each_group {
+            result = result.and_then(|()| active.file.sync());
+        } else {
+            // Syncing here could consume a writeback error that a concurrent sync needs to see.
+            self.store.unsynced.mark_truncated(active.segment.base());
+        }
+        WriteFailure { error: Error::io("write", active.segment.name(), e), poison: result.is_err() }
+    }
+
     /// Makes the records before `next_seq` visible to readers.
-    pub(crate) fn publish(&self, active: &ActiveSegment, next_seq: u64) -> Result<(), WriteFailure> {
-        let require_durable = self.log.syncs_each_group();
-        let watermarks = &self.log.watermarks;
+    fn publish(&self, active: &ActiveSegment, next_seq: u64) -> Result<(), WriteFailure> {
+        let require_durable = self.syncs_each_group;
+        let watermarks = &self.store.watermarks;
         let result =
             watermarks.publish(&active.segment, (&active.open, active.position), next_seq, require_durable);
         result.map_err(WriteFailure::internal)
@@ -189,27 +253,27 @@ impl GroupWriter<'_> {
         let recoverable = |error| WriteFailure { error, poison: false };
         let fatal =
             |operation, file: &str, e| WriteFailure { error: Error::io(operation, file, e), poison: true };
-        let (log, storage) = (self.log, self.log.storage());
+        let (store, storage) = (&*self.store, self.store.storage());
         let name = names::segment(roll.base);
-        let syncs = log.unsynced.sync_excess(&log.watermarks);
-        log.counters.record_syncs(syncs.map_err(|error| WriteFailure { error, poison: true })?);
-        let replace_guard = log.unsynced.begin_replace(roll.base);
+        let syncs = store.unsynced.sync_excess(&store.watermarks);
+        self.counters.record_syncs(syncs.map_err(|error| WriteFailure { error, poison: true })?);
+        let replace_guard = store.unsynced.begin_replace(roll.base);
         // Hold the slot until the rename, so that no other file takes the spare's name in the meantime.
-        let mut slot = log.allocator.lock_spare();
+        let mut slot = store.allocator.lock_spare();
         let allocate = || {
             if roll.control_only {
-                log.reserve.set_control_segment_started();
-                log.reserve.with_fallback(|| log.allocator.allocate(&mut slot, storage, roll.capacity))
+                store.reserve.set_control_segment_started();
+                store.reserve.with_fallback(|| store.allocator.allocate(&mut slot, storage, roll.capacity))
             } else {
-                log.allocate_for_appends(&mut slot, roll.capacity)
+                store.allocate_for_appends(&mut slot, roll.capacity)
             }
         };
-        let spare = log.context.retry_on_fd_limit(allocate).map_err(recoverable)?;
+        let spare = store.context.retry_on_fd_limit(allocate).map_err(recoverable)?;
         let file = spare.file;
         let header = SegmentHeader {
-            log_id: log.context.writer_log_id(),
+            log_id: store.context.writer_log_id(),
             base: roll.base,
-            durable_upto: log.watermarks.durable(),
+            durable_upto: store.watermarks.durable(),
             created_micros: roll.unix_micros,
             salt: roll.salt,
             rewritten: false,
@@ -226,27 +290,52 @@ impl GroupWriter<'_> {
         }
         drop(slot);
         storage.sync_directory().map_err(|e| fatal("sync directory", &storage.name(), e))?;
-        log.counters.record_syncs(2);
+        self.counters.record_syncs(2);
 
-        let (segment, open) = Segment::open_active(&log.context, roll.base)
+        let (segment, open) = Segment::open_active(&store.context, roll.base)
             .map_err(|error| recoverable(error).poison_if_gap(Some(roll)))?;
         let segment = Arc::new(segment);
-        if !log.syncs_each_group() {
-            log.unsynced.push(Arc::clone(&segment), Arc::clone(&file));
+        if !self.syncs_each_group {
+            store.unsynced.push(Arc::clone(&segment), Arc::clone(&file));
         }
-        log.segments.push(Arc::clone(&segment));
+        store.segments.push(Arc::clone(&segment));
         // Nearly all blocks of a recycled file have been written before.
         let zero_filler = if spare.recycled {
             ZeroFiller::DISABLED
         } else {
             ZeroFiller::new(file.as_ref(), spare.capacity)
         };
-        let may_map = log.options.read_mode == ReadMode::Mapped;
+        let may_map = store.context.read_mode == ReadMode::Mapped;
         *active = Some(ActiveSegment { segment, open, file, position: DATA_START, zero_filler, may_map });
-        log.maintenance.notify();
+        self.signals.maintenance.notify();
         telemetry::segment_rolls(1);
         event!(DEBUG, "started a segment", log = storage.name(), file = name);
         Ok(())
+    }
+}
+
+/// Commit counters, accumulated since the log was opened.
+#[derive(Debug, Default)]
+pub(crate) struct Counters {
+    pub(crate) syncs: AtomicU64,
+    pub(crate) groups: AtomicU64,
+    pub(crate) records: AtomicU64,
+    pub(crate) bytes: AtomicU64,
+}
+
+impl Counters {
+    /// Counts a written group. Only one thread writes at a time, so no atomic read-modify-write is needed.
+    fn record_group(&self, records: u64, bytes: u64) {
+        let add = |counter: &AtomicU64, amount| {
+            counter.store(counter.load(Ordering::Relaxed) + amount, Ordering::Relaxed);
+        };
+        add(&self.groups, 1);
+        add(&self.records, records);
+        add(&self.bytes, bytes);
+    }
+
+    pub(crate) fn record_syncs(&self, count: u64) {
+        self.syncs.fetch_add(count, Ordering::Relaxed);
     }
 }
 
@@ -299,16 +388,11 @@ impl ActiveSegment {
     }
 
     /// Zero-fills and syncs the [`idle_fill_range`](Self::idle_fill_range).
-    fn fill_while_idle(&mut self, log: &LogInner) -> Result<(), WriteFailure> {
+    pub(crate) fn fill_while_idle(&mut self) -> Result<()> {
         let range = self.idle_fill_range();
         self.zero_filler.fill_len = MIN_FILL_BYTES;
         self.zero_filler.fill(self.file.as_ref(), range);
-        log.counters.record_syncs(1);
-        self.file.sync().map_err(|e| {
-            let error = Error::io("sync", self.segment.name(), e);
-            event!(ERROR, "failed to sync preallocated space", log = log.storage().name(), error = error);
-            WriteFailure { error, poison: true }
-        })
+        self.file.sync().map_err(|e| Error::io("sync", self.segment.name(), e))
     }
 
     /// Writes part of an unsynced write of `total_len` bytes, through the memory map if the total is small.
@@ -321,39 +405,6 @@ impl ActiveSegment {
         } else {
             self.file.write_at(bytes, position)
         }
-    }
-
-    /// Truncates the data left by a failed write, and poisons the log if that fails too.
-    ///
-    /// The data is never overwritten, because the next frame starts a new segment. It must still be removed
-    /// durably: in the buffered modes, a follower would treat a complete frame as committed, and once the
-    /// segment is freed, leftover frames would look like records that were never purged.
-    fn roll_back_write(&self, log: &LogInner, e: io::Error) -> WriteFailure {
-        let mut result = self.file.set_len(self.position);
-        if log.syncs_each_group() {
-            result = result.and_then(|()| self.file.sync());
-        } else {
-            // Syncing here could consume a writeback error that a concurrent sync needs to see.
-            log.unsynced.mark_truncated(self.segment.base());
-        }
-        WriteFailure { error: Error::io("write", self.segment.name(), e), poison: result.is_err() }
-    }
-
-    /// Writes a single frame. The header is written last, because it tells followers that the frame is
-    /// complete.
-    pub(crate) fn write_frame(
-        &mut self,
-        log: &LogInner,
-        header: &[u8],
-        body: &[u8],
-    ) -> Result<(), WriteFailure> {
-        let total_len = header.len() + body.len();
-        let result = self
-            .write_buffered(body, self.position + header.len() as u64, total_len)
-            .and_then(|()| self.write_buffered(header, self.position, total_len));
-        result.map_err(|e| self.roll_back_write(log, e))?;
-        self.position += total_len as u64;
-        Ok(())
     }
 }
 
@@ -435,7 +486,6 @@ impl ZeroFiller {
 mod tests {
     use super::*;
     use crate::log::Log;
-    use crate::options::Durability;
     use crate::storage::MemoryStorage;
     use crate::{Batch, Maintenance, Options, StreamId};
 
@@ -465,22 +515,20 @@ mod tests {
             let log = open_log(Durability::Sync);
             let mut group = CommitGroup::default();
             (group.bytes, group.rolls, group.next_seq) = (vec![0; 128], rolls, 9);
-            let progress = GroupWriter { log: log.inner() }.write_group(&mut None, &group, Ok(()));
+            let progress = log.inner().appender.writer.write_group(&mut None, &group, Ok(()));
             let failure = progress.failure.unwrap();
             assert!(failure.poison && matches!(failure.error, Error::Internal(_)), "{}", failure.error);
             assert!(progress.next_seq < group.next_seq && log.committed().0 < 4);
         }
     }
 
-    /// A reused group keeps its `next_seq`, which is in the future if the group was rolled back.
     #[test]
-    fn idle_fill_commits_nothing_and_fails_in_a_forked_child() {
+    fn forked_child_writes_nothing() {
         let log = open_log(Durability::Sync);
-        let group = CommitGroup { is_idle_fill: true, next_seq: 1_000, ..CommitGroup::default() };
-        let writer = GroupWriter { log: log.inner() };
-        assert_eq!(writer.write_group(&mut None, &group, Ok(())).next_seq, 2);
+        let group = CommitGroup { bytes: vec![0; 128], next_seq: 1_000, ..CommitGroup::default() };
+        let writer = &log.inner().appender.writer;
         let progress = writer.write_group(&mut None, &group, Err(Error::Forked { opened_by: 1 }));
-        assert!(progress.failure.unwrap().poison);
+        assert!(progress.failure.unwrap().poison && progress.next_seq == 2);
     }
 
     #[test]
@@ -488,7 +536,7 @@ mod tests {
         for durability in [Durability::Sync, Durability::Buffered] {
             let log = open_log(durability);
             let inner = log.inner();
-            let writer = GroupWriter { log: inner };
+            let writer = &inner.appender.writer;
             let active = inner.appender.lock().target.active.take().unwrap();
             for (next_seq, allowed) in
                 [(0, false), (1, false), (2, true), (3, durability != Durability::Sync)]

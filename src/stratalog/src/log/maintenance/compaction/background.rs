@@ -263,7 +263,7 @@ impl Step<'_> {
         let Some(segments) = self.compaction.resolve_segments(&group) else { return Ok(None) };
         let Some(last) = segments.last().map(|last| last.base()) else { return Ok(None) };
         let wasted_bytes = group.iter().map(Candidate::wasted_bytes).sum();
-        if checkpointer.min_scan_base() <= last && log.checkpoint_trigger.is_worthwhile(wasted_bytes) {
+        if checkpointer.min_scan_base() <= last && log.signals.checkpoint.is_worthwhile(wasted_bytes) {
             checkpointer.advance_past(log, last)?;
         }
         if checkpointer.min_scan_base() <= last {
@@ -365,9 +365,9 @@ impl Schedule {
 
     /// Requests a round and wakes the maintenance thread.
     pub(crate) fn request(&self, log: &LogInner) {
-        let should_wake = log.options.compaction.is_some() && log.has_threads();
+        let should_wake = log.options.compaction.is_some() && log.appender.has_committer();
         if !self.requested.swap(true, Ordering::Relaxed) && should_wake {
-            log.maintenance.notify();
+            log.signals.maintenance.notify();
         }
     }
 
@@ -500,7 +500,7 @@ fn run_thread(log: &LogInner) {
     }
     schedule.mark_stopped();
     // The maintenance thread handles any request that arrived after the last check.
-    log.maintenance.notify();
+    log.signals.maintenance.notify();
 }
 
 #[cfg(test)]
@@ -636,9 +636,7 @@ mod tests {
             Control::Purge { stream: KEPT, upto },
             Control::Freed { first: first.base(), end: first.end_seq() },
         ];
-        controls
-            .into_iter()
-            .for_each(|control| assert!(inner.appender.commit_control(inner, control).is_ok()));
+        controls.into_iter().for_each(|control| assert!(inner.appender.commit_control(control).is_ok()));
         while is_copying(&log) {
             step(&log);
         }

@@ -337,11 +337,11 @@ impl Compaction<'_> {
 
     /// Makes all purges durable and visible to followers before the purged records disappear.
     fn publish_purges(&self) -> Result<()> {
-        if self.log.syncs_each_group() {
+        if self.log.appender.syncs_each_group() {
             // Followers only apply a control record once a later frame proves that it is durable.
             self.repeat_purge_record(false)?;
         }
-        self.log.sync_all()?;
+        self.log.appender.sync_all()?;
         self.log.appender.check_running()
     }
 
@@ -349,10 +349,7 @@ impl Compaction<'_> {
     fn repeat_purge_record(&self, in_next_segment: bool) -> Result<()> {
         let purge_point = self.log.metadata.read().purge_points().next();
         let Some((stream, upto)) = purge_point else { return Ok(()) };
-        self.log
-            .appender
-            .commit_controls(self.log, &[Control::Purge { stream, upto }], in_next_segment)
-            .map(drop)
+        self.log.appender.commit_controls(&[Control::Purge { stream, upto }], in_next_segment).map(drop)
     }
 
     /// Frees the segments that have no live records and returns their number.
@@ -427,7 +424,7 @@ impl Compaction<'_> {
         }
         file.commit_synced()?;
         // Poison the log on failure, because later directory syncs could succeed without persisting anything.
-        file_ops::sync_directory(self.log.storage()).map_err(|e| self.log.appender.poison(self.log, e))?;
+        file_ops::sync_directory(self.log.storage()).map_err(|e| self.log.appender.poison(e))?;
         self.log.segments.replace_merged(segments, merged);
         segments.iter().for_each(|segment| segment.set_replaced());
         Ok(true)
