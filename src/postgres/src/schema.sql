@@ -582,7 +582,8 @@ begin
     end if;
     delete from cursors where target is null or collection = target;
     update collections
-    set purged_offset = next_offset - 1, has_records = false, cursor_generation = cursor_generation + 1
+    set purged_offset = next_offset - 1, has_records = false, cursor_generation = cursor_generation + 1,
+        name = null
     where target is null or id = target;
     return store_results(caller_id, request, array[0, 0, 0]);
 end $$;

@@ -50,6 +50,14 @@ pub enum Resource {
     Cursors,
     /// The number of cursors on one stream.
     StreamCursors,
+    /// The length of an attribute's key.
+    AttributeKeyBytes,
+    /// The length of an attribute's value.
+    AttributeValueBytes,
+    /// The number of attributes of one stream.
+    StreamAttributes,
+    /// The total size of the attributes and stream names in the log.
+    AttributeBytes,
     /// The length of a chain of forks.
     ForkDepth,
     /// The number of producers tracked for deduplication. Raise
@@ -79,6 +87,10 @@ impl fmt::Display for Resource {
             Resource::StreamNameBytes => "bytes per stream name",
             Resource::Cursors => "cursors",
             Resource::StreamCursors => "cursors per stream",
+            Resource::AttributeKeyBytes => "bytes per attribute key",
+            Resource::AttributeValueBytes => "bytes per attribute value",
+            Resource::StreamAttributes => "attributes per stream",
+            Resource::AttributeBytes => "bytes of attributes and stream names",
             Resource::ForkDepth => "nested forks",
             Resource::Producers => "producers (max_producers)",
             Resource::WatchedCollections => "subscribed collections",

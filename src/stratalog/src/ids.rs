@@ -88,9 +88,6 @@ impl StreamId {
     /// The ID stored in frames and control records that do not refer to a stream.
     pub(crate) const NIL: StreamId = StreamId::from_u128(0);
 
-    /// The reserved stream whose cursors store stream names. Its ID is also the UUID namespace for names.
-    pub(crate) const NAMES: StreamId = StreamId::from_u128(0x6f1d_2c1b_8f0e_5c57_9a53_1e7a_7c0d_b1a6);
-
     /// Derives a stream ID from a name. The result is the same in every log.
     ///
     /// A name that is a UUID is used as is. Any other name is hashed to a version 5 UUID (RFC 9562) in the
@@ -105,7 +102,7 @@ impl StreamId {
     /// ```
     #[must_use]
     pub fn named(name: &str) -> Self {
-        let namespace = Uuid::from_bytes(Self::NAMES.0);
+        let namespace = Uuid::from_u128(0x6f1d_2c1b_8f0e_5c57_9a53_1e7a_7c0d_b1a6);
         name.parse().unwrap_or_else(|_| Self(Uuid::new_v5(&namespace, name.as_bytes()).into_bytes()))
     }
 }

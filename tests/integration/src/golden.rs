@@ -102,6 +102,30 @@ fn compacted_log_matches_golden_files() {
     }
 }
 
+#[test]
+fn attributes_match_golden_files() {
+    let files = golden("attributes");
+    assert!(write_attributes() == files);
+    let without_checkpoints =
+        files.clone().into_iter().filter(|(name, _)| name.ends_with(".segment")).collect();
+    for files in [files, without_checkpoints] {
+        let log = open(&in_memory(&files));
+        assert_eq!(log.stream_names().into_values().collect::<Vec<_>>(), ["orders"]);
+        assert_eq!(log.attributes(A), [("vote".into(), vec![0, 255, 7])].into());
+    }
+}
+
+fn write_attributes() -> Files {
+    let storage = MemoryStorage::new();
+    let log = open_without_threads(&storage);
+    log.name_stream("orders").unwrap();
+    log.set_attribute(A, "vote", [0, 255, 7]).unwrap();
+    log.set_attribute(A, "índex", "").unwrap();
+    log.remove_attribute(A, "índex").unwrap();
+    log.close().unwrap();
+    files(&storage)
+}
+
 const COMPACTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/golden/v2/compacted");
 
 /// Returns the records of the compacted log: the first eight golden records, without stream B.
@@ -225,7 +249,11 @@ fn documented_operation_record_matches_encoding() {
 #[ignore = "overwrites the golden files"]
 fn regenerate_golden_files() {
     let (crashed, closed) = write_golden_log();
-    let directories = [(directory("crashed"), crashed), (directory("closed"), closed)];
+    let directories = [
+        (directory("crashed"), crashed),
+        (directory("closed"), closed),
+        (directory("attributes"), write_attributes()),
+    ];
     for (directory, files) in
         directories.into_iter().chain([(PathBuf::from(COMPACTED), write_compacted_log())])
     {

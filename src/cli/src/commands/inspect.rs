@@ -301,6 +301,10 @@ fn control_to_json(control: &ControlInfo) -> Value {
         ControlInfo::Named { stream, name } => {
             json!({ "action": "named", "stream": stream.to_string(), "name": name })
         }
+        ControlInfo::Attribute { stream, key, value } => json!({
+            "action": "attribute", "stream": stream.to_string(), "key": key,
+            "value": value.as_ref().map(|value| value.escape_ascii().to_string()),
+        }),
         ControlInfo::Freed(freed) => {
             json!({ "action": "freed", "first_seq_id": freed.start().0, "last_seq_id": freed.end().0 })
         }

@@ -150,7 +150,7 @@ fn grouped_numbers_are_accepted_and_negative_values_rejected() {
     run_with(&format!("ingest --dir {dir}"), &numbered(0..1200)).success();
     assert_eq!(
         ids(&run(&format!("cat --dir {dir} --from 1,100 --limit 3")).success()),
-        numbered_ids(1099..1102)
+        numbered_ids(1098..1101)
     );
     run(&format!("cursors --dir {dir} --collection default --advance c --to 1,000")).success();
     let output = run(&format!("purge --dir {dir} --collection default --to 1,100 --json"));

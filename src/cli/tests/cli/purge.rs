@@ -2,7 +2,8 @@
 
 use crate::support::*;
 
-/// Ingests 1,000 records into "x" and then "y", filling several segments each.
+/// Ingests 1,000 records into "x" and then "y", filling several segments each. The records of "x" have
+/// the SeqIds 2 to 1,001.
 fn multi_segment_log(tmp: &TestDir) -> String {
     let dir = tmp.arg("log");
     let input = tmp.file("input", &bulk_records(1000));
@@ -97,27 +98,27 @@ fn invalid_arguments_change_nothing() {
     }
     assert!(!tmp.path("missing").exists());
     assert_eq!(cursor(&dir, "c"), (30, 10, 20));
-    assert_eq!(log_ids(&dir).len(), 90);
+    assert_eq!(log_ids(&dir).len(), 88);
 }
 
 #[test]
 fn purge_is_blocked_by_slowest_cursor() {
     let tmp = TestDir::new();
     let dir = multi_segment_log(&tmp);
-    run(&format!("cursors --dir {dir} --collection x --advance far --to 900")).success();
-    run(&format!("cursors --dir {dir} --collection x --advance near --to 500")).success();
-    let stderr = run(&format!("purge --dir {dir} --collection x --to 501")).failure(1);
-    assert!(stderr.contains("\"near\"") && stderr.contains("500"), "{stderr}");
+    run(&format!("cursors --dir {dir} --collection x --advance far --to 901")).success();
+    run(&format!("cursors --dir {dir} --collection x --advance near --to 501")).success();
+    let stderr = run(&format!("purge --dir {dir} --collection x --to 502")).failure(1);
+    assert!(stderr.contains("\"near\"") && stderr.contains("501"), "{stderr}");
     assert_eq!(ids(&run(&format!("cat --dir {dir} --collection x")).success()).len(), 1000);
     let summary = run(&format!("purge --dir {dir} --collection x --consumed --json")).json();
-    assert_eq!((&summary["purged_to_seq_id"], &summary["purged_records"]), (&500.into(), &500.into()));
+    assert_eq!((&summary["purged_to_seq_id"], &summary["purged_records"]), (&501.into(), &500.into()));
     let before = segment_count(&dir);
     run(&format!("cursors --dir {dir} --collection x --drop near")).success();
-    let text = run(&format!("purge --dir {dir} --collection x --to 900")).text();
-    assert!(text.contains("up to SeqId 900: 400 records (900 in total)"), "{text}");
+    let text = run(&format!("purge --dir {dir} --collection x --to 901")).text();
+    assert!(text.contains("up to SeqId 901: 400 records (900 in total)"), "{text}");
     assert!(segment_count(&dir) <= before + 2);
-    run(&format!("cursors --dir {dir} --collection x --rollback far --to 899"))
-        .fails_with(1, "purged up to SeqId 900");
+    run(&format!("cursors --dir {dir} --collection x --rollback far --to 900"))
+        .fails_with(1, "purged up to SeqId 901");
     // Collection "y" has no consumers.
     let output = run(&format!("purge --dir {dir} --collection y --consumed --json"));
     assert!(output.stderr.contains("has no cursor"), "{}", output.stderr);
@@ -139,7 +140,7 @@ fn purge_reports_reclaimed_space() {
     };
     let (files, bytes) = (segment_count(&dir) as u64, disk_usage());
     let y = run(&format!("cat --dir {dir} --collection y")).success();
-    let summary = run(&format!("purge --dir {dir} --collection x --to 1000 --json")).json();
+    let summary = run(&format!("purge --dir {dir} --collection x --to 1001 --json")).json();
     let field = |name: &str| summary[name].as_u64().unwrap();
     assert_eq!((field("segments_before"), field("bytes_before")), (files, bytes));
     assert_eq!((field("segments_after"), field("bytes_after")), (segment_count(&dir) as u64, disk_usage()));
@@ -148,7 +149,7 @@ fn purge_reports_reclaimed_space() {
     assert!(run(&format!("cat --dir {dir}")).success() == y);
     assert_intact(&dir);
     // Purging is idempotent.
-    let summary = run(&format!("purge --dir {dir} --collection x --to 1000 --json")).json();
+    let summary = run(&format!("purge --dir {dir} --collection x --to 1001 --json")).json();
     assert_eq!(summary["purged_records"], 0);
 }
 

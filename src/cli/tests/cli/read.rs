@@ -9,20 +9,20 @@ fn cat_prints_requested_range() {
     let tmp = TestDir::new();
     let dir = two_collections(&tmp, 300);
     let query = |options: &str| ids(&run(&format!("cat --dir {dir} {options}")).success());
-    assert_eq!(query(""), numbered_ids(1..301));
+    assert_eq!(query(""), numbered_ids(3..301));
     assert_eq!(query("--from 290"), numbered_ids(290..301));
     assert_eq!(query("--from 10 --to 12"), numbered_ids(10..13));
-    assert_eq!(query("--to 3 --limit 2"), numbered_ids(1..3));
+    assert_eq!(query("--to 5 --limit 2"), numbered_ids(3..5));
     assert_eq!(query("--collection b --offset 99"), ["r297", "r300"]);
     assert_eq!(query("--collection b --offset 2 --limit 1"), ["r6"]);
     assert_eq!(query("--collection b --from 4 --to 9"), ["r6", "r9"]);
     assert_eq!(query("--collection a --from 298"), ["r298", "r299"]);
-    for empty_range in ["--from 301", "--from 12 --to 10", "--limit 0", "--collection a --offset 201"] {
+    for empty_range in ["--from 301", "--from 12 --to 10", "--limit 0", "--collection a --offset 199"] {
         assert!(query(empty_range).is_empty(), "{empty_range}");
     }
-    assert_eq!(query("--from 0 --to 18446744073709551615").len(), 300);
+    assert_eq!(query("--from 0 --to 18446744073709551615").len(), 298);
     run(&format!("cat --dir {dir} --collection a --offset 18446744073709551615"))
-        .fails_with(2, "at most 201");
+        .fails_with(2, "at most 199");
 }
 
 #[test]
@@ -33,7 +33,7 @@ fn tail_prints_the_last_records() {
     assert_eq!(query(""), numbered_ids(291..301));
     assert_eq!(query("-n 1"), ["r300"]);
     assert_eq!(query("-n 2 --collection b"), ["r297", "r300"]);
-    assert_eq!(query("-n 999999999999").len(), 300);
+    assert_eq!(query("-n 999999999999").len(), 298);
     assert!(query("-n 0").is_empty());
 }
 
@@ -115,7 +115,7 @@ fn stat_is_accurate_with_and_without_writer() {
         .map(|stream| stream["records"].as_u64().unwrap())
         .collect();
     records.sort_unstable();
-    assert_eq!(records, [100, 200]);
+    assert_eq!(records, [100, 198]);
 
     // Records after the checkpoint are counted too.
     let log = stratalog::Log::open(tmp.path("log")).unwrap();
@@ -154,7 +154,7 @@ fn unconfirmed_records_appear_after_recovery() {
     let visible = ids(&before.stdout).len();
     let report = run(&format!("recover --dir {dir} --json")).json();
     let recovered = log_ids(&dir).len();
-    assert!(recovered >= acked && report["last_seq_id"] == recovered as u64);
+    assert!(recovered >= acked && report["last_seq_id"] == recovered as u64 + 1);
     assert_eq!(before.stderr.contains("stratalog recover"), visible < recovered, "{}", before.stderr);
     assert_eq!(report["rewritten_records"], (recovered - visible) as u64);
     let text = run(&format!("recover --dir {dir}")).text();
@@ -166,7 +166,7 @@ fn output_fields_can_be_selected() {
     let tmp = TestDir::new();
     let dir = two_collections(&tmp, 9);
     let lines = run(&format!("cat --dir {dir} --fields id,seq_id --limit 2")).text();
-    assert_eq!(lines, "{\"id\":\"r1\",\"seq_id\":1}\n{\"id\":\"r2\",\"seq_id\":2}\n");
+    assert_eq!(lines, "{\"id\":\"r3\",\"seq_id\":3}\n{\"id\":\"r4\",\"seq_id\":4}\n");
     let lines = run(&format!("tail --dir {dir} -n 1 --no-embedding")).text();
     assert!(lines.contains("\"id\":\"r9\"") && !lines.contains("embedding"), "{lines}");
     let time =
@@ -217,7 +217,7 @@ fn tail_does_not_count_control_records() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
     run_with(&format!("ingest --dir {dir}"), &numbered(0..30)).success();
-    for to in 1..=15 {
+    for to in 2..=16 {
         run(&format!("cursors --dir {dir} --collection default --advance c --to {to}")).success();
     }
     let tail = |n: u64| ids(&run(&format!("tail --dir {dir} -n {n}")).success());
@@ -262,7 +262,7 @@ fn paused_readers_survive_compaction() {
     };
     ingest("kept", 0);
     ingest("junk", 0);
-    let readers = ["cat", "tail -n 200", "subscribe --to 200"].map(|command| {
+    let readers = ["cat", "tail -n 200", "subscribe --to 201"].map(|command| {
         let mut reader = start(&format!("{command} --dir {dir} --collection kept"));
         let mut first = [0];
         std::io::Read::read_exact(reader.stdout.as_mut().unwrap(), &mut first).unwrap();

@@ -168,7 +168,8 @@ fn commands_work(log: &str) {
     let live = |entry: &Value| format!("{} {}", entry["collection"].as_str().unwrap(), entry["live_records"]);
     let mut listed: Vec<_> = stat["stream_list"].as_array().unwrap().iter().map(live).collect();
     listed.sort();
-    assert_eq!(listed, ["a 0", "b 0", "copy 180"]);
+    assert!(listed.ends_with(&["b 0", "copy 180"].map(String::from)), "{listed:?}");
+    assert!(!listed.contains(&"a 0".to_owned()), "the name must be deleted too");
 }
 
 fn rollback_stops_a_subscriber(log: &str) {
@@ -309,7 +310,7 @@ fn repaired_log_is_read_backed_up_and_erased() {
     for log in [url, &backup] {
         for command in ["cat", "subscribe"] {
             let read =
-                |options| run(&format!("{command} {log} --collection default --from 1 --to 50 {options}"));
+                |options| run(&format!("{command} {log} --collection default --from 1 --to 51 {options}"));
             read("").fails_with(1, "--skip-purged");
             assert_eq!(ids(&read("--skip-purged").success()).len(), log_ids(url).len() - 1);
         }

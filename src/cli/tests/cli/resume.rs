@@ -120,7 +120,7 @@ fn resume_after_purge_delete_or_cursor_move_writes_no_duplicates() {
     let dir = tmp.arg("log");
     let invalid = [numbered(0..20), b"?\n".to_vec()].concat();
     for change in [
-        "purge --collection default --to 20",
+        "purge --collection default --to 21",
         "delete --collection default --yes",
         "cursors --collection default --advance c --to 7",
     ] {

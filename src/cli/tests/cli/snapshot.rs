@@ -148,7 +148,7 @@ fn output_resumes_from_restored_log_unless_diverged() {
     run_with(&format!("ingest --dir {restored}"), &numbered(50..52)).success();
     subscribe(&restored, &old).success();
     subscribe(&dir, &old).failure(1);
-    subscribe(&restored, &new).fails_with(1, "diverged after SeqId 20");
+    subscribe(&restored, &new).fails_with(1, "diverged after SeqId 21");
 }
 
 #[test]

@@ -92,9 +92,9 @@ fn cursor_does_not_pass_undelivered_records() {
     drop(stdout);
     let output: CliOutput = child.wait_with_output().unwrap().into();
     assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""));
-    let (position, ..) = cursor(&dir, "slow");
+    let (position, offset, _) = cursor(&dir, "slow");
     // The pipe itself may have held 64 KiB more: about 14 records, so 2 batches.
-    assert!(position.is_multiple_of(10) && position <= 25 + in_buffer + 30, "{position}");
+    assert!(offset.is_multiple_of(10) && offset <= 25 + in_buffer + 30, "{offset}");
     let next = run(&format!("subscribe --dir {dir} --collection demo --cursor slow --to {}", position + 1))
         .success();
     let all = run(&format!("cat --dir {dir} --collection demo --from {} --limit 1", position + 1)).success();
@@ -148,7 +148,7 @@ fn output_file_is_exactly_once_across_kills() {
             let written = std::fs::read(&file).unwrap_or_default();
             assert!(all.starts_with(&written), "round {round}: {} bytes", written.len());
             if options.contains("--cursor") && run(&format!("recover --dir {dir}")).code == Some(0) {
-                let (position, ..) = cursor_or_none(&dir, "one").unwrap_or_default();
+                let (_, position, _) = cursor_or_none(&dir, "one").unwrap_or_default();
                 let lines = line_count(&written) as u64;
                 assert!(
                     position <= lines,
@@ -169,7 +169,8 @@ fn stdout_is_ordered_and_at_least_once_across_kills() {
     let tmp = TestDir::new();
     let dir = tmp.arg("log");
     run_with(&format!("ingest --dir {dir} --collection demo"), &bulk_records(400)).success();
-    let mut next = 1;
+    // The collection's name has the first SeqId.
+    let mut next = 2;
     for round in 0.. {
         let out = tmp.path(&format!("stdout{round}"));
         let mut command = stratalog();
@@ -193,7 +194,7 @@ fn stdout_is_ordered_and_at_least_once_across_kills() {
         let (position, ..) = cursor_or_none(&dir, "c").unwrap_or_default();
         assert!(position < next, "round {round}: cursor at {position}, but output ends at {}", next - 1);
     }
-    assert_eq!(next, 401);
+    assert_eq!(next, 402);
 }
 
 #[test]
@@ -227,10 +228,10 @@ fn output_larger_than_scan_window_is_resumed() {
     let file = tmp.arg("out");
     let all = run(&format!("cat --dir {dir}")).success();
     assert!(all.len() > 4 << 20);
-    for to in [400, 990, 1000] {
+    for to in [401, 991, 1001] {
         run(&format!("subscribe --dir {dir} --collection demo --output {file} --cursor far --to {to}"))
             .success();
-        assert_eq!(seq_ids(&std::fs::read(&file).unwrap()).len(), to);
+        assert_eq!(seq_ids(&std::fs::read(&file).unwrap()).len(), to - 1);
     }
     // Simulate a power loss that left the cursor far behind the file.
     run(&format!("cursors --dir {dir} --collection demo --rollback far --to 10")).success();
@@ -418,7 +419,7 @@ fn output_from_diverged_copy_is_rejected() {
     run_with(&format!("ingest --dir {dir}"), &numbered(100..200)).success();
     subscribe().success();
     copy_dir(&tmp.path("copy"), &tmp.path("log"));
-    subscribe().fails_with(1, "the output ends at SeqId 200, but the log ends at SeqId 100");
+    subscribe().fails_with(1, "the output ends at SeqId 201, but the log ends at SeqId 101");
     run_with(&format!("ingest --dir {dir}"), &numbered(500..800)).success();
     subscribe().fails_with(1, "differs from the log");
 }
@@ -451,7 +452,7 @@ fn undelivered_deleted_records_require_skip_purged() {
         }
         let _ = std::fs::remove_dir_all(&dir);
         run_with(&format!("ingest --dir {dir}"), &numbered(0..100)).success();
-        subscribe(&format!("{cursor} --to 40")).success();
+        subscribe(&format!("{cursor} --to 41")).success();
         run(&format!("delete --dir {dir} --collection default --yes")).success();
         run_with(&format!("ingest --dir {dir}"), &numbered(100..110)).success();
         subscribe(cursor).fails_with(1, "--skip-purged");

@@ -197,11 +197,13 @@ pub(crate) fn eventually(description: &str, mut condition: impl FnMut() -> bool)
     }
 }
 
-/// Creates a log of `count` records. Every third goes to "b" and the rest to "a".
-pub(crate) fn two_collections(tmp: &TestDir, count: u32) -> String {
+/// Creates a log of the records 3 to `last`. Every third goes to "b" and the rest to "a".
+///
+/// The two names take the first SeqIds, so each record's number is its SeqId.
+pub(crate) fn two_collections(tmp: &TestDir, last: u32) -> String {
     let dir = tmp.arg("log");
     let record = |n: u32| line(n, Some(if n.is_multiple_of(3) { "b" } else { "a" }));
-    let input: String = (1..=count).map(record).collect();
+    let input: String = (3..=last).map(record).collect();
     run_with(&format!("ingest --dir {dir} --batch 40"), input.as_bytes()).success();
     dir
 }

@@ -34,7 +34,7 @@ fn commands_need_neither_write_nor_read_access_to_the_parent() {
             "snapshot --dir log work/nightly",
             "snapshot --dir log work/nightly",
             "restore backup --dir restored",
-            "purge --dir restored --collection default --to 10",
+            "purge --dir restored --collection default --to 11",
             "compact --dir restored",
             "verify --dir restored",
         ] {

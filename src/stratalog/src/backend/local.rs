@@ -222,7 +222,8 @@ impl Backend for LocalBackend {
         }
         on_accept();
         let mut ids: BTreeSet<_> = self.log.streams()?.iter().map(|stats| stats.stream).collect();
-        // A collection can have a cursor without ever having held a record.
+        // A collection can have cursors and attributes without ever having held a record.
+        ids.extend(self.log.inner().metadata.read().attributes().iter().map(|(id, ..)| id));
         ids.extend(self.log.cursors().iter().map(|cursor| cursor.stream));
         ids.into_iter().try_for_each(|id| self.delete(id))
     }

@@ -1,4 +1,4 @@
-//! Rebuilds cursors, purge points, forks and producers from the newest checkpoint and later control records.
+//! Rebuilds the log's metadata from the newest checkpoint and later control records.
 //!
 //! A cursor must never be ahead of the records its consumer has applied. A lost control record may have been
 //! a rollback, so a cursor that no later record updates is reset to the furthest that a rollback could have
@@ -81,7 +81,11 @@ impl ControlTracker {
                 self.possibly_stale.retain(|(id, _)| id != stream);
                 self.stale.retain(|(id, _)| id != stream);
             }
-            Control::Purge { .. } | Control::Freed { .. } | Control::Produced(_) | Control::Fork(_) => {}
+            Control::Purge { .. }
+            | Control::Freed { .. }
+            | Control::Produced(_)
+            | Control::Fork(_)
+            | Control::Attribute { .. } => {}
         }
         self.control_state.apply(control);
     }
@@ -179,7 +183,9 @@ impl ControlTracker {
             changes.push(format!("mark SeqIds {first} to {} as live", end - 1));
         }
         if lost || self.any_lost {
-            changes.push("a lost control record may have held a cursor change, purge or fork".to_owned());
+            changes.push(
+                "a lost control record may have held a cursor or attribute change, purge or fork".to_owned(),
+            );
         }
         let mut to_reset = std::mem::take(&mut self.stale);
         if lost {

@@ -15,6 +15,7 @@ use crate::format::{
     ALIGNMENT, CHECKPOINT_MAGIC, DATA_START, INDEX_MAGIC, Mismatch, SEGMENT_HEADER_BYTES, SEGMENT_MAGIC,
 };
 use crate::ids::{LogId, LogOffset, ProducerId, SeqId, StreamId};
+use crate::log::metadata::attributes::NAME_KEY;
 use crate::log::{Cursor, PurgePoint, StreamStats};
 use crate::options::ReadMode;
 use crate::segment::scan::{CheckedFrame, FrameCursor, raw_records};
@@ -203,7 +204,7 @@ pub struct CheckpointInfo {
     pub clean: bool,
     /// The number of streams.
     pub streams: u64,
-    /// The number of cursor, purge, fork, freed range and producer entries.
+    /// The number of cursor, attribute, purge, fork, freed range and producer entries.
     pub controls: u64,
 }
 
@@ -213,12 +214,21 @@ pub struct CheckpointInfo {
 pub enum ControlInfo {
     /// A cursor was created or advanced.
     Advanced(Cursor),
-    /// A stream was given a name. Appears only in checkpoints.
+    /// A stream was given a name.
     Named {
         /// The stream.
         stream: StreamId,
         /// The stream's name.
         name: String,
+    },
+    /// An attribute was set or removed.
+    Attribute {
+        /// The stream.
+        stream: StreamId,
+        /// The attribute's key.
+        key: String,
+        /// The new value, or `None` if the attribute was removed.
+        value: Option<Vec<u8>>,
     },
     /// A cursor was rolled back.
     RolledBack(Cursor),
@@ -236,7 +246,7 @@ pub enum ControlInfo {
         /// The last purged position.
         upto: PurgePoint,
     },
-    /// A stream was deleted: purged, and its cursors dropped.
+    /// A stream was deleted: purged, and its cursors, attributes and name removed.
     Deleted {
         /// The stream.
         stream: StreamId,
@@ -292,9 +302,14 @@ impl ControlInfo {
         let cursor = |stream: &StreamId, name: &str, to: &Point| Cursor::from_point(*stream, name, *to);
         let point = |upto: &Point| PurgePoint::from_point(*upto);
         match control {
-            Control::Advance { stream, name, .. } if *stream == StreamId::NAMES => {
-                ControlInfo::Named { stream: StreamId::named(name), name: name.clone() }
+            Control::Attribute { stream, key, value: Some(name) } if key == NAME_KEY => {
+                ControlInfo::Named { stream: *stream, name: String::from_utf8_lossy(name).into_owned() }
             }
+            Control::Attribute { stream, key, value } => ControlInfo::Attribute {
+                stream: *stream,
+                key: key.clone(),
+                value: value.as_deref().map(Vec::from),
+            },
             Control::Advance { stream, name, to, .. } => ControlInfo::Advanced(cursor(stream, name, to)),
             Control::Rollback { stream, name, to, .. } => ControlInfo::RolledBack(cursor(stream, name, to)),
             Control::Drop { stream, name } => ControlInfo::Dropped { stream: *stream, name: name.clone() },
@@ -333,6 +348,12 @@ impl fmt::Display for ControlInfo {
                 write!(f, "cursor {name:?} of stream {stream} at {}", position(seq_id, log_offset))
             }
             ControlInfo::Named { stream, name } => write!(f, "stream {stream} named {name:?}"),
+            ControlInfo::Attribute { stream, key, value: Some(value) } => {
+                write!(f, "attribute {key:?} of stream {stream} set to \"{}\"", value.escape_ascii())
+            }
+            ControlInfo::Attribute { stream, key, value: None } => {
+                write!(f, "attribute {key:?} of stream {stream} removed")
+            }
             ControlInfo::RolledBack(Cursor { stream, name, seq_id, log_offset }) => {
                 write!(
                     f,

@@ -122,7 +122,7 @@ pub(crate) struct Checkpoint {
     pub(crate) header: CheckpointHeader,
     segments: Bytes,
     pub(crate) streams: StreamTable,
-    /// Cursors, purge points, forks and freed ranges.
+    /// Cursors, attributes, purge points, forks and freed ranges.
     pub(crate) controls: Vec<Control>,
     pub(crate) producers: ProducerTable,
     pub(crate) file_bytes: u64,
@@ -241,9 +241,14 @@ impl Checkpoint {
         let point = match control {
             Control::Advance { to: point, .. } | Control::Purge { upto: point, .. } => *point,
             Control::Fork(fork) => fork.upto,
-            Control::Freed { .. } | Control::Produced(_) => return Ok(()),
-            Control::Rollback { .. } | Control::Drop { .. } | Control::Delete { .. } => {
-                let expected = "an advance, a purge, freed SeqIds, a producer or a fork";
+            Control::Freed { .. } | Control::Produced(_) | Control::Attribute { value: Some(_), .. } => {
+                return Ok(());
+            }
+            Control::Rollback { .. }
+            | Control::Drop { .. }
+            | Control::Delete { .. }
+            | Control::Attribute { value: None, .. } => {
+                let expected = "an advance, an attribute, a purge, freed SeqIds, a producer or a fork";
                 return Err(FormatError::new(0, expected, "another control record"));
             }
         };
@@ -266,6 +271,7 @@ impl Checkpoint {
             Control::Rollback { .. }
             | Control::Drop { .. }
             | Control::Delete { .. }
+            | Control::Attribute { .. }
             | Control::Produced(_) => 0,
         };
         self.controls.iter().map(upto).fold(self.header.next_seq.saturating_sub(1), u64::max)

@@ -1,14 +1,15 @@
-//! Control records, which store the log's own metadata: cursors, purges, freed segments, producers and forks.
+//! Control records, which store the log's own metadata, such as cursors, attributes, purges and forks.
 //!
 //! ```text
 //!   0  kind         u8
 //!   1  0            u8
 //!   2  name bytes   u16
-//!   4  count        u32   a cursor's generation, or the length of a producer's batch
+//!   4  count        u32   a cursor's generation, or the length of a producer's batch or an attribute's value
 //!   8  SeqId        u64
 //!  16  log_offset   u64
 //!  24  stream       16 bytes
 //!  40  name, zeros up to a multiple of 8
+//!      an attribute's value, zeros up to a multiple of 8
 //! ```
 //!
 //! Control frames store one per record, and checkpoints store them back to back. Applying a sequence of
@@ -35,7 +36,11 @@ type Sequence = Field<u64, { Producer::END }>;
 
 /// The maximum length of a cursor name, in bytes.
 pub(crate) const MAX_CURSOR_NAME_BYTES: usize = 255;
-/// The number of control records that fit in a frame even if they all have the longest name.
+/// The maximum length of an attribute's key, in bytes.
+pub(crate) const MAX_ATTRIBUTE_KEY_BYTES: usize = 255;
+/// The maximum length of an attribute's value, in bytes.
+pub(crate) const MAX_ATTRIBUTE_VALUE_BYTES: usize = 4096;
+/// The number of control records that fit in a frame even if they all have the longest name, but no value.
 pub(crate) const MAX_CONTROLS_PER_FRAME: usize = MAX_BODY_BYTES / (HEADER_BYTES + MAX_CURSOR_NAME_BYTES + 1);
 /// The encoded size of a [`ProducerSequence`].
 pub(crate) const PRODUCER_SEQUENCE_BYTES: usize = Sequence::END;
@@ -152,6 +157,8 @@ enum ControlKind {
     Freed = 6,
     Produced = 7,
     Fork = 8,
+    Set = 9,
+    Unset = 10,
 }
 
 impl ControlKind {
@@ -165,6 +172,8 @@ impl ControlKind {
             Self::Freed,
             Self::Produced,
             Self::Fork,
+            Self::Set,
+            Self::Unset,
         ]
         .into_iter()
         .find(|kind| *kind as u8 == byte)
@@ -180,6 +189,8 @@ impl ControlKind {
                 (PRODUCER_SEQUENCE_BYTES..=PRODUCER_SEQUENCE_BYTES, 1..=MAX_BATCH_RECORDS as u32)
             }
             ControlKind::Fork => (STREAM_BYTES..=STREAM_BYTES, 0..=0),
+            ControlKind::Set => (0..=MAX_ATTRIBUTE_KEY_BYTES, 0..=MAX_ATTRIBUTE_VALUE_BYTES as u32),
+            ControlKind::Unset => (1..=MAX_ATTRIBUTE_KEY_BYTES, 0..=0),
         }
     }
 }
@@ -194,7 +205,7 @@ pub(crate) enum Control {
     Drop { stream: StreamId, name: String },
     /// Purges the stream's records up to and including `upto`.
     Purge { stream: StreamId, upto: Point },
-    /// Like `Purge`, but also removes the stream's cursors.
+    /// Like `Purge`, but also removes the stream's cursors and attributes.
     Delete { stream: StreamId, upto: Point },
     /// Records that the segments with SeqIds `first..end` were fully purged and freed.
     Freed { first: u64, end: u64 },
@@ -202,6 +213,8 @@ pub(crate) enum Control {
     Produced(ProducerEntry),
     /// Forks a stream.
     Fork(Fork),
+    /// Sets an attribute, or removes it if `value` is `None`. The empty key holds the stream's name.
+    Attribute { stream: StreamId, key: String, value: Option<Box<[u8]>> },
 }
 
 impl Control {
@@ -231,6 +244,12 @@ impl Control {
             Control::Fork(fork) => {
                 (ControlKind::Fork, fork.stream, fork.source.as_bytes().as_slice(), fork.upto, 0)
             }
+            Control::Attribute { stream, key, value: Some(value) } => {
+                (ControlKind::Set, *stream, key.as_bytes(), Point::default(), value.len() as u32)
+            }
+            Control::Attribute { stream, key, value: None } => {
+                (ControlKind::Unset, *stream, key.as_bytes(), Point::default(), 0)
+            }
         };
         let mut header = [0; HEADER_BYTES];
         KindByte::set(&mut header, kind as u8);
@@ -240,8 +259,10 @@ impl Control {
         LogOffset::set(&mut header, point.log_offset);
         Stream::set(&mut header, stream);
         out.extend_from_slice(&header);
-        out.extend_from_slice(name);
-        out.resize(out.len() + padded(name.len()) - name.len(), 0);
+        write_padded(name, out);
+        if let Control::Attribute { value: Some(value), .. } = self {
+            write_padded(value, out);
+        }
     }
 
     /// Decodes the first control record in `bytes` and returns it with the remaining bytes.
@@ -255,8 +276,7 @@ impl Control {
         };
         let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or_else(truncated)?;
         let name_bytes = usize::from(NameBytes::get(header));
-        let (name, rest) = rest.split_at_checked(padded(name_bytes)).ok_or_else(truncated)?;
-        let (name, padding) = name.split_at(name_bytes.min(name.len()));
+        let (name, padding, rest) = split_padded(rest, name_bytes).ok_or_else(truncated)?;
         let point = Point { seq: Seq::get(header), log_offset: LogOffset::get(header) };
         let (stream, count) = (Stream::get(header), Count::get(header));
         let field_error = |offset: usize, expected: &str| {
@@ -267,11 +287,11 @@ impl Control {
         }
         let Some(kind) = ControlKind::from_byte(KindByte::get(header)) else {
             let found = format!("{}, which a newer version may have written", KindByte::get(header));
-            return Err(FormatError::new(KindByte::AT as u64, "a control record type from 1 to 8", found));
+            return Err(FormatError::new(KindByte::AT as u64, "a control record type from 1 to 10", found));
         };
         let (name_range, count_range) = kind.limits();
         let fields_ok = match kind {
-            ControlKind::Drop => point == Point::default(),
+            ControlKind::Drop | ControlKind::Set | ControlKind::Unset => point == Point::default(),
             ControlKind::Freed => stream == StreamId::NIL,
             ControlKind::Fork => point.log_offset > 0,
             _ => true,
@@ -279,6 +299,11 @@ impl Control {
         let padding_ok = Padding::get(header) == 0 && padding.iter().all(|byte| *byte == 0);
         if !name_range.contains(&name_bytes) || !count_range.contains(&count) || !fields_ok || !padding_ok {
             return Err(field_error(Padding::AT, "valid lengths and padding for the record type"));
+        }
+        let value_bytes = if kind == ControlKind::Set { count as usize } else { 0 };
+        let (value, padding, rest) = split_padded(rest, value_bytes).ok_or_else(truncated)?;
+        if padding.iter().any(|byte| *byte != 0) {
+            return Err(field_error(Count::AT, "zeros after the value"));
         }
         let text = || match std::str::from_utf8(name) {
             Ok(text) => Ok(text.to_owned()),
@@ -312,6 +337,8 @@ impl Control {
                     .ok_or_else(|| field_error(HEADER_BYTES, "a source stream other than the fork itself"))?;
                 Control::Fork(Fork { stream, source, upto: point })
             }
+            ControlKind::Set => Control::Attribute { stream, key: text()?, value: Some(value.into()) },
+            ControlKind::Unset => Control::Attribute { stream, key: text()?, value: None },
         };
         Ok((control, rest))
     }
@@ -339,7 +366,7 @@ impl Control {
             | Control::Rollback { to: point, .. }
             | Control::Purge { upto: point, .. }
             | Control::Delete { upto: point, .. } => point.seq,
-            Control::Drop { .. } => 0,
+            Control::Drop { .. } | Control::Attribute { .. } => 0,
             Control::Freed { end, .. } => end.saturating_sub(1),
             Control::Produced(entry) => {
                 entry.first_seq.saturating_add(u64::from(entry.count)).saturating_sub(1)
@@ -387,7 +414,7 @@ impl Control {
             | Control::Delete { upto: point, .. } => *point,
             Control::Produced(entry) => Point { seq: entry.first_seq, log_offset: entry.first_log_offset },
             Control::Fork(fork) => fork.upto,
-            Control::Drop { .. } | Control::Freed { .. } => Point::default(),
+            Control::Drop { .. } | Control::Freed { .. } | Control::Attribute { .. } => Point::default(),
         }
     }
 
@@ -419,7 +446,8 @@ impl Control {
             | Control::Rollback { stream, .. }
             | Control::Drop { stream, .. }
             | Control::Purge { stream, .. }
-            | Control::Delete { stream, .. } => *stream,
+            | Control::Delete { stream, .. }
+            | Control::Attribute { stream, .. } => *stream,
             Control::Produced(entry) => entry.stream,
             Control::Fork(fork) => fork.stream,
             Control::Freed { .. } => StreamId::NIL,
@@ -433,6 +461,23 @@ impl Control {
             _ => self.stream(),
         }
     }
+}
+
+/// Returns the size of the control record that sets an attribute.
+pub(crate) fn attribute_bytes(key: &str, value: &[u8]) -> usize {
+    HEADER_BYTES + padded(key.len()) + padded(value.len())
+}
+
+fn write_padded(bytes: &[u8], out: &mut Vec<u8>) {
+    out.extend_from_slice(bytes);
+    out.resize(out.len() + padded(bytes.len()) - bytes.len(), 0);
+}
+
+/// Splits `bytes` into a field of `len` bytes, its padding and the remainder.
+fn split_padded(bytes: &[u8], len: usize) -> Option<(&[u8], &[u8], &[u8])> {
+    let (field, rest) = bytes.split_at_checked(padded(len))?;
+    let (field, padding) = field.split_at_checked(len)?;
+    Some((field, padding, rest))
 }
 
 #[cfg(test)]
@@ -458,6 +503,9 @@ mod tests {
                 count: 3,
             }),
             Control::Fork(Fork { stream, source: StreamId([8; 16]), upto: to }),
+            Control::Attribute { stream, key: "vote".into(), value: Some([0, 255, 1].into()) },
+            Control::Attribute { stream, key: "vote".into(), value: Some([].into()) },
+            Control::Attribute { stream, key: "vote".into(), value: None },
         ]
     }
 
@@ -495,7 +543,7 @@ mod tests {
             for len in 1..bytes.len() {
                 assert!(Control::decode_all(&bytes[..len]).is_err(), "{control:?} truncated to {len}");
             }
-            for (offset, value) in [(0, 0), (0, 9), (1, 1), (2, 200), (15, 0xff)] {
+            for (offset, value) in [(0, 0), (0, 11), (1, 1), (2, 200), (15, 0xff)] {
                 let mut corrupt = bytes.clone();
                 corrupt[offset] = value;
                 assert!(Control::decode_all(&corrupt).is_err(), "{control:?} with {value} at {offset}");

@@ -256,6 +256,8 @@ mod tests {
             ("MAX_BATCH_RECORDS", MAX_BATCH_RECORDS as u64),
             ("MAX_BODY_BYTES", MAX_BODY_BYTES as u64),
             ("MAX_CURSOR_NAME_BYTES", control::MAX_CURSOR_NAME_BYTES as u64),
+            ("MAX_ATTRIBUTE_KEY_BYTES", control::MAX_ATTRIBUTE_KEY_BYTES as u64),
+            ("MAX_ATTRIBUTE_VALUE_BYTES", control::MAX_ATTRIBUTE_VALUE_BYTES as u64),
             ("PRODUCER_SEQUENCE_BYTES", control::PRODUCER_SEQUENCE_BYTES as u64),
             ("MIN_SEGMENT_BYTES", MIN_SEGMENT_BYTES),
             ("MAX_SEGMENT_BYTES", MAX_SEGMENT_BYTES),

@@ -20,7 +20,7 @@ use crate::backend::{
 };
 use crate::hub::{Feed, Subscriptions};
 use crate::log::SnapshotReport;
-use crate::log::metadata::check_stream_name;
+use crate::log::metadata::attributes::check_stream_name;
 use crate::log::metadata::claims::{ClaimedCursor, Claims};
 use crate::log::metadata::cursors::check_cursor_name;
 use crate::log::stats::CompactReport;
@@ -83,7 +83,7 @@ struct Inner {
     backend: Arc<dyn Backend>,
     source: Source,
     options: ConsumerOptions,
-    /// The collections that this handle has named.
+    /// The remote collections that this handle has named.
     named: Mutex<HashSet<StreamId>>,
 }
 
@@ -387,8 +387,8 @@ impl Ingest {
 
     /// Registers a name for listings and returns its ID, [`StreamId::named(name)`](StreamId::named).
     ///
-    /// This does not create the collection, and deleting the collection does not remove its name. A name that
-    /// is a UUID is not stored. A log directory saves names in the background; see [`Log::name_stream`].
+    /// This does not create the collection, and deleting the collection removes its name. A name that
+    /// is a UUID is not stored.
     /// The handle caches the names that it has registered, so this is cheap to call before each submit.
     ///
     /// # Errors
@@ -398,7 +398,9 @@ impl Ingest {
         let backend = self.backend()?;
         check_stream_name(name)?;
         let id = StreamId::named(name);
-        if name.parse::<StreamId>().is_err() && !self.0.named.lock().contains(&id) {
+        if let Some(log) = self.log() {
+            log.name_stream(name)?;
+        } else if name.parse::<StreamId>().is_err() && !self.0.named.lock().contains(&id) {
             backend.name_collection(name)?;
             let mut named = self.0.named.lock();
             if named.len() == MAX_CACHED_NAMES {
@@ -633,9 +635,6 @@ impl Ingest {
     /// name is invalid. The log service does not support this method.
     pub fn continue_logs(&self, starts: BTreeMap<StreamId, CollectionStart>) -> Result<Vec<StreamId>> {
         let backend = self.backend()?;
-        if starts.contains_key(&StreamId::NAMES) {
-            return Err(LogError::Invalid(format!("collection ID {} is reserved", StreamId::NAMES)).into());
-        }
         for CollectionStart { next, cursor } in starts.values() {
             let max = LogOffset::MAX_START;
             if !(LogOffset(1)..=max).contains(next) {
@@ -723,6 +722,7 @@ impl Ingest {
             }
         })?;
         self.feed().claims().release_all();
+        self.0.named.lock().clear();
         Ok(())
     }
 
@@ -839,7 +839,9 @@ impl Producer for Ingest {
     }
 
     fn delete_log(&self, collection: StreamId) -> Result<()> {
-        self.backend()?.delete(collection)?;
+        let result = self.backend()?.delete(collection);
+        self.0.named.lock().remove(&collection);
+        result?;
         // A local log does this itself.
         if self.log().is_none() {
             self.feed().claims().release(collection);

@@ -248,11 +248,8 @@ impl Drop for LogOwner {
 fn finish_clean_shutdown(log: &LogInner) -> Result<()> {
     log.appender.sync_all()?;
     let has_writes = log.appender.counters().groups.load(Ordering::Relaxed) > 0;
-    // Wait for a concurrent checkpoint, which either satisfies the pending request or restores it.
-    drop(log.checkpointer.lock());
-    let trigger = &log.signals.checkpoint;
-    let is_dirty = !log.recovery_report.clean || has_writes || trigger.is_due();
-    if log.watermarks.committed() > 0 && is_dirty || trigger.is_requested() {
+    let is_dirty = !log.recovery_report.clean || has_writes || log.signals.checkpoint.is_due();
+    if log.watermarks.committed() > 0 && is_dirty {
         log.appender.write_witness();
         log.checkpoint(true)?;
     }

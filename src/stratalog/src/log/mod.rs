@@ -12,6 +12,7 @@
 //! | [`snapshot`] | consistent copies of a running log |
 //! | [`maintenance`] | checkpoints, retention, space reclamation and compaction |
 
+mod attributes;
 pub(crate) mod cancellation;
 pub(crate) mod deferred;
 pub(crate) mod files;
@@ -569,24 +570,73 @@ impl Log {
 
     /// Registers a stream name and returns its ID, which equals [`StreamId::named(name)`](StreamId::named).
     ///
-    /// Registration is only needed for [`stream_names`](Log::stream_names) to list the name. The name becomes
-    /// durable with the next checkpoint, which this method schedules. Names that parse as UUIDs are not
+    /// Registration is only needed for [`stream_names`](Log::stream_names) to list the name. A new name is
+    /// committed like an append, and is removed when its stream is deleted. Names that parse as UUIDs are not
     /// stored.
     ///
     /// # Errors
     ///
     /// Returns [`Error::OutOfRange`] if the name is empty and [`Error::Limit`] if it exceeds 255 bytes. Also
-    /// fails if the log is closed, read-only or poisoned.
+    /// returns any error of [`append`](Log::append).
     pub fn name_stream(&self, name: &str) -> Result<StreamId> {
-        metadata::name_stream(self, name)
+        attributes::name_stream(self.inner(), name)
     }
 
-    /// Returns the registered stream names by ID. A read-only log returns the names in the last checkpoint.
+    /// Returns the registered stream names by ID.
     #[must_use]
     pub fn stream_names(&self) -> BTreeMap<StreamId, String> {
+        self.inner().metadata.read().attributes().names()
+    }
+
+    /// Stores a small value with `stream`, such as a Raft vote or the position of a snapshot.
+    ///
+    /// The attribute is durable when this returns, whatever the log's [`Durability`](crate::Durability), and
+    /// so is every record committed before it. The stream does not need to have records. Attributes never
+    /// block a purge, are not inherited by forks, and are deleted with their stream.
+    ///
+    /// # Errors
+    ///
+    /// * [`Error::OutOfRange`] if the key is empty.
+    /// * [`Error::Limit`] if the key exceeds 255 bytes, the value exceeds 4,096 bytes, the stream would have
+    ///   more than 256 attributes, or all attributes and names in the log would exceed 256 MiB.
+    /// * Any error of [`append`](Log::append) or [`sync`](Log::sync).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use stratalog::{Log, StreamId};
+    /// # let dir = tempfile::tempdir()?;
+    /// # let log = Log::open(dir.path())?;
+    /// # let raft = StreamId::named("raft");
+    /// log.set_attribute(raft, "vote", "term 7, node 2")?;
+    /// assert_eq!(log.attribute(raft, "vote").unwrap(), b"term 7, node 2");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn set_attribute(&self, stream: StreamId, key: &str, value: impl AsRef<[u8]>) -> Result<()> {
+        attributes::set(self.inner(), &[stream], key, Some(value.as_ref()))
+    }
+
+    /// Durably removes an attribute, if it exists.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`set_attribute`](Log::set_attribute).
+    pub fn remove_attribute(&self, stream: StreamId, key: &str) -> Result<()> {
+        attributes::set(self.inner(), &[stream], key, None)
+    }
+
+    /// Returns the value of an [attribute](Log::set_attribute), if it exists.
+    #[must_use]
+    pub fn attribute(&self, stream: StreamId, key: &str) -> Option<Vec<u8>> {
         let state = self.inner().metadata.read();
-        let names = state.stream_cursors(&StreamId::NAMES);
-        names.map(|(name, _)| (StreamId::named(name), name.to_owned())).collect()
+        state.attributes().of(stream).find(|(stored, _)| *stored == key).map(|(_, value)| value.to_vec())
+    }
+
+    /// Returns the [attributes](Log::set_attribute) of `stream` by key.
+    #[must_use]
+    pub fn attributes(&self, stream: StreamId) -> BTreeMap<String, Vec<u8>> {
+        let state = self.inner().metadata.read();
+        state.attributes().of(stream).map(|(key, value)| (key.to_owned(), value.to_vec())).collect()
     }
 
     /// Creates the stream `target` as a fork of `source`, and returns the last log offset that they share.
@@ -632,7 +682,7 @@ impl Log {
         fork::fork(self, source, target, from)
     }
 
-    /// Deletes all records and cursors of `stream`.
+    /// Deletes the records, cursors, attributes and name of `stream`.
     ///
     /// Log offsets are not reused: a later append continues after the last deleted record.
     ///
@@ -752,8 +802,7 @@ impl Log {
     #[must_use]
     pub fn cursors(&self) -> Vec<Cursor> {
         let state = self.inner().metadata.read();
-        let cursors = state.cursors().filter(|(stream, ..)| *stream != StreamId::NAMES);
-        cursors.map(|(stream, name, point)| Cursor::from_point(stream, name, point)).collect()
+        state.cursors().map(|(stream, name, point)| Cursor::from_point(stream, name, point)).collect()
     }
 
     /// Returns the cursors whose consumers lost records to [`Options::retention_past_cursors`].

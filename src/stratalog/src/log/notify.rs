@@ -183,15 +183,6 @@ pub(crate) struct CheckpointTrigger {
     min_interval: u64,
     bytes: AtomicU64,
     interval: AtomicU64,
-    /// Set after a metadata change that is not recorded in any frame.
-    requested: AtomicBool,
-}
-
-/// The trigger's state when a checkpoint began, saved so that it can be restored on failure.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct TriggerState {
-    bytes: u64,
-    requested: bool,
 }
 
 impl CheckpointTrigger {
@@ -202,7 +193,6 @@ impl CheckpointTrigger {
             min_interval: checkpoint_bytes,
             bytes: AtomicU64::new(scanned_bytes),
             interval: AtomicU64::new(checkpoint_bytes),
-            requested: AtomicBool::new(false),
         }
     }
 
@@ -211,12 +201,7 @@ impl CheckpointTrigger {
     }
 
     pub(crate) fn is_due(&self) -> bool {
-        self.bytes() >= self.interval.load(Ordering::Relaxed) || self.is_requested() && self.is_worthwhile(0)
-    }
-
-    /// Returns `true` if there are changes that only a checkpoint can persist.
-    pub(crate) fn is_requested(&self) -> bool {
-        self.requested.load(Ordering::Relaxed)
+        self.bytes() >= self.interval.load(Ordering::Relaxed)
     }
 
     /// Returns `true` if reclaiming `freed_bytes` bytes justifies two early checkpoints. Small checkpoints
@@ -226,31 +211,19 @@ impl CheckpointTrigger {
         interval == self.min_interval || freed_bytes / 4 >= interval
     }
 
-    /// Requests an early checkpoint. A large checkpoint still waits for the regular interval.
-    pub(crate) fn request(&self) {
-        self.requested.store(true, Ordering::Relaxed);
-    }
-
     /// Counts appended bytes and returns `true` if a checkpoint is due.
     pub(crate) fn add(&self, bytes: u64) -> bool {
         self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.interval.load(Ordering::Relaxed)
     }
 
-    /// Resets the trigger at the start of a checkpoint.
-    pub(crate) fn begin(&self) -> TriggerState {
-        let requested = self.requested.swap(false, Ordering::Relaxed);
-        TriggerState { bytes: self.bytes.swap(0, Ordering::Relaxed), requested }
+    /// Resets the trigger at the start of a checkpoint, and returns the bytes that it had counted.
+    pub(crate) fn begin(&self) -> u64 {
+        self.bytes.swap(0, Ordering::Relaxed)
     }
 
     /// Adjusts the interval after a checkpoint of `size` bytes has been written.
     pub(crate) fn finish(&self, size: u64) {
         self.interval
             .store(self.min_interval.max(size.saturating_mul(INTERVAL_SIZE_FACTOR)), Ordering::Relaxed);
-    }
-
-    /// Undoes [`begin`](Self::begin) after a failed checkpoint.
-    pub(crate) fn abort(&self, trigger_state: TriggerState) {
-        self.bytes.fetch_add(trigger_state.bytes, Ordering::Relaxed);
-        self.requested.fetch_or(trigger_state.requested, Ordering::Relaxed);
     }
 }

@@ -2,6 +2,7 @@
 
 mod append_and_read;
 mod append_options;
+mod attributes;
 mod background_compaction;
 mod chunked_sync;
 mod compaction;

@@ -9,7 +9,7 @@ use stratalog::{
     Batch, Error, Hub, HubOptions, Log, LogOffset, Maintenance, Options, SeqId, StreamId, SubscribeOptions,
 };
 use testkit::wrapped::Gate;
-use testkit::{batch, buffered_options, open, read_all, stream, wait_until};
+use testkit::{batch, buffered_options, open, read_all, stream};
 
 #[test]
 fn stream_id_round_trips_through_text() {
@@ -60,13 +60,10 @@ fn names_are_visible_to_followers_and_survive_restart() {
     let expected = [(StreamId::named("índex"), "índex".to_owned()), (debian, "debian".to_owned())];
     let expected: Vec<_> = BTreeMap::from(expected).into_iter().collect();
     assert_eq!(names(&log), expected);
-    // Followers see the names without a further append.
-    wait_until("a follower sees the names", || {
-        let reader = buffered_options().open_storage_read_only(Arc::new(storage.clone()));
-        names(&reader.unwrap()) == expected
-    });
-    // Names are not listed as cursors and consume no SeqIds.
-    assert_eq!((log.cursors().len(), log.committed(), read_all(&log).len()), (0, SeqId(2), 2));
+    assert_eq!(names(&testkit::open_follower(&buffered_options(), &storage)), expected);
+    // Each name is written once, and is not listed as a cursor or an attribute.
+    assert_eq!((log.cursors().len(), log.committed(), read_all(&log).len()), (0, SeqId(4), 2));
+    assert_eq!((log.attributes(debian).len(), log.attribute(debian, "")), (0, None));
     assert_eq!(names(&open(&buffered_options(), &storage.copy().unwrap())), expected);
     log.close().unwrap();
     let log = open(&buffered_options(), &storage);
@@ -81,7 +78,6 @@ fn names_are_visible_to_followers_and_survive_restart() {
 #[test]
 fn name_persists_in_empty_log() {
     let storage = MemoryStorage::new();
-    // Without background threads, only `close` writes a checkpoint.
     let log = open(&buffered_options().maintenance(Maintenance::Caller), &storage);
     let early = log.name_stream("early").unwrap();
     log.close().unwrap();

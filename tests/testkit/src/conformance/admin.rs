@@ -26,7 +26,7 @@ pub(super) fn collections_are_listed_in_pages(ingest: &Client) -> TestResult {
     Ok(())
 }
 
-pub(super) fn names_survive_deletion_and_restart(backend: &mut dyn Backend) -> TestResult {
+pub(super) fn names_survive_restart_but_not_deletion(backend: &mut dyn Backend) -> TestResult {
     let ingest = Client::new(backend);
     let (name, uuid) = ("caf\u{e9} 'menu'", collection(1).to_string());
     for name in [name, name, "fork", "unused", &uuid] {
@@ -37,6 +37,9 @@ pub(super) fn names_survive_deletion_and_restart(backend: &mut dyn Backend) -> T
     ingest.fork_log(source, fork, LogOffset(1))?;
     ingest.fork_log(source, collection(1), LogOffset(1))?;
     ingest.delete_log(source)?;
+    assert!(ingest.collections()?.iter().all(|entry| entry.name.as_deref() != Some(name)));
+    ingest.name_collection(name)?;
+    ingest.submit_embedding(source, &record(1))?;
 
     let listed = Client::restart(backend)?.unwrap_or(ingest).collections()?;
     let mut expected = [(source, Some(name)), (fork, Some("fork")), (collection(1), None)];

@@ -303,7 +303,7 @@ cases! { $
     }
     admin {
         collections_are_listed_in_pages
-        names_survive_deletion_and_restart [restarts]
+        names_survive_restart_but_not_deletion [restarts]
         invalid_names_are_rejected
         last_sequence_tracks_producer
         seek_by_time_skips_purged_records

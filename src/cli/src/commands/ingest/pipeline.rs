@@ -174,15 +174,8 @@ impl<'a> Pipeline<'a> {
         let (producer, mut last_sequence) =
             marker.map_or((self.producer, load_sequence), |marker| (marker, None));
         let local = self.log.log();
-        let name_count = local.filter(|_| ticket == 0).map(|local| local.stream_names().len());
         for batch in batches {
             self.log.name_collection(&batch.collection).map_err(|error| batch_error(batch, error))?;
-        }
-        if let Some((local, name_count)) = local.zip(name_count)
-            && local.stream_names().len() > name_count
-        {
-            // Persist new names now so that readers can resolve them from the first record.
-            local.checkpoint()?;
         }
         let mut pending = Vec::with_capacity(batches.len());
         for batch in batches {

@@ -16,7 +16,6 @@ use crate::log::inner::LogInner;
 use crate::log::lock_order;
 use crate::log::metadata::producers::FrozenProducers;
 use crate::log::metadata::streams::{StreamStates, merge};
-use crate::log::notify::TriggerState;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::write::completion::Ticket;
 use crate::log::write::group_commit::WriteGuard;
@@ -133,7 +132,8 @@ struct PendingCheckpoint {
     producers: FrozenProducers,
     /// Completes once all the captured appends are committed.
     barrier: Ticket,
-    trigger_state: TriggerState,
+    /// The bytes appended since the previous checkpoint.
+    appended_bytes: u64,
 }
 
 impl Checkpointer {
@@ -178,8 +178,8 @@ impl Checkpointer {
         let timer = Timer::start();
         for _ in 0..MAX_ATTEMPTS {
             let Some(pending) = capture(log, clean)? else { return Ok(()) };
-            let (next_seq, trigger_state, rollbacks) =
-                (pending.header.next_seq, pending.trigger_state, pending.rollbacks);
+            let (next_seq, appended_bytes, rollbacks) =
+                (pending.header.next_seq, pending.appended_bytes, pending.rollbacks);
             let result = self.write_pending(log, pending);
             let mut state = log.appender.lock();
             if let Ok(Some(checkpoint)) = result {
@@ -194,7 +194,7 @@ impl Checkpointer {
             }
             state.sequencer.streams.thaw();
             state.sequencer.producers.thaw();
-            log.signals.checkpoint.abort(trigger_state);
+            log.signals.checkpoint.add(appended_bytes);
             match result {
                 // An append that this checkpoint waited for was rolled back, so retry without it.
                 Err(error)
@@ -278,8 +278,16 @@ fn capture(log: &LogInner, clean: bool) -> Result<Option<PendingCheckpoint>> {
         last_micros: state.sequencer.last_micros,
         clean,
     };
-    let trigger_state = log.signals.checkpoint.begin();
+    let appended_bytes = log.signals.checkpoint.begin();
     let producers = state.sequencer.producers.freeze();
     let (rollbacks, barrier) = (state.sequencer.rollbacks, state.stage_barrier());
-    Ok(Some(PendingCheckpoint { header, rollbacks, dirty_streams, table, producers, barrier, trigger_state }))
+    Ok(Some(PendingCheckpoint {
+        header,
+        rollbacks,
+        dirty_streams,
+        table,
+        producers,
+        barrier,
+        appended_bytes,
+    }))
 }

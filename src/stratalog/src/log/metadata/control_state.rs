@@ -1,4 +1,4 @@
-//! The state built from control records: cursors, purge points, forks and freed SeqId ranges.
+//! The state built from control records: cursors, attributes, purge points, forks and freed SeqId ranges.
 //!
 //! Control records are applied in log order when they commit. Replaying any suffix of them yields the same
 //! state, so a checkpoint may safely include records that come after its position in the log.
@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use crate::format::control::{Control, Fork, Point};
 use crate::ids::StreamId;
+use crate::log::metadata::attributes::Attributes;
 use crate::segment::{InheritedRange, LiveRanges};
 
 /// The result of applying all committed control records.
@@ -14,6 +15,7 @@ use crate::segment::{InheritedRange, LiveRanges};
 pub(crate) struct ControlState {
     cursors: BTreeMap<StreamId, BTreeMap<String, StoredCursor>>,
     cursor_count: usize,
+    attributes: Attributes,
     purged: HashMap<StreamId, Point>,
     /// An upper bound on the SeqIds of all purge points.
     max_purged_seq: u64,
@@ -58,7 +60,9 @@ impl ControlState {
             Control::Delete { stream, upto } => {
                 self.purge(stream, *upto);
                 self.cursor_count -= self.cursors.remove(stream).map_or(0, |cursors| cursors.len());
+                self.attributes.clear(*stream);
             }
+            Control::Attribute { stream, key, value } => self.attributes.set(*stream, key, value.as_deref()),
             Control::Freed { first, end } => self.mark_freed(*first, *end),
             Control::Produced(_) => {}
             Control::Fork(fork) => self.forks.add(fork, self.purge_point(&fork.stream).unwrap_or_default()),
@@ -185,6 +189,10 @@ impl ControlState {
         })
     }
 
+    pub(crate) fn attributes(&self) -> &Attributes {
+        &self.attributes
+    }
+
     pub(crate) fn forks(&self) -> &Forks {
         &self.forks
     }
@@ -246,6 +254,7 @@ impl ControlState {
                 Control::Advance { stream, name: name.clone(), to, generation }.encode_into(&mut bytes);
             }
         }
+        self.attributes.encode_into(&mut bytes);
         let mut purged: Vec<_> = self.purge_points().collect();
         purged.sort_unstable();
         for (stream, upto) in purged {
@@ -435,7 +444,9 @@ mod tests {
             Control::Drop { stream: STREAM, name: name() },
             advance("a", 5),
             Control::Freed { first: 1, end: 3 },
+            Control::Attribute { stream: STREAM, key: name(), value: Some([1].into()) },
             Control::Delete { stream: STREAM, upto: point(7) },
+            Control::Attribute { stream: STREAM, key: "b".into(), value: Some([2].into()) },
             advance("c", 8),
             Control::Drop { stream: STREAM, name: "c".into() },
             advance("c", 9),

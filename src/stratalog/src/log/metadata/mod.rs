@@ -1,5 +1,6 @@
-//! Log metadata: streams, producers, cursors, purge points and forks.
+//! Log metadata: streams, producers, cursors, attributes, purge points and forks.
 
+pub(crate) mod attributes;
 pub(crate) mod changes;
 pub(crate) mod claims;
 pub(crate) mod control_state;
@@ -10,15 +11,15 @@ pub(crate) mod streams;
 
 use std::ops::{Deref, DerefMut};
 
-use crate::error::{Error, Resource, Result};
+use crate::error::{Error, Result};
 use crate::format::checkpoint::{StreamState, StreamTable};
-use crate::format::control::{Control, MAX_CURSOR_NAME_BYTES, Point};
+use crate::format::control::{Control, Point};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::deferred::{self, DeferMutexGuard};
+use crate::log::lock_order;
 use crate::log::metadata::claims::Claims;
 use crate::log::metadata::control_state::{ControlState, StreamPart};
-use crate::log::metadata::cursors::{BacklogIndex, Generations, check_cursor_count};
-use crate::log::{Log, lock_order};
+use crate::log::metadata::cursors::{BacklogIndex, Generations};
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{OrderedMutex, OrderedRwLock};
 
@@ -173,37 +174,4 @@ impl Metadata {
     pub(crate) fn set_hints(&self, table: StreamTable, next_seq: u64) {
         *self.hints.write() = StreamHints { table, next_seq };
     }
-}
-
-/// Implements [`Log::name_stream`].
-///
-/// A stream's ID is derived from its name, so names are stored only for reverse lookups. Each name is kept as
-/// a cursor of the reserved stream [`StreamId::NAMES`], which checkpoints and followers treat like any other
-/// cursor. No control record is written: the name uses no SeqId and is persisted by the next checkpoint.
-pub(crate) fn name_stream(log: &Log, name: &str) -> Result<StreamId> {
-    check_stream_name(name)?;
-    let (stream, inner) = (StreamId::named(name), log.inner());
-    inner.appender.check_running()?;
-    let metadata = &inner.metadata;
-    if name.parse::<StreamId>().is_ok() || metadata.cursor(StreamId::NAMES, name).is_some() {
-        return Ok(stream);
-    }
-    check_cursor_count(metadata)?;
-    let control = Control::Advance {
-        stream: StreamId::NAMES,
-        name: name.to_owned(),
-        to: Point::default(),
-        generation: 0,
-    };
-    metadata.write().apply(&control);
-    inner.signals.checkpoint.request();
-    inner.signals.maintenance.notify();
-    Ok(stream)
-}
-
-pub(crate) fn check_stream_name(name: &str) -> Result<()> {
-    if name.is_empty() {
-        return Err(Error::out_of_range("stream", "a name", "an empty string"));
-    }
-    Resource::StreamNameBytes.check(name.len(), MAX_CURSOR_NAME_BYTES)
 }

@@ -73,8 +73,9 @@ pub(crate) fn delete_stream(log: &Log, stream: StreamId) -> Result<()> {
     let guard = (inner.metadata.lock_cursors_exclusive(), inner.metadata.lock_purges());
     let has_records = last_assigned_offset(inner, stream) > inner.metadata.purge_point(stream).log_offset;
     let has_cursors = inner.metadata.read().slowest_cursor(&stream).is_some();
+    let has_attributes = inner.metadata.read().attributes().contains_stream(stream);
     inner.metadata.generations.renew_missing(stream);
-    if has_records || has_cursors {
+    if has_records || has_cursors || has_attributes {
         // `upto` is filled in under the write lock, so that it covers concurrent appends.
         let delete = Control::Delete { stream, upto: Point::default() };
         inner.appender.commit_control(delete)?;

@@ -25,9 +25,8 @@ pub(crate) fn fork(log: &Log, source: StreamId, target: StreamId, from: LogOffse
     inner.appender.check_running()?;
     let metadata = &inner.metadata;
     let _guards = (metadata.lock_cursors_shared(), metadata.lock_purges());
-    let is_reserved = source == target || [source, target].contains(&StreamId::NAMES);
     let has_cursors = metadata.read().slowest_cursor(&target).is_some();
-    if is_reserved || has_cursors || last_assigned_offset(inner, target) > 0 {
+    if source == target || has_cursors || last_assigned_offset(inner, target) > 0 {
         return Err(Error::StreamExists { stream: target });
     }
     let start = fork_start(log, source, from)?;

@@ -1,0 +1,134 @@
+//! The attributes and names of streams, and their limits.
+
+use std::collections::BTreeMap;
+
+use crate::error::{Error, Resource, Result};
+use crate::format::control::{Control, MAX_ATTRIBUTE_KEY_BYTES, MAX_ATTRIBUTE_VALUE_BYTES, attribute_bytes};
+use crate::ids::StreamId;
+
+/// The maximum number of attributes of one stream, which keeps them within one network message.
+pub(crate) const MAX_STREAM_ATTRIBUTES: usize = 256;
+
+/// The maximum encoded size of all attributes and names. They are held in memory and in every checkpoint.
+const MAX_TOTAL_BYTES: usize = 256 << 20;
+
+const MAX_STREAM_NAME_BYTES: usize = 255;
+
+/// The key under which a stream's name is stored. Applications cannot use it, because it is empty.
+pub(crate) const NAME_KEY: &str = "";
+
+/// The attributes of all streams.
+#[derive(Debug, Default)]
+pub(crate) struct Attributes {
+    values: BTreeMap<(StreamId, String), Box<[u8]>>,
+    encoded_bytes: usize,
+}
+
+impl Attributes {
+    /// Sets an attribute, or removes it if `value` is `None`.
+    pub(crate) fn set(&mut self, stream: StreamId, key: &str, value: Option<&[u8]>) {
+        let previous = match value {
+            Some(value) => self.values.insert((stream, key.to_owned()), value.into()),
+            None => self.values.remove(&(stream, key.to_owned())),
+        };
+        self.encoded_bytes += value.map_or(0, |value| attribute_bytes(key, value));
+        self.encoded_bytes -= previous.map_or(0, |value| attribute_bytes(key, &value));
+    }
+
+    /// Removes the attributes and the name of a stream.
+    pub(crate) fn clear(&mut self, stream: StreamId) {
+        let keys: Vec<_> = self.entries(stream).map(|(key, _)| key.to_owned()).collect();
+        keys.iter().for_each(|key| self.set(stream, key, None));
+    }
+
+    pub(crate) fn get(&self, stream: StreamId, key: &str) -> Option<&[u8]> {
+        self.values.get(&(stream, key.to_owned())).map(AsRef::as_ref)
+    }
+
+    /// Returns whether the stream has an attribute or a name.
+    pub(crate) fn contains_stream(&self, stream: StreamId) -> bool {
+        self.entries(stream).next().is_some()
+    }
+
+    /// Returns the attributes of a stream, without its name.
+    pub(crate) fn of(&self, stream: StreamId) -> impl Iterator<Item = (&str, &[u8])> {
+        self.entries(stream).filter(|(key, _)| *key != NAME_KEY)
+    }
+
+    fn entries(&self, stream: StreamId) -> impl Iterator<Item = (&str, &[u8])> {
+        let entries = self.values.range((stream, String::new())..);
+        entries.map_while(move |((id, key), value)| (*id == stream).then_some((key.as_str(), &**value)))
+    }
+
+    /// Returns all attributes and names, sorted by stream and key.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (StreamId, &str, &[u8])> {
+        self.values.iter().map(|((stream, key), value)| (*stream, key.as_str(), &**value))
+    }
+
+    pub(crate) fn names(&self) -> BTreeMap<StreamId, String> {
+        let names = self.iter().filter(|(_, key, _)| *key == NAME_KEY);
+        names.map(|(stream, _, name)| (stream, String::from_utf8_lossy(name).into_owned())).collect()
+    }
+
+    /// Returns the control records that give the attribute of each of `streams` this value, unless it already
+    /// has it. Fails if they would exceed the limit of a stream or of the log.
+    pub(crate) fn plan(&self, streams: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<Vec<Control>> {
+        let size = |value: Option<&[u8]>| value.map_or(0, |value| attribute_bytes(key, value));
+        let (mut controls, mut total_bytes) = (Vec::new(), self.encoded_bytes);
+        for &stream in streams {
+            let previous = self.get(stream, key);
+            if previous == value {
+                continue;
+            }
+            if previous.is_none() && key != NAME_KEY {
+                Resource::StreamAttributes.check(self.of(stream).count() + 1, MAX_STREAM_ATTRIBUTES)?;
+            }
+            if size(value) > size(previous) {
+                total_bytes += size(value) - size(previous);
+                Resource::AttributeBytes.check(total_bytes, MAX_TOTAL_BYTES)?;
+            }
+            controls.push(Control::Attribute { stream, key: key.to_owned(), value: value.map(Box::from) });
+        }
+        Ok(controls)
+    }
+
+    /// Appends the control records that recreate the attributes.
+    pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
+        for (stream, key, value) in self.iter() {
+            Control::Attribute { stream, key: key.to_owned(), value: Some(value.into()) }.encode_into(out);
+        }
+    }
+}
+
+/// Checks the key and value that an application has passed.
+pub(crate) fn check_attribute(key: &str, value: Option<&[u8]>) -> Result<()> {
+    if key.is_empty() {
+        return Err(Error::out_of_range("attribute", "a key", "an empty string"));
+    }
+    Resource::AttributeKeyBytes.check(key.len(), MAX_ATTRIBUTE_KEY_BYTES)?;
+    Resource::AttributeValueBytes.check(value.map_or(0, <[u8]>::len), MAX_ATTRIBUTE_VALUE_BYTES)
+}
+
+pub(crate) fn check_stream_name(name: &str) -> Result<()> {
+    if name.is_empty() {
+        return Err(Error::out_of_range("stream", "a name", "an empty string"));
+    }
+    Resource::StreamNameBytes.check(name.len(), MAX_STREAM_NAME_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn total_size_is_limited_until_space_is_released() {
+        let (mut attributes, stream) = (Attributes::default(), StreamId::from_u128(1));
+        attributes.encoded_bytes = MAX_TOTAL_BYTES - attribute_bytes("a", &[1; 16]);
+        attributes.set(stream, "a", Some(&[1; 16]));
+        attributes.plan(&[stream], "a", Some(&[2; 16])).unwrap();
+        attributes.plan(&[stream], "a", Some(&[2; 17])).unwrap_err();
+        attributes.plan(&[stream], NAME_KEY, Some(b"b")).unwrap_err();
+        attributes.clear(stream);
+        attributes.plan(&[stream], "b", Some(&[2; 16])).unwrap();
+    }
+}

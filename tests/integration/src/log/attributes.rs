@@ -1,0 +1,98 @@
+//! Tests for the durability of attributes. The conformance suite covers their behavior on every backend.
+
+use std::time::Duration;
+
+use stratalog::storage::{MemoryStorage, SimulatedStorage, Survives};
+use stratalog::{CompactOptions, Durability, Error, Log, StreamId};
+use testkit::{assert_clean, fill, manual_options, open, open_follower, read_all, run_threads, stream};
+
+fn vote(log: &Log) -> Option<Vec<u8>> {
+    log.attribute(stream(1), "vote")
+}
+
+#[test]
+fn changes_and_earlier_records_survive_a_power_cut_in_every_mode() {
+    let periodic = Durability::SyncEvery(Duration::from_hours(1));
+    for durability in [Durability::Sync, Durability::Buffered, periodic] {
+        let (storage, options) = (SimulatedStorage::new(1), manual_options().durability(durability));
+        let recover = || open(&options, &storage.after_power_cut(Survives::Nothing, 0));
+        let log = open(&options, &storage);
+        fill(&log, stream(1), 3);
+        for value in ["first", "second"] {
+            log.set_attribute(stream(1), "vote", value).unwrap();
+            assert_eq!((vote(&recover()), read_all(&recover()).len()), (Some(value.into()), 3));
+        }
+        log.remove_attribute(stream(1), "vote").unwrap();
+        assert_eq!(vote(&recover()), None, "{durability:?}");
+
+        log.name_stream("orders").unwrap();
+        log.sync().unwrap();
+        assert_eq!(recover().stream_names()[&StreamId::named("orders")], "orders");
+    }
+}
+
+#[test]
+fn value_is_durable_after_a_retry_whichever_call_failed() {
+    let options = manual_options().durability(Durability::Buffered);
+    for call in 1.. {
+        let storage = SimulatedStorage::new(1);
+        let log = open(&options, &storage);
+        storage.fail_call(storage.calls() + call);
+        let set = || log.set_attribute(stream(1), "vote", "first");
+        let (result, has_failed) = (set().or_else(|_| set()), storage.injected() > 0);
+        if result.is_ok() {
+            assert_eq!(
+                vote(&open(&options, &storage.after_power_cut(Survives::Nothing, 0))),
+                Some("first".into())
+            );
+        }
+        if !has_failed {
+            break;
+        }
+    }
+}
+
+#[test]
+fn attributes_outlive_their_control_records() {
+    let directory = tempfile::tempdir().unwrap();
+    let (path, copy) = (directory.path().join("log"), directory.path().join("copy"));
+    let log = manual_options().open(&path).unwrap();
+    let follower = manual_options().open_read_only(&path).unwrap();
+    let deleted = log.name_stream("a deleted stream").unwrap();
+    log.set_attribute(deleted, "key", "a deleted value").unwrap();
+    log.set_attribute(stream(1), "vote", "kept").unwrap();
+    log.purge(stream(1), fill(&log, stream(1), 3)).unwrap();
+    log.delete_stream(deleted).unwrap();
+    log.compact(&CompactOptions::new()).unwrap();
+    log.snapshot(&copy).unwrap();
+    log.close().unwrap();
+    follower.refresh().unwrap();
+    for log in [follower, Log::open(&path).unwrap(), Log::open(&copy).unwrap()] {
+        assert_eq!(vote(&log), Some("kept".into()));
+        assert!(log.attributes(deleted).is_empty() && log.stream_names().is_empty());
+    }
+    for (name, bytes) in testkit::files(&path) {
+        assert!(!String::from_utf8_lossy(&bytes).contains("a deleted"), "{name}");
+    }
+}
+
+#[test]
+fn followers_see_changes_and_cannot_make_them() {
+    let storage = MemoryStorage::new();
+    let log = open(&manual_options().durability(Durability::Buffered), &storage);
+    let follower = open_follower(&manual_options(), &storage);
+    log.set_attribute(stream(1), "vote", "first").unwrap();
+    follower.refresh().unwrap();
+    assert_eq!(vote(&follower), Some("first".into()));
+    assert!(matches!(follower.set_attribute(stream(1), "vote", "first"), Err(Error::ReadOnly)));
+    assert_clean(&storage);
+}
+
+#[test]
+fn concurrent_calls_do_not_exceed_the_limit() {
+    let log = open(&manual_options(), &MemoryStorage::new());
+    run_threads(4, |thread| {
+        (0..100).for_each(|n| drop(log.set_attribute(stream(1), &format!("{thread} {n}"), "")));
+    });
+    assert_eq!(log.attributes(stream(1)).len(), 256);
+}
