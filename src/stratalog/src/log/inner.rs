@@ -223,7 +223,7 @@ impl LogOwner {
         log.appender.lock().stopped = Some(Error::Closed);
         {
             // A compaction on another thread stops at its next cancellation check.
-            let _compaction_guard = log.compactor.lock(log.storage());
+            let _compaction_guard = log.compactor.lock();
             // A checkpoint in progress must also finish before the directory is unlocked.
             let _checkpoint_guard = log.checkpointer.lock();
             log.reserve.close();

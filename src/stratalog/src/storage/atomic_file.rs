@@ -24,29 +24,11 @@ pub(crate) struct AtomicFile<'a> {
     name: String,
     temporary: String,
     file: Arc<dyn StorageFile>,
-    /// Set once the file is committed or paused, so that it is not removed on drop.
+    /// Set once the file is committed, so that it is not removed on drop.
     keep: bool,
 }
 
-/// A partially written [`AtomicFile`] that does not borrow the storage and is not removed on drop.
-#[derive(Debug)]
-pub(crate) struct PausedFile {
-    name: String,
-    file: Arc<dyn StorageFile>,
-}
-
 impl<'a> AtomicFile<'a> {
-    /// Detaches the file so that writing can be [resumed](Self::resume) later.
-    pub(crate) fn pause(mut self) -> PausedFile {
-        self.keep = true;
-        PausedFile { name: std::mem::take(&mut self.name), file: Arc::clone(&self.file) }
-    }
-
-    pub(crate) fn resume(storage: &'a dyn Storage, paused: PausedFile) -> Self {
-        let PausedFile { name, file } = paused;
-        AtomicFile { storage, temporary: temporary(&name), name, file, keep: false }
-    }
-
     /// Creates a temporary file of `len` zeros that will be renamed to `name`.
     pub(crate) fn create(storage: &'a dyn Storage, name: &str, len: u64) -> Result<Self> {
         let temporary = temporary(name);

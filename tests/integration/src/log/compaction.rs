@@ -442,3 +442,18 @@ fn compaction_deletes_a_freed_segment_that_recovery_could_not_delete() {
     log.compact(&CompactOptions::new()).unwrap();
     assert!(!testkit::segment_names(&storage).contains(&first));
 }
+
+/// The pool forgets a recycled file even if it fails to delete it.
+#[test]
+fn compaction_deletes_a_recycled_file_that_is_not_in_the_pool() {
+    let storage = testkit::faults::FaultyStorage::default();
+    let log = open(&manual_options().recycle(true), &storage);
+    let name = "00000000000000000001.free";
+    storage.create(name, 64 << 10).unwrap();
+
+    storage.fail("remove", std::io::ErrorKind::Other);
+    assert!(log.compact(&CompactOptions::new()).unwrap_err().to_string().contains(name));
+    storage.heal();
+    log.compact(&CompactOptions::new()).unwrap();
+    assert!(storage.list().unwrap().iter().all(|file| file.name != name));
+}

@@ -8,7 +8,7 @@ use crate::format::frame::{self, FrameHeader, Kind, RecordEntry};
 use crate::format::segment_header::SegmentHeader;
 use crate::segment::names;
 use crate::segment::scan::raw_records;
-use crate::storage::atomic_file::{AtomicFile, PausedFile};
+use crate::storage::atomic_file::AtomicFile;
 use crate::storage::{Storage, file_ops};
 
 /// The buffer size at which frames are flushed to the file.
@@ -26,32 +26,11 @@ pub(crate) struct SegmentWriter<'a> {
     buffer: Vec<u8>,
 }
 
-/// The state of a paused [`SegmentWriter`]. Dropping it does not delete the temporary file.
-#[derive(Debug)]
-pub(crate) struct PausedWriter {
-    file: PausedFile,
-    header: SegmentHeader,
-    capacity: u64,
-    position: u64,
-}
-
 impl<'a> SegmentWriter<'a> {
     /// Syncs the data written so far, which keeps the final sync short.
     pub(crate) fn sync_chunk(&mut self) -> Result<()> {
         self.flush()?;
         self.file.sync()
-    }
-
-    /// Pauses writing and keeps the temporary file. Unflushed data is discarded.
-    pub(crate) fn pause(self) -> PausedWriter {
-        let SegmentWriter { file, header, capacity, position, .. } = self;
-        PausedWriter { file: file.pause(), header, capacity, position }
-    }
-
-    pub(crate) fn resume(storage: &'a dyn Storage, paused: PausedWriter) -> Self {
-        let PausedWriter { file, header, capacity, position } = paused;
-        let file = AtomicFile::resume(storage, file);
-        SegmentWriter { storage, file, header, capacity, position, buffer: Vec::new() }
     }
 
     /// Creates the file and preallocates `capacity` bytes, which should be the final size if that is known.

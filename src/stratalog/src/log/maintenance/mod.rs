@@ -62,7 +62,7 @@ pub(crate) fn run_maintenance(log: &Log) -> Result<()> {
     let maintenance_result = maintain(inner, matches!(inner.options.durability, Durability::SyncEvery(_)));
     // Run these even if `maintain` failed, because they can free space on a full disk.
     let retention_result = inner.retention.run(inner, false);
-    let compaction_result = background::run(inner, false);
+    let compaction_result = background::run(inner, &|_| {});
     maintenance_result.and(retention_result).and(compaction_result)?;
     inner.appender.write_witness();
     inner.appender.check_running()

@@ -176,9 +176,7 @@ fn open_writable(mut options: Options, storage: Arc<dyn Storage>) -> Result<Log>
     });
     inner.signals.checkpoint.finish(checkpoint_bytes);
     let removed: HashSet<_> = inner.recovery_report.removed_files.iter().collect();
-    inner
-        .compactor
-        .set_leftovers(listing.obsolete_segments().filter(|name| !removed.contains(name)).collect());
+    inner.compactor.add_obsolete_files(listing.obsolete_segments().filter(|name| !removed.contains(name)));
     telemetry::recovery_seconds(timer.seconds());
     let threads = maintenance::spawn_threads(&inner)?;
     Ok(Log { owner: Arc::new(LogOwner::new(inner, threads)) })

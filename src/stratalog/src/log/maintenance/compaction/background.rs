@@ -1,141 +1,133 @@
-//! Incremental background compaction.
+//! Background compaction.
 //!
-//! Each round is split into short steps, and no lock is held between them:
+//! A pass sleeps after each chunk of work for a multiple of the time that the chunk took, which limits the
+//! impact on appends. It holds the compaction lock meanwhile. A thread that needs the lock wakes the pass,
+//! which then discards its temporary file and starts again later.
 //!
-//! 1. Capture the live ranges of purged streams and free the segments that have no live records.
-//! 2. Analyze a few segments per step. The results are cached until the next purge.
-//! 3. Pick the segments worth rewriting, along with their small neighbors.
-//! 4. Copy and sync one chunk per step, and install each new segment after its last chunk.
-//!
-//! The pause after a step is proportional to its duration, which limits the impact on appends.
-//!
-//! Steps run on a dedicated thread so that they never delay preallocation or checkpoints. The maintenance
-//! thread starts it on demand, and it exits when idle.
+//! Each pass runs on a dedicated thread so that it never delays preallocation or checkpoints. The maintenance
+//! thread starts it on demand.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::log::inner::LogInner;
 use crate::log::lock_order;
-use crate::log::maintenance::compaction::copy::{CopyJob, CopyProgress, RecordFilter};
 use crate::log::maintenance::compaction::picker::{Candidate, pick_groups};
-use crate::log::maintenance::compaction::{Compaction, CompactionStats, CompactorState, segment_ranges};
+use crate::log::maintenance::compaction::{Compaction, CompactionStats, Pass, Policy};
 use crate::log::maintenance::report_error;
 use crate::log::notify::MaintenanceSignal;
 use crate::options::CompactOptions;
 use crate::segment::Segment;
-use crate::storage::Storage;
+use crate::storage::file_ops;
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::sync::thread::{Builder, JoinHandle};
 use crate::sync::{Instant, OrderedMutex};
 
-/// Bytes read per step. Each step ends in a sync, and a few large syncs delay appends less than many small
-/// ones.
-const STEP_BYTES: u64 = 2 << 20;
-
-/// Time spent analyzing segments per step.
+/// Time spent analyzing segments between pauses.
 const SCAN_TIME_BUDGET: Duration = Duration::from_millis(1);
 
 /// A segment is *draining* if upcoming purges are expected to free most of its live records. It becomes
 /// eligible for compaction once its live size has not changed for this long.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pause after a step, as a multiple of the step's duration.
+/// The pause after a chunk, as a multiple of the time that the chunk took.
 const PAUSE_FACTOR: u32 = 32;
-/// Replaces [`PAUSE_FACTOR`] if nothing was appended since the previous step.
+/// Replaces [`PAUSE_FACTOR`] if nothing was appended since the previous chunk.
 const IDLE_PAUSE_FACTOR: u32 = 1;
 
-/// Caps the pause, because on a busy machine a step can be slow without delaying any appends.
+/// Caps the pause, because on a busy machine a chunk can be slow without delaying any appends.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
-/// Minimum delay before each round, including the first, so that short sessions rarely compact.
-const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum delay before each pass, including the first, so that short sessions rarely compact.
+const PASS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay after an error, which avoids immediately refilling a full disk.
 const ERROR_BACKOFF: Duration = Duration::from_secs(60);
 const THREAD_NAME: &str = "stratalog-compact";
 
-/// The progress of background compaction, kept between steps.
-#[derive(Debug, Default)]
-pub(crate) struct BackgroundState {
-    /// The live ranges that `candidates` was computed from.
-    filter: Option<RecordFilter>,
-    /// Analyzed segments, keyed by base.
-    candidates: BTreeMap<u64, Candidate>,
-    /// The live size of each draining segment and the time it last changed, keyed by base.
-    draining: BTreeMap<u64, (u64, Instant)>,
-    /// The SeqId at which analysis resumes, if it is in progress.
-    resume_at: Option<u64>,
-    groups: VecDeque<Vec<Candidate>>,
-    active_copy: Option<ActiveCopy>,
-    /// Corrupt segments, keyed by base. They are never rewritten.
-    corrupt: BTreeMap<u64, Error>,
-}
-
-#[derive(Debug)]
-struct ActiveCopy {
-    group: Vec<Candidate>,
-    segments: Vec<Arc<Segment>>,
-    copy: CopyJob,
-}
-
-impl BackgroundState {
-    pub(crate) fn is_copying(&self) -> bool {
-        self.active_copy.is_some()
-    }
-
-    /// Discards the current round, its temporary file and the cached analysis. Returns `true` if a round was
-    /// in progress.
-    pub(crate) fn abort(&mut self, storage: &dyn Storage) -> bool {
-        let BackgroundState { resume_at, groups, active_copy, corrupt, .. } = std::mem::take(self);
-        self.corrupt = corrupt;
-        let was_active = resume_at.is_some() || !groups.is_empty() || active_copy.is_some();
-        if let Some(active_copy) = active_copy {
-            active_copy.copy.abort(storage);
-        }
-        was_active
-    }
-}
-
-/// Runs automatic compaction, if it is enabled. Work that fails is retried later.
+/// Runs a pass if automatic compaction is enabled and one was requested. A pass that fails or is cancelled
+/// is repeated later.
 ///
-/// With `time_sliced`, runs a single step if one is due. Otherwise, runs a round to completion.
-pub(crate) fn run(log: &LogInner, time_sliced: bool) -> Result<()> {
-    if log.options.compaction.is_none()
-        || (time_sliced && log.compactor.schedule.next_step_in(log) != Some(Duration::ZERO))
-    {
+/// The pass calls `sleep` to pause.
+pub(crate) fn run(log: &LogInner, sleep: &dyn Fn(Duration)) -> Result<()> {
+    let Some(options) = log.options.compaction else { return Ok(()) };
+    log.appender.check_running()?;
+    let schedule = &log.compactor.schedule;
+    if !schedule.take_request() {
         return Ok(());
     }
-    let scan_budget = if time_sliced { SCAN_TIME_BUDGET } else { Duration::MAX };
-    let mut allow_new_round = true;
-    while run_step(log, allow_new_round, scan_budget)? && !time_sliced {
-        allow_new_round = false;
-    }
-    Ok(())
+    let policy = Background { log, sleep, resumed_at: Instant::now(), committed: 0 };
+    let mut pass = Pass::new(Compaction { log }, options, policy);
+    pass.corrupt = schedule.state.lock().corrupt.clone();
+    let result = pass.plan().and_then(|plan| pass.execute(&plan));
+    schedule.finish_pass(result.map(drop), pass.corrupt)
 }
 
-/// Runs one step and returns `true` if there is more work. A new round starts only if `allow_new_round` is
-/// set.
-fn run_step(log: &LogInner, allow_new_round: bool, scan_budget: Duration) -> Result<bool> {
-    log.appender.check_running()?;
-    let start = Instant::now();
-    let result = match log.compactor.try_lock() {
-        Some(mut state) => {
-            let step = Step {
-                compaction: Compaction { log, check_cancelled: &|| Ok(()) },
-                options: log.options.compaction.as_ref(),
-                schedule: &log.compactor.schedule,
-                deadline: start.checked_add(scan_budget),
-            };
-            step.run(&mut state, allow_new_round)
+/// Rewrites the segments that are worth it, slowly, and gives way to every other compaction.
+struct Background<'a> {
+    log: &'a LogInner,
+    sleep: &'a dyn Fn(Duration),
+    /// The end of the previous pause.
+    resumed_at: Instant,
+    /// The committed watermark at the start of the previous pause.
+    committed: u64,
+}
+
+impl Policy for Background<'_> {
+    const IS_FOREGROUND: bool = false;
+
+    fn pick(&mut self, candidates: &[Candidate], options: &CompactOptions) -> Vec<Vec<Candidate>> {
+        let log = self.log;
+        let eligible = {
+            let mut state = log.compactor.schedule.state.lock();
+            state.stats.dead_bytes = candidates.iter().map(Candidate::wasted_bytes).sum();
+            exclude_draining(candidates, &mut state.draining)
+        };
+        if log.reserve.is_low() {
+            return Vec::new();
         }
-        // A foreground compaction is running and takes precedence.
-        None => Ok(false),
-    };
-    log.compactor.schedule.record_step(start, &result, log.watermarks.committed());
-    result
+        let mut groups = pick_groups(&eligible, options, log.options.segment_bytes);
+        // Rewriting the newest segments takes extra checkpoints, which the savings must justify.
+        let scan_base = log.checkpointer.min_scan_base();
+        let old = groups.partition_point(|group| group.iter().all(|segment| segment.range.base < scan_base));
+        let savings = groups.iter().skip(old).flatten().map(Candidate::wasted_bytes).sum();
+        if !log.signals.checkpoint.is_worthwhile(savings) {
+            groups.truncate(old);
+        }
+        groups
+    }
+
+    fn should_continue(&mut self, _group: &[Candidate]) -> bool {
+        // A slow copy would tie up the headroom. `Compactor::reclaim_now` does the work instead.
+        !self.log.reserve.is_low()
+    }
+
+    fn after_chunk(&mut self, read_bytes: u64) -> Result<()> {
+        let log = self.log;
+        let is_preempted = || log.compactor.waiters.load(Ordering::SeqCst) > 0;
+        log.compactor.schedule.state.lock().stats.read_bytes += read_bytes;
+        let elapsed = self.resumed_at.elapsed();
+        if (read_bytes > 0 || elapsed >= SCAN_TIME_BUDGET) && !is_preempted() {
+            let committed = log.watermarks.committed();
+            let is_idle = std::mem::replace(&mut self.committed, committed) == committed;
+            (self.sleep)(MAX_PAUSE.min(elapsed * if is_idle { IDLE_PAUSE_FACTOR } else { PAUSE_FACTOR }));
+            self.resumed_at = Instant::now();
+        }
+        if is_preempted() { Err(Error::Cancelled) } else { log.appender.check_running() }
+    }
+
+    fn after_rewrite(&mut self, group: &[Candidate], merged: &Segment) {
+        // The new segment may have been freed already.
+        let new_bytes = file_ops::size_by_name(self.log.storage(), merged.name()).unwrap_or(0);
+        let sum = |bytes: fn(&Candidate) -> u64| group.iter().map(bytes).sum::<u64>();
+        let stats = &mut self.log.compactor.schedule.state.lock().stats;
+        stats.rewritten += group.len() as u64;
+        stats.merged += group.len() as u64 - 1;
+        stats.freed_bytes += sum(Candidate::file_bytes).saturating_sub(new_bytes);
+        stats.dead_bytes = stats.dead_bytes.saturating_sub(sum(Candidate::wasted_bytes));
+    }
 }
 
 /// Filters out draining segments, unless they have stalled.
@@ -163,195 +155,37 @@ fn exclude_draining(
     eligible
 }
 
-/// A single step of background compaction.
-struct Step<'a> {
-    compaction: Compaction<'a>,
-    options: Option<&'a CompactOptions>,
-    schedule: &'a Schedule,
-    /// The time at which to stop analyzing segments.
-    deadline: Option<Instant>,
-}
-
-impl Step<'_> {
-    fn run(&self, state: &mut CompactorState, allow_new_round: bool) -> Result<bool> {
-        let background = &mut state.background;
-        if let Some(active_copy) = background.active_copy.take() {
-            self.continue_copy(active_copy, state)?;
-        } else if let Some(group) = background.groups.pop_front() {
-            background.active_copy = self.begin_copy(group)?;
-        } else if let Some(from) = background.resume_at.take() {
-            background.resume_at = self.analyze(background, from)?;
-            if background.resume_at.is_none() {
-                self.pick(background);
-            }
-        } else if allow_new_round && self.schedule.take_request() {
-            self.begin_round(state)?;
-        } else {
-            self.schedule.set_corruption(background.corrupt.values().next());
-            return Ok(false);
-        }
-        Ok(true)
-    }
-
-    fn begin_round(&self, state: &mut CompactorState) -> Result<()> {
-        let compaction = &self.compaction;
-        compaction.remove_merged(&mut state.pending_removals)?;
-        if !compaction.log.metadata.read().any_purged() {
-            return Ok(());
-        }
-        compaction.free_dead_segments()?;
-        let live_ranges = compaction.live_ranges();
-        let background = &mut state.background;
-        if !matches!(&background.filter, Some(RecordFilter::Live(previous)) if *previous == live_ranges) {
-            background.candidates.clear();
-            background.filter = Some(RecordFilter::Live(live_ranges));
-        }
-        background.resume_at = Some(0);
-        Ok(())
-    }
-
-    /// Analyzes segments from SeqId `from` until the deadline. Returns the SeqId to resume at, if any remain.
-    fn analyze(&self, background: &mut BackgroundState, from: u64) -> Result<Option<u64>> {
-        let Some(RecordFilter::Live(live_ranges)) = &background.filter else { return Ok(None) };
-        let log = self.compaction.log;
-        let segments = log.segments();
-        let Some((_, sealed)) = segments.split_last() else { return Ok(None) };
-        let first = sealed.partition_point(|segment| segment.base() < from);
-        for segment in sealed.iter().skip(first) {
-            let base = segment.base();
-            let is_current = |candidate: &Candidate| candidate.range.end == segment.end_seq();
-            if background.corrupt.contains_key(&base)
-                || background.candidates.get(&base).is_some_and(is_current)
-            {
-                continue;
-            }
-            if base > from && self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                return Ok(Some(base));
-            }
-            match Candidate::analyze(log.storage(), segment, live_ranges) {
-                Ok(candidate) => drop(background.candidates.insert(base, candidate)),
-                Err(error) if error.is_corruption() => drop(background.corrupt.insert(base, error)),
-                // The segment was freed concurrently.
-                Err(error) if error.is_not_found() => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(None)
-    }
-
-    fn pick(&self, background: &mut BackgroundState) {
-        let (log, Some(options)) = (self.compaction.log, self.options) else { return };
-        background
-            .candidates
-            .retain(|_, candidate| self.compaction.resolve_segments(&[*candidate]).is_some());
-        let candidates: Vec<Candidate> = background.candidates.values().copied().collect();
-        let eligible = exclude_draining(&candidates, &mut background.draining);
-        background.groups = pick_groups(&eligible, options, log.options.segment_bytes).into();
-        self.schedule
-            .update_stats(|stats| stats.dead_bytes = candidates.iter().map(Candidate::wasted_bytes).sum());
-    }
-
-    /// Starts copying `group`. Returns `None` if its segments have changed, space is low, or the savings do
-    /// not justify the required checkpoints.
-    fn begin_copy(&self, group: Vec<Candidate>) -> Result<Option<ActiveCopy>> {
-        let log = self.compaction.log;
-        let checkpointer = &log.checkpointer;
-        if log.reserve.is_low() {
-            // A slow copy would tie up the headroom. `Compactor::reclaim_now` does the work instead.
-            return Ok(None);
-        }
-        let Some(segments) = self.compaction.resolve_segments(&group) else { return Ok(None) };
-        let Some(last) = segments.last().map(|last| last.base()) else { return Ok(None) };
-        let wasted_bytes = group.iter().map(Candidate::wasted_bytes).sum();
-        if checkpointer.min_scan_base() <= last && log.signals.checkpoint.is_worthwhile(wasted_bytes) {
-            checkpointer.advance_past(log, last)?;
-        }
-        if checkpointer.min_scan_base() <= last {
-            return Ok(None);
-        }
-        self.compaction.publish_purges()?;
-        match CopyJob::begin(log.context.files(), &segment_ranges(&segments)) {
-            Ok(copy) => Ok(Some(ActiveCopy { group, segments, copy })),
-            // The segment was freed concurrently.
-            Err(error) if error.is_not_found() => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Copies the next chunk, and installs the new segment if it is complete.
-    fn continue_copy(&self, active_copy: ActiveCopy, state: &mut CompactorState) -> Result<()> {
-        let ActiveCopy { group, segments, copy } = active_copy;
-        let CompactorState { pending_removals, background, .. } = state;
-        let Some(filter) = &background.filter else { return Ok(()) };
-        let (files, mut read_bytes) = (self.compaction.log.context.files(), 0);
-        let progress = copy.copy_chunk(files, filter, STEP_BYTES, &mut read_bytes);
-        self.schedule.update_stats(|stats| stats.read_bytes += read_bytes);
-        let file = match progress {
-            Ok(CopyProgress::Complete(file)) => file,
-            Ok(CopyProgress::Partial(copy)) => {
-                background.active_copy = Some(ActiveCopy { group, segments, copy });
-                return Ok(());
-            }
-            // The segment was freed concurrently.
-            Err(error) if error.is_not_found() => return Ok(()),
-            Err(error) if error.is_corruption() => {
-                match &group[..] {
-                    [candidate] => drop(background.corrupt.insert(candidate.range.base, error)),
-                    // Retry individually so that one corrupt segment does not block the others.
-                    _ => {
-                        group.chunks(1).rev().for_each(|single| background.groups.push_front(single.to_vec()))
-                    }
-                }
-                return Ok(());
-            }
-            Err(error) => return Err(error),
-        };
-        background.candidates.retain(|base, _| group.iter().all(|candidate| candidate.range.base != *base));
-        if self.compaction.install(&segments, file, pending_removals)? {
-            let new_bytes = segments.first().map_or(Ok(0), |first| self.compaction.file_bytes(first))?;
-            self.schedule.update_stats(|stats| {
-                let sum = |bytes: fn(&Candidate) -> u64| group.iter().map(bytes).sum::<u64>();
-                stats.rewritten += group.len() as u64;
-                stats.merged += group.len() as u64 - 1;
-                stats.freed_bytes += sum(Candidate::file_bytes).saturating_sub(new_bytes);
-                stats.dead_bytes = stats.dead_bytes.saturating_sub(sum(Candidate::wasted_bytes));
-            });
-        }
-        Ok(())
-    }
-}
-
-/// Decides when the next step runs, and collects statistics.
+/// Decides when the next pass runs, and collects statistics.
 #[derive(Debug)]
 pub(crate) struct Schedule {
     /// Set when a stream is purged or a segment is sealed.
     requested: AtomicBool,
     /// Set while the compaction thread is running.
     running: AtomicBool,
-    /// Stops the compaction thread.
+    /// Ends a pause of the compaction thread.
     signal: MaintenanceSignal,
     state: OrderedMutex<ScheduleState>,
 }
 
 #[derive(Debug)]
 struct ScheduleState {
-    next_step: Instant,
-    /// Whether the previous step left work to do.
-    unfinished: bool,
-    /// The committed watermark at the end of the previous step.
-    committed: u64,
+    next_pass: Instant,
+    /// The live size of each draining segment and the time it last changed, keyed by base.
+    draining: BTreeMap<u64, (u64, Instant)>,
+    /// Corrupt segments, keyed by base. Later passes do not read them again.
+    corrupt: BTreeMap<u64, Error>,
     stats: CompactionStats,
     error: Option<Error>,
 }
 
 impl Schedule {
-    /// Creates a schedule. If `requested` is set, the first round runs without a further request.
+    /// Creates a schedule. If `requested` is set, the first pass runs without a further request.
     pub(crate) fn new(requested: bool) -> Self {
         let now = Instant::now();
         let state = ScheduleState {
-            next_step: now.checked_add(ROUND_INTERVAL).unwrap_or(now),
-            unfinished: false,
-            committed: 0,
+            next_pass: now.checked_add(PASS_INTERVAL).unwrap_or(now),
+            draining: BTreeMap::new(),
+            corrupt: BTreeMap::new(),
             stats: CompactionStats::default(),
             error: None,
         };
@@ -363,7 +197,7 @@ impl Schedule {
         }
     }
 
-    /// Requests a round and wakes the maintenance thread.
+    /// Requests a pass and wakes the maintenance thread.
     pub(crate) fn request(&self, log: &LogInner) {
         let should_wake = log.options.compaction.is_some() && log.appender.has_committer();
         if !self.requested.swap(true, Ordering::Relaxed) && should_wake {
@@ -371,9 +205,9 @@ impl Schedule {
         }
     }
 
-    /// Requests a round without waking the maintenance thread.
-    pub(crate) fn request_without_wakeup(&self) {
-        self.requested.store(true, Ordering::Relaxed);
+    /// Ends the current or next pause of the compaction thread.
+    pub(crate) fn wake(&self) {
+        self.signal.notify();
     }
 
     /// Clears the pending request and returns whether there was one.
@@ -383,7 +217,9 @@ impl Schedule {
 
     /// Returns the time until the compaction thread is needed, or `None` if it is running or has no work.
     pub(crate) fn thread_start_in(&self, log: &LogInner) -> Option<Duration> {
-        if self.running.load(Ordering::SeqCst) { None } else { self.next_step_in(log) }
+        log.options.compaction?;
+        let is_needed = !self.running.load(Ordering::SeqCst) && self.requested.load(Ordering::Relaxed);
+        is_needed.then(|| self.state.lock().next_pass.saturating_duration_since(Instant::now()))
     }
 
     /// Returns `true`, and marks the thread as running, if the caller should start it now.
@@ -397,44 +233,24 @@ impl Schedule {
         self.running.store(false, Ordering::SeqCst);
     }
 
-    /// Returns the time until the next step, or `None` if there is no work.
-    fn next_step_in(&self, log: &LogInner) -> Option<Duration> {
-        log.options.compaction?;
-        let state = self.state.lock();
-        let is_due = state.unfinished || self.requested.load(Ordering::Relaxed);
-        is_due.then(|| state.next_step.saturating_duration_since(Instant::now()))
-    }
-
-    /// Schedules the next step based on the duration and result of the one that just ended.
-    fn record_step(&self, start: Instant, result: &Result<bool>, committed: u64) {
-        let mut state = self.state.lock();
-        let is_idle = std::mem::replace(&mut state.committed, committed) == committed;
-        let pause = start.elapsed() * if is_idle { IDLE_PAUSE_FACTOR } else { PAUSE_FACTOR };
-        let pause = match result {
-            Ok(true) => pause.min(MAX_PAUSE),
-            Ok(false) => pause.max(ROUND_INTERVAL),
-            Err(error) => {
-                report_error("compaction", error);
-                state.error = Some(error.clone());
-                self.request_without_wakeup();
-                ERROR_BACKOFF
-            }
+    /// Records the result of a pass and schedules the next one. Cancellation is not an error.
+    fn finish_pass(&self, result: Result<()>, corrupt: BTreeMap<u64, Error>) -> Result<()> {
+        self.requested.fetch_or(result.is_err(), Ordering::Relaxed);
+        let (error, delay) = match &result {
+            Ok(()) => (corrupt.values().next().cloned(), PASS_INTERVAL),
+            Err(Error::Cancelled | Error::Closed) => (None, PASS_INTERVAL),
+            Err(error) => (Some(error.clone()), ERROR_BACKOFF),
         };
-        state.unfinished = !matches!(result, Ok(false));
-        let now = Instant::now();
-        state.next_step = now.checked_add(pause).unwrap_or(now);
-    }
-
-    fn update_stats(&self, update: impl FnOnce(&mut CompactionStats)) {
-        update(&mut self.state.lock().stats);
-    }
-
-    /// Replaces the last error at the end of a round, when only corruption can remain unresolved.
-    fn set_corruption(&self, error: Option<&Error>) {
-        if let Some(error) = error {
+        if let Some(error) = &error {
             report_error("compaction", error);
         }
-        self.state.lock().error = error.cloned();
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        state.next_pass = now.checked_add(delay).unwrap_or(now);
+        state.corrupt = corrupt;
+        if result.is_ok() || error.is_some() {
+            state.error = error;
+        }
+        if matches!(result, Err(Error::Cancelled)) { Ok(()) } else { result }
     }
 
     pub(crate) fn stats(&self) -> CompactionStats {
@@ -452,7 +268,7 @@ impl Schedule {
 pub(crate) struct CompactionThread(Option<JoinHandle<()>>);
 
 impl CompactionThread {
-    /// Starts the thread if a step is due and it is not already running.
+    /// Starts the thread if a pass is due and it is not already running.
     pub(crate) fn start_if_due(&mut self, log: &Arc<LogInner>) -> Result<()> {
         if !log.compactor.schedule.try_start(log) {
             return Ok(());
@@ -467,9 +283,9 @@ impl CompactionThread {
         Ok(())
     }
 
-    /// Stops the thread and discards its unfinished work.
+    /// Waits for the thread, which abandons its pass once the log is closed.
     pub(crate) fn stop(mut self, log: &LogInner) {
-        log.compactor.schedule.signal.stop();
+        log.compactor.schedule.wake();
         // If the compaction thread ran a waker that is closing the log, joining it would deadlock.
         let is_closing =
             |thread: &JoinHandle<()>| log.compactor.closing_thread.get() == Some(&thread.thread().id());
@@ -477,7 +293,6 @@ impl CompactionThread {
             Some(thread) => drop(thread),
             None => self.join(),
         }
-        log.compactor.abort_background(log.storage());
     }
 
     fn join(&mut self) {
@@ -486,29 +301,23 @@ impl CompactionThread {
     }
 }
 
-/// Runs steps until there is no work or the next step is more than [`MAX_PAUSE`] away.
 fn run_thread(log: &LogInner) {
     let schedule = &log.compactor.schedule;
-    while let Some(pause) = schedule.next_step_in(log).filter(|pause| *pause <= MAX_PAUSE) {
-        if !pause.is_zero() {
-            schedule.signal.wait(Some(pause));
-        }
-        // The schedule records any error and backs off.
-        if schedule.signal.is_stopped() || run(log, true).is_err() {
-            break;
-        }
-    }
+    // The schedule records any error and backs off.
+    let _ = run(log, &|pause| schedule.signal.wait(Some(pause)));
     schedule.mark_stopped();
-    // The maintenance thread handles any request that arrived after the last check.
+    // The maintenance thread handles any request that arrived during the pass.
     log.signals.maintenance.notify();
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+
     use super::*;
     use crate::format::control::{Control, Point};
     use crate::log::Log;
-    use crate::storage::MemoryStorage;
+    use crate::storage::{MemoryStorage, Storage};
     use crate::{Batch, Maintenance, Options, Reader, Record, StreamId, check};
 
     const KEPT: StreamId = StreamId::from_u128(1);
@@ -521,8 +330,39 @@ mod tests {
             .compact_in_background(CompactOptions::new().min_garbage_ratio(0.3))
     }
 
-    /// Returns a half-purged log with a background copy in progress, along with its live records.
-    fn start_compaction() -> (MemoryStorage, Log, Vec<Record>) {
+    /// A pass on another thread, whose pauses last until it is woken.
+    struct SleepingPass {
+        log: Log,
+        pauses: mpsc::Receiver<()>,
+    }
+
+    impl SleepingPass {
+        fn start(log: &Log) -> SleepingPass {
+            let (thread_log, (tx, pauses)) = (log.clone(), mpsc::channel());
+            std::thread::spawn(move || {
+                let _ = run(thread_log.inner(), &|_| {
+                    tx.send(()).unwrap();
+                    thread_log.inner().compactor.schedule.signal.wait(None);
+                });
+            });
+            pauses.recv().unwrap();
+            SleepingPass { log: log.clone(), pauses }
+        }
+
+        /// Lets the pass run until its next pause. Returns `false` if it has ended instead.
+        fn step(&self) -> bool {
+            self.log.inner().compactor.schedule.wake();
+            self.pauses.recv().is_ok()
+        }
+
+        fn finish(self) {
+            while self.step() {}
+            assert_eq!(self.log.stats().background_error, None);
+        }
+    }
+
+    /// Returns a half-purged log whose compaction sleeps in the middle of a copy, along with its live records.
+    fn start_compaction() -> (MemoryStorage, Log, SleepingPass, Vec<Record>) {
         let storage = MemoryStorage::new();
         let log = options().open_storage(Arc::new(storage.clone())).unwrap();
         for n in 0..900_u32 {
@@ -531,26 +371,14 @@ mod tests {
         }
         log.delete_stream(DELETED).unwrap();
         assert!(log.inner().segments().len() > 2);
-        for _ in 0..20 {
-            assert!(step(&log), "compaction finished too early");
-            if is_copying(&log) && temporary_file_count(&storage) > 0 {
-                step(&log);
-                if is_copying(&log) {
-                    let expected = read_all(log.stream_reader(KEPT, ..).unwrap());
-                    assert_eq!(expected.len(), 450);
-                    return (storage, log, expected);
-                }
-            }
+        let pass = SleepingPass::start(&log);
+        while log.stats().compaction.read_bytes == 0 {
+            assert!(pass.step(), "compaction finished too early");
         }
-        panic!("no copy took more than one step");
-    }
-
-    fn step(log: &Log) -> bool {
-        run_step(log.inner(), true, Duration::MAX).unwrap()
-    }
-
-    fn is_copying(log: &Log) -> bool {
-        log.inner().compactor.try_lock().unwrap().background.is_copying()
+        assert_eq!(temporary_file_count(&storage), 1);
+        let expected = read_all(log.stream_reader(KEPT, ..).unwrap());
+        assert_eq!(expected.len(), 450);
+        (storage, log, pass, expected)
     }
 
     fn read_all(reader: Reader) -> Vec<Record> {
@@ -571,7 +399,7 @@ mod tests {
 
     #[test]
     fn readers_see_every_record_once_during_compaction() {
-        let (storage, log, expected) = start_compaction();
+        let (storage, log, pass, expected) = start_compaction();
         let start = |count: usize| {
             let mut readers = [log.reader(..).unwrap(), log.stream_reader(KEPT, ..).unwrap()];
             let seen =
@@ -579,8 +407,8 @@ mod tests {
             (readers, seen)
         };
         let mut active: Vec<_> = (0..450).step_by(23).map(start).collect();
-        while step(&log) {
-            // Advance every reader between steps.
+        while pass.step() {
+            // Advance every reader between chunks.
             for (readers, seen) in &mut active {
                 for (reader, seen) in readers.iter_mut().zip(seen) {
                     seen.extend(reader.next().map(Result::unwrap));
@@ -599,10 +427,10 @@ mod tests {
 
     #[test]
     fn close_aborts_copy_and_removes_temporary_file() {
-        let (storage, log, expected) = start_compaction();
-        assert_eq!(temporary_file_count(&storage), 1);
+        let (storage, log, pass, expected) = start_compaction();
         log.close().unwrap();
         assert_eq!(temporary_file_count(&storage), 0);
+        pass.finish();
         let log = options().open_storage(Arc::new(storage.clone())).unwrap();
         assert!(log.recovery().removed_files.is_empty());
         // Compaction resumes after reopening, without a new purge.
@@ -611,22 +439,28 @@ mod tests {
         assert_intact(&storage, &log, &expected);
     }
 
-    /// The background copy uses older purge points, so it could keep records that the caller wants erased.
     #[test]
-    fn manual_compaction_aborts_background_copy() {
-        let (storage, log, expected) = start_compaction();
-        let report = log.compact(&CompactOptions::new()).unwrap();
-        assert!(report.rewritten > 1 && !is_copying(&log), "{report:?}");
-        assert_intact(&storage, &log, &expected);
-        while step(&log) {}
-        assert_eq!(log.stats().compaction.rewritten, 0);
-        assert_intact(&storage, &log, &expected);
+    fn foreground_compaction_cancels_sleeping_pass() {
+        let manual = |log: &Log| log.compact(&CompactOptions::new()).map(drop);
+        let low_space = |log: &Log| log.inner().compactor.reclaim_now(log.inner());
+        for compact in [manual, low_space] {
+            let (storage, log, pass, expected) = start_compaction();
+            compact(&log).unwrap();
+            assert!(!pass.step());
+            assert_intact(&storage, &log, &expected);
+            // The pass is repeated, and finds nothing left to do.
+            assert!(log.stats().compaction.dead_bytes > 2 << 20);
+            log.run_maintenance().unwrap();
+            let stats = log.stats();
+            assert!(stats.compaction.dead_bytes < 1 << 20, "{stats:?}");
+            assert_eq!((stats.compaction.rewritten, stats.background_error), (0, None));
+        }
     }
 
     /// A freed segment stays in the segment list if, for example, its second `Freed` record is rejected.
     #[test]
     fn segment_freed_during_copy_is_not_merged() {
-        let (storage, log, expected) = start_compaction();
+        let (storage, log, pass, expected) = start_compaction();
         let (inner, first) = (log.inner(), Arc::clone(&log.inner().segments()[0]));
         let (purged, remaining): (Vec<_>, Vec<_>) =
             expected.into_iter().partition(|record| record.seq_id.0 < first.end_seq());
@@ -637,9 +471,7 @@ mod tests {
             Control::Freed { first: first.base(), end: first.end_seq() },
         ];
         controls.into_iter().for_each(|control| assert!(inner.appender.commit_control(control).is_ok()));
-        while is_copying(&log) {
-            step(&log);
-        }
+        pass.finish();
         log.close().unwrap();
         let log = options().open_storage(Arc::new(storage.clone())).unwrap();
         assert_eq!(read_all(log.stream_reader(KEPT, remaining[0].log_offset..).unwrap()), remaining);
@@ -647,19 +479,19 @@ mod tests {
 
     #[test]
     fn purge_can_free_segment_being_copied() {
-        let (storage, log, _) = start_compaction();
+        let (storage, log, pass, _) = start_compaction();
         log.append(DELETED, &Batch::one(b"last")).unwrap();
         let before = log.inner().segments().len();
         log.delete_stream(KEPT).unwrap();
         assert!(log.inner().segments().len() < before);
-        while step(&log) {}
+        pass.finish();
         assert_intact(&storage, &log, &[]);
         assert_eq!(read_all(log.reader(..).unwrap()).len(), 1);
     }
 
     #[test]
-    fn appends_checkpoints_and_snapshots_run_between_steps() {
-        let (storage, log, mut expected) = start_compaction();
+    fn appends_checkpoints_and_snapshots_run_between_chunks() {
+        let (storage, log, pass, mut expected) = start_compaction();
         let copy = MemoryStorage::new();
         log.snapshot_to(&copy).unwrap();
         let copy = options().open_storage(Arc::new(copy)).unwrap();
@@ -668,7 +500,7 @@ mod tests {
         while has_work {
             log.append(KEPT, &Batch::one(&[7; 300_000])).unwrap();
             log.checkpoint().unwrap();
-            has_work = step(&log);
+            has_work = pass.step();
         }
         assert!(log.stats().compaction.rewritten > 1);
         let records = read_all(log.stream_reader(KEPT, ..).unwrap());
@@ -688,11 +520,11 @@ mod tests {
         log.run_maintenance().unwrap();
         assert_eq!(log.stats().compaction.rewritten, 0);
         let expired = Instant::now().checked_sub(DRAIN_TIMEOUT).unwrap();
-        let mut state = log.inner().compactor.try_lock().unwrap();
-        assert_eq!(state.background.draining.len(), 1);
-        state.background.draining.values_mut().for_each(|(_, since)| *since = expired);
+        let mut state = log.inner().compactor.schedule.state.lock();
+        assert_eq!(state.draining.len(), 1);
+        state.draining.values_mut().for_each(|(_, since)| *since = expired);
         drop(state);
-        // Purging another stream triggers a new round.
+        // Purging another stream triggers a new pass.
         log.append(DELETED, &Batch::one(b"a")).unwrap();
         log.delete_stream(DELETED).unwrap();
         log.run_maintenance().unwrap();

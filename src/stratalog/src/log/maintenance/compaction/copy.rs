@@ -4,35 +4,33 @@
 //! during the copy, and corruption aborts it, because rewriting a corrupt segment would hide the loss.
 
 use std::collections::HashMap;
-use std::io::{self, ErrorKind};
 
 use crate::error::{Error, Result};
-use crate::format::DATA_START;
 use crate::format::control::Point;
 use crate::format::frame::{FrameHeader, Kind};
 use crate::format::segment_header::SegmentHeader;
 use crate::ids::StreamId;
-use crate::log::files::segment_writer::{PausedWriter, SegmentWriter};
+use crate::log::files::segment_writer::SegmentWriter;
 use crate::log::recovery::scan::out_of_order;
 use crate::segment::scan::{FrameCursor, read_header};
 use crate::segment::{LiveRanges, LogFiles, check_identity, names};
 use crate::storage::atomic_file::AtomicFile;
-use crate::storage::{Storage, file_ops};
+use crate::storage::file_ops;
 
-/// Bytes read between syncs in a foreground compaction. This limits how long a sync can delay appends.
-const CHUNK_BYTES: u64 = 4 << 20;
+/// Bytes read between syncs. One sync of a whole segment would stall appends, and so would many small ones.
+const CHUNK_BYTES: u64 = 2 << 20;
 
 /// Selects the records to copy.
-#[derive(Debug)]
-pub(crate) enum RecordFilter {
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum RecordFilter<'a> {
     /// Keeps everything, including control records, so that the log remains recoverable without a checkpoint.
     All,
     /// Keeps the given ranges of purged streams and all records of other streams. Control records and the
     /// producer sequences of dropped batches survive only in the checkpoints.
-    Live(HashMap<StreamId, LiveRanges>),
+    Live(&'a HashMap<StreamId, LiveRanges>),
 }
 
-impl RecordFilter {
+impl RecordFilter<'_> {
     /// Returns `true` if the frame's record at `index` should be copied.
     fn keeps(&self, header: &FrameHeader, index: u64) -> bool {
         match self {
@@ -54,155 +52,71 @@ pub(crate) struct SegmentRange {
     pub(crate) end: u64,
 }
 
-/// A resumable copy of adjacent segments into a temporary file.
-#[derive(Debug)]
-pub(crate) struct CopyJob {
-    sources: Vec<SegmentRange>,
-    /// The index in `sources` of the segment being read.
-    source: usize,
-    resume_at: Option<CopyPosition>,
-    /// The latest timestamp read so far.
-    last_micros: i64,
-    writer: PausedWriter,
-}
-
-/// The position at which a copy resumes. The salt detects whether the source file has been replaced.
-#[derive(Debug, Clone, Copy)]
-struct CopyPosition {
-    salt: u32,
-    expected_seq: u64,
-    position: u64,
-}
-
-/// The result of copying one chunk.
-pub(crate) enum CopyProgress<'a> {
-    Partial(CopyJob),
-    /// The synced temporary file, ready to be renamed over the first source segment.
-    Complete(AtomicFile<'a>),
-}
-
 /// Copies `sources`, which must be adjacent and in order, into a synced temporary file.
 ///
-/// `check_cancelled` is called between chunks. Any error, such as [`Error::Corrupt`] for a corrupt source,
-/// removes the temporary file and leaves the log unchanged.
+/// `after_chunk` is called after each sync with the number of bytes read since the previous one. Any error,
+/// such as [`Error::Corrupt`] for a corrupt source, removes the temporary file and leaves the log unchanged.
 pub(crate) fn copy_segments<'a>(
     files: LogFiles<'a>,
     sources: &[SegmentRange],
-    filter: &RecordFilter,
-    check_cancelled: &dyn Fn() -> Result<()>,
+    filter: RecordFilter<'_>,
+    after_chunk: &mut dyn FnMut(u64) -> Result<()>,
 ) -> Result<AtomicFile<'a>> {
-    let mut copy = CopyJob::begin(files, sources)?;
-    loop {
-        copy = match copy.copy_chunk(files, filter, CHUNK_BYTES, &mut 0)? {
-            CopyProgress::Complete(file) => return Ok(file),
-            CopyProgress::Partial(remaining) => remaining,
-        };
-        if let Err(error) = check_cancelled() {
-            copy.abort(files.storage);
-            return Err(error);
-        }
+    let (Some(first), Some(last)) = (sources.first(), sources.last()) else {
+        return Err(Error::Internal("compaction has no source segments"));
+    };
+    let name = names::segment(first.base);
+    let old_header = read_header(file_ops::open(files.storage, &name)?.as_ref(), &name)?;
+    let header = SegmentHeader {
+        durable_upto: last.end - 1,
+        salt: files.storage.random() as u32,
+        rewritten: true,
+        compacted: true,
+        recycled: false,
+        end: last.end,
+        ..old_header
+    };
+    let writer = SegmentWriter::create(files.storage, &header, 0)?;
+    let mut copier = Copier { files, writer, last_micros: old_header.created_micros, chunk_bytes: 0 };
+    for source in sources {
+        copier.copy(*source, filter, after_chunk)?;
     }
+    let file = copier.writer.close_uncommitted(copier.last_micros)?;
+    after_chunk(copier.chunk_bytes)?;
+    Ok(file)
 }
 
-impl CopyJob {
-    /// Creates the temporary file.
-    pub(crate) fn begin(files: LogFiles<'_>, sources: &[SegmentRange]) -> Result<CopyJob> {
-        let (Some(first), Some(last)) = (sources.first(), sources.last()) else {
-            return Err(Error::Internal("compaction has no source segments"));
-        };
-        let name = names::segment(first.base);
-        let old_header = read_header(file_ops::open(files.storage, &name)?.as_ref(), &name)?;
-        let header = SegmentHeader {
-            durable_upto: last.end - 1,
-            salt: files.storage.random() as u32,
-            rewritten: true,
-            compacted: true,
-            recycled: false,
-            end: last.end,
-            ..old_header
-        };
-        let writer = SegmentWriter::create(files.storage, &header, 0)?.pause();
-        Ok(CopyJob {
-            sources: sources.to_vec(),
-            source: 0,
-            resume_at: None,
-            last_micros: old_header.created_micros,
-            writer,
-        })
-    }
-
-    /// Copies frames, adding their sizes to `read_bytes`, until that total reaches `max_bytes`. An error
-    /// removes the temporary file.
-    pub(crate) fn copy_chunk<'a>(
-        mut self,
-        files: LogFiles<'a>,
-        filter: &RecordFilter,
-        max_bytes: u64,
-        read_bytes: &mut u64,
-    ) -> Result<CopyProgress<'a>> {
-        let mut writer = SegmentWriter::resume(files.storage, self.writer);
-        while let Some(source) = self.sources.get(self.source).copied() {
-            if *read_bytes >= max_bytes {
-                writer.sync_chunk()?;
-                self.writer = writer.pause();
-                return Ok(CopyProgress::Partial(self));
-            }
-            let reader = SourceReader {
-                files,
-                source,
-                filter,
-                writer: &mut writer,
-                last_micros: &mut self.last_micros,
-            };
-            self.resume_at = reader.copy_frames(self.resume_at, max_bytes, read_bytes)?;
-            self.source += usize::from(self.resume_at.is_none());
-        }
-        writer.close_uncommitted(self.last_micros).map(CopyProgress::Complete)
-    }
-
-    /// Removes the temporary file.
-    pub(crate) fn abort(self, storage: &dyn Storage) {
-        drop(SegmentWriter::resume(storage, self.writer));
-    }
-}
-
-/// Copies frames from one source segment.
-struct SourceReader<'r, 'a> {
+/// Appends the frames of source segments to a new segment.
+struct Copier<'a> {
     files: LogFiles<'a>,
-    source: SegmentRange,
-    filter: &'r RecordFilter,
-    writer: &'r mut SegmentWriter<'a>,
-    last_micros: &'r mut i64,
+    writer: SegmentWriter<'a>,
+    /// The latest timestamp read so far.
+    last_micros: i64,
+    /// Bytes read since the last sync.
+    chunk_bytes: u64,
 }
 
-impl SourceReader<'_, '_> {
-    /// Copies from `resume_at`, or from the start of the segment. Returns the position to resume at, or
-    /// `None` at the end of the segment.
-    fn copy_frames(
-        self,
-        resume_at: Option<CopyPosition>,
-        max_bytes: u64,
-        read_bytes: &mut u64,
-    ) -> Result<Option<CopyPosition>> {
-        let SourceReader { files, source, filter, writer, last_micros } = self;
+impl Copier<'_> {
+    fn copy(
+        &mut self,
+        source: SegmentRange,
+        filter: RecordFilter<'_>,
+        after_chunk: &mut dyn FnMut(u64) -> Result<()>,
+    ) -> Result<()> {
+        let Copier { files, writer, last_micros, chunk_bytes } = self;
         let name = names::segment(source.base);
         let file = file_ops::open(files.storage, &name)?;
         let header = read_header(file.as_ref(), &name)?;
         check_identity(&header, files.log_id(header.log_id), source.base, &name)?;
         *last_micros = (*last_micros).max(header.created_micros);
-        let start = CopyPosition { salt: header.salt, expected_seq: source.base, position: DATA_START };
-        let CopyPosition { salt, mut expected_seq, position } = resume_at.unwrap_or(start);
-        if salt != header.salt {
-            let error = io::Error::new(ErrorKind::NotFound, "replaced during compaction");
-            return Err(Error::io("find", name, error));
-        }
-        let mut cursor = FrameCursor::new(file.as_ref(), &name, salt)?;
-        cursor.position = position;
+        let mut cursor = FrameCursor::new(file.as_ref(), &name, header.salt)?;
+        let mut expected_seq = source.base;
         while expected_seq < source.end {
-            let position = cursor.position;
-            if *read_bytes >= max_bytes {
-                return Ok(Some(CopyPosition { salt, expected_seq, position }));
+            if *chunk_bytes >= CHUNK_BYTES {
+                writer.sync_chunk()?;
+                after_chunk(std::mem::take(chunk_bytes))?;
             }
+            let position = cursor.position;
             let frame = cursor.frame()?.map_err(|error| error.in_file(&name, position))?;
             let FrameHeader { first_seq, unix_micros, .. } = frame.header;
             if let Some(record) = frame.corrupt_records.into_iter().next() {
@@ -233,9 +147,9 @@ impl SourceReader<'_, '_> {
             }
             (expected_seq, *last_micros) = (next, (*last_micros).max(unix_micros));
             cursor.position = position + frame.header.frame_bytes();
-            *read_bytes += frame.header.frame_bytes();
+            *chunk_bytes += frame.header.frame_bytes();
         }
-        Ok(None)
+        Ok(())
     }
 }
 
@@ -245,7 +159,7 @@ mod tests {
 
     use super::*;
     use crate::log::Log;
-    use crate::storage::MemoryStorage;
+    use crate::storage::{MemoryStorage, Storage};
     use crate::{Batch, Maintenance, Options, Record, StreamId, check};
 
     const STREAMS: [StreamId; 3] = [StreamId::from_u128(1), StreamId::from_u128(2), StreamId::from_u128(3)];
@@ -309,11 +223,11 @@ mod tests {
             let (storage, sources) = build_log(with_purge);
             let before = open(&storage.copy().unwrap());
             let expected = read_streams(&before);
-            let filter =
-                if with_purge { RecordFilter::Live(live_ranges(&before)) } else { RecordFilter::All };
+            let live_ranges = live_ranges(&before);
+            let filter = if with_purge { RecordFilter::Live(&live_ranges) } else { RecordFilter::All };
             let log_id = OnceLock::new();
             let merged =
-                copy_segments(LogFiles::new(&storage, &log_id), &sources, &filter, &|| Ok(())).unwrap();
+                copy_segments(LogFiles::new(&storage, &log_id), &sources, filter, &mut |_| Ok(())).unwrap();
             merged.commit_synced().unwrap();
             let remaining = &sources[1..];
             for leftovers in 0..1u32 << remaining.len() {
@@ -341,7 +255,7 @@ mod tests {
         file.write_at(b"!", file.size().unwrap() - 80).unwrap();
         let log_id = OnceLock::new();
         let result =
-            copy_segments(LogFiles::new(&storage, &log_id), &sources, &RecordFilter::All, &|| Ok(()));
+            copy_segments(LogFiles::new(&storage, &log_id), &sources, RecordFilter::All, &mut |_| Ok(()));
         assert!(result.err().unwrap().is_corruption());
         assert!(storage.list().unwrap().iter().all(|entry| !entry.name.ends_with(".tmp")));
     }
@@ -349,9 +263,11 @@ mod tests {
     #[test]
     fn purged_payloads_are_absent_from_new_file() {
         let (storage, sources) = build_log(true);
-        let filter = RecordFilter::Live(live_ranges(&open(&storage.copy().unwrap())));
+        let live_ranges = live_ranges(&open(&storage.copy().unwrap()));
+        let filter = RecordFilter::Live(&live_ranges);
         let log_id = OnceLock::new();
-        let merged = copy_segments(LogFiles::new(&storage, &log_id), &sources, &filter, &|| Ok(())).unwrap();
+        let merged =
+            copy_segments(LogFiles::new(&storage, &log_id), &sources, filter, &mut |_| Ok(())).unwrap();
         let file = merged.commit_synced().unwrap();
         let mut bytes = vec![0; file.size().unwrap() as usize];
         file.read_at(&mut bytes, 0).unwrap();

@@ -1,7 +1,8 @@
 //! Compaction rewrites segments without their purged records and merges small segments.
 //!
 //! [`picker`] selects groups of adjacent sealed segments, and [`copy`] writes each group to a new file. This
-//! module installs the result. [`background`] performs the same work incrementally.
+//! module installs the result. Manual, [low-space](low_space) and [`background`] compaction all run the same
+//! [`Pass`], each with its own [`Policy`].
 //!
 //! # Crash safety
 //!
@@ -25,9 +26,10 @@
 
 pub(crate) mod background;
 pub(crate) mod copy;
+mod low_space;
 pub(crate) mod picker;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};
 
 use crate::error::{Error, Result};
@@ -35,7 +37,7 @@ use crate::format::control::Control;
 use crate::ids::StreamId;
 use crate::log::deferred::{self, DeferMutexGuard};
 use crate::log::inner::LogInner;
-use crate::log::maintenance::compaction::background::{BackgroundState, Schedule};
+use crate::log::maintenance::compaction::background::Schedule;
 use crate::log::maintenance::compaction::copy::{RecordFilter, SegmentRange, copy_segments};
 use crate::log::maintenance::compaction::picker::{Candidate, pick_groups};
 use crate::log::recovery::listing;
@@ -46,133 +48,270 @@ use crate::segment::{LiveRanges, Segment};
 use crate::storage::atomic_file::AtomicFile;
 use crate::storage::{Storage, file_ops};
 use crate::sync::OrderedMutex;
+use crate::sync::atomic::{AtomicUsize, Ordering};
 use crate::sync::thread::ThreadId;
 use crate::telemetry::{self, event};
-
-/// When space is low, a segment is rewritten if at least this fraction of it, and this many bytes, are dead.
-const URGENT_GARBAGE_RATIO: f64 = 0.1;
-const URGENT_GARBAGE_BYTES: u64 = 16 << 10;
-
-/// [`Compactor::reclaim_now`] stops after freeing the larger of these amounts, which bounds its duration.
-const URGENT_TARGET_BYTES: u64 = 256 << 20;
-const URGENT_TARGET_SEGMENTS: u64 = 6;
 
 /// Serializes compactions and owns their shared state.
 #[derive(Debug)]
 pub(crate) struct Compactor {
     state: OrderedMutex<CompactorState>,
+    /// The number of threads that are waiting for `state`. Background compaction gives way to them.
+    waiters: AtomicUsize,
     pub(crate) schedule: Schedule,
     /// The thread that is closing the log, which must not be joined.
     pub(crate) closing_thread: OnceLock<ThreadId>,
 }
 
-/// Unfinished compaction work.
+/// The state that one compaction leaves for the next.
 #[derive(Debug, Default)]
 pub(crate) struct CompactorState {
-    /// The bases of merged segments whose files have yet to be deleted.
-    pending_removals: Vec<u64>,
-    /// Obsolete files that recovery failed to delete. They may contain purged records.
-    leftovers: Vec<String>,
-    background: BackgroundState,
+    /// Files that have yet to be deleted, in order. They may contain purged records.
+    obsolete_files: Vec<String>,
+    /// The live ranges that `analyzed` was computed from.
+    live_ranges: LiveRangesByStream,
+    /// The segments that have been analyzed, keyed by base.
+    analyzed: BTreeMap<u64, Candidate>,
+}
+
+impl CompactorState {
+    fn remove_obsolete_files(&mut self, storage: &dyn Storage) -> Result<()> {
+        self.obsolete_files.iter().try_for_each(|name| file_ops::remove(storage, name))?;
+        self.obsolete_files.clear();
+        Ok(())
+    }
 }
 
 impl Compactor {
     pub(crate) fn new(any_purged: bool) -> Self {
-        let state = OrderedMutex::new(lock_order::COMPACTION, CompactorState::default());
-        Compactor { state, schedule: Schedule::new(any_purged), closing_thread: OnceLock::new() }
+        Compactor {
+            state: OrderedMutex::new(lock_order::COMPACTION, CompactorState::default()),
+            waiters: AtomicUsize::new(0),
+            schedule: Schedule::new(any_purged),
+            closing_thread: OnceLock::new(),
+        }
     }
 
     /// Makes the next compaction delete `names`.
-    pub(crate) fn set_leftovers(&self, names: Vec<String>) {
-        self.state.lock().leftovers = names;
+    pub(crate) fn add_obsolete_files(&self, names: impl IntoIterator<Item = String>) {
+        self.state.lock().obsolete_files.extend(names);
     }
 
-    /// Blocks other compactions until the guard is dropped. Aborts and reschedules any background round.
-    pub(crate) fn lock(&self, storage: &dyn Storage) -> DeferMutexGuard<'_, CompactorState> {
-        let mut state = deferred::lock(&self.state);
-        if state.background.abort(storage) {
-            self.schedule.request_without_wakeup();
-        }
+    /// Blocks other compactions until the guard is dropped. A background pass is cancelled, even if it is
+    /// asleep, and starts again later.
+    pub(crate) fn lock(&self) -> DeferMutexGuard<'_, CompactorState> {
+        self.waiters.fetch_add(1, Ordering::SeqCst);
+        self.schedule.wake();
+        let state = deferred::lock(&self.state);
+        self.waiters.fetch_sub(1, Ordering::SeqCst);
         state
     }
 
-    /// Acquires the lock if it is free, without aborting the background round.
-    pub(crate) fn try_lock(&self) -> Option<DeferMutexGuard<'_, CompactorState>> {
+    /// Acquires the lock if no other compaction is running.
+    fn try_lock(&self) -> Option<DeferMutexGuard<'_, CompactorState>> {
         self.state.try_lock().map(deferred::defer_while)
     }
 
-    /// Calls [`Compaction::merge_small_segments`], unless another compaction is running.
+    /// Calls [`Compaction::merge_small_segments`], unless another compaction is running. Sealing the next
+    /// segment triggers another attempt.
     pub(crate) fn merge_small_segments(&self, log: &LogInner, may_checkpoint: bool) -> Result<()> {
         if log.appender.is_volume_full() {
             // Control-only segments could no longer be freed once they are merged with live records.
             return Ok(());
         }
         let Some(mut state) = self.try_lock() else { return Ok(()) };
-        Compaction { log, check_cancelled: &|| Ok(()) }.merge_small_segments(&mut state, may_checkpoint)
+        Compaction { log }.merge_small_segments(&mut state, may_checkpoint)
     }
-
-    /// Rewrites segments that have dead records, including the active one. The cheapest goes first, so that
-    /// each copy makes space for the next.
-    pub(crate) fn reclaim_now(&self, log: &LogInner) -> Result<()> {
-        let storage = log.storage();
-        // With automatic compaction turned off, no live record is copied.
-        let ratio =
-            log.options.compaction.map_or(1.0, |options| options.min_garbage_ratio.min(URGENT_GARBAGE_RATIO));
-        let options = CompactOptions::new().min_garbage_ratio(ratio).min_garbage_bytes(URGENT_GARBAGE_BYTES);
-        let check_open = || log.check_open();
-        let compaction = Compaction { log, check_cancelled: &check_open };
-        let mut report = CompactReport::default();
-        let plan = compaction.plan(&mut self.lock(storage), &options, &mut report)?;
-        let mut candidates = plan.groups.concat();
-        candidates.retain(|segment| segment.should_rewrite(&options));
-        candidates.sort_by_key(|segment| segment.live_bytes);
-
-        let mut state = self.lock(storage);
-        let mut freed = 0;
-        for segment in candidates {
-            check_open()?;
-            let fits = || log.reserve.can_copy(segment.live_bytes);
-            if !fits() {
-                log.allocator.discard(&mut log.allocator.lock_spare(), storage);
-            }
-            if !fits() || freed >= URGENT_TARGET_BYTES.max(URGENT_TARGET_SEGMENTS * log.options.segment_bytes)
-            {
-                break;
-            }
-            let rewritten =
-                compaction.rewrite(&[segment], &plan.filter, &mut state.pending_removals, &mut report);
-            if rewritten.as_ref().is_err_and(Error::is_out_of_space) {
-                break;
-            }
-            if rewritten? {
-                freed += segment.wasted_bytes();
-            }
-        }
-        Ok(())
-    }
-
-    /// Discards the background round after the compaction thread has stopped.
-    pub(crate) fn abort_background(&self, storage: &dyn Storage) {
-        if let Some(mut state) = self.try_lock() {
-            state.background.abort(storage);
-        }
-    }
-}
-
-/// A running compaction.
-struct Compaction<'a> {
-    log: &'a LogInner,
-    /// Called between chunks. An error aborts the compaction.
-    check_cancelled: &'a dyn Fn() -> Result<()>,
 }
 
 /// The live ranges of every stream that has been purged.
 type LiveRangesByStream = HashMap<StreamId, LiveRanges>;
 
+/// Decides which segments a [`Pass`] rewrites, and at what pace.
+trait Policy {
+    /// Whether a caller is waiting for the result. Only such a pass waits for other compactions, seals the
+    /// active segment and borrows reserved disk space.
+    const IS_FOREGROUND: bool;
+
+    /// Returns groups of adjacent segments, in the order in which to rewrite them.
+    fn pick(&mut self, candidates: &[Candidate], options: &CompactOptions) -> Vec<Vec<Candidate>>;
+
+    /// Returns `false` to end the pass instead of rewriting `group`.
+    fn should_continue(&mut self, _group: &[Candidate]) -> bool {
+        true
+    }
+
+    /// Called after each chunk of a copy, and with zero after each analyzed segment. It may sleep, and an
+    /// error cancels the pass.
+    fn after_chunk(&mut self, _read_bytes: u64) -> Result<()> {
+        Ok(())
+    }
+
+    /// Called once `group` has been replaced with `merged`.
+    fn after_rewrite(&mut self, _group: &[Candidate], _merged: &Segment) {}
+}
+
+/// The policy of [`Log::compact`], which rewrites every segment that meets the thresholds without pausing.
+struct Manual {
+    segment_bytes: u64,
+}
+
+impl Policy for Manual {
+    const IS_FOREGROUND: bool = true;
+
+    fn pick(&mut self, candidates: &[Candidate], options: &CompactOptions) -> Vec<Vec<Candidate>> {
+        pick_groups(candidates, options, self.segment_bytes)
+    }
+}
+
 /// The groups of segments to rewrite and the records to keep.
-struct CompactionPlan {
+struct Plan {
     groups: Vec<Vec<Candidate>>,
-    filter: RecordFilter,
+    live_ranges: LiveRangesByStream,
+}
+
+/// One pass over the log, which removes purged records from the segments that its policy picks.
+///
+/// Commit callbacks are deferred while the compaction lock is held. The lock is therefore released after
+/// committing anything and before analyzing or copying, which can take long.
+struct Pass<'a, P> {
+    compaction: Compaction<'a>,
+    options: CompactOptions,
+    policy: P,
+    report: CompactReport,
+    /// Corrupt segments, keyed by base. They are never rewritten.
+    corrupt: BTreeMap<u64, Error>,
+}
+
+impl<'a, P: Policy> Pass<'a, P> {
+    fn new(compaction: Compaction<'a>, options: CompactOptions, policy: P) -> Self {
+        Pass { compaction, options, policy, report: CompactReport::default(), corrupt: BTreeMap::new() }
+    }
+
+    /// Acquires the compaction lock, which also keeps the log from closing. A background pass fails with
+    /// [`Error::Cancelled`] instead of waiting.
+    fn lock(&self) -> Result<DeferMutexGuard<'a, CompactorState>> {
+        let log = self.compaction.log;
+        let state = if P::IS_FOREGROUND { Some(log.compactor.lock()) } else { log.compactor.try_lock() };
+        log.check_open()?;
+        state.ok_or(Error::Cancelled)
+    }
+
+    fn after_chunk(&mut self, read_bytes: u64) -> Result<()> {
+        self.policy.after_chunk(read_bytes)?;
+        self.compaction.log.check_open()
+    }
+
+    /// Picks the segments to rewrite and performs step 1 of the module documentation.
+    fn plan(&mut self) -> Result<Plan> {
+        let log = self.compaction.log;
+        {
+            let mut state = self.lock()?;
+            state.remove_obsolete_files(log.storage())?;
+            if P::IS_FOREGROUND {
+                self.compaction.seal_last(&self.options)?;
+            } else if !log.metadata.read().any_purged() {
+                return Ok(Plan { groups: Vec::new(), live_ranges: HashMap::new() });
+            }
+            self.report.freed += self.compaction.free_dead_segments()?;
+        }
+        let mut state = self.lock()?;
+        let candidates = self.analyze(&mut state)?;
+        let groups = self.policy.pick(&candidates, &self.options);
+        if let Some(last) = groups.iter().flatten().map(|candidate| candidate.range.base).max() {
+            log.checkpointer.advance_past(log, last)?;
+            self.compaction.publish_purges()?;
+        }
+        Ok(Plan { groups, live_ranges: state.live_ranges.clone() })
+    }
+
+    /// Returns the space usage of the intact sealed segments. A background pass reuses earlier results until
+    /// the next purge.
+    fn analyze(&mut self, state: &mut CompactorState) -> Result<Vec<Candidate>> {
+        let log = self.compaction.log;
+        let live_ranges = self.compaction.live_ranges();
+        if P::IS_FOREGROUND || live_ranges != state.live_ranges {
+            state.analyzed.clear();
+            state.live_ranges = live_ranges;
+        }
+        let ranges = segment_ranges(&log.segments());
+        let sealed = ranges.split_last().map_or(&[][..], |(_, sealed)| sealed);
+        let find = |base: u64| sealed.get(sealed.binary_search_by_key(&base, |range| range.base).ok()?);
+        self.corrupt.retain(|base, _| find(*base).is_some());
+        state.analyzed.retain(|base, candidate| find(*base) == Some(&candidate.range));
+        for range in sealed {
+            if self.corrupt.contains_key(&range.base) || state.analyzed.contains_key(&range.base) {
+                continue;
+            }
+            // Holding on to the segments during a pause would keep freed ones from being recycled.
+            let Some(segment) = self.compaction.find_segment(*range) else { continue };
+            match Candidate::analyze(log.storage(), &segment, &state.live_ranges) {
+                Ok(candidate) => drop(state.analyzed.insert(range.base, candidate)),
+                // The segment was freed concurrently.
+                Err(error) if error.is_not_found() => {}
+                Err(error) if error.is_corruption() => drop(self.corrupt.insert(range.base, error)),
+                Err(error) => return Err(error),
+            }
+            self.after_chunk(0)?;
+        }
+        let is_intact = |candidate: &Candidate| !self.corrupt.contains_key(&candidate.range.base);
+        Ok(state.analyzed.values().copied().filter(is_intact).collect())
+    }
+
+    /// Executes `plan`. Returns `false` if segments have changed and a new plan is needed.
+    fn execute(&mut self, plan: &Plan) -> Result<bool> {
+        let mut state = self.lock()?;
+        let mut complete = true;
+        for group in &plan.groups {
+            if !self.policy.should_continue(group) {
+                break;
+            }
+            complete &= self.rewrite(&mut state, group, RecordFilter::Live(&plan.live_ranges))?;
+        }
+        Ok(complete)
+    }
+
+    /// Replaces `group` with one segment. Returns `false` if its segments have changed since their analysis.
+    fn rewrite(
+        &mut self,
+        state: &mut CompactorState,
+        group: &[Candidate],
+        filter: RecordFilter<'_>,
+    ) -> Result<bool> {
+        let compaction = self.compaction;
+        let segments = group.iter().map(|candidate| compaction.find_segment(candidate.range));
+        let Some(segments) = segments.collect::<Option<Vec<_>>>() else { return Ok(false) };
+        let mut merge = || compaction.merge(state, &segments, filter, &mut |bytes| self.after_chunk(bytes));
+        let result = if P::IS_FOREGROUND { compaction.log.reserve.with_fallback(merge) } else { merge() };
+        match (result, group) {
+            (Ok(Some(merged)), _) => {
+                self.report.rewritten += group.len() as u64;
+                self.report.merged += group.len() as u64 - 1;
+                self.policy.after_rewrite(group, &merged);
+                Ok(true)
+            }
+            (Ok(None), _) => Ok(false),
+            (Err(error), _) if !error.is_corruption() => Err(error),
+            (Err(error), [candidate]) => {
+                self.corrupt.insert(candidate.range.base, error);
+                Ok(true)
+            }
+            // Retry individually so that one corrupt segment does not block the others.
+            (Err(_), _) => {
+                let mut complete = true;
+                for single in group.chunks(1) {
+                    complete &= self.rewrite(state, single, filter)?;
+                }
+                Ok(complete)
+            }
+        }
+    }
+}
+
+/// The operations that a compaction performs on the log.
+#[derive(Clone, Copy)]
+struct Compaction<'a> {
+    log: &'a LogInner,
 }
 
 impl Compaction<'_> {
@@ -180,103 +319,11 @@ impl Compaction<'_> {
         self.log.metadata.read().all_live_ranges().collect()
     }
 
-    /// Picks the segments to rewrite, sealing the active one if necessary, and performs step 1 of the
-    /// module documentation.
-    fn plan(
-        &self,
-        state: &mut CompactorState,
-        options: &CompactOptions,
-        report: &mut CompactReport,
-    ) -> Result<CompactionPlan> {
-        state.leftovers.iter().try_for_each(|name| file_ops::remove(self.log.storage(), name))?;
-        state.leftovers.clear();
-        self.remove_merged(&mut state.pending_removals)?;
-        self.seal_last(options)?;
-        report.freed += self.free_dead_segments()?;
-        let live_ranges = self.live_ranges();
+    /// Returns the segment that covers exactly `range`, or `None` if it has been freed or merged.
+    fn find_segment(&self, range: SegmentRange) -> Option<Arc<Segment>> {
         let segments = self.log.segments();
-        let sealed = segments.split_last().map_or(&[][..], |(_, sealed)| sealed);
-        let mut candidates = Vec::new();
-        for segment in sealed {
-            match Candidate::analyze(self.log.storage(), segment, &live_ranges) {
-                Ok(candidate) => candidates.push(candidate),
-                // The segment was freed concurrently.
-                Err(error) if error.is_not_found() => {}
-                Err(error) => self.report_corruption(error, report)?,
-            }
-        }
-        let groups = pick_groups(&candidates, options, self.log.options.segment_bytes);
-        if let Some(last) = groups.last().and_then(|group| group.last()) {
-            self.log.checkpointer.advance_past(self.log, last.range.base)?;
-            self.publish_purges()?;
-        }
-        Ok(CompactionPlan { groups, filter: RecordFilter::Live(live_ranges) })
-    }
-
-    /// Executes `plan`. Returns `false` if segments have changed and a new plan is needed.
-    ///
-    /// This must not commit anything, because commit callbacks would be deferred for the entire copy.
-    fn rewrite_all(
-        &self,
-        state: &mut CompactorState,
-        plan: &CompactionPlan,
-        report: &mut CompactReport,
-    ) -> Result<bool> {
-        let mut complete = true;
-        for group in &plan.groups {
-            complete &= self.rewrite(group, &plan.filter, &mut state.pending_removals, report)?;
-        }
-        Ok(complete)
-    }
-
-    fn rewrite(
-        &self,
-        group: &[Candidate],
-        filter: &RecordFilter,
-        pending_removals: &mut Vec<u64>,
-        report: &mut CompactReport,
-    ) -> Result<bool> {
-        let Some(segments) = self.resolve_segments(group) else { return Ok(false) };
-        match self.log.reserve.with_fallback(|| self.merge(&segments, filter, pending_removals)) {
-            Ok(true) => {
-                report.rewritten += group.len() as u64;
-                report.merged += group.len() as u64 - 1;
-                Ok(true)
-            }
-            Ok(false) => Ok(false),
-            // Retry individually so that one corrupt segment does not block the others.
-            Err(error) if error.is_corruption() && group.len() > 1 => {
-                let mut complete = true;
-                for single in group.chunks(1) {
-                    complete &= self.rewrite(single, filter, pending_removals, report)?;
-                }
-                Ok(complete)
-            }
-            Err(error) => self.report_corruption(error, report).map(|()| true),
-        }
-    }
-
-    /// Looks up the segments of `group`. Returns `None` if any has been freed or merged since its analysis.
-    fn resolve_segments(&self, group: &[Candidate]) -> Option<Vec<Arc<Segment>>> {
-        let segments = self.log.segments();
-        let find = |candidate: &Candidate| {
-            let index =
-                segments.binary_search_by_key(&candidate.range.base, |segment| segment.base()).ok()?;
-            segments.get(index).filter(|segment| segment.end_seq() == candidate.range.end).cloned()
-        };
-        group.iter().map(find).collect()
-    }
-
-    /// Adds a corruption error to `report`, and propagates any other error.
-    fn report_corruption(&self, error: Error, report: &mut CompactReport) -> Result<()> {
-        if !error.is_corruption() {
-            return Err(error);
-        }
-        let message = error.to_string();
-        if !report.corrupt_segments.contains(&message) {
-            report.corrupt_segments.push(message);
-        }
-        Ok(())
+        let index = segments.binary_search_by_key(&range.base, |segment| segment.base()).ok()?;
+        segments.get(index).filter(|segment| segment.end_seq() == range.end).cloned()
     }
 
     /// Merges the newest small segments, if there are enough of them, without dropping any records.
@@ -284,11 +331,7 @@ impl Compaction<'_> {
     /// `may_checkpoint` allows writing the required checkpoints, which are missing if earlier sessions were
     /// killed before they wrote one.
     fn merge_small_segments(&self, state: &mut CompactorState, may_checkpoint: bool) -> Result<()> {
-        if state.background.is_copying() {
-            // The sources of the copy must not change. Sealing the next segment triggers another attempt.
-            return Ok(());
-        }
-        self.remove_merged(&mut state.pending_removals)?;
+        state.remove_obsolete_files(self.log.storage())?;
         let segments = self.log.segments();
         let scan_base = self.log.checkpointer.min_scan_base();
         let (sealed, uncheckpointed) =
@@ -301,7 +344,7 @@ impl Compaction<'_> {
             }
         }
         let Some(run) = self.find_small_run(sealed)? else { return Ok(()) };
-        match self.merge(run, &RecordFilter::All, &mut state.pending_removals) {
+        match self.merge(state, run, RecordFilter::All, &mut |_| Ok(())) {
             // Readers and `verify` report the corruption.
             Err(error) if error.is_corruption() => Ok(()),
             result => result.map(drop),
@@ -359,45 +402,39 @@ impl Compaction<'_> {
         Ok(before.iter().filter(|segment| segment.is_freed()).count() as u64)
     }
 
-    /// Replaces adjacent segments with one new segment (steps 2 to 4). Returns `false` if they have changed
-    /// or recovery may still need to scan them.
+    /// Replaces adjacent segments with one new segment (steps 2 to 4) and returns it. Returns `None` if they
+    /// have changed or recovery may still need to scan them.
     fn merge(
         &self,
+        state: &mut CompactorState,
         segments: &[Arc<Segment>],
-        filter: &RecordFilter,
-        pending_removals: &mut Vec<u64>,
-    ) -> Result<bool> {
-        if segments.last().is_none_or(|last| self.log.checkpointer.min_scan_base() <= last.base()) {
-            return Ok(false);
+        filter: RecordFilter<'_>,
+        after_chunk: &mut dyn FnMut(u64) -> Result<()>,
+    ) -> Result<Option<Arc<Segment>>> {
+        let (Some(first), Some(last)) = (segments.first(), segments.last()) else { return Ok(None) };
+        if self.log.checkpointer.min_scan_base() <= last.base() {
+            return Ok(None);
         }
         self.check_writable()?;
-        let sources = segment_ranges(segments);
-        let file = match copy_segments(self.log.context.files(), &sources, filter, self.check_cancelled) {
-            // The segment was freed concurrently.
-            Err(error) if error.is_not_found() => return Ok(false),
-            file => file?,
-        };
-        self.install(segments, file, pending_removals)
-    }
-
-    /// Replaces `segments` with `file` (steps 3 and 4). Returns `false` if they changed during the copy.
-    fn install(
-        &self,
-        segments: &[Arc<Segment>],
-        file: AtomicFile<'_>,
-        pending_removals: &mut Vec<u64>,
-    ) -> Result<bool> {
-        let (Some(first), Some(last)) = (segments.first(), segments.last()) else { return Ok(false) };
+        let file =
+            match copy_segments(self.log.context.files(), &segment_ranges(segments), filter, after_chunk) {
+                // The segment was freed concurrently.
+                Err(error) if error.is_not_found() => return Ok(None),
+                file => file?,
+            };
         let merged = Arc::new(Segment::sealed(&self.log.context, first.base(), last.end_seq()));
         if !self.replace(segments, &merged, file)? {
-            return Ok(false);
+            return Ok(None);
         }
-        pending_removals.extend(segments.iter().skip(1).map(|segment| segment.base()));
-        self.remove_merged(pending_removals)?;
+        state.analyzed.remove(&first.base());
+        for base in segments.iter().skip(1).map(|segment| segment.base()) {
+            state.obsolete_files.extend([names::index(base), names::segment(base)]);
+        }
+        state.remove_obsolete_files(self.log.storage())?;
         merged.store_index()?;
         telemetry::compacted_segments(segments.len() as u64);
         event!(DEBUG, "compacted segments", log = self.log.storage().name(), into = merged.name());
-        Ok(true)
+        Ok(Some(merged))
     }
 
     fn file_bytes(&self, segment: &Segment) -> Result<u64> {
@@ -437,16 +474,6 @@ impl Compaction<'_> {
             _ => Ok(()),
         }
     }
-
-    /// Deletes the files of merged segments (step 4), oldest first and each index before its segment.
-    fn remove_merged(&self, pending_removals: &mut Vec<u64>) -> Result<()> {
-        while let Some(base) = pending_removals.first().copied() {
-            file_ops::remove(self.log.storage(), &names::index(base))?;
-            file_ops::remove(self.log.storage(), &names::segment(base))?;
-            pending_removals.remove(0);
-        }
-        Ok(())
-    }
 }
 
 fn segment_ranges(segments: &[Arc<Segment>]) -> Vec<SegmentRange> {
@@ -458,8 +485,9 @@ pub(crate) fn compact(log: &Log, options: &CompactOptions) -> Result<CompactRepo
     options.validate()?;
     let inner = log.inner();
     inner.appender.check_running()?;
-    let check_cancelled = || inner.check_open();
-    let mut report = CompactReport { bytes_before: total_file_bytes(inner)?, ..CompactReport::default() };
+    let bytes_before = total_file_bytes(inner)?;
+    let policy = Manual { segment_bytes: inner.options.segment_bytes };
+    let mut pass = Pass::new(Compaction { log: inner }, *options, policy);
     {
         let (storage, allocator) = (inner.storage(), &inner.allocator);
         // A recycled file would keep purged records on disk.
@@ -469,19 +497,18 @@ pub(crate) fn compact(log: &Log, options: &CompactOptions) -> Result<CompactRepo
         files_of_kind(inner, FileKind::Recycled)?
             .iter()
             .try_for_each(|name| file_ops::remove(storage, name))?;
-        let compaction = Compaction { log: inner, check_cancelled: &check_cancelled };
         loop {
-            check_cancelled()?;
-            let plan = compaction.plan(&mut inner.compactor.lock(storage), options, &mut report)?;
-            if compaction.rewrite_all(&mut inner.compactor.lock(storage), &plan, &mut report)? {
+            let plan = pass.plan()?;
+            if pass.execute(&plan)? {
                 break;
             }
         }
         // Publishing the purges may have started a new segment, which allows the previous one to be freed.
-        // Holding the lock prevents the log from closing in the meantime.
-        let _compaction_guard = inner.compactor.lock(storage);
-        report.freed += compaction.free_dead_segments()?;
+        let _compaction_guard = pass.lock()?;
+        pass.report.freed += pass.compaction.free_dead_segments()?;
     }
+    let corrupt_segments = pass.corrupt.values().map(Error::to_string).collect();
+    let mut report = CompactReport { bytes_before, corrupt_segments, ..pass.report };
     report.quarantined = files_of_kind(inner, FileKind::Quarantined)?;
     if options.remove_quarantined {
         report.removed_quarantined = std::mem::take(&mut report.quarantined);
@@ -544,11 +571,11 @@ pub struct CompactionStats {
     pub rewritten: u64,
     /// Number of rewritten segments that were merged into a preceding segment.
     pub merged: u64,
-    /// Number of bytes read, including those of a copy in progress.
+    /// Number of bytes read, including those of unfinished copies.
     pub read_bytes: u64,
     /// Number of bytes reclaimed.
     pub freed_bytes: u64,
-    /// Number of dead bytes in sealed segments as of the last round. This estimates the space that
+    /// Number of dead bytes in sealed segments as of the last pass. This estimates the space that
     /// [`Log::compact`] would reclaim.
     pub dead_bytes: u64,
 }
