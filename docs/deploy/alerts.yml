@@ -100,3 +100,17 @@ groups:
           severity: warning
         annotations:
           summary: PostgreSQL has only one standby. Writes stop if it fails.
+
+      - alert: StratalogCertificateExpiring
+        expr: stratalog_certificate_expiry_seconds - time() < 14 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: A TLS certificate expires within two weeks. Replace its file.
+
+      - alert: StratalogMessagesDropped
+        expr: increase(stratalog_dropped_messages_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: The service cannot write its log messages. Check the program or file that receives them.

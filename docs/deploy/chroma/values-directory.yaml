@@ -18,6 +18,9 @@ rustLogService:
   otherEnvConfig: |
     - name: STRATALOG_DIRECTORY
       value: /data/log
+    # Fail if the volume is missing, instead of starting an empty log.
+    - name: STRATALOG_CREATE_LOG
+      value: "false"
     # Chroma's API, without authentication. The chart fixes this port.
     - name: STRATALOG_CHROMA_LISTEN
       value: 0.0.0.0:50051

@@ -19,6 +19,9 @@ rustLogService:
     - name: STRATALOG_BACKEND
       valueFrom:
         secretKeyRef: { name: stratalog-backend, key: url }
+    # Fail if the URL names the wrong database, instead of starting an empty log.
+    - name: STRATALOG_CREATE_LOG
+      value: "false"
     # Chroma's API, without authentication. The chart fixes this port.
     - name: STRATALOG_CHROMA_LISTEN
       value: 0.0.0.0:50051

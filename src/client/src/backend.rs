@@ -1,5 +1,6 @@
 //! The [`Backend`] implementation, which maps each storage operation to an RPC.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -296,6 +297,11 @@ impl Backend for RemoteBackend {
         Ok(collections)
     }
 
+    fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
+        let sizes = call!(self.rpc, ReadOnly, get_sizes(v1::GetSizesRequest {}))?.bytes;
+        sizes.into_iter().map(|(id, bytes)| Ok((decode_id(&id)?, bytes))).collect()
+    }
+
     fn name_collection(&self, name: &str) -> Result<()> {
         let request = v1::NameCollectionRequest { name: name.to_owned() };
         call!(self.rpc, Idempotent, name_collection(request)).map(drop)
@@ -421,6 +427,7 @@ impl Backend for RemoteBackend {
         status.newest_seq_id = SeqId(response.newest_seq_id);
         status.cursors = response.cursors.into_iter().map(Cursor::try_from).collect::<Result<_>>()?;
         status.log_id = response.log_id;
+        status.service_version = Some(response.version);
         status.unavailable_shards = response.unavailable_shards;
         if !response.copy_of.is_empty() {
             status.copy_of = Some((response.copy_of, SeqId(response.copied_upto_seq_id)));

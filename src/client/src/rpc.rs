@@ -198,6 +198,12 @@ impl RpcClient {
                 }
                 Some(error) => return Err(error),
                 None if self.is_now_verified(&status) => delays = backoff(),
+                // Once connected, a client waits for a bad certificate to be replaced.
+                None if tls_advice(&status).is_some() && self.history.log_id().is_empty() => {
+                    let message =
+                        format!("TLS handshake with {} failed: {}", self.address, describe(&status));
+                    return Err(Error::Remote { kind: ErrorKind::InvalidArgument, message });
+                }
                 None if is_transport_error(&status) => {}
                 None if id.is_some() && status.code() == Code::Aborted => {
                     return Err(self.no_response(effect, &status, true));
@@ -340,5 +346,28 @@ pub(crate) fn describe(status: &Status) -> String {
             message = format!("{message}: {detail}");
         }
     }
-    message
+    match tls_advice(status) {
+        Some(advice) => format!("{message}; {advice}"),
+        None => message,
+    }
+}
+
+/// Returns the remedy if either side has rejected a certificate.
+fn tls_advice(status: &Status) -> Option<&'static str> {
+    // Tonic does not expose the error type of rustls.
+    const ADVICE: [(&str, &str); 6] = [
+        (
+            "CaUsedAsEndEntity",
+            "the service's certificate is marked as a CA; create it again, passing `-addext \
+             basicConstraints=critical,CA:FALSE` to `openssl req`",
+        ),
+        ("not valid for name", "connect to a name in the certificate, or add this one to its subjectAltName"),
+        ("certificate expired", "renew the service's certificate"),
+        ("invalid peer certificate", "check that the root certificate signed the service's certificate"),
+        ("alert: CertificateRequired", "the service requires a client certificate"),
+        ("received fatal alert", "check the client certificate; the service logs why it was rejected"),
+    ];
+    let messages: Vec<_> = causes(status).map(ToString::to_string).collect();
+    let matches = |text: &str| messages.iter().any(|message| message.contains(text));
+    ADVICE.into_iter().find(|(text, _)| matches(text)).map(|(_, advice)| advice)
 }

@@ -45,6 +45,7 @@ const MAX_IN_FLIGHT_BYTES: u32 = 256 << 20;
 const COLLECTIONS: &str = "
     select next_offset, purged_offset, is_fork, id, name from collections
     where next_offset > 1 and id >= $1 order by id limit $2";
+const SIZES: &str = "select id, stored_bytes from collections where has_records";
 const LAST_SEQUENCE: &str = "select number from requests where caller = $1 and collection is not null";
 const DELETE: &str = versioned!("delete_collections($1, $2, $3)");
 const CURSOR_STATE: &str = "
@@ -298,6 +299,15 @@ impl Backend for PostgresBackend {
         page.sort_by_key(|info| info.id);
         page.truncate(limit);
         Ok(page)
+    }
+
+    fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
+        self.store.run(|store| async move {
+            let query = Query::read(SIZES, params![]);
+            let responses = on_available(&store.shards, |shard| shard.call(&query, store.deadline())).await?;
+            let rows = responses.iter().flat_map(|(_, response)| &response.rows);
+            rows.map(|row| Ok((get_id(row, 0)?, get_u64(row, 1)?))).collect()
+        })
     }
 
     fn name_collection(&self, name: &str) -> Result<()> {

@@ -34,15 +34,16 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 const PURGES_PER_COMMIT: usize = 256;
 
 /// Completes a query for `(id, upto)` pairs by removing those that are purged or blocked by a cursor. $1 is
-/// whether to ignore cursors.
+/// the name of the only cursor that blocks, or null if all do.
 macro_rules! purgeable {
     ($expired:literal) => {
         concat!(
             "select id, upto from (",
             $expired,
             ") expired (id, upto) join collections using (id)
-            where upto > purged_offset and ($1 or not exists (
-                select from cursors where collection = id and log_offset <= purged_offset))"
+            where upto > purged_offset and not exists (
+                select from cursors where collection = id and log_offset <= purged_offset
+                    and ($1::bytea is null or cursors.name = $1))"
         )
     };
 }
@@ -123,6 +124,11 @@ impl Policy {
         }
     }
 
+    /// Returns the name of the only cursor that limits a purge, or `None` if all do. No cursor's name is empty.
+    fn only_cursor(&self) -> Option<Vec<u8>> {
+        self.past_cursors.then(|| self.limits.protected_cursor.unwrap_or_default().into())
+    }
+
     async fn enforce(&self, store: &Arc<Store>) -> Result<()> {
         on_available(&store.shards, |shard| self.purge_collections(store, shard)).await?;
         if let Some(cutoff) = self.log_cutoff(store).await? {
@@ -136,18 +142,18 @@ impl Policy {
         let (id, mut count) = (self.collection.map(uuid), 0);
         if let Some(age) = self.limits.max_age {
             let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
-            let query = Query::read(EXPIRED_BY_TIME, params![self.past_cursors, id, None::<i64>, Some(age)]);
+            let query = Query::read(EXPIRED_BY_TIME, params![self.only_cursor(), id, None::<i64>, Some(age)]);
             count += self.purge(store, shard, query).await?;
         }
         if let Some(limit) = self.limits.max_stream_bytes {
-            let query = Query::read(EXPIRED_BY_SIZE, params![self.past_cursors, id, to_bigint(limit)]);
+            let query = Query::read(EXPIRED_BY_SIZE, params![self.only_cursor(), id, to_bigint(limit)]);
             count += self.purge(store, shard, query).await?;
         }
         Ok(count)
     }
 
     async fn purge_before(&self, store: &Store, shard: &Shard, unix_micros: i64) -> Result<u64> {
-        let params = params![self.past_cursors, self.collection.map(uuid), Some(unix_micros), None::<i64>];
+        let params = params![self.only_cursor(), self.collection.map(uuid), Some(unix_micros), None::<i64>];
         self.purge(store, shard, Query::read(EXPIRED_BY_TIME, params)).await
     }
 
@@ -199,7 +205,7 @@ impl Policy {
             let points = rows.iter().map(|row| Ok((get::<::uuid::Uuid>(row, 0)?, get::<i64>(row, 1)?)));
             let (ids, offsets): (Vec<_>, Vec<_>) = points.collect::<Result<_>>()?;
             let purge = |caller, number| {
-                let params = params![ids.clone(), caller, number, offsets, self.past_cursors];
+                let params = params![ids.clone(), caller, number, offsets, self.only_cursor()];
                 Query::write(versioned!("purge_expired($1, $2, $3, $4, $5)"), params)
             };
             let Outcome::Done(records, _) =

@@ -478,9 +478,10 @@ begin
     end if;
 end $$;
 
--- Purges each of `targets` up to its entry in `offsets`. Returns the number of records purged.
+-- Purges each of `targets` up to its entry in `offsets`, but not past its cursors. If `only_cursor` is set, the
+-- other cursors are ignored. Returns the number of records purged.
 create function purge_expired(
-    targets uuid[], caller_id uuid, request bigint, offsets bigint[], past_cursors boolean
+    targets uuid[], caller_id uuid, request bigint, offsets bigint[], only_cursor bytea
 ) returns bigint[] language plpgsql as $$
 declare
     results bigint[];
@@ -492,7 +493,8 @@ begin
     end if;
     with points as (
         select id, purged_offset as previous, least(requested, next_offset - 1,
-            (select min(log_offset) from cursors where collection = id and not past_cursors)) as upto
+            (select min(log_offset) from cursors
+                where collection = id and (only_cursor is null or cursors.name = only_cursor))) as upto
         from unnest(targets, offsets) expired (id, requested) join collections using (id)
     ), purged as (
         update collections set purged_offset = upto, has_records = upto < next_offset - 1

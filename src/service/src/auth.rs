@@ -1,16 +1,26 @@
 //! Bearer tokens, their roles, and the reloading of tokens and certificates.
 
 use std::fmt;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use axum::http::HeaderValue;
 use secrecy::{ExposeSecret as _, SecretString};
+use stratalog::telemetry::report_background_error;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::watch;
+use tokio::time::{self, Instant};
 use tonic::Status;
+use tracing::{error, info, warn};
 
 use crate::config::{Config, ConfigError, Tls};
 use crate::server::tls::Acceptor;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const DAY: Duration = Duration::from_hours(24);
+/// A warning is logged daily once a certificate expires within this time.
+const EXPIRY_NOTICE: Duration = Duration::from_hours(14 * 24);
 
 /// What a token allows. Each role includes the lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,7 +38,8 @@ impl Role {
             "grpc.reflection.v1.ServerReflection" => Role::Read,
             "stratalog.v1.Ingest" => match method {
                 "Read" | "Subscribe" | "Watch" | "GetStatus" | "VerifyHistory" | "GetCollection"
-                | "Locate" | "ListBacklogs" | "ListCollections" | "GetProducer" | "GetCursor" => Role::Read,
+                | "Locate" | "ListBacklogs" | "ListCollections" | "GetSizes" | "GetProducer"
+                | "GetCursor" => Role::Read,
                 "Submit" | "SubmitAll" | "AdvanceCursor" | "RollbackCursor" | "DropCursor" | "Fork"
                 | "NameCollection" => Role::Write,
                 _ => Role::Admin,
@@ -115,6 +126,8 @@ impl Token {
 struct Loaded {
     tokens: Option<Vec<Token>>,
     tls: Option<Acceptor>,
+    /// The [fingerprint](Credentials::fingerprint) of the files from which these were read.
+    fingerprint: u64,
 }
 
 /// A handle to the tokens and certificates of a [`Server`](crate::Server).
@@ -144,7 +157,7 @@ impl Credentials {
         Ok(credentials)
     }
 
-    /// Reads the token file and the TLS files again.
+    /// Reads the token file and the TLS files again. A running server also does so when they change.
     ///
     /// The tokens apply at once, and streams that were opened with a revoked token end. The certificates
     /// apply to new connections.
@@ -152,10 +165,72 @@ impl Credentials {
     /// # Errors
     /// Fails if a file is unreadable or invalid. All previous tokens and certificates then stay in effect.
     pub fn reload(&self) -> Result<(), ConfigError> {
+        let fingerprint = self.fingerprint();
         let tokens = self.token_file.as_deref().map(Token::read_all).transpose()?;
         let tls = self.tls_files.as_ref().map(Acceptor::load).transpose()?;
-        self.loaded.send_replace(Loaded { tokens, tls });
+        self.loaded.send_replace(Loaded { tokens, tls, fingerprint });
         Ok(())
+    }
+
+    /// Returns a hash of the contents of all files.
+    fn fingerprint(&self) -> u64 {
+        let tls = self
+            .tls_files
+            .iter()
+            .flat_map(|tls| [&tls.certificate, &tls.key].into_iter().chain(&tls.client_ca));
+        let mut hasher = DefaultHasher::new();
+        // Reading a pipe again would block.
+        for path in self.token_file.iter().chain(tls).filter(|path| path.is_file()) {
+            std::fs::read(path).ok().hash(&mut hasher);
+        }
+        hasher.finish()
+    }
+
+    /// Reloads the files whenever they change, and warns before a certificate expires.
+    ///
+    /// Tools that renew credentials, such as Kubernetes, usually send no signal.
+    pub(crate) async fn watch_files(&self) {
+        if self.token_file.is_none() && self.tls_files.is_none() {
+            return;
+        }
+        let (mut previous, mut next_warning) = (None, Instant::now());
+        loop {
+            if Instant::now() >= next_warning && self.warn_of_expiry() {
+                next_warning = Instant::now() + DAY;
+            }
+            time::sleep(POLL_INTERVAL).await;
+            let credentials = self.clone();
+            previous = tokio::task::spawn_blocking(move || credentials.poll(previous)).await.ok();
+        }
+    }
+
+    /// Reloads changed files, unless they differ from the `previous` poll and so may be half written.
+    fn poll(&self, previous: Option<u64>) -> u64 {
+        let current = self.fingerprint();
+        if previous == Some(current) && current != self.loaded.borrow().fingerprint {
+            match self.reload() {
+                Ok(()) => info!("reloaded the tokens and certificates, because their files changed"),
+                Err(error) => report_background_error("reloading tokens and certificates", &error),
+            }
+        }
+        current
+    }
+
+    /// Returns whether there was anything to warn of.
+    fn warn_of_expiry(&self) -> bool {
+        match self.expiry().map(|expiry| expiry.duration_since(SystemTime::now())) {
+            Some(Err(_)) => error!("a TLS certificate has expired; replace its file"),
+            Some(Ok(left)) if left < EXPIRY_NOTICE => {
+                warn!("a TLS certificate expires in {} hours; replace its file", left.as_secs() / 3_600);
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    /// Returns the time at which the first certificate expires.
+    pub(crate) fn expiry(&self) -> Option<SystemTime> {
+        self.loaded.borrow().tls.as_ref()?.expiry()
     }
 
     pub(crate) fn tls(&self) -> Option<Acceptor> {

@@ -9,7 +9,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use stratalog::ingest::Ingest;
 use stratalog::{Location, LogOffset, StreamId};
 use stratalog_service::advance::{self, Replay};
-use stratalog_service::config::{ConfigError, LogFormat};
+use stratalog_service::config::ConfigError;
 use stratalog_service::migrate;
 use stratalog_service::positions::{self, Positions};
 use stratalog_service::secret::{REDACTED, SecretUrl, may_contain_password};
@@ -24,6 +24,10 @@ pub(crate) enum Command {
     /// Uncompacted records are saved in a separate collection. If the log is in a directory, stop the service
     /// first. If the command is interrupted, run it again with the same arguments.
     Advance(AdvanceArgs),
+    /// Create an empty log, for a service whose create_log setting is false
+    ///
+    /// An existing log is left unchanged. If Chroma already has data, use import-positions instead.
+    Create(CreateArgs),
     /// Make collections continue at the positions in Chroma's system database
     ///
     /// Run this when migrating from Chroma's log service and after a restore, before the writers start. If
@@ -38,9 +42,10 @@ pub(crate) enum Command {
 
 impl Command {
     pub(crate) fn run(&self) -> Result<()> {
-        logging::init(LogFormat::Text);
+        logging::init();
         match self {
             Command::Advance(args) => args.run(),
+            Command::Create(args) => args.run(),
             Command::ImportPositions(args) => args.run(),
             Command::Migrate(args) => args.run(),
         }
@@ -86,6 +91,24 @@ fn advance_collection(log: &Ingest, id: StreamId, position: LogOffset, replay: O
         info!("saved the uncompacted records in collection {saved}");
     }
     Ok(())
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CreateArgs {
+    /// Log directory or PostgreSQL URL
+    #[arg(long, value_name = "DIR_OR_URL")]
+    log: SecretUrl,
+    /// Allow a PostgreSQL primary without standbys
+    #[arg(long)]
+    allow_single_node: bool,
+}
+
+impl CreateArgs {
+    fn run(&self) -> Result<()> {
+        migrate::open(self.log.expose_secret(), self.allow_single_node)?.close()?;
+        info!("the log is ready");
+        Ok(())
+    }
 }
 
 #[derive(Debug, Args)]

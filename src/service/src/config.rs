@@ -32,12 +32,17 @@ pub struct Config {
     pub directory: PathBuf,
     /// Stores the log in PostgreSQL instead of a directory: `postgres://USER@HOST,HOST,HOST/DATABASE`.
     pub backend: Option<SecretUrl>,
+    /// Creates the log if it is missing. Disable this once the log exists, so that a missing volume or an
+    /// empty database stops the daemon instead of restarting all offsets at 1. Enabled by default.
+    pub create_log: bool,
     /// Allows a PostgreSQL primary without standbys. Losing that server then loses acknowledged writes.
     pub allow_single_node: bool,
     /// The durability of acknowledged writes to a log directory. Defaults to `sync`.
     pub durability: Durability,
     /// Reuses the files of purged segments, which lowers the latency of syncs. Disabled by default.
     pub recycle: bool,
+    /// How the files of a log directory are accessed. Defaults to `mapped`.
+    pub read_mode: ReadMode,
     /// Also logs segment rolls, checkpoints, compactions and purges. Disabled by default.
     pub verbose: bool,
     /// The format of the daemon's log messages. Defaults to `text`.
@@ -82,6 +87,17 @@ pub enum Durability {
     Buffered,
 }
 
+/// How the files of a log directory are accessed. See [`stratalog::ReadMode`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum ReadMode {
+    /// Through memory maps. A failing disk terminates the process with `SIGBUS`.
+    Mapped,
+    /// With `pread` and `pwrite`. A failing disk fails only the requests that it affects.
+    Positioned,
+}
+
 /// Resource limits and backpressure thresholds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -112,7 +128,8 @@ pub struct Limits {
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct Retention {
-    /// The time to keep compacted records, which query nodes may still be reading. Defaults to one hour.
+    /// The time to keep compacted records, which query nodes may still be reading. A directory purges them
+    /// sooner if its volume runs low. Defaults to one hour.
     pub compacted_seconds: u64,
     /// The time to keep collections that Chroma has deleted, or 0 for forever. Defaults to seven days.
     pub deleted_seconds: u64,
@@ -120,7 +137,8 @@ pub struct Retention {
     pub producer_seconds: u64,
     /// Limits that purge a record only once all cursors of its collection, if any, have passed it.
     pub up_to_cursors: RetentionLimits,
-    /// Limits that ignore cursors, so slow consumers lose records.
+    /// Limits that ignore cursors, so slow consumers lose records. Chroma is the exception: its pushes are
+    /// rejected while its uncompacted records exceed a size limit.
     pub past_cursors: RetentionLimits,
 }
 
@@ -144,6 +162,8 @@ impl From<RetentionLimits> for stratalog::Retention {
             .max_age(limit(limits.max_age_seconds).map(std::time::Duration::from_secs))
             .max_stream_bytes(limit(limits.max_collection_bytes))
             .max_log_bytes(limit(limits.max_log_bytes))
+            // Chroma can never again read a collection that has lost uncompacted records.
+            .protected_cursor(crate::COMPACTION_CURSOR)
     }
 }
 
@@ -185,9 +205,11 @@ impl Default for Config {
             status_listen: None,
             directory: PathBuf::from("stratalog-data"),
             backend: None,
+            create_log: true,
             allow_single_node: false,
             durability: Durability::Sync,
             recycle: false,
+            read_mode: ReadMode::Mapped,
             verbose: false,
             log_format: LogFormat::Text,
             drain_ms: 1_000,
@@ -220,6 +242,12 @@ impl Default for Limits {
             max_uncompacted_records: 1_000_000,
             compact_after_seconds: 100,
         }
+    }
+}
+
+impl Retention {
+    pub(crate) fn compacted(&self) -> Duration {
+        Duration::from_secs(self.compacted_seconds)
     }
 }
 

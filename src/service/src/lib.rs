@@ -33,6 +33,7 @@ pub mod positions;
 mod purger;
 pub mod secret;
 mod server;
+mod space;
 mod state;
 mod telemetry;
 mod throttle;

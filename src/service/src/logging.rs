@@ -1,24 +1,61 @@
 //! Sets up the daemon's `tracing` subscriber.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-use std::{fmt, io};
+use std::io::{self, Write};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{fmt, panic, thread};
 
+use metrics::counter;
 use stratalog_service::config::LogFormat;
-use tracing::{Event, Level};
+use tracing::{Event, Level, error};
 use tracing_subscriber::Registry;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
-use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields as _};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields as _, MakeWriter};
 use tracing_subscriber::prelude::*;
 
-/// Like [`init_with`], without debug events.
-pub(crate) fn init(format: LogFormat) {
-    init_with(format, false);
+/// The messages that may wait for one stream. Later ones are dropped.
+const MAX_QUEUED_MESSAGES: usize = 4_096;
+const MAX_MESSAGE_BYTES: usize = 8 << 10;
+/// The time that the exiting daemon waits for its queued messages.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The number of queued messages in both streams.
+static UNWRITTEN: AtomicUsize = AtomicUsize::new(0);
+
+/// Sets up logging for a command, which waits for its output. Only the first setup has an effect.
+pub(crate) fn init() {
+    install(LogFormat::Text, false, io::stdout, io::stderr);
 }
 
-/// Logs warnings and errors to stderr and other events to stdout. Only the first call has an effect.
-pub(crate) fn init_with(format: LogFormat, verbose: bool) {
-    let writer = io::stderr.with_max_level(Level::WARN).or_else(io::stdout);
+/// Sets up logging that never blocks, because a stalled log collector must not stall requests.
+pub(crate) fn init_daemon(format: LogFormat, verbose: bool) -> io::Result<()> {
+    install(format, verbose, Queue::spawn(io::stdout())?, Queue::spawn(io::stderr())?);
+    // The default hook would block, ignore the format and raise no alert.
+    panic::set_hook(Box::new(|panic| {
+        counter!("stratalog_background_errors_total").increment(1);
+        error!("{panic}");
+    }));
+    Ok(())
+}
+
+/// Waits until the queued messages are written, or their stream appears to be blocked.
+pub(crate) fn flush() {
+    let start = Instant::now();
+    while UNWRITTEN.load(Ordering::Acquire) > 0 && start.elapsed() < FLUSH_TIMEOUT {
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Logs warnings and errors to `stderr` and other events to `stdout`.
+fn install(
+    format: LogFormat,
+    verbose: bool,
+    stdout: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
+    stderr: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
+) {
+    let writer = stderr.with_max_level(Level::WARN).or_else(stdout);
     let layer = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);
     let layer = match format {
         LogFormat::Text => layer.with_target(false).boxed(),
@@ -27,6 +64,42 @@ pub(crate) fn init_with(format: LogFormat, verbose: bool) {
     // Events from dependencies are excluded because they are not redacted.
     let filter = Targets::new().with_target("stratalog", if verbose { Level::DEBUG } else { Level::INFO });
     let _ = tracing_subscriber::registry().with(layer).with(filter).try_init();
+}
+
+/// Passes each message to a thread that writes it.
+struct Queue(mpsc::SyncSender<Vec<u8>>);
+
+impl Queue {
+    fn spawn(mut stream: impl Write + Send + 'static) -> io::Result<Arc<Queue>> {
+        let (tx, rx) = mpsc::sync_channel::<Vec<u8>>(MAX_QUEUED_MESSAGES);
+        thread::Builder::new().name("stratalog-output".to_owned()).spawn(move || {
+            rx.iter().for_each(|message| finish(stream.write_all(&message).is_ok()));
+        })?;
+        Ok(Arc::new(Queue(tx)))
+    }
+}
+
+impl Write for &Queue {
+    fn write(&mut self, message: &[u8]) -> io::Result<usize> {
+        UNWRITTEN.fetch_add(1, Ordering::Relaxed);
+        let line = match message.split_at_checked(MAX_MESSAGE_BYTES) {
+            Some((start, _)) => [start, b"\n"].concat(),
+            None => message.to_vec(),
+        };
+        if self.0.try_send(line).is_err() {
+            finish(false);
+        }
+        Ok(message.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn finish(was_written: bool) {
+    counter!("stratalog_dropped_messages_total").increment((!was_written).into());
+    UNWRITTEN.fetch_sub(1, Ordering::Release);
 }
 
 /// Formats events as documented for [`LogFormat::Json`].

@@ -6,15 +6,15 @@ mod process;
 
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
 use clap::error::{ContextKind, ContextValue};
-use stratalog::ingest::{Ingest, IngestOptions};
-use stratalog::{Durability, Options, SeqId};
-use stratalog_service::config::{self, ConfigError, LogFormat};
+use stratalog::ingest::{self, Ingest, IngestOptions};
+use stratalog::{Durability, Options, ReadMode, SeqId};
+use stratalog_service::config::{self, ConfigError};
 use stratalog_service::positions::Positions;
 use stratalog_service::secret::{REDACTED, SecretUrl, may_contain_password};
 use stratalog_service::{Config, Credentials, Server};
@@ -49,7 +49,7 @@ struct Cli {
     /// HTTP listen address for the status page (/) and metrics (/metrics) [default: disabled]
     #[arg(long, value_name = "ADDRESS", value_parser = parse_address)]
     status_listen: Option<SocketAddr>,
-    /// Log directory, created if missing [default: stratalog-data]
+    /// Log directory, created if missing unless create_log is false [default: stratalog-data]
     #[arg(long, value_name = "DIR", conflicts_with = "backend")]
     dir: Option<PathBuf>,
     /// Store the log in PostgreSQL: postgres://USER@HOST,HOST,HOST/DATABASE
@@ -86,17 +86,24 @@ fn main() -> ExitCode {
         Some(command) => command.run(),
         None => run_daemon(&cli),
     };
-    let Err(error) = result else { return ExitCode::SUCCESS };
-    // Logging is not set up yet if the configuration failed to load.
-    logging::init(LogFormat::Text);
-    error!("{error}");
-    // Configuration errors use the same exit code as clap's usage errors.
-    ExitCode::from(if error.is::<ConfigError>() { 2 } else { 1 })
+    let code = result.map_or_else(
+        |error| {
+            // Logging is not set up yet if the configuration failed to load.
+            logging::init();
+            error!("{error}");
+            // Configuration errors use the same exit code as clap's usage errors.
+            if error.is::<ConfigError>() { 2 } else { 1 }
+        },
+        |()| 0,
+    );
+    logging::flush();
+    ExitCode::from(code)
 }
 
 fn run_daemon(cli: &Cli) -> Result<()> {
     let config = Config::load(cli.config.as_deref())?;
-    logging::init_with(config.log_format, config.verbose);
+    process::configure();
+    logging::init_daemon(config.log_format, config.verbose)?;
     let config = apply_flags(config, cli)?;
     if cli.print_config {
         return Ok(write!(io::stdout(), "{}", config.to_toml())?);
@@ -104,7 +111,6 @@ fn run_daemon(cli: &Cli) -> Result<()> {
     if config.token_file.is_none() && std::env::var_os("STRATALOG_TOKEN").is_some() {
         warn!("STRATALOG_TOKEN applies only to clients; set token_file to require a token");
     }
-    process::configure();
     let positions = cli.positions.as_deref().map(read_positions).transpose()?;
     stratalog_service::install_metrics_recorder();
     let runtime = tokio::runtime::Runtime::new()?;
@@ -129,6 +135,8 @@ fn apply_flags(mut config: Config, cli: &Cli) -> Result<Config, ConfigError> {
         "directory looks like a connection string; use --backend for PostgreSQL"
     } else if config.recycle && (config.backend.is_some() || config.durability != config::Durability::Sync) {
         "recycle requires a log directory with durability = \"sync\""
+    } else if config.backend.is_some() && config.read_mode != config::ReadMode::Mapped {
+        "read_mode requires a log directory"
     } else if config.backend.is_none() && config.postgres != config::Postgres::default() {
         "the postgres settings require a PostgreSQL backend"
     } else if config.backend.is_some()
@@ -159,7 +167,8 @@ async fn serve(config: Config, positions: Option<Positions>) -> Result<()> {
     };
     let server = Server::bind(ingest, config).await?;
     tokio::spawn(reload_on_signal(hangup, server.credentials()));
-    info!("listening on {}, {location}, newest SeqId {newest}", server.address());
+    let version = env!("CARGO_PKG_VERSION");
+    info!("listening on {}, {location}, newest SeqId {newest}, version {version}", server.address());
     if let Some(address) = server.chroma_address() {
         info!("serving chroma.LogService without authentication on {address}");
     }
@@ -208,11 +217,17 @@ fn open(config: &Config) -> Result<(Ingest, String)> {
         #[cfg(feature = "postgres")]
         Some(url) => {
             let options = stratalog_postgres::PostgresOptions::new()
+                .allow_single_node(config.allow_single_node)
                 .deadline(Duration::from_secs(config.postgres.timeout_seconds))
                 .connections(config.postgres.pool_size)
                 .retention_up_to_cursors(config.retention.up_to_cursors.into())
                 .retention_past_cursors(config.retention.past_cursors.into());
-            let ingest = options.allow_single_node(config.allow_single_node).connect(url)?;
+            let ingest = match options.clone().create(false).connect(url) {
+                Err(error) if error.to_string().contains("no log in schema") => {
+                    create(config, "no log found in the database", || options.connect(url))?
+                }
+                result => result?,
+            };
             let location = ingest.address().to_owned();
             Ok((ingest, location))
         }
@@ -223,13 +238,50 @@ fn open(config: &Config) -> Result<(Ingest, String)> {
                 config::Durability::Buffered => Durability::Buffered,
                 _ => Durability::Sync,
             };
+            let read_mode = match config.read_mode {
+                config::ReadMode::Positioned => ReadMode::Positioned,
+                _ => ReadMode::Mapped,
+            };
             let options = Options::new()
                 .durability(durability)
+                .read_mode(read_mode)
                 .recycle(config.recycle)
                 .retention_up_to_cursors(config.retention.up_to_cursors.into())
                 .retention_past_cursors(config.retention.past_cursors.into());
-            let ingest = IngestOptions::new().log(options).open(&config.directory)?;
-            Ok((ingest, format!("directory {}", config.directory.display())))
+            let location = format!("directory {}", config.directory.display());
+            let is_missing = is_missing_or_empty(&config.directory);
+            let open = || Ok(IngestOptions::new().log(options).open(&config.directory)?);
+            let ingest = if is_missing {
+                create(config, &format!("no log found in {location}"), open)?
+            } else {
+                open()?
+            };
+            Ok((ingest, location))
         }
     }
+}
+
+/// Returns whether `directory` is what a missing or new volume leaves. Opening the log reports other problems.
+fn is_missing_or_empty(directory: &Path) -> bool {
+    match std::fs::read_dir(directory) {
+        Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
+/// Calls `open` to create a missing log, if the configuration allows it.
+fn create(config: &Config, problem: &str, open: impl FnOnce() -> ingest::Result<Ingest>) -> Result<Ingest> {
+    if !config.create_log {
+        let message = format!(
+            "{problem}, and create_log is false. Check that the right volume or database is attached. To \
+             start a new log, run `stratalogd create`, or `stratalogd import-positions` if Chroma has data"
+        );
+        return Err(message.into());
+    }
+    let ingest = open()?;
+    warn!(
+        "{problem}; created a new log, whose offsets start at 1. Set create_log to false, so that a missing \
+         volume or database cannot go unnoticed"
+    );
+    Ok(ingest)
 }

@@ -6,7 +6,7 @@
 //! * `chroma:ID`: the collection belongs to Chroma. The marker moves with the `compaction` cursor.
 //! * `chroma-ahead:ID:POSITION`: a fence. Chroma's position was past the end of the log, so pushes are
 //!   rejected. The marker stays at the last compacted record, which protects unread records from purges.
-//! * `chroma-compacted:ID:TIME`: the records up to the marker had been compacted at that time.
+//! * `chroma-compacted:ID:TIME:OFFSET`: the records up to the offset had been compacted at that time.
 //! * `chroma-deleted:ID:END:FIRST:LAST`: Chroma has reported the collection as deleted from time `FIRST` to
 //!   time `LAST`, and its next offset has been `END` throughout.
 //!
@@ -34,8 +34,15 @@ pub(crate) const MAX_POSITION: LogOffset = LogOffset(1 << 48);
 pub(crate) enum Marker {
     Owner(StreamId),
     Fence(StreamId, LogOffset),
-    Compacted(StreamId, u64),
+    Compacted(StreamId, Timer),
     Deleted(StreamId, Deletion),
+}
+
+/// The records up to `offset` had been compacted by the time `millis`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Timer {
+    pub(crate) millis: u64,
+    pub(crate) offset: LogOffset,
 }
 
 /// An unbroken series of reports that a collection no longer exists in Chroma.
@@ -54,7 +61,9 @@ impl Marker {
         match (kind, &numbers[..]) {
             (OWNER, []) => Some(Marker::Owner(id)),
             (FENCE, &[position]) => Some(Marker::Fence(id, LogOffset(position))),
-            (COMPACTED, &[time]) => Some(Marker::Compacted(id, time)),
+            (COMPACTED, &[millis, offset]) => {
+                Some(Marker::Compacted(id, Timer { millis, offset: LogOffset(offset) }))
+            }
             (DELETED, &[end, first_reported, last_reported]) => {
                 Some(Marker::Deleted(id, Deletion { end: LogOffset(end), first_reported, last_reported }))
             }
@@ -66,7 +75,7 @@ impl Marker {
         match self {
             Marker::Owner(id) => format!("{OWNER}:{id}"),
             Marker::Fence(id, position) => format!("{FENCE}:{id}:{position}"),
-            Marker::Compacted(id, time) => format!("{COMPACTED}:{id}:{time}"),
+            Marker::Compacted(id, Timer { millis, offset }) => format!("{COMPACTED}:{id}:{millis}:{offset}"),
             Marker::Deleted(id, Deletion { end, first_reported, last_reported }) => {
                 format!("{DELETED}:{id}:{end}:{first_reported}:{last_reported}")
             }
@@ -154,6 +163,22 @@ impl Markers {
         positions.max()
     }
 
+    pub(crate) fn timers(&self) -> impl Iterator<Item = Timer> {
+        self.iter().filter_map(|marker| match marker {
+            Marker::Compacted(id, timer) if id == self.id => Some(timer),
+            _ => None,
+        })
+    }
+
+    pub(crate) fn add_timer(&self, ingest: &Ingest, timer: Timer) -> Result<()> {
+        self.write(ingest, Marker::Compacted(self.id, timer), timer.offset)
+    }
+
+    /// Removes timers that existed when the markers were read.
+    pub(crate) fn remove_timers(&self, ingest: &Ingest, matches: impl Fn(Timer) -> bool) -> Result<()> {
+        self.remove(ingest, |marker| matches!(marker, Marker::Compacted(_, timer) if matches(timer)))
+    }
+
     /// Returns the pending deletion of the collection, unless it has since grown to end at `end`.
     pub(crate) fn deletion(&self, end: LogOffset) -> Option<Deletion> {
         let deletions = self.iter().filter_map(|marker| match marker {
@@ -176,6 +201,11 @@ impl Markers {
     pub(crate) fn claim(&self, ingest: &Ingest) -> Result<()> {
         if self.ownership() != Ownership::Chroma {
             self.write(ingest, Marker::Owner(self.id), compacted(ingest, self.id)?)?;
+        }
+        // This is the only cursor that `retention.past_cursors` respects.
+        if !self.cursors.iter().any(|name| name == COMPACTION_CURSOR) {
+            let seq_id = ingest.seq_id_at(self.id, compacted(ingest, self.id)?)?.unwrap_or_default();
+            advance_cursor(ingest, self.id, COMPACTION_CURSOR, seq_id)?;
         }
         self.remove(ingest, |marker| marker.collection() != self.id)
     }

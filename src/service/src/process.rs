@@ -7,6 +7,12 @@ pub(crate) fn configure() {
     // The soft limit on open files is often 1,024. The server warns if it is still too low.
     let limit = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    // Otherwise, the process is killed when its output reaches the limit on file sizes.
+    // SAFETY: No handler is installed.
+    #[allow(unsafe_code)]
+    unsafe {
+        libc::signal(libc::SIGXFSZ, libc::SIG_IGN);
+    }
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     limit_retained_memory();
 }

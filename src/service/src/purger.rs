@@ -1,7 +1,8 @@
 //! Purges compacted records and deleted collections, because Chroma never asks its log service to.
 //!
 //! Query nodes read from the position of the collection version they have loaded, which may predate the
-//! latest compaction. Compacted records are therefore kept for a retention period.
+//! latest compaction. Compacted records are therefore kept for a retention period, unless
+//! [space](crate::space) runs low.
 //!
 //! The timers are [markers](crate::markers), so they survive restarts and any replica can act on them.
 
@@ -11,7 +12,7 @@ use stratalog::ingest::{Error, Ingest, Result};
 use stratalog::{Error as LogError, LogOffset, StreamId};
 use tracing::info;
 
-use crate::markers::{self, COMPACTION_CURSOR, Deletion, Marker, Markers, Ownership};
+use crate::markers::{self, COMPACTION_CURSOR, Deletion, Marker, Markers, Ownership, Timer};
 use crate::state::{State, now_micros, offsets_by_id};
 
 /// After this interval, a deleted collection is reported to the compactor again to reconfirm the deletion.
@@ -20,77 +21,91 @@ const RECONFIRM_INTERVAL: Duration = Duration::from_secs(600);
 /// The retention period of a deleted collection restarts if Chroma does not reconfirm within this time.
 const RECONFIRM_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
-/// Starts the retention period of a collection's compacted records, unless one is already running.
-pub(crate) fn schedule(ingest: &Ingest, id: StreamId) -> Result<()> {
+/// Reports that are less than this fraction of the retention period apart share a timer, which bounds both
+/// the number of timers and the time by which records outlive the period.
+const TIMERS_PER_PERIOD: u64 = 10;
+
+/// Starts the retention period of the records that a collection's timers do not cover yet.
+pub(crate) fn schedule(state: &State, id: StreamId) -> Result<()> {
+    let ingest = &state.ingest;
     let markers = Markers::read(ingest, id)?;
-    if !can_schedule(&markers) {
+    if markers.ownership() != Ownership::Chroma {
         return Ok(());
     }
     let compacted = markers::compacted(ingest, id)?;
-    if compacted < ingest.log_offsets(id)?.start {
+    if compacted < ingest.log_offsets(id)?.start || markers.timers().any(|timer| timer.offset >= compacted) {
         return Ok(());
     }
-    match markers.write(ingest, Marker::Compacted(id, now_millis()), compacted) {
+    let millis = now_millis();
+    match markers.add_timer(ingest, Timer { millis, offset: compacted }) {
         // Another replica has purged the records in the meantime.
-        Err(Error::Log(LogError::Purged { .. })) => Ok(()),
-        result => result,
+        Err(Error::Log(LogError::Purged { .. })) => return Ok(()),
+        result => result?,
     }
+    state.space.note_compacted();
+    let step = (state.config.retention.compacted_seconds * 1_000 / TIMERS_PER_PERIOD).max(1);
+    markers.remove_timers(ingest, |timer| (millis - millis % step..millis).contains(&timer.millis))
 }
 
 /// Cancels the retention period of a collection's compacted records.
 pub(crate) fn cancel(ingest: &Ingest, id: StreamId) -> Result<()> {
-    Markers::read(ingest, id)?.remove(ingest, is_timer)
+    Markers::read(ingest, id)?.remove_timers(ingest, |_| true)
 }
 
-/// Starts the retention period of compacted records that have no timer. A timer can be missing after a crash,
-/// or if an earlier version recorded the compaction.
+/// Starts the retention period of compacted records that have no timer, which a crash can leave behind.
 ///
 /// Returns `false` if the call must be repeated because a shard is down.
-pub(crate) fn schedule_missing(ingest: &Ingest) -> Result<bool> {
-    let status = ingest.status()?;
+pub(crate) fn schedule_missing(state: &State) -> Result<bool> {
+    let status = state.ingest.status()?;
     if !status.unavailable_shards.is_empty() {
         return Ok(false);
     }
     let mut cursors = status.cursors;
     let markers = Markers::by_collection(&cursors);
     cursors.retain(|cursor| {
-        cursor.name == COMPACTION_CURSOR && markers.get(&cursor.stream).is_some_and(can_schedule)
+        let is_covered = |markers: &Markers| markers.timers().any(|timer| timer.offset >= cursor.log_offset);
+        cursor.name == COMPACTION_CURSOR && !markers.get(&cursor.stream).is_some_and(is_covered)
     });
     if cursors.is_empty() {
         return Ok(true);
     }
-    let offsets = offsets_by_id(&ingest.collections()?);
+    let offsets = offsets_by_id(&state.ingest.collections()?);
     cursors
         .retain(|cursor| offsets.get(&cursor.stream).is_some_and(|range| range.contains(&cursor.log_offset)));
-    cursors.iter().try_for_each(|cursor| schedule(ingest, cursor.stream))?;
+    cursors.iter().try_for_each(|cursor| schedule(state, cursor.stream))?;
     Ok(true)
 }
 
-/// Runs all purges whose retention period has expired, and returns the first error.
-pub(crate) fn purge_all_expired(state: &State) -> Result<()> {
+/// Purges the records that were compacted at least `age` ago. An error does not stop the other purges.
+pub(crate) fn purge_all_expired(state: &State, age: Duration) -> Result<()> {
     let mut result = Ok(());
-    for cursor in state.ingest.status()?.cursors {
-        if Marker::parse(&cursor.name).is_some_and(|marker| is_expired(state, cursor.stream, marker)) {
-            result = result.and(purge_expired(state, cursor.stream));
+    for (id, markers) in Markers::by_collection(&state.ingest.status()?.cursors) {
+        if markers.timers().any(|timer| elapsed(timer.millis) >= age) {
+            result = result.and(purge_expired(state, id, age));
+        }
+        if markers.timers().any(|timer| elapsed(timer.millis) < age) {
+            state.space.note_compacted();
         }
     }
     result
 }
 
-/// Purges a collection's expired records, stopping at its slowest cursor.
-pub(crate) fn purge_expired(state: &State, id: StreamId) -> Result<()> {
+/// Purges a collection's records that were compacted at least `age` ago, stopping at its slowest cursor.
+pub(crate) fn purge_expired(state: &State, id: StreamId, age: Duration) -> Result<()> {
     let ingest = &state.ingest;
-    // The timer and the positions come from one read, because another replica may replace the timer.
-    let cursors = ingest.cursors(id)?;
-    let slowest = cursors.iter().map(|cursor| cursor.seq_id).min().unwrap_or_default();
-    let markers = Markers::new(id, cursors.into_iter().map(|cursor| cursor.name).collect());
-    if markers.iter().any(|marker| is_expired(state, id, marker)) {
-        if markers.ownership() == Ownership::Chroma {
-            ingest.purge_upto(id, slowest)?;
+    let markers = Markers::read(ingest, id)?;
+    let expired = markers.timers().filter(|timer| elapsed(timer.millis) >= age);
+    if let Some(last) = expired.map(|timer| timer.offset).max() {
+        markers.remove_timers(ingest, |timer| timer.offset <= last)?;
+        let last = ingest.cursors(id)?.iter().map(|cursor| cursor.log_offset).fold(last, LogOffset::min);
+        if markers.ownership() == Ownership::Chroma
+            && let Some(seq_id) = ingest.seq_id_at(id, last)?
+        {
+            ingest.purge_upto(id, seq_id)?;
         }
-        markers.remove(ingest, is_timer)?;
     }
-    schedule(ingest, id)
+    // Records that another consumer has held back need a new timer.
+    schedule(state, id)
 }
 
 /// Handles Chroma's report that a collection does not exist.
@@ -132,19 +147,6 @@ pub(crate) fn report_deleted(state: &State, id: StreamId) -> Result<()> {
 /// Returns `true` if Chroma recently reported the collection, which ends at `end`, as deleted.
 pub(crate) fn is_recently_deleted(markers: &Markers, end: LogOffset) -> bool {
     markers.deletion(end).is_some_and(|deletion| elapsed(deletion.last_reported) < RECONFIRM_INTERVAL)
-}
-
-fn can_schedule(markers: &Markers) -> bool {
-    markers.ownership() == Ownership::Chroma && !markers.iter().any(is_timer)
-}
-
-fn is_timer(marker: Marker) -> bool {
-    matches!(marker, Marker::Compacted(..))
-}
-
-fn is_expired(state: &State, id: StreamId, marker: Marker) -> bool {
-    let period = state.config.retention.compacted_seconds;
-    matches!(marker, Marker::Compacted(owner, time) if owner == id && elapsed(time).as_secs() >= period)
 }
 
 fn now_millis() -> u64 {

@@ -20,6 +20,7 @@ use crate::error::{RpcResult, internal};
 use crate::ingest_service::instance::Instance;
 use crate::limits::{Budget, CallResources};
 use crate::locks::PushLocks;
+use crate::space::Space;
 use crate::telemetry::metrics::Metrics;
 
 /// Batches up to this size are cheap enough to encode on an async worker thread.
@@ -32,6 +33,7 @@ pub(crate) struct State {
     pub(crate) instance: Instance,
     pub(crate) commits: Arc<CommitNotifier>,
     pub(crate) push_locks: PushLocks,
+    pub(crate) space: Space,
     epochs: Epochs,
     pub(crate) metrics: Arc<Metrics>,
     /// Unmarked collections for which Chroma has called `ScoutLogs`. They are also reported to the compactor.
@@ -52,6 +54,7 @@ impl State {
             instance: Instance::new(&ingest, &config)?,
             commits: CommitNotifier::register(&ingest)?,
             push_locks: PushLocks::default(),
+            space: Space::default(),
             epochs: Epochs::default(),
             metrics: Arc::new(Metrics::new()),
             scouted: Mutex::default(),

@@ -20,6 +20,8 @@ tests:
       - {series: 'stratalog_segments', values: 1+0x20}
       - {series: 'stratalog_backend{name="unavailable_shards"}', values: 0+0x20}
       - {series: 'stratalog_backend{name="a_standbys"}', values: 2+0x20}
+      - {series: 'stratalog_certificate_expiry_seconds', values: 9000000+0x20}
+      - {series: 'stratalog_dropped_messages_total', values: 3+0x20}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 20m
@@ -51,6 +53,8 @@ tests:
       - {series: 'stratalog_segments', values: 1+0x20}
       - {series: 'stratalog_backend{name="unavailable_shards"}', values: 1+0x20}
       - {series: 'stratalog_backend{name="a_standbys"}', values: 1+0x20}
+      - {series: 'stratalog_certificate_expiry_seconds', values: 90000+0x20}
+      - {series: 'stratalog_dropped_messages_total', values: 0+1x20}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 20m
@@ -67,3 +71,5 @@ tests:
           - {labels: '{alertname="StratalogManyProducers"}', value: 1}
           - {labels: '{alertname="StratalogShardDown"}', value: 1}
           - {labels: '{alertname="StratalogLastStandby"}', value: 1}
+          - {labels: '{alertname="StratalogCertificateExpiring"}', value: 1}
+          - {labels: '{alertname="StratalogMessagesDropped"}', value: 1}

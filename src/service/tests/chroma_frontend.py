@@ -226,6 +226,8 @@ class Cluster:
             f"{os.environ['TEST_POSTGRES']}?schema=" if self.backend == "postgres" else f"{self.directory}/"
         )
         self.location = f"{prefix}test_{uuid.uuid4().hex}"
+        arguments = ["create", "--allow-single-node", "--log", self.location]
+        subprocess.run([os.environ["STRATALOGD"], *arguments], check=True)
 
     def start_daemons(self) -> None:
         values = yaml.safe_load((ROOT / f"docs/deploy/chroma/values-{self.backend}.yaml").read_text())

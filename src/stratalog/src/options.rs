@@ -414,6 +414,8 @@ pub struct Retention {
     pub max_stream_bytes: Option<u64>,
     /// The maximum total size of all streams, in bytes.
     pub max_log_bytes: Option<u64>,
+    /// The name of a cursor that the policy never passes.
+    pub protected_cursor: Option<&'static str>,
 }
 
 impl Retention {
@@ -441,6 +443,15 @@ impl Retention {
     #[must_use]
     pub fn max_log_bytes(mut self, bytes: impl Into<Option<u64>>) -> Self {
         self.max_log_bytes = bytes.into();
+        self
+    }
+
+    /// Names a cursor that even [`Options::retention_past_cursors`] does not pass, in any stream.
+    ///
+    /// Use it for a consumer that cannot recover from lost records. The limits may then be exceeded.
+    #[must_use]
+    pub fn protected_cursor(mut self, name: &'static str) -> Self {
+        self.protected_cursor = Some(name);
         self
     }
 

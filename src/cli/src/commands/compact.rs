@@ -97,7 +97,11 @@ impl fmt::Display for Summary {
             return writeln!(f, "deleted the rows of purged records; the database reuses their space");
         }
         let (before, after) = self.usage.bytes();
-        writeln!(f, "freed    {}; {}", bytes(self.freed_bytes), usage_change(before, after))?;
+        match self.freed_bytes {
+            // Concurrent appends can outweigh what was freed.
+            0 => writeln!(f, "freed    nothing; disk usage is {}", bytes(after))?,
+            freed => writeln!(f, "freed    {}; {}", bytes(freed), usage_change(before, after))?,
+        }
         let rewritten = quantity(self.rewritten_segments, "segment");
         writeln!(f, "rewrote  {rewritten} ({} merged)", count(self.merged_segments))?;
         for error in &self.corrupt {

@@ -1,5 +1,6 @@
 //! The `purge` command.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::{collection, parse};
 
 /// Remove old records and free empty segments.
 ///
-/// Without --collection, removes the oldest records across all collections. A purge never passes a cursor.
+/// Without --collection, applies to all collections. A purge never passes a cursor.
 /// A segment is freed once it has no live records; `stat --segments` shows what pins each one.
 ///
 /// On a directory, this command takes the write lock.
@@ -27,13 +28,13 @@ pub(crate) struct Args {
     pub(crate) log: ReportArgs,
     /// The collection, by name or UUID
     #[arg(long, value_name = "NAME|UUID", value_parser = parse::name)]
-    #[arg(required_unless_present_any = ["older_than", "keep_bytes"])]
+    #[arg(required_unless_present_any = ["consumed", "older_than", "keep_bytes"])]
     pub(crate) collection: Option<String>,
     /// Purge records up to and including this SeqId
     #[arg(long, value_name = "SEQ", group = "upto")]
     #[arg(value_parser = parse::number, allow_negative_numbers = true)]
     to: Option<u64>,
-    /// Purge records that every cursor has passed; does nothing if the collection has no cursors
+    /// Purge records that every cursor has passed or Chroma has compacted; skips collections without cursors
     #[arg(long, group = "upto")]
     consumed: bool,
     /// Purge records older than this, such as 30d
@@ -70,7 +71,10 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let retention = Retention::new().max_age(args.older_than);
     let Some(name) = args.collection.as_deref() else {
         let retention = retention.max_log_bytes(args.keep_bytes);
-        let purge = |log: &Ingest| Ok(log.apply_retention(&retention, None)?);
+        let purge = |log: &Ingest| match args.consumed {
+            true => purge_all_consumed(log),
+            false => Ok(log.apply_retention(&retention, None)?),
+        };
         let (purged_records, freed) = args.log.target().remove_records(purge)?;
         out.result(args.log.json, &LogSummary { purged_records, freed })?;
         return Ok(Exit::Success);
@@ -99,6 +103,25 @@ pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     };
     out.result(args.log.json, &summary)?;
     Ok(Exit::Success)
+}
+
+/// Purges every collection up to its slowest cursor, and returns the number of records.
+fn purge_all_consumed(log: &Ingest) -> Result<u64, CliError> {
+    let mut slowest = BTreeMap::new();
+    for cursor in log.status()?.cursors {
+        let offset = slowest.entry(cursor.stream).or_insert(cursor.log_offset);
+        *offset = cursor.log_offset.min(*offset);
+    }
+    let mut records = 0;
+    for entry in log.collections()? {
+        let first = entry.status.log_offsets.start;
+        if slowest.get(&entry.id).is_some_and(|offset| *offset >= first)
+            && let Some(point) = log.purge_log(entry.id)?
+        {
+            records += point.log_offset.next().0.saturating_sub(first.0);
+        }
+    }
+    Ok(records)
 }
 
 impl fmt::Display for LogSummary {

@@ -151,7 +151,8 @@ fn commands_work(log: &str) {
     assert_eq!(cursor(log, "c").2, 170);
     cli(&format!("cursors --collection a --rollback c --to {}", seq_id(9))).success();
     cli(&format!("purge --collection a --to {}", seq_id(10))).fails_with(1, "nothing was purged");
-    assert_eq!(cli("purge --collection a --consumed --json").json()["purged_records"], 10);
+    // The other collection has no cursor.
+    assert_eq!(cli("purge --consumed --json").json()["purged_records"], 10);
     cli(&format!("cat --collection a --from {}", seq_id(9))).fails_with(1, "--offset 11");
     expect(&format!("subscribe --collection a --from 1 --to {} --skip-purged", seq_id(11)), 10..12);
     cli("cat --from 1").fails_with(1, "purged");
@@ -170,6 +171,8 @@ fn commands_work(log: &str) {
     listed.sort();
     assert!(listed.ends_with(&["b 0", "copy 180"].map(String::from)), "{listed:?}");
     assert!(!listed.contains(&"a 0".to_owned()), "the name must be deleted too");
+    assert!(cli("stat --streams").text().contains(" KiB"));
+    assert_eq!(stat["service_version"] == env!("CARGO_PKG_VERSION"), log.starts_with("http"));
 }
 
 fn rollback_stops_a_subscriber(log: &str) {

@@ -97,9 +97,7 @@ fn purge_by_age_and_size_stops_at_cursors() {
     assert_eq!(remaining("b")[0], 15);
     run(&format!("purge --dir {dir} --collection a --keep-bytes 1B")).success();
     assert_eq!(remaining("a"), [59]);
-    for invalid in
-        ["--keep-bytes 10", "--older-than 0d", "--consumed", "--to 3", "--keep-bytes 1GB --older-than 1d"]
-    {
+    for invalid in ["--keep-bytes 10", "--older-than 0d", "--to 3", "--keep-bytes 1GB --older-than 1d"] {
         assert_eq!(run(&format!("purge --dir {dir} {invalid}")).code, Some(2), "{invalid}");
     }
     assert_intact(&dir);

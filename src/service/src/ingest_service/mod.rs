@@ -130,6 +130,7 @@ impl ingest_server::Ingest for IngestService {
                 shards: ingest.shards().to_vec(),
                 unavailable_shards: status.unavailable_shards,
                 max_concurrent_requests: config.limits.max_concurrent_requests,
+                version: env!("CARGO_PKG_VERSION").to_owned(),
             })
         })
         .await
@@ -167,6 +168,14 @@ impl ingest_server::Ingest for IngestService {
                 .into_iter()
                 .map(|entry| Collection { name: entry.name, ..Collection::new(entry.id, &entry.status) });
             Ok(ListCollectionsResponse { collections: page.collect() })
+        })
+        .await
+    }
+
+    async fn get_sizes(&self, request: Request<GetSizesRequest>) -> Reply<GetSizesResponse> {
+        self.handle(request, |state, _| {
+            let sizes = state.ingest.collection_sizes()?.into_iter();
+            Ok(GetSizesResponse { bytes: sizes.map(|(id, bytes)| (id.to_string(), bytes)).collect() })
         })
         .await
     }

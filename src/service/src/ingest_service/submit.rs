@@ -17,6 +17,7 @@ use tonic::{Code, Status, Streaming};
 use super::{ResponseStream, columns, parse_collection, shutting_down, to_status};
 use crate::error::{RpcResult, internal, invalid_argument, invalid_record};
 use crate::limits::CallResources;
+use crate::space;
 use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
 use crate::telemetry::metrics::StreamKind;
 use crate::v1::submit_outcome::Outcome;
@@ -121,6 +122,7 @@ async fn enqueue(
 ) -> Result<PendingSubmit, Status> {
     let reads_log = matches!(request.condition, Some(submit_request::Condition::NoneWritten(_)));
     let count = request.records.len() + request.operations.len() + row_count(&request);
+    space::make_room(state).await;
     let _lock = state.push_locks.acquire(parse_collection(&request.collection)?, reads_log).await;
     let to_status = |error| to_status(state, error);
     if state.ingest.is_nonblocking() && !reads_log && count <= MAX_INLINE_RECORDS {

@@ -1,6 +1,6 @@
 //! Handlers for Chroma's compactor, which lists backlogs and reports its progress.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use stratalog::ingest::Cancellation;
 use stratalog::{Backlog, LogOffset, StreamId};
@@ -53,7 +53,7 @@ pub(super) fn update_offset(state: &State, request: &UpdateCollectionLogOffsetRe
     }
     markers::advance_cursor_from(ingest, id, COMPACTION_CURSOR, seq_id, cursor)?;
     state.scouted.lock().remove(&id);
-    Ok(purger::schedule(ingest, id)?)
+    Ok(purger::schedule(state, id)?)
 }
 
 pub(super) fn roll_back_offset(state: &State, request: &UpdateCollectionLogOffsetRequest) -> RpcResult<()> {
@@ -61,7 +61,7 @@ pub(super) fn roll_back_offset(state: &State, request: &UpdateCollectionLogOffse
     let seq_id = state.ingest.seq_id_at(id, position)?.ok_or_else(|| fence(state, id, position))?;
     purger::cancel(&state.ingest, id)?;
     state.ingest.rollback_cursor(id, COMPACTION_CURSOR, seq_id)?;
-    Ok(())
+    Ok(purger::schedule(state, id)?)
 }
 
 fn parse_position(request: &UpdateCollectionLogOffsetRequest) -> RpcResult<(StreamId, LogOffset)> {
@@ -86,6 +86,22 @@ fn fence(state: &State, id: StreamId, position: LogOffset) -> RpcError {
         Err(error) => return error.into(),
     }
     status.into()
+}
+
+/// Fails if uncompacted records have been purged, because Chroma cannot skip them.
+pub(super) fn check_readable(state: &State, id: StreamId) -> RpcResult<()> {
+    // Asking a database would slow down every push.
+    if !state.ingest.is_nonblocking() && !state.space.was_overrun(id) {
+        return Ok(());
+    }
+    // The cursor is read second, so that one that has just advanced does not look overrun.
+    let purged = state.ingest.log_offsets(id)?.start.previous();
+    match state.ingest.cursor_state(id, COMPACTION_CURSOR)?.cursor {
+        Some(cursor) if cursor.log_offset < purged => {
+            Err(status::overrun(id, cursor.log_offset, purged).into())
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Lists the collections whose backlog is large enough or old enough to compact.
@@ -125,6 +141,9 @@ pub(super) fn report_deleted(state: &State, request: &PurgeDirtyForCollectionReq
 /// Returns the compaction backlogs of Chroma's collections, excluding deleted collections.
 pub(crate) fn backlogs(state: &State) -> RpcResult<Vec<Backlog>> {
     let mut backlogs = state.ingest.backlogs(COMPACTION_CURSOR, 1)?;
+    // Forget the scouted collections that were purged or deleted instead of compacted.
+    let ids: HashSet<_> = backlogs.iter().map(|backlog| backlog.stream).collect();
+    state.scouted.lock().retain(|id| ids.contains(id));
     let mut all_markers = HashMap::new();
     if state.ingest.is_nonblocking() {
         for backlog in &backlogs {

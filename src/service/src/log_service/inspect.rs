@@ -84,7 +84,9 @@ pub(super) fn scrub(state: &State, request: &ScrubLogRequest) -> RpcResult<Scrub
 /// Purges the records that all cursors have consumed and whose retention period has expired.
 pub(super) fn collect_garbage(state: &State, request: &GarbageCollectPhase2Request) -> RpcResult<()> {
     match &request.log_to_collect {
-        Some(LogToCollect::CollectionId(id)) => Ok(purger::purge_expired(state, parse_collection(id)?)?),
+        Some(LogToCollect::CollectionId(id)) => {
+            Ok(purger::purge_expired(state, parse_collection(id)?, state.config.retention.compacted())?)
+        }
         Some(LogToCollect::DirtyLog(_)) => Err(no_dirty_log()),
         None => Err(Status::not_found("log_to_collect is required").into()),
     }

@@ -7,19 +7,21 @@ use stratalog::{LogOffset, StreamId};
 use stratalog_proto::record::from_wire;
 use tonic::Status;
 
-use super::{check_database, dedup, parse_collection, status};
+use super::{check_database, compaction, dedup, parse_collection, status};
 use crate::chroma::{
     Cmek, ForkLogsRequest, ForkLogsResponse, OperationRecord, PushLogsCondition, PushLogsRequest,
     PushLogsResponse,
 };
 use crate::error::{RpcError, RpcResult, invalid_argument, invalid_record};
 use crate::markers::{self, COMPACTION_CURSOR, Markers, Ownership};
+use crate::space;
 use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
 
 pub(super) async fn push(state: &Arc<State>, request: PushLogsRequest) -> RpcResult<PushLogsResponse> {
     let id = parse_collection(&request.collection_id)?;
     let count = request.records.len();
     let guard = CancelOnDrop::default();
+    space::make_room(state).await;
     let lock = state.push_locks.acquire(id, request.condition.is_some()).await;
     // Conditions and deduplication read from the log, and a collection's first push writes its ownership
     // marker. All of these can block.
@@ -93,6 +95,10 @@ fn admit(state: &State, id: StreamId) -> RpcResult<Markers> {
     let markers = Markers::read(&state.ingest, id)?;
     if let Some(position) = markers.fence() {
         return Err(status::fenced(id, position).into());
+    }
+    compaction::check_readable(state, id)?;
+    if let Some(setting) = state.space.exceeded_limit(id) {
+        return Err(status::over_size_limit(setting).into());
     }
     let backlog = state.ingest.backlog(id, COMPACTION_CURSOR)?;
     let limit = state.config.limits.max_uncompacted_records;

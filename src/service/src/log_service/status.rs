@@ -23,6 +23,23 @@ pub(super) fn needs_compaction(backlog: u64, limit: u64) -> Status {
     with_metadata(Status::resource_exhausted(message), BACKOFF_REASON, "compaction")
 }
 
+/// Like [`needs_compaction`], for the size limit in `setting`.
+pub(super) fn over_size_limit(setting: &str) -> Status {
+    let message = format!("log needs compaction; too full: the uncompacted records exceed {setting}");
+    with_metadata(Status::resource_exhausted(message), BACKOFF_REASON, "compaction")
+}
+
+/// Reports that records after Chroma's `position` have been purged.
+pub(super) fn overrun(id: StreamId, position: LogOffset, purged: LogOffset) -> Status {
+    Status::failed_precondition(format!(
+        "offsets {} to {purged} of collection {id} were purged before Chroma compacted them. Pushes are \
+         rejected because Chroma cannot read past the gap. To give up those records, set the collection's \
+         log_position to {purged}; {}",
+        position.next(),
+        advance::instructions(id, purged)
+    ))
+}
+
 /// Reports that some of the requested records are not in the log.
 pub(super) fn purged(detail: &str) -> Status {
     let status = Status::not_found(format!("Some entries have been purged: {detail}"));

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use stratalog::Error as LogError;
 use stratalog::ingest::Error;
@@ -13,14 +13,18 @@ use tracing::{error, info};
 
 use super::producers::IdleProducers;
 use super::set_health;
+use crate::auth::Credentials;
 use crate::error::RpcError;
-use crate::purger;
 use crate::state::{Readiness, State};
+use crate::{purger, space};
 
 const PURGE_INTERVAL: Duration = Duration::from_secs(10);
 const LOCAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Checking a remote backend costs a commit.
 const REMOTE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause between measurements of the log's size, as a multiple of their duration.
+const MEASURE_PAUSE_FACTOR: u32 = 10;
+const MIN_MEASURE_PAUSE: Duration = Duration::from_millis(250);
 
 /// Keeps the readiness and the gRPC health status in sync with the backend, and logs each change.
 pub(super) async fn monitor_backend(state: &Arc<State>, health: &HealthReporter) -> Infallible {
@@ -56,8 +60,16 @@ pub(super) async fn monitor_backend(state: &Arc<State>, health: &HealthReporter)
 }
 
 /// Runs the maintenance tasks until the future is dropped.
-pub(super) async fn maintain(state: Arc<State>) {
-    tokio::join!(purge(&state), expire_producers(&state), state.metrics.run_upkeep());
+pub(super) async fn maintain(state: Arc<State>, credentials: Credentials) {
+    tokio::join!(
+        purge(&state),
+        make_room(&state),
+        measure_backlogs(&state),
+        find_overrun(&state),
+        expire_producers(&state),
+        credentials.watch_files(),
+        state.metrics.run_upkeep()
+    );
 }
 
 async fn purge(state: &Arc<State>) {
@@ -67,11 +79,43 @@ async fn purge(state: &Arc<State>) {
     loop {
         ticker.tick().await;
         let round = state.blocking(move |state| {
-            let scheduled = if has_all_timers { Ok(true) } else { purger::schedule_missing(&state.ingest) };
-            Ok(purger::purge_all_expired(state).and(scheduled)?)
+            let scheduled = if has_all_timers { Ok(true) } else { purger::schedule_missing(state) };
+            Ok(purger::purge_all_expired(state, state.config.retention.compacted()).and(scheduled)?)
         });
         has_all_timers =
             round.await.inspect_err(|error| report_background_error("purge", error)).unwrap_or(false);
+    }
+}
+
+/// Frees space while no writes arrive, as when a load balancer waits for the service to become ready.
+async fn make_room(state: &Arc<State>) {
+    loop {
+        space::make_room(state).await;
+        time::sleep(LOCAL_CHECK_INTERVAL).await;
+    }
+}
+
+async fn measure_backlogs(state: &Arc<State>) {
+    let limits = state.config.retention.past_cursors;
+    if limits.max_log_bytes == 0 && limits.max_collection_bytes == 0 {
+        return;
+    }
+    loop {
+        let start = Instant::now();
+        if let Err(error) = state.blocking(space::measure_backlogs).await {
+            report_background_error("size limits", &error);
+        }
+        time::sleep((start.elapsed() * MEASURE_PAUSE_FACTOR).max(MIN_MEASURE_PAUSE)).await;
+    }
+}
+
+async fn find_overrun(state: &Arc<State>) {
+    // A push to a directory checks for itself.
+    while !state.ingest.is_nonblocking() {
+        if let Err(error) = state.blocking(space::find_overrun).await {
+            report_background_error("cursor check", &error);
+        }
+        time::sleep(PURGE_INTERVAL).await;
     }
 }
 
@@ -83,7 +127,12 @@ async fn expire_producers(state: &State) {
     loop {
         time::sleep(PURGE_INTERVAL).await;
         let tick = task::spawn_blocking(move || (producers.tick(PURGE_INTERVAL), producers));
-        let Ok((result, returned)) = tick.await else { return };
+        // Without expiry, the producer table fills up, so a panic must stop the service.
+        let (result, returned) = match tick.await.map_err(task::JoinError::try_into_panic) {
+            Ok(outcome) => outcome,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            Err(Err(_)) => return,
+        };
         producers = returned;
         if let Err(error) = result {
             report_background_error("producer expiry", &error);

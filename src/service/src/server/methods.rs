@@ -47,6 +47,7 @@ impl Methods {
                     "GetStatus"
                     | "ListBacklogs"
                     | "ListCollections"
+                    | "GetSizes"
                     | "GetAllCollectionInfoToCompact"
                     | "InspectDirtyLog"
                     | "ScrubLog" => Concurrency::Queue(slots(MAX_CONCURRENT_SCANS)),

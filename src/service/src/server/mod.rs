@@ -17,7 +17,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stratalog::ingest::Ingest;
+use stratalog::Error as LogError;
+use stratalog::ingest::{Error, Ingest};
 use tokio::task::JoinSet;
 use tokio::{task, time};
 use tonic::service::Routes;
@@ -147,15 +148,19 @@ impl Server {
             ));
         }
         let routes = routes.add_service(ingest).add_service(reflection);
-        grpc_tasks.spawn(self.listener.serve_grpc(routes, methods, credentials, traces.clone()));
-        let purge_task = tokio::spawn(background::maintain(state.clone()));
+        grpc_tasks.spawn(self.listener.serve_grpc(routes, methods, credentials.clone(), traces.clone()));
+        let mut background_tasks = JoinSet::new();
+        background_tasks.spawn(background::maintain(state.clone(), credentials.clone()));
         if let Some(listener) = self.status_listener {
-            tokio::spawn(listener.serve_http(telemetry::router(state.clone())));
+            background_tasks.spawn(listener.serve_http(telemetry::router(state.clone(), credentials)));
         }
         let is_local = state.ingest.is_nonblocking();
-        let log_failed = tokio::select! {
-            () = signal => false,
-            () = state.log_failed.notified() => true,
+        // No task ends before the shutdown, and a service that has lost one must not look healthy.
+        let failure = tokio::select! {
+            () = signal => None,
+            () = state.log_failed.notified() => Some("the log failed".to_owned()),
+            Some(result) = background_tasks.join_next() => Some(format!("a background task ended: {result:?}")),
+            Some(result) = grpc_tasks.join_next() => Some(format!("a listener ended: {result:?}")),
             never = background::monitor_backend(&state, &health) => match never {},
         };
 
@@ -165,17 +170,21 @@ impl Server {
         state.shutdown.cancel();
         // Abandoning slow connections is safe, because every acknowledged write is already in the log.
         let grpc_results = time::timeout(SHUTDOWN_TIMEOUT, grpc_tasks.join_all()).await.unwrap_or_default();
-        purge_task.abort();
+        background_tasks.abort_all();
         // A remote backend may be unreachable, and no client is waiting for its pending writes anymore.
         let close_timeout = if is_local { Duration::MAX } else { SHUTDOWN_TIMEOUT };
-        let close_task = task::spawn_blocking(move || state.ingest.close());
+        let close_task = task::spawn_blocking(move || match state.ingest.close() {
+            // These batches belong to cancelled requests, so none of them was acknowledged.
+            Err(Error::Log(LogError::SubmitFailed { .. })) => Ok(()),
+            result => result,
+        });
         let close_result = time::timeout(close_timeout, close_task).await.unwrap_or(Ok(Ok(())))?;
         if let Some(traces) = traces {
             task::spawn_blocking(move || traces.shutdown()).await?;
         }
-        if log_failed {
+        if let Some(failure) = failure {
             let cause = close_result.err().map(|error| format!(": {error}")).unwrap_or_default();
-            return Err(format!("the log failed; restart the service to recover{cause}").into());
+            return Err(format!("{failure}; restart the service to recover{cause}").into());
         }
         close_result?;
         grpc_results.into_iter().try_for_each(|result| Ok(result?))

@@ -1,6 +1,7 @@
 //! Replaces the `tls` module in builds without that feature.
 
 use std::io;
+use std::time::SystemTime;
 
 use tokio::net::TcpStream;
 
@@ -13,6 +14,10 @@ pub(crate) enum Acceptor {}
 impl Acceptor {
     pub(crate) fn load(_: &Tls) -> Result<Self, ConfigError> {
         Err(ConfigError("tls: stratalogd was built without the `tls` feature".to_owned()))
+    }
+
+    pub(crate) fn expiry(&self) -> Option<SystemTime> {
+        match *self {}
     }
 
     pub(super) async fn accept(&self, _: TcpStream) -> io::Result<Box<dyn Transport>> {

@@ -3,19 +3,31 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{Error, RootCertStore, ServerConfig, crypto};
+use tracing::warn;
+use x509_cert::Certificate;
+use x509_cert::der::Decode as _;
+use x509_cert::ext::pkix::BasicConstraints;
 
 use super::connection::Transport;
 use crate::config::{ConfigError, Tls};
 
+const NOT_A_CA_ADVICE: &str =
+    "create it again, passing `-addext basicConstraints=critical,CA:FALSE` to `openssl req`";
+
 /// Performs handshakes with one set of certificates.
 #[derive(Clone)]
-pub(crate) struct Acceptor(TlsAcceptor);
+pub(crate) struct Acceptor {
+    inner: TlsAcceptor,
+    expiry: Option<SystemTime>,
+}
 
 impl Acceptor {
     pub(crate) fn load(files: &Tls) -> Result<Self, ConfigError> {
@@ -23,10 +35,17 @@ impl Acceptor {
         let provider = Arc::new(crypto::ring::default_provider());
         let chain = read_pem("certificate", &files.certificate, "certificate")?;
         let key = read_pem("key", &files.key, "unencrypted private key")?.swap_remove(0);
+        let mut expiry = chain.iter().filter_map(not_after).min();
+        if chain.first().is_some_and(is_ca) {
+            warn!("tls.certificate is marked as a CA, which stratalog's clients reject; {NOT_A_CA_ADVICE}");
+        }
         let mut verifier = WebPkiClientVerifier::no_client_auth();
         if let Some(path) = &files.client_ca {
             let mut roots = RootCertStore::empty();
-            for root in read_pem("client_ca", path, "certificate")? {
+            let certificates = read_pem("client_ca", path, "certificate")?;
+            // A bundle may keep an old CA next to its replacement.
+            expiry = expiry.into_iter().chain(certificates.iter().filter_map(not_after).max()).min();
+            for root in certificates {
                 roots.add(root).map_err(|error| invalid("client_ca", error))?;
             }
             let builder = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
@@ -43,12 +62,35 @@ impl Acceptor {
                 error => invalid("key", error),
             })?;
         config.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(Acceptor(Arc::new(config).into()))
+        Ok(Acceptor { inner: Arc::new(config).into(), expiry })
+    }
+
+    /// Returns the time at which the first certificate expires.
+    pub(crate) fn expiry(&self) -> Option<SystemTime> {
+        self.expiry
     }
 
     pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<Box<dyn Transport>> {
-        Ok(Box::new(self.0.accept(stream).await?))
+        match self.inner.accept(stream).await {
+            Ok(stream) => Ok(Box::new(stream)),
+            Err(error) if error.to_string().contains("CaUsedAsEndEntity") => {
+                let message = format!("the client's certificate is marked as a CA; {NOT_A_CA_ADVICE}");
+                Err(io::Error::new(error.kind(), message))
+            }
+            Err(error) => Err(error),
+        }
     }
+}
+
+fn not_after(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
+    let validity = Certificate::from_der(certificate).ok()?.tbs_certificate.validity;
+    UNIX_EPOCH.checked_add(validity.not_after.to_unix_duration())
+}
+
+fn is_ca(certificate: &CertificateDer<'_>) -> bool {
+    Certificate::from_der(certificate).is_ok_and(|certificate| {
+        matches!(certificate.tbs_certificate.get(), Ok(Some((_, BasicConstraints { ca: true, .. }))))
+    })
 }
 
 /// Reads at least one item. Errors omit the path and the contents, because either may be a private key.

@@ -31,6 +31,8 @@ pub fn install_metrics_recorder() -> bool {
     let is_installed = metrics::set_global_recorder(recorder).is_ok() && GLOBAL.set(handle).is_ok();
     if is_installed {
         stratalog::telemetry::register_metrics();
+        describe_counter!("stratalog_dropped_messages_total", "Log messages that could not be written");
+        counter!("stratalog_dropped_messages_total").increment(0);
     }
     is_installed
 }

@@ -13,21 +13,22 @@ use axum::routing::get;
 use axum::{Router, extract};
 
 use self::stats::StatsCollector;
+use crate::auth::Credentials;
 use crate::state::{Readiness, State};
 
 /// Returns the routes of the HTTP listener.
-pub(crate) fn router(state: Arc<State>) -> Router {
+pub(crate) fn router(state: Arc<State>, credentials: Credentials) -> Router {
     Router::new()
         .route("/", get(|| async { Html(include_str!("page.html")) }))
         .route("/status.json", get(status_json))
         .route("/metrics", get(prometheus))
         .route("/healthz", get(|| async { "alive\n" }))
         .route("/readyz", get(readiness))
-        .with_state(StatsCollector::new(state))
+        .with_state(StatsCollector::new(state, credentials))
 }
 
 async fn status_json(collector: extract::State<StatsCollector>) -> impl IntoResponse {
-    let body = serde_json::to_string(&collector.collect().await).unwrap_or_default();
+    let body = serde_json::to_string(&collector.collect_with_sizes().await).unwrap_or_default();
     ([(CONTENT_TYPE, "application/json")], body)
 }
 

@@ -4,15 +4,16 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use metrics::{gauge, with_local_recorder};
 use parking_lot::Mutex;
 use serde::Serialize;
-use stratalog::Cursor;
 use stratalog::ingest::{CollectionInfo, Error};
+use stratalog::{Cursor, StreamId};
 
 use super::metrics::new_recorder;
+use crate::auth::Credentials;
 use crate::error::RpcResult;
 use crate::log_service::compaction;
 use crate::markers::{Marker, Markers};
@@ -29,11 +30,19 @@ const COLLECTIONS_PER_SECOND: u64 = 10_000;
 /// The time that a scrape waits for the backend before falling back to cached statistics.
 const BACKEND_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The pause between measurements of the collections' sizes, as a multiple of their duration.
+const SIZES_PAUSE_FACTOR: u32 = 20;
+
+type Sizes = BTreeMap<StreamId, u64>;
+
 /// The contents of `/status.json`.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Stats {
     ready: bool,
     status: &'static str,
+    version: &'static str,
+    /// The Unix time at which the first TLS certificate expires.
+    certificate_expiry_seconds: Option<u64>,
     newest_seq_id: u64,
     /// The number of collections that hold records. This and `records` are unknown while a shard is down.
     collections: Option<u64>,
@@ -78,6 +87,8 @@ struct CollectionStats {
     collection: String,
     name: Option<String>,
     records: u64,
+    /// The size of all the collection's unpurged records, once it has been measured.
+    bytes: Option<u64>,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -90,7 +101,7 @@ struct BacklogStats {
 
 impl Stats {
     /// Queries the backend, and leaves the service's own statistics unset.
-    fn query(state: &State) -> RpcResult<Stats> {
+    fn query(state: &State, bytes: &Sizes) -> RpcResult<Stats> {
         let status = state.ingest.status()?;
         let collections =
             status.unavailable_shards.is_empty().then(|| state.ingest.collections()).transpose()?;
@@ -101,12 +112,13 @@ impl Stats {
             name: names.get(&id).copied().cloned(),
             collection: format!("{id}"),
             records,
+            bytes: bytes.get(&id).copied(),
         };
         let offsets = offsets_by_id(all);
         let mut sizes: Vec<_> =
             offsets.iter().map(|(id, range)| (*id, range.end.0 - range.start.0)).collect();
         sizes.retain(|(_, records)| *records > 0);
-        sizes.sort_unstable_by_key(|(id, records)| (Reverse(*records), *id));
+        sizes.sort_unstable_by_key(|(id, records)| (Reverse((bytes.get(id).copied(), *records)), *id));
 
         let mut backlogs = compaction::backlogs(state)?;
         // Deleted collections are reported to the compactor periodically, but will never be compacted.
@@ -166,6 +178,13 @@ impl Stats {
 
     fn record(&self) {
         set("ready", "Whether the service accepts writes", u64::from(self.ready));
+        gauge!(description: "Version of the service", "stratalog_build_info", "version" => self.version)
+            .set(1);
+        set(
+            "certificate_expiry_seconds",
+            "Unix time at which a TLS certificate expires",
+            self.certificate_expiry_seconds,
+        );
         set("newest_seq_id", "Newest committed SeqId", self.newest_seq_id);
         set("collections", "Collections that hold records", self.collections);
         set("records", "Unpurged records", self.records);
@@ -260,11 +279,39 @@ pub(super) struct StatsCollector {
     /// The time until which that result is reused. The lock is held during a query, so that scrapes cannot
     /// pile up on an unresponsive backend.
     valid_until: Arc<tokio::sync::Mutex<Instant>>,
+    /// The sizes cost more to measure and are not exported as metrics, so they have a cache of their own.
+    sizes: Arc<Mutex<Arc<Sizes>>>,
+    sizes_valid_until: Arc<tokio::sync::Mutex<Instant>>,
+    credentials: Credentials,
 }
 
 impl StatsCollector {
-    pub(super) fn new(state: Arc<State>) -> Self {
-        StatsCollector { state, cached: Arc::default(), valid_until: Arc::new(Instant::now().into()) }
+    pub(super) fn new(state: Arc<State>, credentials: Credentials) -> Self {
+        StatsCollector {
+            state,
+            cached: Arc::default(),
+            valid_until: Arc::new(Instant::now().into()),
+            sizes: Arc::default(),
+            sizes_valid_until: Arc::new(Instant::now().into()),
+            credentials,
+        }
+    }
+
+    /// Like [`collect`](Self::collect), but first measures the collections if that is due.
+    pub(super) async fn collect_with_sizes(&self) -> Stats {
+        if let Ok(mut valid_until) = Arc::clone(&self.sizes_valid_until).try_lock_owned()
+            && Instant::now() >= *valid_until
+        {
+            let (state, cache, start) = (Arc::clone(&self.state), Arc::clone(&self.sizes), Instant::now());
+            let task = tokio::task::spawn_blocking(move || {
+                let Ok(sizes) = state.ingest.collection_sizes() else { return };
+                *cache.lock() = Arc::new(sizes);
+                *valid_until = Instant::now() + start.elapsed() * SIZES_PAUSE_FACTOR;
+            });
+            // A slow measurement finishes in the background.
+            let _ = tokio::time::timeout(BACKEND_TIMEOUT, task).await;
+        }
+        self.collect().await
     }
 
     /// Returns the current statistics. If the backend is unavailable, its last known values are used.
@@ -278,6 +325,11 @@ impl StatsCollector {
         Stats {
             ready: readiness == Readiness::Ready,
             status: readiness.describe(),
+            version: env!("CARGO_PKG_VERSION"),
+            certificate_expiry_seconds: self
+                .credentials
+                .expiry()
+                .and_then(|time| Some(time.duration_since(UNIX_EPOCH).ok()?.as_secs())),
             active_requests: metrics.active_requests.load(Ordering::Relaxed),
             reserved_memory_bytes: self.state.budget.reserved(),
             connections: metrics.connections.load(Ordering::Relaxed),
@@ -293,13 +345,14 @@ impl StatsCollector {
 
     /// Updates the cache from the backend, and returns `true` on success.
     async fn refresh(&self) -> bool {
-        let StatsCollector { state, cached, valid_until } = self.clone();
+        let StatsCollector { state, cached, valid_until, .. } = self.clone();
+        let sizes = Arc::clone(&self.sizes.lock());
         let mut valid_until = valid_until.lock_owned().await;
         if Instant::now() < *valid_until {
             return true;
         }
         let task = tokio::task::spawn_blocking(move || {
-            let Ok(stats) = Stats::query(&state) else { return false };
+            let Ok(stats) = Stats::query(&state, &sizes) else { return false };
             let cursors = stats.cursors.values().map(|cursor| cursor.collections);
             let size = cursors.chain(stats.collections).max().unwrap_or(0);
             *valid_until = Instant::now() + Duration::from_secs(size / COLLECTIONS_PER_SECOND);

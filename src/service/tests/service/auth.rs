@@ -160,7 +160,7 @@ async fn reserved_cursors_require_admin_rights() {
     let service = TestServer::with_config(|config| config.token_file = Some(file.path().to_owned())).await;
     let id = StreamId::from_u128(1);
     service.ingest.submit_embedding(id, &OperationRecord::delete("a")).unwrap();
-    let (owner, timer) = (format!("chroma:{id}"), format!("chroma-compacted:{id}:{}", u64::MAX));
+    let (owner, timer) = (format!("chroma:{id}"), format!("chroma-compacted:{id}:{}:1", u64::MAX));
     for token in ["w", "a"] {
         let client =
             ClientOptions::new().token(token).connect(&format!("http://{}", service.address)).unwrap();

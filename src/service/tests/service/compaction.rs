@@ -193,7 +193,7 @@ async fn dirty_ids(service: &mut TestServer) -> Vec<String> {
 
 /// Collects garbage until the collections have the `expected` numbers of records.
 ///
-/// Each round purges up to one reported position, and the background purge can add a timer for an older one.
+/// The background purge can take over a collection, and finish after the call has returned.
 async fn purge_compacted(service: &mut TestServer, ids: &[String], expected: &[u64]) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -328,5 +328,92 @@ async fn compaction_without_a_timer_is_purged() {
     ingest.advance_cursor(cursor.stream, &format!("chroma:{id}"), cursor.seq_id).unwrap();
     let service = TestServer::with_ingest(ingest, purge_promptly).await;
     testkit::wait_until("the records are purged", || record_count(&service, &id) == 3);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_report_starts_its_own_retention_period() {
+    let (log, id) = (TestLog::new(), new_id());
+    let mut service = TestServer::with_log(&log, |_| ()).await;
+    service.push(&id, 30).await.unwrap();
+    for position in 1..=20 {
+        service.update(&id, position).await.unwrap();
+    }
+    service.shutdown().await;
+    let mut service = TestServer::with_log(&log, |config| config.retention.compacted_seconds = 1).await;
+    tokio::time::sleep(Duration::from_millis(1_100)).await;
+    service.collect_garbage(&id).await;
+    assert_eq!(record_count(&service, &id), 10);
+    service.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn size_limits_slow_chroma_down_instead_of_dropping_its_records() {
+    for setting in ["max_log_bytes", "max_collection_bytes"] {
+        let (log, id, other) = (TestLog::new(), new_id(), testkit::stream(1));
+        let variable = format!("STRATALOG_RETENTION__PAST_CURSORS__{}", setting.to_uppercase());
+        let (daemon, address) = Daemon::spawn(Daemon::command(&log).env(variable, "1000"));
+        let mut chroma = log_service_client::LogServiceClient::new(channel(address));
+        let request = PushLogsRequest { records: (0..50).map(record).collect(), ..push_request(&id) };
+        let (mut pushed, deadline) = (0, Instant::now() + TIMEOUT);
+        let result = loop {
+            match chroma.push_logs(request.clone()).await {
+                Ok(_) if pushed < 100 || Instant::now() < deadline => pushed += 50,
+                result => break result,
+            }
+        };
+        assert_eq!(result.as_ref().unwrap_err().metadata().get("backoff-reason").unwrap(), "compaction");
+        assert_rejected(result, Code::ResourceExhausted, setting);
+
+        // Once retention has overrun another consumer, it has also considered Chroma's older records.
+        let client = connect(address);
+        client.advance_cursor(other, "slow", stratalog::SeqId(0)).unwrap();
+        testkit::wait_until("retention overruns the cursor", || {
+            client.submit_embedding(other, &ingest::OperationRecord::delete("a".repeat(2_000))).unwrap();
+            client.log_offsets(other).unwrap().start > LogOffset(1)
+        });
+        assert_eq!(client.log_offsets(StreamId::named(&id)).unwrap(), LogOffset(1)..LogOffset(pushed + 1));
+
+        chroma.update_collection_log_offset(offset_request(&id, pushed as i64)).await.unwrap();
+        let deadline = Instant::now() + TIMEOUT;
+        while chroma.push_logs(request.clone()).await.is_err() {
+            assert!(Instant::now() < deadline, "pushes are still rejected");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        drop((client, chroma));
+        daemon.terminate();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn collection_that_lost_uncompacted_records_rejects_pushes_until_advanced() {
+    let (log, id) = (TestLog::new(), new_id());
+    let mut service = TestServer::with_log(&log, |_| ()).await;
+    service.push(&id, 5).await.unwrap();
+    service.shutdown().await;
+    let retention = stratalog::Retention::new().max_age(Duration::from_millis(1));
+    let other_program = match log.schema {
+        #[cfg(feature = "postgres")]
+        Some(_) => {
+            let options = stratalog_postgres::PostgresOptions::new().allow_single_node(true);
+            options.retention_past_cursors(retention).connect(&log.arguments()[1]).unwrap()
+        }
+        _ => log.open_with(stratalog::Options::new().retention_past_cursors(retention)),
+    };
+    let stream = StreamId::named(&id);
+    testkit::wait_until("the records are purged", || other_program.log_offsets(stream).unwrap().is_empty());
+    other_program.close().unwrap();
+
+    let mut service = TestServer::with_log(&log, |_| ()).await;
+    // A database is checked in the background. Until then, this push is rejected only for its empty ID.
+    let mut invalid = PushLogsRequest { records: vec![record(1)], ..push_request(&id) };
+    invalid.condition = Some(PushLogsCondition { observed_log_offset: 6, read_ids: vec![String::new()] });
+    let deadline = Instant::now() + TIMEOUT;
+    while service.client.push_logs(invalid.clone()).await.unwrap_err().code() == Code::InvalidArgument {
+        assert!(Instant::now() < deadline, "the loss was not detected");
+    }
+    assert_rejected(service.push(&id, 1).await, Code::FailedPrecondition, "--position 5");
+    stratalog_service::advance::run(&service.ingest, stream, LogOffset(5), None).unwrap();
+    assert_eq!(service.push(&id, 1).await.unwrap().first_inserted_record_offset, Some(6));
     service.shutdown().await;
 }

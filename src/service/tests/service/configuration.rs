@@ -89,6 +89,7 @@ fn invalid_settings_are_explained() {
         ("status_listen = \"127.0.0.1\"", "expected an IP address and a port"),
         ("directory = \"\"", "directory must not be empty"),
         ("recycle = true\ndurability = \"buffered\"", "recycle requires"),
+        ("read_mode = \"positioned\"\nbackend = \"postgres://db/log\"", "read_mode requires"),
         ("[postgres]\npool_size = 1", "expected 2 to"),
         ("[postgres]\npool_size = 8", "require a PostgreSQL backend"),
         ("durability = \"maybe\"", "sync"),
@@ -150,7 +151,7 @@ fn defaults_match_documentation() {
             count += 1;
         }
     }
-    assert_eq!(count, 22);
+    assert_eq!(count, 24);
 }
 
 #[test]

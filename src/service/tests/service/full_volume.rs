@@ -75,6 +75,40 @@ async fn pushes_are_rejected_until_chroma_has_compacted() {
     service.shutdown().await;
 }
 
+/// The default retention period of an hour would fill the volume many times over.
+#[tokio::test(flavor = "multi_thread")]
+async fn compacted_records_give_way_before_pushes_are_rejected() {
+    let ingest = IngestOptions::new().open_storage(Arc::new(volume())).unwrap();
+    let (mut service, ids) = (TestServer::with_ingest(ingest, |_| ()).await, [new_id(), new_id()]);
+    let uncompacted = new_id();
+    service.push(&uncompacted, 3).await.unwrap();
+    for offset in 1..=150 {
+        for id in &ids {
+            let mut request = PushLogsRequest { records: vec![record(1)], ..push_request(id) };
+            request.records[0].id = "x".repeat(20_000);
+            service.client.push_logs(request).await.unwrap();
+            service.update(id, offset).await.unwrap();
+        }
+        if offset == 10 {
+            assert_eq!(service.pull(&ids[0], 1, 10).await.unwrap().len(), 10, "there is still room");
+        }
+    }
+    assert_eq!(service.pull(&uncompacted, 1, 3).await.unwrap().len(), 3);
+    service.shutdown().await;
+}
+
+/// A cancelled request drops its pending batch, and so never receives the batch's error.
+#[tokio::test(flavor = "multi_thread")]
+async fn abandoned_batch_does_not_fail_the_shutdown() {
+    let service = serve(&volume()).await;
+    let (log, batch) = (service.ingest.log().unwrap(), stratalog::Batch::one(&[0; 20_000]));
+    while !matches!(log.sync(), Err(stratalog::Error::SubmitFailed { .. })) {
+        drop(log.submit(StreamId::from_u128(1), &batch).unwrap());
+        testkit::wait_until("the batch has left the queue", || log.stats().queued_bytes == 0);
+    }
+    service.shutdown().await;
+}
+
 #[test]
 fn new_client_can_free_space() {
     let runtime = tokio::runtime::Runtime::new().unwrap();

@@ -239,3 +239,18 @@ async fn snapshot_removes_only_abandoned_downloads() {
     assert_eq!(paths.map(|path| path.exists()), [false, true, true, true]);
     service.shutdown().await;
 }
+
+/// Compaction starts a new segment and a spare, whose preallocated space must not hide what it freed.
+#[test]
+fn compaction_reports_the_space_that_it_freed() {
+    let log = TestLog::directory_only();
+    let (_daemon, address) = Daemon::spawn(&mut Daemon::command(&log));
+    let (client, records) =
+        (connect(address), vec![stratalog::ingest::OperationRecord::delete("x".repeat(20_000)); 10]);
+    for n in 0..40 {
+        client.submit_with(testkit::stream(1 + n % 4), &records, &Default::default()).unwrap();
+    }
+    client.delete_log(testkit::stream(1)).unwrap();
+    let report = client.compact(&stratalog::CompactOptions::new()).unwrap();
+    assert!((6_000_000..6_200_000).contains(&report.bytes_after), "{report:?}");
+}

@@ -32,5 +32,6 @@ mod support;
 mod telemetry;
 #[cfg(feature = "tls")]
 mod tls;
+mod unattended;
 mod unknown_fields;
 mod unprivileged;

@@ -45,7 +45,7 @@ async fn metrics_and_status_page_report_activity() {
         "stratalog_requests_total{method=\"Submit\",code=\"Ok\"} 2",
         "stratalog_requests_total{method=\"Submit\",code=\"InvalidArgument\"} 1",
         // PostgreSQL numbers each collection separately, and its cursors use no SeqIds.
-        if is_postgres() { "stratalog_newest_seq_id 3" } else { "stratalog_newest_seq_id 8" },
+        if is_postgres() { "stratalog_newest_seq_id 3" } else { "stratalog_newest_seq_id 10" },
         "stratalog_cursors{name=\"chroma\"} 2",
         r#"stratalog_cursors{name="a\"} 1\nb"} 1"#,
         "stratalog_cursor_lag_records{name=\"indexer\"} 2",
@@ -62,6 +62,9 @@ async fn metrics_and_status_page_report_activity() {
     assert!(metrics.contains("text/plain; version=0.0.4"));
     let stats = http_get(status, "/status.json");
     assert!(stats.contains(&id) && stats.contains("\"uncompacted_records\":4"), "{stats}");
+    assert!(stats.contains(concat!("\"version\":\"", env!("CARGO_PKG_VERSION"))), "{stats}");
+    let size = format!("\"bytes\":{}", service.ingest.collection_sizes().unwrap()[&id.parse().unwrap()]);
+    wait_until("the sizes are listed", || http_get(status, "/status.json").contains(&size));
     assert!(http_get(status, "/").contains("<title>stratalog</title>"));
     assert!(http_get(status, "/push").starts_with("HTTP/1.1 404"));
     service.shutdown().await;
@@ -158,7 +161,8 @@ fn daemon_reports_recovery_writes_and_deletions() {
         include_str!("../../../../docs/deploy/alerts.yml")
     );
     let words = queries.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'));
-    for metric in words.filter(|word| word.starts_with("stratalog_")) {
+    // The TLS tests cover the metric that exists only with a certificate.
+    for metric in words.filter(|word| word.starts_with("stratalog_") && !word.contains("certificate")) {
         assert!(metrics.contains(&format!("\n{metric}")), "expected {metric}, found {metrics}");
     }
 

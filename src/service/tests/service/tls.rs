@@ -3,11 +3,13 @@
 //! The certificates in `tests/data` were generated with `openssl req` and `openssl x509`, for testing only.
 //! They are valid for `localhost` and 127.0.0.1 for 100 years.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::process::Command;
+use std::time::{Duration, UNIX_EPOCH};
 
 use stratalog::ingest::{Error, OperationRecord};
-use stratalog::{LogOffset, StreamId};
+use stratalog::{ErrorKind, LogOffset, StreamId};
 use stratalog_client::ClientOptions;
 use stratalog_service::Config;
 
@@ -37,7 +39,7 @@ fn submit(address: &str, options: ClientOptions) -> Result<LogOffset, Error> {
     Ok(client.submit_with(StreamId::from_u128(1), &records, &Default::default())?.first_log_offset)
 }
 
-/// Uses a short deadline, because the client retries a failed handshake until it expires.
+/// Uses a short deadline, because the client retries a closed connection until it expires.
 fn submit_error(address: &str, options: ClientOptions) -> String {
     submit(address, options.deadline(Duration::from_millis(500))).unwrap_err().to_string()
 }
@@ -89,7 +91,7 @@ fn sighup_reloads_certificates_and_explains_invalid_ones() {
     });
     install("server.pem", "server.key");
     daemon.signal("HUP");
-    submit(&address, options.clone()).unwrap();
+    testkit::wait_until("the certificate is replaced", || submit(&address, options.clone()).is_ok());
     for (certificate, key, cause) in [
         ("server.pem", "client.key", "does not match the certificate"),
         ("server-v1.pem", "server.key", "X.509 v3"),
@@ -101,4 +103,42 @@ fn sighup_reloads_certificates_and_explains_invalid_ones() {
         testkit::wait_until(cause, || std::fs::read_to_string(&stderr).unwrap().contains(cause));
     }
     submit(&address, options).unwrap();
+}
+
+/// Runs the guide's commands with `edit` applied, and starts a daemon with the resulting certificate.
+fn serve_recipe(log: &TestLog, directory: &Path, edit: (&str, &str)) -> (Daemon, String, SocketAddr) {
+    let guide = include_str!("../../../../docs/guide/service.md");
+    let script = guide.split("```sh\n").find(|block| block.starts_with("openssl req")).unwrap();
+    let script = script.split("```").next().unwrap().replace(edit.0, edit.1);
+    let output = Command::new("sh").args(["-ec", &script]).current_dir(directory).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let mut command = Daemon::command(log);
+    command.env("STRATALOG_TLS__CERTIFICATE", "server.pem").env("STRATALOG_TLS__KEY", "server.key");
+    let (daemon, address, status) =
+        Daemon::spawn_logged(command.current_dir(directory), &directory.join("output"));
+    (daemon, format!("https://{address}"), status)
+}
+
+#[test]
+fn certificate_from_the_guide_works_and_its_expiry_is_reported() {
+    let (log, directory) = (TestLog::new(), tempfile::tempdir().unwrap());
+    let read = |name| std::fs::read_to_string(directory.path().join(name)).unwrap();
+    let start = UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let (_daemon, address, status) = serve_recipe(&log, directory.path(), ("-days 365", "-days 2"));
+    submit(&address, ClientOptions::new().root_certificate(read("server.pem"))).unwrap();
+    let issued = metric(status, "certificate_expiry_seconds").unwrap() - 2 * 86_400;
+    // OpenSSL reads a coarser clock.
+    assert!((start - 1..=UNIX_EPOCH.elapsed().unwrap().as_secs()).contains(&issued));
+    testkit::wait_until("the daemon warns", || read("output").contains("certificate expires in"));
+}
+
+#[test]
+fn unusable_certificates_fail_at_once_and_name_the_fix() {
+    for (edit, advice) in [(("CA:FALSE", "CA:TRUE"), "CA:FALSE"), ((",IP:127.0.0.1", ""), "subjectAltName")] {
+        let (log, directory) = (TestLog::new(), tempfile::tempdir().unwrap());
+        let (_daemon, address, _) = serve_recipe(&log, directory.path(), edit);
+        let root = std::fs::read(directory.path().join("server.pem")).unwrap();
+        let error = submit(&address, ClientOptions::new().root_certificate(root)).unwrap_err();
+        assert!(error.kind() == ErrorKind::InvalidArgument && error.to_string().contains(advice), "{error}");
+    }
 }

@@ -17,7 +17,7 @@ use crate::ingest::{
 use crate::log::SnapshotReport;
 use crate::log::metadata::claims::CursorStore;
 use crate::log::metadata::producers;
-use crate::log::stats::{CompactReport, StreamStats};
+use crate::log::stats::{CompactReport, StreamStats, stream_sizes};
 use crate::{
     AppendOptions, Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, Log, LogOffset,
     ProducerId, PurgePoint, Reader, Record, Retention, SeqId, StreamId,
@@ -127,6 +127,10 @@ impl Backend for LocalBackend {
             CollectionInfo::new(id, names.remove(&id), status)
         };
         Ok(page.map(describe).collect())
+    }
+
+    fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
+        Ok(stream_sizes(&self.log)?)
     }
 
     fn name_collection(&self, name: &str) -> Result<()> {

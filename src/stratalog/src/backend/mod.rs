@@ -154,6 +154,11 @@ pub trait Backend: Send + Sync {
         self.list_collections(after, limit)
     }
 
+    /// Returns the stored size of each collection's unpurged records, in bytes.
+    fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
+        Err(self.info().unsupported("collection sizes"))
+    }
+
     /// Stores the name of the collection [`StreamId::named(name)`](StreamId::named). The name is valid and is
     /// not a UUID.
     fn name_collection(&self, _name: &str) -> Result<()> {

@@ -379,6 +379,15 @@ impl Ingest {
         self.backend()?.list_collections_except(shards, after, limit)
     }
 
+    /// Returns the stored size of each collection's unpurged records, in bytes.
+    ///
+    /// Empty collections and those on unavailable shards are omitted. A directory reads all its indexes, and
+    /// counts the records that a fork shares under its source. PostgreSQL also counts purged records until
+    /// it has deleted their rows.
+    pub fn collection_sizes(&self) -> Result<BTreeMap<StreamId, u64>> {
+        self.backend()?.collection_sizes()
+    }
+
     /// Returns the names of the log's shards. A log that is not sharded has at most one.
     #[must_use]
     pub fn shards(&self) -> &[String] {

@@ -69,6 +69,8 @@ pub struct IngestStatus {
     pub copy_of: Option<(String, SeqId)>,
     /// The shards that did not respond. The other fields do not cover their collections.
     pub unavailable_shards: Vec<String>,
+    /// The version of the log service, if the log is behind one.
+    pub service_version: Option<String>,
     /// Backend-specific metrics, as names and values.
     pub metrics: Vec<(String, f64)>,
 }

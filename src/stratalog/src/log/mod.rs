@@ -983,6 +983,14 @@ impl Log {
         self.inner().appender.check_writable()
     }
 
+    /// Returns whether the volume is full or within a few segments of it, so that it is time to purge.
+    ///
+    /// This costs one system call, so it can precede each append.
+    #[must_use]
+    pub fn is_volume_low(&self) -> bool {
+        self.inner().appender.is_volume_full() || self.inner().reserve.is_low()
+    }
+
     /// Sets the [gauges](crate::telemetry#gauges) of this log. Requires the `metrics` feature.
     ///
     /// # Errors

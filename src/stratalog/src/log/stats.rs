@@ -1,11 +1,14 @@
 //! Statistics about a log, and the reports of recovery, compaction and snapshots.
 
+use std::collections::BTreeMap;
+
 use crate::error::{Error, Result};
 use crate::format::checkpoint::{Checkpoint, StreamState};
 use crate::ids::{LogOffset, SeqId, StreamId};
 use crate::log::Log;
 use crate::log::inner::LogInner;
 use crate::log::maintenance::checkpoint;
+use crate::log::read::skip_unreadable;
 use crate::log::recovery::listing::DirectoryListing;
 use crate::log::recovery::rule::ScanMode;
 use crate::log::recovery::scan::{Scan, ScanStart};
@@ -154,7 +157,7 @@ pub(crate) fn record_metrics(log: &Log) -> Result<()> {
 /// Implements [`Log::record_cursor_metrics`].
 #[cfg(feature = "metrics")]
 pub(crate) fn record_cursor_metrics(log: &Log) {
-    let mut lags = std::collections::BTreeMap::<String, u64>::new();
+    let mut lags = BTreeMap::<String, u64>::new();
     for cursor in log.cursors() {
         let lag = log.backlog(cursor.stream, &cursor.name);
         *lags.entry(cursor.name).or_default() += lag;
@@ -371,6 +374,26 @@ fn segment_stats(log: &LogInner, segment: &Segment) -> Result<SegmentStats> {
         any_purged: usage.any_dead,
         pinned_by,
     })
+}
+
+/// Returns the size of each stream's live batches, according to the indexes. Corrupt segments are left out.
+pub(crate) fn stream_sizes(log: &Log) -> Result<BTreeMap<StreamId, u64>> {
+    let log = log.inner();
+    'restart: loop {
+        log.check_open()?;
+        let mut sizes = BTreeMap::new();
+        for segment in log.segments().iter().filter(|segment| !segment.is_empty()) {
+            let live_ranges = |stream: &StreamId| log.metadata.read().live_ranges(stream);
+            let batches = segment.open_uncached().and_then(|open| open.live_batches(live_ranges));
+            if batches.as_ref().is_err_and(Error::is_not_found) && log.is_replaced(segment)? {
+                continue 'restart;
+            }
+            for batch in skip_unreadable(log, segment, batches.map(Some))?.unwrap_or_default() {
+                *sizes.entry(batch.stream).or_default() += batch.bytes;
+            }
+        }
+        return Ok(sizes);
+    }
 }
 
 /// Statistics about a stream, returned by [`Log::stream`].

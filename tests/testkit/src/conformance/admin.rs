@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use stratalog::ingest::{Error, SubmitOptions};
+use stratalog::ingest::{Error, OperationRecord, SubmitOptions};
 use stratalog::{CompactOptions, Error as LogError, LogOffset, ProducerId, Retention, SeqId, StreamId};
 
 use super::support::*;
@@ -23,6 +23,17 @@ pub(super) fn collections_are_listed_in_pages(ingest: &Client) -> TestResult {
         let page = ingest.list_collections(after.map(collection), limit)?;
         assert!(page.iter().map(|entry| entry.id).eq(all[expected].iter().map(|entry| entry.id)), "{page:?}");
     }
+    Ok(())
+}
+
+pub(super) fn sizes_cover_unpurged_records(ingest: &Client) -> TestResult {
+    let records = vec![OperationRecord::delete("x".repeat(1_000)); 10];
+    for n in [1, 2, 2, 3] {
+        ingest.submit_embeddings(collection(n), &records)?;
+    }
+    ingest.delete_log(collection(3))?;
+    let sizes = ingest.collection_sizes()?.into_iter().map(|(id, bytes)| (id, bytes / 1_000));
+    assert_eq!(sizes.collect::<Vec<_>>(), [(collection(1), 10), (collection(2), 20)]);
     Ok(())
 }
 

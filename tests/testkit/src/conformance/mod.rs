@@ -303,6 +303,7 @@ cases! { $
     }
     admin {
         collections_are_listed_in_pages
+        sizes_cover_unpurged_records
         names_survive_restart_but_not_deletion [restarts]
         invalid_names_are_rejected
         last_sequence_tracks_producer

@@ -12,7 +12,7 @@ use stratalog::{Cursor, StreamId};
 
 use crate::collection::{self, Names};
 use crate::error::{CliError, Exit};
-use crate::formatting::{count, escape_control, quantity, table};
+use crate::formatting::{bytes, count, escape_control, quantity, table};
 use crate::output::Output;
 use crate::target::ReportArgs;
 use directory::DirectoryReport;
@@ -25,7 +25,7 @@ use directory::DirectoryReport;
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) log: ReportArgs,
-    /// List each stream
+    /// List each stream, with the size of its live records
     #[arg(long)]
     streams: bool,
     /// List each segment, with its live and dead bytes and the collection that pins it
@@ -42,6 +42,7 @@ struct Report<'a> {
     directory: Option<DirectoryReport<'a>>,
     /// The SeqId of each collection's first record, which only a local log reports.
     first_seq_ids: BTreeMap<StreamId, u64>,
+    sizes: BTreeMap<StreamId, u64>,
 }
 
 /// A cursor whose unconsumed records were purged by retention.
@@ -82,6 +83,7 @@ impl<'a> Report<'a> {
             names: Names::of(&collections),
             collections,
             directory,
+            sizes: if args.streams { log.collection_sizes()? } else { BTreeMap::new() },
             first_seq_ids: streams
                 .iter()
                 .flatten()
@@ -105,6 +107,10 @@ impl<'a> Report<'a> {
             })
         };
         self.status.cursors.iter().filter_map(overrun).collect()
+    }
+
+    fn size(&self, id: StreamId) -> u64 {
+        self.sizes.get(&id).copied().unwrap_or(0)
     }
 
     /// Returns a collection's total and live record counts, and its first and last SeqId.
@@ -131,6 +137,9 @@ impl Serialize for Report<'_> {
         if !status.unavailable_shards.is_empty() {
             object["unavailable_shards"] = json!(status.unavailable_shards);
         }
+        if let Some(version) = &status.service_version {
+            object["service_version"] = version.as_str().into();
+        }
         object["overrun_cursors"] = json!(self.overrun_cursors());
         object["purge_points"] = purge_points.collect();
         object["copy_of"] =
@@ -140,7 +149,8 @@ impl Serialize for Report<'_> {
                 let [records, live, first, last] = self.numbers(entry);
                 json!({
                     "collection": names.get(entry.id), "stream": entry.id.to_string(), "records": records,
-                    "live_records": live, "first_seq_id": first, "last_seq_id": last,
+                    "live_records": live, "live_bytes": self.size(entry.id),
+                    "first_seq_id": first, "last_seq_id": last,
                 })
             });
             object["stream_list"] = list.collect();
@@ -153,6 +163,9 @@ impl fmt::Display for Report<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Report { status, collections, names, .. } = self;
         row(f, "log", &self.location)?;
+        if let Some(version) = &status.service_version {
+            row(f, "service", format!("stratalogd {version}"))?;
+        }
         if let Some(outage) = collection::describe_outage(&status.unavailable_shards) {
             row(f, "INCOMPLETE", outage)?;
         }
@@ -192,9 +205,12 @@ impl fmt::Display for Report<'_> {
         if self.args.streams {
             let rows = collections.iter().map(|entry| {
                 let numbers = self.numbers(entry).map(|number| number.map_or("-".to_owned(), count));
-                std::iter::once(names.get(entry.id)).chain(numbers).collect()
+                std::iter::once(names.get(entry.id))
+                    .chain(numbers)
+                    .chain([bytes(self.size(entry.id))])
+                    .collect()
             });
-            let header = ["collection", "records", "live", "first SeqId", "last SeqId"];
+            let header = ["collection", "records", "live", "first SeqId", "last SeqId", "size"];
             writeln!(f, "\n{}", table(&header, &[0], rows))?;
         }
         Ok(())

@@ -12,7 +12,7 @@ use crate::format::control::{Control, Point};
 use crate::ids::StreamId;
 use crate::log::inner::LogInner;
 use crate::log::maintenance::reclaim;
-use crate::log::metadata::control_state::StreamPart;
+use crate::log::metadata::control_state::{ControlState, StreamPart};
 use crate::log::metadata::cursors::Cursor;
 use crate::log::metadata::purge::{PurgePoint, purge_record};
 use crate::log::read::{first_batch_since, skip_unreadable};
@@ -297,10 +297,8 @@ impl RetentionRound<'_> {
             .retain(|stream, upto| upto.log_offset > metadata.purge_point(*stream).log_offset);
         let can_purge = |stream: &StreamId| {
             let control_state = metadata.read();
-            let slowest = control_state.slowest_cursor(stream).map(|(_, slowest)| slowest);
-            self.past_cursors
-                || slowest
-                    .is_none_or(|slowest| slowest > control_state.purge_point(stream).unwrap_or_default())
+            let limit = self.blocking_cursor(&control_state, stream);
+            limit.is_none_or(|limit| limit > control_state.purge_point(stream).unwrap_or_default())
         };
         let purge_points = self.expired.purge_points.iter().filter(|(stream, _)| can_purge(stream));
         let mut purge_points: Vec<(StreamId, Point)> =
@@ -323,6 +321,15 @@ impl RetentionRound<'_> {
         Ok(true)
     }
 
+    /// Returns the position of the slowest cursor that the round may not pass.
+    fn blocking_cursor(&self, state: &ControlState, stream: &StreamId) -> Option<Point> {
+        if self.past_cursors {
+            state.cursor(stream, self.log.options.retention_past_cursors.protected_cursor?)
+        } else {
+            state.slowest_cursor(stream).map(|(_, point)| point)
+        }
+    }
+
     /// Returns the purge record for `stream`, if anything can be purged, and updates `dropped`.
     fn prepare_purge(
         &self,
@@ -333,8 +340,9 @@ impl RetentionRound<'_> {
         let metadata = &self.log.metadata;
         let slowest = metadata.read().slowest_cursor(&stream).map(|(_, point)| point);
         let lagging_cursor = slowest.filter(|slowest| slowest.seq < upto.seq);
-        let control = match lagging_cursor {
-            Some(slowest) if !self.past_cursors => purge_record(self.log, stream, slowest)?,
+        let limit = self.blocking_cursor(&metadata.read(), &stream);
+        let control = match limit {
+            Some(limit) if limit.seq < upto.seq => purge_record(self.log, stream, limit)?,
             _ => Some(Control::Purge { stream, upto }),
         };
         let start = metadata.purge_point(stream).log_offset;

@@ -518,16 +518,19 @@ pub(crate) fn compact(log: &Log, options: &CompactOptions) -> Result<CompactRepo
     Ok(report)
 }
 
-/// Returns the total size of the log's files, excluding the reserve file.
+/// Returns the total size of the log's files, excluding reserved and preallocated space.
 fn total_file_bytes(log: &LogInner) -> Result<u64> {
-    let mut bytes = 0;
-    for file in listing::list_files(log.storage())?
-        .iter()
-        .filter(|file| !matches!(file.kind, FileKind::Foreign | FileKind::Reserve) && file.is_file)
-    {
+    let (mut bytes, segments) = (0, log.segments());
+    let used: HashMap<_, _> =
+        segments.iter().filter_map(|segment| Some((segment.name(), segment.end()?.position))).collect();
+    for file in listing::list_files(log.storage())?.iter().filter(|file| {
+        !matches!(file.kind, FileKind::Foreign | FileKind::Reserve | FileKind::Spare | FileKind::Temporary)
+            && file.is_file
+    }) {
         // The file may have been removed since it was listed.
         if let Some(handle) = file_ops::find(log.storage(), &file.name)? {
-            bytes += file_ops::size(handle.as_ref(), &file.name)?;
+            let size = file_ops::size(handle.as_ref(), &file.name)?;
+            bytes += used.get(file.name.as_str()).map_or(size, |used| size.min(*used));
         }
     }
     Ok(bytes)
@@ -543,7 +546,7 @@ fn files_of_kind(log: &LogInner, kind: FileKind) -> Result<Vec<String>> {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CompactReport {
-    /// Total size of the log's files before compaction, in bytes.
+    /// Total size of the log's files before compaction, in bytes. Preallocated space does not count.
     pub bytes_before: u64,
     /// Total size of the log's files after compaction, in bytes.
     pub bytes_after: u64,

@@ -1,0 +1,143 @@
+//! Keeps Chroma's collections within the volume and the size limits, without losing uncompacted records.
+//!
+//! Compacted records are only a convenience for query nodes, so they give way when the volume runs low.
+//! Uncompacted records exist nowhere else, so a size limit slows down their writers instead.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use stratalog::StreamId;
+use stratalog::ingest::{Cancellation, Result};
+use stratalog::telemetry::report_background_error;
+use tracing::warn;
+
+use crate::error::RpcResult;
+use crate::log_service::compaction;
+use crate::markers::COMPACTION_CURSOR;
+use crate::purger;
+use crate::state::{State, offsets_by_id};
+use crate::throttle::Throttle;
+
+#[derive(Default)]
+pub(crate) struct Space {
+    /// Increases whenever there may be new compacted records to purge.
+    compactions: AtomicU64,
+    /// The value of `compactions` before all of them were last purged.
+    purged: AtomicU64,
+    /// Held while purging, so that concurrent writes wait for the space.
+    purging: Mutex<()>,
+    warnings: Throttle,
+    exceeded: RwLock<Exceeded>,
+    /// The result of the last [`find_overrun`].
+    overrun: RwLock<HashSet<StreamId>>,
+}
+
+/// The limits of `retention.past_cursors` that the uncompacted records alone exceed.
+#[derive(Default)]
+struct Exceeded {
+    log: bool,
+    collections: HashSet<StreamId>,
+}
+
+impl Space {
+    pub(crate) fn note_compacted(&self) {
+        self.compactions.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn was_overrun(&self, id: StreamId) -> bool {
+        self.overrun.read().contains(&id)
+    }
+
+    /// Returns the setting whose limit a push to the collection must wait for, if any.
+    pub(crate) fn exceeded_limit(&self, id: StreamId) -> Option<&'static str> {
+        let exceeded = self.exceeded.read();
+        let collection = exceeded.collections.contains(&id);
+        let log = exceeded.log.then_some("retention.past_cursors.max_log_bytes");
+        log.or(collection.then_some("retention.past_cursors.max_collection_bytes"))
+    }
+}
+
+/// Purges compacted records ahead of time if the volume is low. Call it before a write.
+pub(crate) async fn make_room(state: &Arc<State>) {
+    if !should_purge(state) {
+        return;
+    }
+    // The purge serves all writers, so it does not end with the request that started it.
+    let purge = state.blocking_with(Cancellation::default(), |state| Ok(purge_oldest(state)?));
+    if let Err(error) = purge.await {
+        report_background_error("purge", &error);
+    }
+}
+
+fn should_purge(State { ingest, space, .. }: &State) -> bool {
+    space.compactions.load(Ordering::Relaxed) != space.purged.load(Ordering::Relaxed)
+        && ingest.log().is_some_and(|log| log.is_volume_low())
+}
+
+/// Shortens the retention period step by step, because query nodes are most likely to need the newest records.
+fn purge_oldest(state: &State) -> Result<()> {
+    let (space, period) = (&state.space, state.config.retention.compacted());
+    let _guard = space.purging.lock();
+    if should_purge(state)
+        && let Some(suppressed) = space.warnings.admit()
+    {
+        warn!(
+            suppressed,
+            "the volume is nearly full; purging compacted records before retention.compacted_seconds"
+        );
+    }
+    for age in [period / 2, period / 8, period / 64, Duration::ZERO] {
+        if !should_purge(state) {
+            break;
+        }
+        let compactions = space.compactions.load(Ordering::Relaxed);
+        let result = purger::purge_all_expired(state, age);
+        if age.is_zero() {
+            space.purged.store(compactions, Ordering::Relaxed);
+            return result;
+        }
+        // The last step tries these collections again, and one failure must not keep the others from it.
+        result.unwrap_or_else(|error| report_background_error("purge", &error));
+    }
+    Ok(())
+}
+
+/// Compares the uncompacted records with the size limits of `retention.past_cursors`.
+pub(crate) fn measure_backlogs(state: &State) -> RpcResult<()> {
+    let limits = state.config.retention.past_cursors;
+    let (mut exceeded, mut total) = (Exceeded::default(), 0);
+    let backlogs = compaction::backlogs(state)?;
+    let sizes = if backlogs.is_empty() { Default::default() } else { state.ingest.collection_sizes()? };
+    for backlog in backlogs {
+        let Some(&size) = sizes.get(&backlog.stream) else { continue };
+        let offsets = state.ingest.log_offsets(backlog.stream)?;
+        let records = (offsets.end.0 - offsets.start.0).max(backlog.records).max(1);
+        let bytes = size / records * backlog.records;
+        total += bytes;
+        if (1..=bytes).contains(&limits.max_collection_bytes) {
+            exceeded.collections.insert(backlog.stream);
+        }
+    }
+    exceeded.log = (1..=total).contains(&limits.max_log_bytes);
+    *state.space.exceeded.write() = exceeded;
+    Ok(())
+}
+
+/// Finds the collections that may have lost uncompacted records to another program's retention policy.
+pub(crate) fn find_overrun(state: &State) -> RpcResult<()> {
+    let mut status = state.ingest.status()?;
+    status.cursors.retain(|cursor| cursor.name == COMPACTION_CURSOR);
+    if !status.cursors.is_empty() {
+        let collections =
+            state.ingest.list_collections_except(&status.unavailable_shards, None, usize::MAX)?;
+        let offsets = offsets_by_id(&collections);
+        status.cursors.retain(|cursor| {
+            offsets.get(&cursor.stream).is_some_and(|range| cursor.log_offset.next() < range.start)
+        });
+    }
+    *state.space.overrun.write() = status.cursors.iter().map(|cursor| cursor.stream).collect();
+    Ok(())
+}
