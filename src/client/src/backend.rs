@@ -7,7 +7,8 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use stratalog::backend::{
-    Backend, BackendInfo, ConditionSupport, CursorState, CursorUpdate, ReadFrom, StatusCache, shard_index,
+    Attributes, Backend, BackendInfo, ConditionSupport, CursorState, CursorUpdate, ReadFrom, StatusCache,
+    shard_index,
 };
 use stratalog::ingest::{
     CollectionInfo, CollectionStatus, Condition, Error, Ingest, IngestStatus, PendingSubmit, Result,
@@ -357,6 +358,20 @@ impl Backend for RemoteBackend {
             }
         };
         state?.try_into()
+    }
+
+    fn set_attribute(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
+        ids.iter().try_for_each(|id| {
+            let (key, value) = (key.to_owned(), value.map(Bytes::copy_from_slice));
+            let request = v1::SetAttributeRequest { collection: id.to_string(), key, value };
+            call!(self.rpc, NonIdempotent, set_attribute(request)).map(drop)
+        })
+    }
+
+    fn attributes(&self, id: StreamId) -> Result<Attributes> {
+        let request = v1::GetAttributesRequest { collection: id.to_string() };
+        let attributes = call!(self.rpc, ReadOnly, get_attributes(request))?.attributes;
+        Ok(attributes.into_iter().map(|attribute| (attribute.key, attribute.value.into())).collect())
     }
 
     fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {

@@ -5,8 +5,8 @@ use std::mem;
 use std::sync::Arc;
 
 use stratalog::backend::{
-    Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate, PAGE_BYTES,
-    PAGE_RECORDS, ProducerState, ReadFrom,
+    Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate,
+    MAX_STREAM_ATTRIBUTES, PAGE_BYTES, PAGE_RECORDS, ProducerState, ReadFrom,
 };
 use stratalog::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, Ingest, IngestStatus, PendingSubmit, Result,
@@ -19,6 +19,7 @@ use stratalog::{
 };
 use stratalog_runtime::{InFlightLimit, Runtime};
 use tokio::sync::oneshot;
+use tokio_postgres::Row;
 use uuid::Uuid;
 
 use crate::append::{AppendQueue, QueuedBatch, TARGET_ROW_BYTES};
@@ -52,6 +53,9 @@ const CURSOR_STATE: &str = "
     select log_offset, coalesce(generation, cursor_generation)
     from collections left join cursors on collection = id and cursors.name = $2 where id = $1";
 const CURSOR_NAMES: &str = "select name from cursors where collection = $1 order by name";
+const ATTRIBUTES: &str = "select key, value from attributes where collection = $1";
+const FIND_ATTRIBUTES: &str =
+    "select key, value, collection from attributes where substr(key, 1, length($1)) = $1";
 const BACKLOGS: &str = "
     select id, next_offset - 1 - consumed, consumed + 1,
         (select unix_micros from batches where collection = id and first_offset <= consumed + 1
@@ -397,6 +401,47 @@ impl Backend for PostgresBackend {
         Err(error.into())
     }
 
+    fn set_attribute(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
+        let limit = MAX_STREAM_ATTRIBUTES as u64;
+        for (shard, chunk) in import::chunks(&self.store, ids.iter().map(|id| (*id, uuid(*id)))) {
+            let ids: Vec<_> = chunk.into_iter().map(|(_, id)| id).collect();
+            let params = params![ids, key.as_bytes().to_vec(), value.map(Vec::from), to_bigint(limit)];
+            let response =
+                self.call_idempotent(shard, versioned!("set_attribute($1, $2, $3, $4, $5, $6)"), params)?;
+            if response.outcome()? == Outcome::TooManyAttributes {
+                return Err(
+                    LogError::Limit { resource: Resource::StreamAttributes, size: limit + 1, limit }.into()
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn attributes(&self, id: StreamId) -> Result<Attributes> {
+        let response = self.store.run_on(self.store.shard(id), false, |store| async move {
+            store.shard(id).read_durable(&Query::read(ATTRIBUTES, params![uuid(id)]), store.deadline()).await
+        })?;
+        response.rows.iter().map(decode_attribute).collect()
+    }
+
+    fn peek_attributes(&self, id: StreamId) -> Result<Attributes> {
+        let response = self.store.call(self.store.shard(id), Query::read(ATTRIBUTES, params![uuid(id)]))?;
+        response.rows.iter().map(decode_attribute).collect()
+    }
+
+    fn find_attributes(&self, prefix: &str) -> Result<BTreeMap<StreamId, Attributes>> {
+        let query = Query::read(FIND_ATTRIBUTES, params![prefix.as_bytes().to_vec()]);
+        self.store.run(|store| async move {
+            let responses =
+                on_available(&store.shards, |shard| shard.read_durable(&query, store.deadline())).await?;
+            let mut found = BTreeMap::<_, Attributes>::new();
+            for row in responses.iter().flat_map(|(_, response)| &response.rows) {
+                found.entry(get_id(row, 2)?).or_default().extend([decode_attribute(row)?]);
+            }
+            Ok(found)
+        })
+    }
+
     fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {
         // This runs before every push and exposes no records, so it skips the replication barrier.
         let query = Query::read(BACKLOG, params![uuid(id), name.as_bytes().to_vec()]);
@@ -546,6 +591,11 @@ fn check_cursor_name(name: &str) -> Result<()> {
         return Err(LogError::Limit { resource: Resource::CursorNameBytes, size, limit }.into());
     }
     Ok(())
+}
+
+fn decode_attribute(row: &Row) -> Result<(String, Vec<u8>)> {
+    let key = String::from_utf8(get(row, 0)?).map_err(|_| decode_error("an attribute key"))?;
+    Ok((key, get(row, 1)?))
 }
 
 fn cursor_at(id: StreamId, name: &str, offset: u64) -> Cursor {

@@ -63,10 +63,13 @@ pub(crate) fn restore_producers(store: &Arc<Store>, producers: &[ProducerState])
     Ok(())
 }
 
-type Chunk<'a, T> = (&'a Arc<Shard>, Vec<(StreamId, T)>);
+pub(crate) type Chunk<'a, T> = (&'a Arc<Shard>, Vec<(StreamId, T)>);
 
 /// Splits items into chunks that each belong to one shard and fit in one statement.
-fn chunks<T: Clone>(store: &Store, items: impl Iterator<Item = (StreamId, T)>) -> Vec<Chunk<'_, T>> {
+pub(crate) fn chunks<T: Clone>(
+    store: &Store,
+    items: impl Iterator<Item = (StreamId, T)>,
+) -> Vec<Chunk<'_, T>> {
     let mut by_shard = vec![Vec::new(); store.shards.len()];
     items.for_each(|item| by_shard[store.shard_index(item.0)].push(item));
     let shards = store.shards.iter().zip(&by_shard);

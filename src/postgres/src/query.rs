@@ -158,6 +158,8 @@ pub(crate) enum Outcome {
     OtherCollection,
     /// The database has lost acknowledged records. Contains the collection's next log offset.
     RecordsLost(u64),
+    /// A collection already has the maximum number of attributes.
+    TooManyAttributes,
 }
 
 impl Outcome {
@@ -174,6 +176,7 @@ impl Outcome {
             7 => Outcome::Exists,
             8 => Outcome::OtherCollection,
             9 => Outcome::RecordsLost(unsigned(first)),
+            11 => Outcome::TooManyAttributes,
             20 => Outcome::CursorReset,
             _ => return Err(decode_error(&format!("status code {status}"))),
         })

@@ -60,6 +60,13 @@ create table cursors (
     primary key (collection, name)
 ) with (fillfactor = 50);
 
+create table attributes (
+    collection uuid,
+    key bytea,
+    value bytea not null,
+    primary key (collection, key)
+);
+
 -- The latest request of each caller and the latest batch of each producer, used to deduplicate retries.
 create table requests (
     -- A caller ID or producer ID.
@@ -100,6 +107,7 @@ create table epochs (
 --   7  collection not empty
 --   8  the original batch was written to another collection
 --   9  acknowledged records were lost (next log offset)
+--  11  too many attributes
 --  20  the cursor has a different generation
 
 -- Runs before every write, and must keep its signature in all versions. Reading `shard` locks the table until
@@ -365,6 +373,33 @@ create function name_collection(target uuid, new_name bytea) returns void langua
     on conflict (id) do update set name = new_name
 $$;
 
+-- Sets an attribute of each of `targets`, or removes it if `new_value` is null.
+create function set_attribute(
+    targets uuid[], caller_id uuid, request bigint, attribute_key bytea, new_value bytea, max_attributes bigint
+) returns bigint[] language plpgsql as $$
+declare
+    results bigint[];
+begin
+    perform lock_collection(id) from (select id from unnest(targets) ids (id) order by id) sorted;
+    results := load_results(caller_id, request);
+    if results is not null then
+        return results;
+    end if;
+    results := array[0, 0, 0];
+    if new_value is null then
+        delete from attributes where collection = any(targets) and key = attribute_key;
+    elsif exists (
+        select from attributes where collection = any(targets) and key <> attribute_key
+        group by collection having count(*) >= max_attributes
+    ) then
+        results := array[11, 0, 0];
+    else
+        insert into attributes select distinct id, attribute_key, new_value from unnest(targets) ids (id)
+        on conflict (collection, key) do update set value = new_value;
+    end if;
+    return store_results(caller_id, request, results);
+end $$;
+
 -- Moves a cursor forward, creating it if necessary. Returns its log offset and generation.
 create function advance_cursor(
     target uuid, caller_id uuid, request bigint, cursor_name bytea, expected bigint, upto bigint
@@ -567,7 +602,7 @@ begin
     return cardinality(purged_rows);
 end $$;
 
--- Purges all records and deletes all cursors of a collection, or of every collection if `target` is null.
+-- Removes the records, cursors, attributes and name of a collection, or of every one if `target` is null.
 create function delete_collections(target uuid, caller_id uuid, request bigint)
 returns bigint[] language plpgsql as $$
 declare
@@ -583,6 +618,7 @@ begin
         return results;
     end if;
     delete from cursors where target is null or collection = target;
+    delete from attributes where target is null or collection = target;
     update collections
     set purged_offset = next_offset - 1, has_records = false, cursor_generation = cursor_generation + 1,
         name = null

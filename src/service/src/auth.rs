@@ -22,6 +22,9 @@ const DAY: Duration = Duration::from_hours(24);
 /// A warning is logged daily once a certificate expires within this time.
 const EXPIRY_NOTICE: Duration = Duration::from_hours(14 * 24);
 
+/// The prefix of the attributes that hold the service's own state. Only admins may change them.
+pub(crate) const RESERVED_PREFIX: &str = "stratalog.";
+
 /// What a token allows. Each role includes the lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
@@ -39,9 +42,9 @@ impl Role {
             "stratalog.v1.Ingest" => match method {
                 "Read" | "Subscribe" | "Watch" | "GetStatus" | "VerifyHistory" | "GetCollection"
                 | "Locate" | "ListBacklogs" | "ListCollections" | "GetSizes" | "GetProducer"
-                | "GetCursor" => Role::Read,
+                | "GetCursor" | "GetAttributes" => Role::Read,
                 "Submit" | "SubmitAll" | "AdvanceCursor" | "RollbackCursor" | "DropCursor" | "Fork"
-                | "NameCollection" => Role::Write,
+                | "NameCollection" | "SetAttribute" => Role::Write,
                 _ => Role::Admin,
             },
             "chroma.LogService" => match method {

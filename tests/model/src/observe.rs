@@ -103,6 +103,10 @@ pub(crate) fn observe_and_seek(log: &Log, codec: Codec, seek: Option<i64>) -> Re
         let actual: Vec<_> = by_seq.iter().map(|record| record.seq_id.0).collect();
         check_equal("P3", "reads by SeqId to match reads by log offset", &expected, &actual)?;
         observed.streams[n as usize] = stream;
+        for (key, value) in log.attributes(id) {
+            let key = (0..3).find(|name| cursor_name(*name) == key).unwrap_or(3);
+            observed.attributes.insert((n, key), value);
+        }
     }
     merged.sort_unstable();
     let mut times = Vec::new();

@@ -144,6 +144,8 @@ pub enum Op {
     Rollback { stream: u64, name: u64, to: u8 },
     /// Drops a cursor.
     DropCursor { stream: u64, name: u64 },
+    /// Sets an attribute, or removes it if `value` is `None`.
+    Attribute { stream: u64, key: u64, value: Option<u8> },
     /// Purges a prefix of a stream.
     Purge { stream: u64, to: u8 },
     /// Purges the records that all cursors have consumed.
@@ -392,7 +394,7 @@ impl Op {
         let stream = source.below(STREAMS);
         let name = source.below(2);
         let count = 1 + source.below(4);
-        match source.below(44) {
+        match source.below(46) {
             0..=9 => {
                 let mode = match source.below(10) {
                     0..=3 => AppendMode::Unconditional,
@@ -429,6 +431,9 @@ impl Op {
                 let target = source.below(STREAMS);
                 Op::Fork { source: stream, stream: target, from: source.below(256) as u8 }
             }
+            44..=45 => {
+                Op::Attribute { stream, key: name, value: (count > 1).then(|| source.below(256) as u8) }
+            }
             _ => Op::Append {
                 stream,
                 count: 1 + source.below(40),
@@ -444,7 +449,8 @@ impl Op {
         let (count, len) =
             (1 + source.below(4), [20, 300, 600, 3_000, 3_000, 9_000][source.below(6) as usize]);
         match source.below(48) {
-            0..=15 => Op::Append { stream, count, len, mode: AppendMode::Unconditional },
+            0..=14 => Op::Append { stream, count, len, mode: AppendMode::Unconditional },
+            15 => Op::Attribute { stream, key: name, value: Some(to) },
             16 => Op::Append { stream, count, len, mode: AppendMode::Producer(name) },
             17 => Op::Submit { stream, count, len },
             18..=20 if *streams < STREAMS => {

@@ -73,6 +73,7 @@ impl<'a> SessionRunner<'a> {
                     return Err(Violation::new("P6", expected, format!("{dropped}")));
                 }
             }
+            Op::Attribute { stream, key, value } => self.set_attribute(run, stream, key, value)?,
             Op::Purge { stream, to } => self.purge(run, stream, to)?,
             Op::PurgeConsumed { stream } => {
                 let min_cursor = run.history.live.min_cursor(stream);
@@ -90,7 +91,10 @@ impl<'a> SessionRunner<'a> {
                 self.settle_pending(run, true)?;
                 let live = &run.history.live;
                 let contents = live.stream(stream);
-                let step = (contents.last_offset() > contents.purged || live.min_cursor(stream).is_some())
+                let has_attributes = live.attributes.keys().any(|(owner, _)| *owner == stream);
+                let step = (contents.last_offset() > contents.purged
+                    || live.min_cursor(stream).is_some()
+                    || has_attributes)
                     .then_some(Step::Delete { stream });
                 let result = self.with_handle(|handle| handle.delete(stream));
                 self.record_control(run, result, step)?;
@@ -232,10 +236,14 @@ impl<'a> SessionRunner<'a> {
                 cursor(*stream, *name).is_some_and(|cursor| cursor.log_offset.0 == *to)
             }
             Step::DropCursor { stream, name } => cursor(*stream, *name).is_none(),
+            Step::Attribute { stream, key, value } => {
+                log.attribute(stream_id(*stream), cursor_name(*key)) == *value
+            }
             Step::Purge { stream, to } => purged(*stream) >= *to,
             Step::Delete { stream } => {
                 purged(*stream) == live.stream(*stream).last_offset()
                     && log.stream_cursors(stream_id(*stream)).is_empty()
+                    && log.attributes(stream_id(*stream)).is_empty()
             }
             Step::Fork { stream, .. } => {
                 let stream = stream_id(*stream);
@@ -270,6 +278,23 @@ impl<'a> SessionRunner<'a> {
         let cursor = self.with_handle(|handle| handle.rollback(stream, cursor_name(name), seq));
         let cursor = self.record_control(run, cursor, step)?;
         check_offset(cursor.map(|cursor| cursor.log_offset.0), to)
+    }
+
+    /// Checks that changing an attribute makes it and all earlier commits durable, in every mode.
+    fn set_attribute(&mut self, run: &mut Run<'_>, stream: u64, key: u64, value: Option<u8>) -> CheckResult {
+        self.settle_pending(run, true)?;
+        let (id, name) = (stream_id(stream), cursor_name(key));
+        let value = value.map(|byte| vec![byte; usize::from(byte % 20)]);
+        let result = self.with_handle(|handle| match &value {
+            Some(value) => handle.log().set_attribute(id, name, value),
+            None => handle.log().remove_attribute(id, name),
+        });
+        let is_change = run.history.live.attributes.get(&(stream, key)) != value.as_ref();
+        let step = is_change.then_some(Step::Attribute { stream, key, value });
+        if self.record_control(run, result, step)?.is_some() {
+            run.history.mark_all_durable();
+        }
+        Ok(())
     }
 
     fn purge(&mut self, run: &mut Run<'_>, stream: u64, to: u8) -> CheckResult {

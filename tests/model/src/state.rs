@@ -75,6 +75,8 @@ pub(crate) struct State {
     pub(crate) streams: Vec<Stream>,
     /// The log offset of each cursor, keyed by stream and name.
     pub(crate) cursors: BTreeMap<(u64, u64), u64>,
+    /// The value of each attribute, keyed by stream and key. Keys are named like cursors.
+    pub(crate) attributes: BTreeMap<(u64, u64), Vec<u8>>,
     pub(crate) producers: [Option<ProducerState>; 2],
     /// The highest SeqId that must never be assigned again.
     pub(crate) last_seq: u64,
@@ -89,11 +91,13 @@ pub(crate) enum Step {
     Cursor { stream: u64, name: u64, to: u64 },
     /// Drops a cursor.
     DropCursor { stream: u64, name: u64 },
+    /// Sets or removes an attribute.
+    Attribute { stream: u64, key: u64, value: Option<Vec<u8>> },
     /// Purges a stream up to and including `to`.
     Purge { stream: u64, to: u64 },
     /// Part of a retention round, which purges each stream by an unknown amount, at most up to its offset.
     PartialRetention { upto: PerStream },
-    /// Purges a whole stream and drops its cursors.
+    /// Purges a whole stream and removes its cursors and attributes.
     Delete { stream: u64 },
     /// Creates `stream` from the records of `source`, starting at `from`.
     Fork { source: u64, stream: u64, from: u64 },
@@ -106,7 +110,13 @@ pub(crate) enum Step {
 impl Default for State {
     fn default() -> Self {
         let streams = (0..STREAMS).map(|_| Stream::default()).collect();
-        State { streams, cursors: BTreeMap::new(), producers: [None; 2], last_seq: 0 }
+        State {
+            streams,
+            cursors: BTreeMap::new(),
+            attributes: BTreeMap::new(),
+            producers: [None; 2],
+            last_seq: 0,
+        }
     }
 }
 
@@ -149,6 +159,12 @@ impl State {
             Step::DropCursor { stream, name } => {
                 self.cursors.remove(&(*stream, *name));
             }
+            Step::Attribute { stream, key, value: Some(value) } => {
+                self.attributes.insert((*stream, *key), value.clone());
+            }
+            Step::Attribute { stream, key, value: None } => {
+                self.attributes.remove(&(*stream, *key));
+            }
             Step::Purge { stream, to } => {
                 let purged = &mut self.streams[*stream as usize].purged;
                 *purged = (*purged).max(*to);
@@ -158,6 +174,7 @@ impl State {
                 let last_offset = self.stream(*stream).last_offset();
                 self.streams[*stream as usize].purged = last_offset;
                 self.cursors.retain(|(owner, _), _| owner != stream);
+                self.attributes.retain(|(owner, _), _| owner != stream);
             }
             Step::Fork { source, stream, from } => {
                 let parent = self.stream(*source).clone();
@@ -234,6 +251,12 @@ impl State {
                     ));
                 }
             }
+        }
+        if self.attributes != observed.attributes {
+            return Some(format!(
+                "expected attributes {:?}, found {:?}",
+                self.attributes, observed.attributes
+            ));
         }
         (self.cursors != observed.cursors)
             .then(|| format!("expected cursors {:?}, found {:?}", self.cursors, observed.cursors))

@@ -11,7 +11,7 @@ use crate::support::{
 
 /// Returns the contents of the tables.
 fn contents(schema: &str) -> String {
-    let tables = ["collections", "batches", "cursors", "requests"];
+    let tables = ["collections", "batches", "cursors", "attributes", "requests"];
     sql(
         &address(),
         &(tables.map(|table| format!("select t::text from {schema}.{table} t")).join(" union ")
@@ -37,6 +37,7 @@ fn open_handle_stops_writing_when_the_version_rises() {
         ingest.fork_log(id, collection(2), LogOffset(1)).map(drop),
         ingest.continue_log(collection(3), LogOffset(9)),
         ingest.name_collection("name").map(drop),
+        ingest.set_attribute(id, "key", "value"),
         ingest.delete_log(id),
         ingest.reset(),
     ];

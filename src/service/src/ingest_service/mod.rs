@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 use tracing::{field, info};
 
 use self::idempotency::IdempotencyCache;
-use crate::auth::Role;
+use crate::auth::{RESERVED_PREFIX, Role};
 use crate::error::{RpcError, RpcResult, invalid_argument};
 use crate::limits::CallResources;
 use crate::markers::{MAX_POSITION, Markers, is_chroma_cursor};
@@ -256,6 +256,29 @@ impl ingest_server::Ingest for IngestService {
         .await
     }
 
+    async fn get_attributes(&self, request: Request<GetAttributesRequest>) -> Reply<GetAttributesResponse> {
+        self.handle(request, |state, request| {
+            let attributes = state.ingest.attributes(touch_collection(state, &request.collection)?)?;
+            let attributes =
+                attributes.into_iter().map(|(key, value)| Attribute { key, value: value.into() });
+            Ok(GetAttributesResponse { attributes: attributes.collect() })
+        })
+        .await
+    }
+
+    async fn set_attribute(&self, request: Request<SetAttributeRequest>) -> Reply<SetAttributeResponse> {
+        let key = &request.get_ref().key;
+        if key.starts_with(RESERVED_PREFIX) {
+            require_admin(&request, "attribute", key)?;
+        }
+        self.handle_once(request, |state, SetAttributeRequest { collection, key, value }| {
+            let id = touch_collection(state, collection)?;
+            state.ingest.set_attribute_of_all(&[id], key, value.as_deref())?;
+            Ok(SetAttributeResponse {})
+        })
+        .await
+    }
+
     async fn list_backlogs(&self, request: Request<ListBacklogsRequest>) -> Reply<ListBacklogsResponse> {
         self.handle(request, |state, request| {
             if request.collection.is_empty() {
@@ -389,11 +412,16 @@ fn update_cursor(
 /// Reserves the service's own cursors for admins, because they trigger purges and the expiry of producers.
 fn authorize_cursor<T>(request: &Request<T>, name: &str) -> Result<(), Status> {
     let is_reserved = is_chroma_cursor(name) || is_clock_cursor(name) || is_migration_cursor(name);
-    if is_reserved && request.extensions().get::<Role>() != Some(&Role::Admin) {
-        let message = format!("cursor \"{name:.128}\" is reserved; changing it requires admin rights");
-        return Err(Status::permission_denied(message));
+    if is_reserved { require_admin(request, "cursor", name) } else { Ok(()) }
+}
+
+fn require_admin<T>(request: &Request<T>, kind: &str, name: &str) -> Result<(), Status> {
+    if request.extensions().get::<Role>() == Some(&Role::Admin) {
+        return Ok(());
     }
-    Ok(())
+    Err(Status::permission_denied(format!(
+        "{kind} \"{name:.128}\" is reserved; changing it requires admin rights"
+    )))
 }
 
 fn parse_collection(id: &str) -> Result<StreamId, Status> {

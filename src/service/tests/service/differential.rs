@@ -443,6 +443,11 @@ impl<'a> Call<'a> {
             "GetCursor" => {
                 reply!(self.ingest.get_cursor(GetCursorRequest { collection, name: self.cursor() }))
             }
+            "GetAttributes" => reply!(self.ingest.get_attributes(GetAttributesRequest { collection })),
+            "SetAttribute" => {
+                let (key, value) = (self.cursor(), (count > 0).then(|| vec![1; count as usize - 1].into()));
+                reply!(self.ingest.set_attribute(SetAttributeRequest { collection, key, value }))
+            }
             "ListBacklogs" => {
                 let request =
                     ListBacklogsRequest { cursor: self.cursor(), min_records: count, collection: one_or_all };

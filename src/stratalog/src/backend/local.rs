@@ -7,17 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate, ProducerState,
-    ReadFrom,
+    Attributes, Backend, BackendInfo, CollectionStart, ConditionSupport, CursorState, CursorUpdate,
+    ProducerState, ReadFrom,
 };
 use crate::ingest::{
     Cancellation, CollectionInfo, CollectionStatus, Condition, IngestStatus, PendingSubmit, Result,
     SubmitOptions,
 };
-use crate::log::SnapshotReport;
+use crate::log::metadata::attributes::NAME_KEY;
 use crate::log::metadata::claims::CursorStore;
 use crate::log::metadata::producers;
 use crate::log::stats::{CompactReport, StreamStats, stream_sizes};
+use crate::log::{SnapshotReport, attributes};
 use crate::{
     AppendOptions, Appended, Backlog, Batch, CompactOptions, Cursor, Error as LogError, Log, LogOffset,
     ProducerId, PurgePoint, Reader, Record, Retention, SeqId, StreamId,
@@ -170,6 +171,25 @@ impl Backend for LocalBackend {
         generation: u64,
     ) -> Result<CursorState> {
         Ok(self.log.update_cursor(id, name, update, generation)?)
+    }
+
+    fn set_attribute(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
+        Cancellation::check_current()?;
+        Ok(attributes::set(self.log.inner(), ids, key, value)?)
+    }
+
+    fn attributes(&self, id: StreamId) -> Result<Attributes> {
+        Ok(self.log.attributes(id))
+    }
+
+    fn find_attributes(&self, prefix: &str) -> Result<BTreeMap<StreamId, Attributes>> {
+        let (state, mut found) = (self.log.inner().metadata.read(), BTreeMap::<_, Attributes>::new());
+        for (id, key, value) in state.attributes().iter() {
+            if key != NAME_KEY && key.starts_with(prefix) {
+                found.entry(id).or_default().insert(key.to_owned(), value.to_vec());
+            }
+        }
+        Ok(found)
     }
 
     fn backlog(&self, id: StreamId, name: &str) -> Result<u64> {

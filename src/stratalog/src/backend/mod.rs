@@ -28,6 +28,7 @@ use crate::ingest::{
 pub use crate::log::CollectionStart;
 use crate::log::SnapshotReport;
 pub use crate::log::cancellation::Epoch;
+pub use crate::log::metadata::attributes::MAX_STREAM_ATTRIBUTES;
 pub use crate::log::metadata::producers::ProducerState;
 use crate::log::stats::CompactReport;
 pub use crate::log::{CursorState, CursorUpdate};
@@ -40,6 +41,9 @@ use crate::{
 pub const PAGE_RECORDS: usize = 10_000;
 /// The target number of payload bytes in one [page](Backend::read_page).
 pub const PAGE_BYTES: u64 = 4 << 20;
+
+/// The attributes of a collection, by key.
+pub type Attributes = BTreeMap<String, Vec<u8>>;
 
 /// The properties of a backend that are fixed while it is open.
 #[derive(Debug, Clone)]
@@ -86,7 +90,7 @@ pub enum ReadFrom {
     After(SeqId),
 }
 
-/// Storage for collections and their cursors.
+/// Storage for collections, their cursors and their attributes.
 ///
 /// Methods may block and may be called from any thread, including from wakers. They must provide the
 /// guarantees and return the errors documented on the corresponding [`Ingest`](crate::ingest::Ingest)
@@ -210,6 +214,24 @@ pub trait Backend: Send + Sync {
         generation: u64,
     ) -> Result<CursorState>;
 
+    /// Durably sets an attribute of each collection in `ids`, or removes it if `value` is `None`.
+    ///
+    /// The key and value are valid, but the backend must enforce [`MAX_STREAM_ATTRIBUTES`].
+    fn set_attribute(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()>;
+
+    /// Returns the attributes of a collection.
+    fn attributes(&self, id: StreamId) -> Result<Attributes>;
+
+    /// Returns the attributes of a collection, without waiting for replication.
+    fn peek_attributes(&self, id: StreamId) -> Result<Attributes> {
+        self.attributes(id)
+    }
+
+    /// Returns the attributes whose keys start with `prefix`, by collection. Unsupported by default.
+    fn find_attributes(&self, _prefix: &str) -> Result<BTreeMap<StreamId, Attributes>> {
+        Err(self.info().unsupported("searching for attributes"))
+    }
+
     /// Counts the records after a cursor.
     fn backlog(&self, id: StreamId, name: &str) -> Result<u64>;
 
@@ -259,10 +281,10 @@ pub trait Backend: Send + Sync {
         Err(self.info().unsupported("restoring producers"))
     }
 
-    /// Deletes a collection and its cursors.
+    /// Deletes a collection's records, cursors, attributes and name.
     fn delete(&self, id: StreamId) -> Result<()>;
 
-    /// Deletes all collections and cursors.
+    /// Deletes all collections.
     ///
     /// Calls `on_accept` as soon as the reset is known to be permitted. It ends the caller's subscriptions.
     fn reset(&self, on_accept: &dyn Fn()) -> Result<()>;

@@ -15,12 +15,12 @@ use super::{
     IngestStatus, LogRecord, OperationRecord, PendingSubmit, Producer, Result, SubmitOptions, condition,
 };
 use crate::backend::{
-    Backend, CachedFeed, CollectionStart, ConditionSupport, CursorState, CursorUpdate, LocalBackend,
-    ProducerState, ReadFrom, StatusCache,
+    Attributes, Backend, CachedFeed, CollectionStart, ConditionSupport, CursorState, CursorUpdate,
+    LocalBackend, ProducerState, ReadFrom, StatusCache,
 };
 use crate::hub::{Feed, Subscriptions};
 use crate::log::SnapshotReport;
-use crate::log::metadata::attributes::check_stream_name;
+use crate::log::metadata::attributes::{check_attribute, check_stream_name};
 use crate::log::metadata::claims::{ClaimedCursor, Claims};
 use crate::log::metadata::cursors::check_cursor_name;
 use crate::log::stats::CompactReport;
@@ -418,6 +418,51 @@ impl Ingest {
             named.insert(id);
         }
         Ok(id)
+    }
+
+    /// Durably stores a small value with a collection. See [`Log::set_attribute`] for its limits.
+    ///
+    /// The collection does not need to have records. Attributes never block a purge, are not inherited by
+    /// forks, and are deleted with their collection.
+    pub fn set_attribute(&self, collection: StreamId, key: &str, value: impl AsRef<[u8]>) -> Result<()> {
+        self.set_attribute_of_all(&[collection], key, Some(value.as_ref()))
+    }
+
+    /// Durably removes an attribute, if it exists.
+    pub fn remove_attribute(&self, collection: StreamId, key: &str) -> Result<()> {
+        self.set_attribute_of_all(&[collection], key, None)
+    }
+
+    /// Returns the value of an [attribute](Self::set_attribute), if it exists.
+    pub fn attribute(&self, collection: StreamId, key: &str) -> Result<Option<Vec<u8>>> {
+        Ok(self.attributes(collection)?.remove(key))
+    }
+
+    /// Returns the [attributes](Self::set_attribute) of a collection by key.
+    pub fn attributes(&self, collection: StreamId) -> Result<BTreeMap<String, Vec<u8>>> {
+        self.backend()?.attributes(collection)
+    }
+
+    /// Sets the same attribute of many collections, or removes it if `value` is `None`, at a far lower cost
+    /// per collection. After an error, only some of them may have changed.
+    pub fn set_attribute_of_all(&self, ids: &[StreamId], key: &str, value: Option<&[u8]>) -> Result<()> {
+        let backend = self.backend()?;
+        check_attribute(key, value)?;
+        backend.set_attribute(ids, key, value)
+    }
+
+    /// Like [`attributes`](Self::attributes), but faster, because it does not wait for replication. A
+    /// failover may undo a change that this has returned.
+    pub fn peek_attributes(&self, collection: StreamId) -> Result<Attributes> {
+        self.backend()?.peek_attributes(collection)
+    }
+
+    /// Returns the attributes whose keys start with `prefix`, for every collection on an available shard.
+    ///
+    /// # Errors
+    /// The log service does not support this method.
+    pub fn find_attributes(&self, prefix: &str) -> Result<BTreeMap<StreamId, Attributes>> {
+        self.backend()?.find_attributes(prefix)
     }
 
     /// Returns the sequence number of a producer's last batch, or `None` if it is unknown or has expired.

@@ -12,7 +12,7 @@
 //! | [`snapshot`] | consistent copies of a running log |
 //! | [`maintenance`] | checkpoints, retention, space reclamation and compaction |
 
-mod attributes;
+pub(crate) mod attributes;
 pub(crate) mod cancellation;
 pub(crate) mod deferred;
 pub(crate) mod files;

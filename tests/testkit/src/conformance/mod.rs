@@ -35,6 +35,7 @@ macro_rules! assert_err {
 }
 
 mod admin;
+mod attributes;
 mod batches;
 mod callbacks;
 mod conditions;
@@ -300,6 +301,12 @@ cases! { $
         delete_drops_records_and_cursors
         deleted_collection_accepts_new_records
         purges_survive_restart [restarts]
+    }
+    attributes {
+        attributes_round_trip [restarts]
+        attribute_limits_are_enforced
+        attributes_are_independent_of_records
+        attributes_are_deleted_with_their_collection [restarts]
     }
     admin {
         collections_are_listed_in_pages

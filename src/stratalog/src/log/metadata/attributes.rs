@@ -7,7 +7,7 @@ use crate::format::control::{Control, MAX_ATTRIBUTE_KEY_BYTES, MAX_ATTRIBUTE_VAL
 use crate::ids::StreamId;
 
 /// The maximum number of attributes of one stream, which keeps them within one network message.
-pub(crate) const MAX_STREAM_ATTRIBUTES: usize = 256;
+pub const MAX_STREAM_ATTRIBUTES: usize = 256;
 
 /// The maximum encoded size of all attributes and names. They are held in memory and in every checkpoint.
 const MAX_TOTAL_BYTES: usize = 256 << 20;

@@ -1,0 +1,80 @@
+//! Attributes of collections.
+
+use stratalog::ingest::Error;
+use stratalog::{Error as LogError, LogOffset, Resource, StreamId};
+
+use super::support::*;
+use super::{Backend, TestResult};
+
+fn keys(ingest: &Client, id: StreamId) -> TestResult<Vec<String>> {
+    Ok(ingest.attributes(id)?.into_keys().collect())
+}
+
+pub(super) fn attributes_round_trip(backend: &mut dyn Backend) -> TestResult {
+    let ingest = Client::new(backend);
+    let id = ingest.name_collection("named")?;
+    let expected = [("caf\u{e9}\0", (0..=255).collect()), ("empty", vec![]), ("vote", vec![2])];
+    for key in ["vote", "removed"] {
+        ingest.set_attribute(id, key, [1])?;
+    }
+    for (key, value) in &expected {
+        ingest.set_attribute(id, key, value)?;
+    }
+    for key in ["removed", "removed", "missing"] {
+        ingest.remove_attribute(id, key)?;
+    }
+    let ingest = Client::restart(backend)?.unwrap_or(ingest);
+    assert_eq!(ingest.attributes(id)?, expected.map(|(key, value)| (key.to_owned(), value)).into());
+    assert_eq!((ingest.attribute(id, "empty")?, ingest.attribute(id, "removed")?), (Some(vec![]), None));
+    assert!(keys(&ingest, collection(1))?.is_empty() && ingest.status()?.cursors.is_empty());
+    Ok(())
+}
+
+pub(super) fn attribute_limits_are_enforced(ingest: &Client) -> TestResult {
+    let (id, longest) = (collection(1), "k".repeat(255));
+    let exceeded = |key: &str, bytes: usize| match ingest.set_attribute(id, key, vec![7; bytes]) {
+        Err(Error::Log(LogError::Limit { resource, limit, .. })) => Some((resource, limit)),
+        other => other.map(|()| None).unwrap(),
+    };
+    assert_err!(ingest.set_attribute(id, "", "a"), Error::Log(LogError::OutOfRange { .. }));
+    assert_err!(ingest.remove_attribute(id, ""), Error::Log(LogError::OutOfRange { .. }));
+    assert_eq!(exceeded(&"k".repeat(256), 0), Some((Resource::AttributeKeyBytes, 255)));
+    assert_eq!(exceeded("key", 4097), Some((Resource::AttributeValueBytes, 4096)));
+    assert_eq!(exceeded(&longest, 4096), None);
+    for n in 1..256 {
+        assert_eq!(exceeded(&n.to_string(), 4096), None);
+    }
+    assert_eq!(exceeded("key", 0), Some((Resource::StreamAttributes, 256)));
+    assert_eq!(exceeded(&longest, 1), None);
+    ingest.remove_attribute(id, &longest)?;
+    assert_eq!((exceeded("key", 0), keys(ingest, id)?.len()), (None, 256));
+    Ok(())
+}
+
+pub(super) fn attributes_are_independent_of_records(ingest: &Client) -> TestResult {
+    let (source, fork) = (collection(1), collection(2));
+    ingest.set_attribute(source, "source", "")?;
+    ingest.set_attribute(fork, "fork", "")?;
+    let last = ingest.submit(1, 0..3)?[2];
+    ingest.fork_log(source, fork, LogOffset(1))?;
+    assert_eq!(ingest.purge_log(source)?, None);
+    assert_eq!(ingest.purge_upto(source, last)?.log_offset, LogOffset(3));
+    ingest.continue_log(source, LogOffset(10))?;
+    assert_eq!([keys(ingest, source)?, keys(ingest, fork)?], [["source"], ["fork"]]);
+    Ok(())
+}
+
+pub(super) fn attributes_are_deleted_with_their_collection(backend: &mut dyn Backend) -> TestResult {
+    let ingest = Client::new(backend);
+    let ids = [1, 2, 3].map(collection);
+    ingest.set_attribute_of_all(&ids, "old", Some(b""))?;
+    ingest.submit(1, 0..1)?;
+    ingest.delete_log(ids[0])?;
+    ingest.delete_log(ids[1])?;
+    ingest.set_attribute(ids[0], "new", "")?;
+    let ingest = Client::restart(backend)?.unwrap_or(ingest);
+    assert_eq!(ids.map(|id| keys(&ingest, id).unwrap().concat()), ["new", "", "old"]);
+    ingest.reset()?;
+    assert_eq!(ids.map(|id| keys(&ingest, id).unwrap().len()), [0; 3]);
+    Ok(())
+}
