@@ -3,6 +3,7 @@
 pub mod epoch;
 pub mod idempotency;
 pub mod record;
+pub mod response;
 pub mod status;
 
 use stratalog::backend::CursorState;

@@ -1,21 +1,17 @@
-//! Converts between Chroma's protobuf records and the log's operation records.
+//! Converts Chroma's protobuf records into the log's operation records. See [`response`](crate::response) for
+//! the other direction.
 //!
 //! The conversion is lossless. Protobuf maps are unordered, so metadata is sorted by key before it is stored.
 
 use std::collections::HashMap;
 
-use stratalog::ingest::{
-    self, Embedding, Metadata, MetadataValue, Operation, OperationRecord, RecordView, SparseVector,
-};
+use stratalog::ingest::{Embedding, Metadata, MetadataValue, Operation, OperationRecord, SparseVector};
 
 use super::chroma::update_metadata_value::Value;
-use super::chroma::{
-    self, BoolListValue, DoubleListValue, IntListValue, ScalarEncoding, StringListValue, UpdateMetadata,
-    UpdateMetadataValue, Vector,
-};
+use super::chroma::{self, ScalarEncoding, UpdateMetadata, UpdateMetadataValue, Vector};
 
-const DOCUMENT_KEY: &str = "chroma:document";
-const URI_KEY: &str = "chroma:uri";
+pub(crate) const DOCUMENT_KEY: &str = "chroma:document";
+pub(crate) const URI_KEY: &str = "chroma:uri";
 
 /// Converts a protobuf record into an operation record.
 ///
@@ -42,10 +38,7 @@ pub fn from_wire(record: chroma::OperationRecord) -> Result<OperationRecord, Str
 }
 
 /// Converts a protobuf map into metadata sorted by key.
-///
-/// # Errors
-/// Returns a message for the client if a value is invalid.
-pub fn metadata_from_wire(entries: HashMap<String, UpdateMetadataValue>) -> Result<Metadata, String> {
+fn metadata_from_wire(entries: HashMap<String, UpdateMetadataValue>) -> Result<Metadata, String> {
     let entries = entries.into_iter().map(|(key, entry)| Ok((key, value_from_wire(entry.value)?)));
     let mut entries = entries.collect::<Result<Vec<_>, String>>()?;
     entries.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
@@ -87,51 +80,5 @@ fn value_from_wire(value: Option<Value>) -> Result<MetadataValue, String> {
         Some(Value::IntListValue(list)) => MetadataValue::IntList(list.values),
         Some(Value::DoubleListValue(list)) => MetadataValue::FloatList(list.values),
         Some(Value::StringListValue(list)) => MetadataValue::StrList(list.values),
-    })
-}
-
-/// Converts a stored record into a protobuf record without copying its embedding.
-#[must_use]
-pub fn to_wire(view: &RecordView) -> chroma::OperationRecord {
-    let vector = view.embedding().map(|embedding| Vector {
-        dimension: i32::try_from(embedding.dimensions()).unwrap_or(i32::MAX),
-        vector: embedding.bytes(),
-        encoding: match embedding.encoding() {
-            ingest::Encoding::Int32 => ScalarEncoding::Int32.into(),
-            _ => ScalarEncoding::Float32.into(),
-        },
-    });
-    let reserved = [(DOCUMENT_KEY, view.document()), (URI_KEY, view.uri())];
-    let reserved =
-        reserved.into_iter().filter_map(|(key, text)| Some((key.to_owned(), MetadataValue::from(text?))));
-    let metadata = view.metadata();
-    let has_metadata = metadata.is_some() || view.document().is_some() || view.uri().is_some();
-    let entries = metadata.unwrap_or_default().into_iter().chain(reserved);
-    let entries = entries.map(|(key, value)| (key, UpdateMetadataValue { value: value_to_wire(value) }));
-    chroma::OperationRecord {
-        id: view.id().to_owned(),
-        vector,
-        metadata: has_metadata.then(|| UpdateMetadata { metadata: entries.collect() }),
-        operation: i32::from(view.operation().code()),
-    }
-}
-
-fn value_to_wire(value: MetadataValue) -> Option<Value> {
-    Some(match value {
-        MetadataValue::Str(text) => Value::StringValue(text),
-        MetadataValue::Int(number) => Value::IntValue(number),
-        MetadataValue::Float(number) => Value::FloatValue(number),
-        MetadataValue::Bool(flag) => Value::BoolValue(flag),
-        MetadataValue::StrList(values) => Value::StringListValue(StringListValue { values }),
-        MetadataValue::IntList(values) => Value::IntListValue(IntListValue { values }),
-        MetadataValue::FloatList(values) => Value::DoubleListValue(DoubleListValue { values }),
-        MetadataValue::BoolList(values) => Value::BoolListValue(BoolListValue { values }),
-        MetadataValue::SparseVector(sparse) => Value::SparseVectorValue(chroma::SparseVector {
-            indices: sparse.indices().to_vec(),
-            values: sparse.values().to_vec(),
-            tokens: sparse.tokens().unwrap_or_default().to_vec(),
-        }),
-        // A null is sent as an absent value, which deletes the key.
-        _ => return None,
     })
 }

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use stratalog::ingest::Error;
 use stratalog::{Error as LogError, ErrorKind, LogOffset, ProducerId, Resource, SeqId, StreamId};
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, ErrorInfo, StatusExt as _};
 
@@ -57,16 +58,23 @@ pub fn is_volume_full(status: &Status) -> bool {
     error_info(status).is_some_and(|info| info.reason == VOLUME_FULL)
 }
 
+/// Marks the status of a request that was not executed, and that may succeed if it is sent again.
+///
+/// Chroma's frontend retries a push only if the status has the metadata `backoff-reason`, whatever its code.
+/// For the reason `compaction`, it responds with HTTP 429 at once.
+#[must_use]
+pub fn with_backoff(mut status: Status, reason: &'static str) -> Status {
+    status.metadata_mut().insert("backoff-reason", MetadataValue::from_static(reason));
+    status
+}
+
 /// Returns the status of a request that was not executed because one of the service's limits is reached.
 #[must_use]
 pub fn overloaded(limit: &str) -> Status {
     let fields = [(KIND_KEY.to_owned(), ErrorKind::Retry.encode())];
     let message = format!("the service is overloaded: {limit}; retry later");
-    Status::with_error_details(
-        Code::Unavailable,
-        message,
-        ErrorDetails::with_error_info(OVERLOADED, DOMAIN, fields),
-    )
+    let details = ErrorDetails::with_error_info(OVERLOADED, DOMAIN, fields);
+    with_backoff(Status::with_error_details(Code::Unavailable, message, details), "overloaded")
 }
 
 /// Returns `true` if the status was created by [`overloaded`].

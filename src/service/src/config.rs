@@ -331,7 +331,7 @@ impl Config {
             Some((key, actual, min, max)) => {
                 Err(ConfigError(format!("{key}: expected {min} to {max}, found {actual}")))
             }
-            // One request may use two thirds of the budget, which must hold all copies of a full message.
+            // The shares of the budget for requests and for responses must each hold a full message.
             None if limits.max_memory_bytes < 6 * limits.max_message_bytes => Err(ConfigError(format!(
                 "limits.max_memory_bytes must be at least six times limits.max_message_bytes, which is {}",
                 limits.max_message_bytes

@@ -28,6 +28,7 @@ mod limits;
 mod locks;
 mod log_service;
 mod markers;
+mod messages;
 pub mod migrate;
 pub mod positions;
 mod purger;

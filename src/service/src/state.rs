@@ -29,7 +29,7 @@ pub(crate) const MAX_INLINE_RECORDS: usize = 256;
 pub(crate) struct State {
     pub(crate) ingest: Ingest,
     pub(crate) config: Config,
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) budget: Budget,
     pub(crate) instance: Instance,
     pub(crate) commits: Arc<CommitNotifier>,
     pub(crate) push_locks: PushLocks,
@@ -49,8 +49,9 @@ pub(crate) struct State {
 
 impl State {
     pub(crate) fn new(ingest: Ingest, config: Config) -> ingest::Result<Self> {
+        let shutdown = CancellationToken::new();
         Ok(State {
-            budget: Budget::new(&config.limits),
+            budget: Budget::new(&config.limits, shutdown.clone()),
             instance: Instance::new(&ingest, &config)?,
             commits: CommitNotifier::register(&ingest)?,
             push_locks: PushLocks::default(),
@@ -60,7 +61,7 @@ impl State {
             scouted: Mutex::default(),
             readiness: Mutex::new(Readiness::Ready),
             log_failed: Notify::new(),
-            shutdown: CancellationToken::new(),
+            shutdown,
             ingest,
             config,
         })
@@ -111,10 +112,10 @@ impl State {
         let (tx, rx) = oneshot::channel();
         // Boxing avoids instantiating the runtime's task code for every closure.
         let task: Box<dyn FnOnce() + Send> = Box::new(move || {
-            let _admitted = admitted;
+            let _held = (admitted, resources);
             // The request may have ended while the task waited for a thread.
             let active = token.check().map_err(|error| Status::cancelled(error.to_string()).into());
-            let _ = tx.send(active.and_then(|()| resources.sync_scope(|| token.scope(|| call(&state)))));
+            let _ = tx.send(active.and_then(|()| token.scope(|| call(&state))));
         });
         tokio::task::spawn_blocking(task).await.map_err(internal)?;
         rx.await.map_err(internal)?

@@ -4,6 +4,7 @@
 
 The daemons run with the environment from the Helm values in docs/deploy/chroma. Kubernetes and Chroma's
 system database, query nodes and compactor are simulated. Needs Linux, ``chromadb`` and ``grpcio-tools``.
+With ``FULL_SIZE=1``, the compactor runs as many jobs as Chroma's, which needs 4 GB of disk space.
 """
 
 import copy
@@ -17,11 +18,12 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from itertools import islice
+from itertools import cycle, islice
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
@@ -39,6 +41,7 @@ from grpc_tools import protoc
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT = 120
 MAX_BACKLOG = 200
+FULL_SIZE = "FULL_SIZE" in os.environ
 ADD, UPDATE, UPSERT, DELETE = range(4)
 TENANT, DATABASE, DATABASE_ID = "default_tenant", "default_database", str(uuid.uuid4())
 
@@ -110,10 +113,10 @@ class Workers:
             lambda fields: GetMessageClass(method.output_type)(**fields).SerializeToString(),
         )
 
-    def call_log(self, name: str, **fields: Any) -> Any:
+    def call_log(self, name: str, channel: grpc.Channel | None = None, **fields: Any) -> Any:
         method = self.pool.FindMethodByName(f"chroma.LogService.{name}")
         request = GetMessageClass(method.input_type)(**fields).SerializeToString()
-        call = self.log.unary_unary(f"/chroma.LogService/{name}")
+        call = (channel or self.log).unary_unary(f"/chroma.LogService/{name}")
         return GetMessageClass(method.output_type).FromString(call(request, TIMEOUT, wait_for_ready=True))
 
     def replay(self, id: str) -> tuple[dict[str, Any], int]:
@@ -190,15 +193,14 @@ class Workers:
 class Cluster:
     """The frontend, and one daemon on a directory or two on PostgreSQL."""
 
-    def __init__(self, backend: str, directory: Path, stack: ExitStack) -> None:
-        self.backend, self.directory, self.stack = backend, directory, stack
+    def __init__(self, backend: str, directory: Path, stack: ExitStack, settings: dict[str, str]) -> None:
+        self.backend, self.directory, self.stack, self.settings = backend, directory, stack, settings
         self.hosts = ["127.0.0.1", "127.0.0.2"] if backend == "postgres" else ["127.0.0.1"]
         self.log_port = self.reserve_port()
         self.use_new_log()
         self.start_daemons()
-        options = [("grpc.max_reconnect_backoff_ms", 100), ("grpc.enable_http_proxy", 0)]
-        channel = stack.enter_context(grpc.insecure_channel(f"{self.hosts[-1]}:{self.log_port}", options))
-        self.workers = Workers(directory, channel)
+        self.channels = [self.connect(host) for host in self.hosts]
+        self.workers = Workers(directory, self.channels[-1])
         stack.callback(self.workers.server.stop, None)
         port = self.reserve_port()
         self.api = f"http://127.0.0.1:{port}/api/v2"
@@ -207,6 +209,15 @@ class Cluster:
         wait_until(self.is_healthy)
         settings = chromadb.Settings(anonymized_telemetry=False)
         self.client = chromadb.HttpClient("127.0.0.1", port, settings=settings)
+
+    def connect(self, host: str) -> grpc.Channel:
+        options = [
+            ("grpc.max_reconnect_backoff_ms", 100),
+            ("grpc.enable_http_proxy", 0),
+            # The limit of Chroma's workers.
+            ("grpc.max_receive_message_length", 32_000_000),
+        ]
+        return self.stack.enter_context(grpc.insecure_channel(f"{host}:{self.log_port}", options))
 
     def reserve_port(self) -> int:
         """Bind a port without listening, so that a server can use it but the kernel does not reassign it."""
@@ -242,8 +253,8 @@ class Cluster:
                 "STRATALOG_STATUS_LISTEN": "127.0.0.1:0",
             }
             env = {entry["name"]: local.get(entry["name"]) or entry["value"] for entry in variables}
-            env["STRATALOG_LIMITS__MAX_UNCOMPACTED_RECORDS"] = str(MAX_BACKLOG)
-            env["STRATALOG_RETENTION__COMPACTED_SECONDS"] = "0"
+            env |= self.settings
+            self.memory_limit = int(env["STRATALOG_LIMITS__MAX_MEMORY_BYTES"])
             flags = ["--allow-single-node"] if self.backend == "postgres" else []
             daemon = self.spawn([os.environ["STRATALOGD"], *flags], env, stdout=subprocess.PIPE)
             assert any("listening on" in line for line in daemon.stdout or [])
@@ -253,6 +264,11 @@ class Cluster:
         for daemon in self.daemons:
             daemon.kill()
             daemon.wait()
+
+    def anonymous_memory(self) -> int:
+        """Return the bytes of anonymous memory in the daemon that has the most."""
+        statuses = (Path(f"/proc/{daemon.pid}/status").read_text() for daemon in self.daemons)
+        return max(int(status.split("RssAnon:")[1].split()[0]) for status in statuses) << 10
 
     def start_frontend(self, port: int) -> subprocess.Popen[str]:
         kubernetes = Kubernetes({"rust-log-service-memberlist": self.hosts, "query": ["127.0.0.1"]})
@@ -340,11 +356,26 @@ def columns(records: list[Any]) -> dict[str, list[Any]]:
 
 
 @pytest.fixture(scope="module", params=["directory", "postgres"])
-def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def backend(request: pytest.FixtureRequest) -> str:
     if request.param == "postgres" and "TEST_POSTGRES" not in os.environ:
         pytest.skip("TEST_POSTGRES is not set; run the tests under src/postgres/cluster")
+    return str(request.param)
+
+
+@pytest.fixture(scope="module")
+def cluster(backend: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    settings = {
+        "STRATALOG_LIMITS__MAX_UNCOMPACTED_RECORDS": str(MAX_BACKLOG),
+        "STRATALOG_RETENTION__COMPACTED_SECONDS": "0",
+    }
     with ExitStack() as stack:
-        yield Cluster(request.param, tmp_path_factory.mktemp("cluster"), stack)
+        yield Cluster(backend, tmp_path_factory.mktemp("cluster"), stack, settings)
+
+
+@pytest.fixture
+def unmodified_cluster(backend: str) -> Iterator[Cluster]:
+    with ExitStack() as stack:
+        yield Cluster(backend, Path(stack.enter_context(TemporaryDirectory())), stack, {})
 
 
 @pytest.fixture(scope="module")
@@ -412,3 +443,66 @@ def test_new_log_continues_at_imported_positions(cluster: Cluster, sample: list[
     packages.check()
     packages.write("add", sample[10:20])
     packages.check()
+
+
+def test_compactor_and_writers_share_the_memory(unmodified_cluster: Cluster) -> None:
+    """Chroma's compactor runs up to 50 jobs, each with ten concurrent pulls, and retries none of them."""
+    cluster, call_log = unmodified_cluster, unmodified_cluster.workers.call_log
+    jobs, writers = (50, 8) if FULL_SIZE else (4, 2)
+    windows, batch = 10, 1000
+    vectors = np.random.default_rng(0).random((batch, 1536), np.float32)
+    ids = [str(row) for row in range(batch)]
+    records = [{"id": id, "vector": {"dimension": 1536, "vector": vectors[int(id)].tobytes()}} for id in ids]
+    # Like Chroma, use one connection per replica, and one replica per collection.
+    keys = [
+        {"collection_id": str(uuid.uuid4()), "database_name": DATABASE, "channel": channel}
+        for channel in islice(cycle(cluster.channels), jobs)
+    ]
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(lambda key: call_log("PushLogs", records=records, **key), keys * windows))
+    collections = [cluster.client.create_collection("load", embedding_function=None) for _ in range(writers)]
+    latencies: dict[str, list[float]] = {"pull": [], "push": []}
+    done, peak = threading.Event(), 0
+
+    def pull(key: dict[str, Any], start: int) -> None:
+        started = time.monotonic()
+        entries = call_log("PullLogs", start_from_offset=start, batch_size=batch, **key).records
+        latencies["pull"].append(time.monotonic() - started)
+        assert [entry.log_offset for entry in entries] == list(range(start, start + batch))
+        assert entries[-1].record.vector.vector == vectors[-1].tobytes()
+
+    def compact(key: dict[str, Any]) -> None:
+        end = call_log("ScoutLogs", **key).first_uninserted_record_offset
+        assert end == windows * batch + 1
+        with ThreadPoolExecutor(windows) as pool:
+            list(pool.map(pull, [key] * windows, range(1, end, batch)))
+        call_log("UpdateCollectionLogOffset", log_offset=end - 1, **key)
+
+    def write(collection: Any) -> None:
+        total = 0
+        while total == 0 or not done.is_set():
+            started = time.monotonic()
+            collection.upsert(ids, vectors)
+            latencies["push"].append(time.monotonic() - started)
+            total += batch
+        assert collection.get_indexing_status().total_ops == total
+
+    with ThreadPoolExecutor(jobs + writers) as pool:
+        writes = [pool.submit(write, collection) for collection in collections]
+        try:
+            # Repeat the jobs until they have overlapped with whole pushes.
+            while len(latencies["push"]) < writers and not any(task.done() for task in writes):
+                compactions = [pool.submit(compact, key) for key in keys]
+                while wait(compactions, timeout=0.01).not_done:
+                    peak = max(peak, cluster.anonymous_memory())
+                for task in compactions:
+                    task.result()
+        finally:
+            done.set()
+    for task in writes:
+        task.result()
+    for name, seconds in latencies.items():
+        print(f"{name}: {len(seconds)} calls, median {np.median(seconds):.1f} s, max {max(seconds):.1f} s")
+    print(f"peak anonymous memory: {peak >> 20} MiB")
+    # The bound that the guide gives.
+    assert 0 < peak < 2 * cluster.memory_limit

@@ -1,6 +1,5 @@
 //! Implements `stratalog.v1.Ingest` on top of any backend.
 
-mod columns;
 mod idempotency;
 pub(crate) mod instance;
 mod read;
@@ -27,6 +26,7 @@ use crate::auth::{RESERVED_PREFIX, Role};
 use crate::error::{RpcError, RpcResult, invalid_argument};
 use crate::limits::CallResources;
 use crate::markers::{MAX_POSITION, Markers, is_chroma_cursor};
+use crate::messages::{Messages, send_page, send_pages};
 use crate::migrate::is_migration_cursor;
 use crate::server::producers::is_clock_cursor;
 use crate::state::State;
@@ -92,19 +92,21 @@ impl ingest_server::Ingest for IngestService {
     }
 
     async fn submit_all(&self, request: Request<Streaming<SubmitRequest>>) -> Reply<Self::SubmitAllStream> {
-        Ok(Response::new(submit::submit_all(&self.state, request.into_inner())))
+        Ok(Response::new(submit::submit_all(&self.state, Messages::of(&request)?)))
     }
 
     async fn read(&self, request: Request<ReadRequest>) -> Reply<ReadResponse> {
-        self.handle(request, read::read).await
+        let (page, _) = self.reply(read::read(&self.state, request.get_ref()).await)?.into_inner();
+        Ok(send_page(page))
     }
 
     async fn subscribe(&self, request: Request<ReadRequest>) -> Reply<Self::SubscribeStream> {
-        self.reply(read::subscribe(&self.state, request.into_inner()))
+        let pages = self.reply(read::subscribe(&self.state, request.into_inner()))?.into_inner();
+        Ok(send_pages(Box::pin(tokio_stream::empty()), pages))
     }
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Reply<Self::WatchStream> {
-        Ok(Response::new(watch::watch(&self.state, request.into_inner())))
+        Ok(Response::new(watch::watch(&self.state, Messages::of(&request)?)))
     }
 
     async fn snapshot(&self, _request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {

@@ -2,57 +2,67 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use stratalog::{LogOffset, SeqId, StreamId};
-use stratalog_proto::record::to_wire;
-use tokio_stream::StreamExt as _;
+use stratalog_proto::response::ResponseFormat;
 
 use super::{ResponseStream, parse_collection, shutting_down, spawn_stream, touch_collection};
 use crate::error::RpcResult;
-use crate::limits::{CallResources, Page, PageFormat, Reservation};
+use crate::limits::{Page, PageSize, Queue, Reservation};
 use crate::state::State;
 use crate::telemetry::metrics::StreamKind;
+use crate::v1::ReadRequest;
 use crate::v1::read_request::Start;
-use crate::v1::{ReadRequest, ReadResponse, Record};
 
 const DEFAULT_PAGE_BYTES: u64 = 1 << 20;
 const DEFAULT_PAGE_RECORDS: u32 = 10_000;
-/// The approximate protobuf overhead per record.
-const RECORD_OVERHEAD_BYTES: u64 = 16;
+/// The protobuf overhead allowed for each record, in addition to its stored size.
+const RECORD_OVERHEAD_BYTES: u64 = 32;
 
-pub(super) fn read(state: &State, request: &ReadRequest) -> RpcResult<ReadResponse> {
-    let (response, memory, _) = read_page(state, request)?;
-    CallResources::current().hold(memory);
-    Ok(response)
+/// Returns one page of records, and the offset at which the next page starts.
+///
+/// While memory is short, the page is small enough to overtake the large reads.
+pub(super) async fn read(state: &Arc<State>, request: &ReadRequest) -> RpcResult<(Page, LogOffset)> {
+    let records = if request.max_records == 0 { DEFAULT_PAGE_RECORDS } else { request.max_records };
+    let bytes = if request.max_bytes == 0 { DEFAULT_PAGE_BYTES } else { request.max_bytes };
+    // Half of the message is reserved for encoding overhead.
+    let (budget, limit) = (&state.budget, state.config.limits.max_message_bytes / 2);
+    let bytes = bytes.min(limit);
+    let records = u64::from(records).min(limit / RECORD_OVERHEAD_BYTES) as usize;
+    let mut size = PageSize { records, bytes }.within_share(budget);
+    let mut memory = budget.try_reserve(Queue::Reads, size.cost(budget));
+    if memory.is_none() {
+        size = size.small(budget);
+    }
+    loop {
+        let memory = match memory.take() {
+            Some(memory) => memory,
+            None => budget.reserve(Queue::Reads, size.cost(budget)).await?,
+        };
+        let request = request.clone();
+        match state.blocking(move |state| read_page(state, &request, size, memory)).await? {
+            Ok(result) => return Ok(result),
+            Err(needed) => size = needed,
+        }
+    }
 }
 
-/// Returns one page of records, its memory, and the offset at which the next page starts.
-fn read_page(state: &State, request: &ReadRequest) -> RpcResult<(ReadResponse, Reservation, LogOffset)> {
+/// Reads a page. The first record is always sent, so this returns the size to retry with if it does not fit.
+fn read_page(
+    state: &State,
+    request: &ReadRequest,
+    size: PageSize,
+    memory: Reservation,
+) -> RpcResult<Result<(Page, LogOffset), PageSize>> {
     let id = touch_collection(state, &request.collection)?;
     let from = start_offset(state, id, request.start)?.max(LogOffset(1));
-    let max_records = if request.max_records == 0 { DEFAULT_PAGE_RECORDS } else { request.max_records };
-    let max_bytes = if request.max_bytes == 0 { DEFAULT_PAGE_BYTES } else { request.max_bytes };
-    let message_limit = state.config.limits.max_message_bytes;
-    let (mut records, mut bytes, mut next) = (Vec::new(), 0, from);
-    let format = if request.operations { PageFormat::Operations } else { PageFormat::Stored };
-    // Half of the message is reserved for encoding overhead.
-    let page = Page::read(state, id, from, max_records as usize, max_bytes.min(message_limit / 2), format)?;
-    for entry in page.records {
-        // Tiny records can still overflow the message. The first record is always sent, to ensure progress.
-        bytes += entry.record.payload().len() as u64 + RECORD_OVERHEAD_BYTES;
-        if bytes > message_limit && !records.is_empty() {
-            break;
-        }
-        next = entry.log_offset.next();
-        records.push(Record {
-            seq_id: entry.seq_id.0,
-            log_offset: entry.log_offset.0,
-            unix_micros: entry.unix_micros,
-            record: if request.operations { Bytes::new() } else { entry.record.payload().clone() },
-            operation: request.operations.then(|| to_wire(&entry.record)),
-        });
+    let records = state.ingest.read_log(id, from, size.records, size.bytes)?;
+    let actual = PageSize::of(&records);
+    if actual.cost(&state.budget) > memory.bytes() {
+        return Ok(Err(actual));
     }
-    Ok((ReadResponse { records }, page.memory, next))
+    let next = records.last().map_or(from, |last| last.log_offset.next());
+    let format = if request.operations { ResponseFormat::ReadOperations } else { ResponseFormat::ReadStored };
+    Ok(Ok((Page::new(records, format, memory, &state.budget)?, next)))
 }
 
 fn start_offset(state: &State, id: StreamId, start: Option<Start>) -> RpcResult<LogOffset> {
@@ -70,31 +80,30 @@ fn start_offset(state: &State, id: StreamId, start: Option<Start>) -> RpcResult<
 }
 
 /// Streams pages at the client's pace, and waits for new commits once the client has caught up.
-pub(super) fn subscribe(
-    state: &Arc<State>,
-    mut request: ReadRequest,
-) -> RpcResult<ResponseStream<ReadResponse>> {
+pub(super) fn subscribe(state: &Arc<State>, mut request: ReadRequest) -> RpcResult<ResponseStream<Page>> {
     let mut listener = state.commits.listener();
     listener.add(parse_collection(&request.collection)?);
-    let pages = spawn_stream(state, |state, tx| async move {
+    Ok(spawn_stream(state, |state, tx| async move {
         let _gauge = state.metrics.track_stream(StreamKind::Subscribe);
         let _subscription = state.metrics.track_subscriptions(1);
         loop {
             // Waiting before the read keeps a slow client from holding another page.
             let Ok(slot) = tx.reserve().await else { return Ok(()) };
-            let page_request = request.clone();
-            let (page, memory, next) = state.blocking(move |state| read_page(state, &page_request)).await?;
+            let (page, next) = tokio::select! {
+                result = read(&state, &request) => result?,
+                () = tx.closed() => return Ok(()),
+            };
             request.start = Some(Start::FromLogOffset(next.0));
-            if page.records.is_empty() {
+            if page.is_empty() {
+                drop(page);
                 tokio::select! {
                     _ = listener.changed() => {}
                     () = tx.closed() => return Ok(()),
                     () = state.shutdown.cancelled() => return Err(shutting_down()),
                 }
             } else {
-                slot.send(Ok((page, memory)));
+                slot.send(Ok(page));
             }
         }
-    });
-    Ok(Box::pin(pages.map(|page| page.map(|(page, _memory)| page))))
+    }))
 }

@@ -4,19 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream;
-use stratalog::ingest::{
-    Cancellation, Condition, Error, PendingSubmit, Producer as _, RecordView, SubmitOptions,
-};
+use stratalog::ingest::{Cancellation, Condition, PendingSubmit, RecordView, SubmitOptions};
 use stratalog::{Appended, Batch, LogOffset, ProducerId};
 use stratalog_proto::record::from_wire;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{self, Instant};
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
-use super::{ResponseStream, columns, parse_collection, shutting_down, to_status};
+use super::{ResponseStream, parse_collection, shutting_down, to_status};
 use crate::error::{RpcResult, internal, invalid_argument, invalid_record};
 use crate::limits::CallResources;
+use crate::messages::Messages;
 use crate::space;
 use crate::state::{CancelOnDrop, MAX_INLINE_RECORDS, State};
 use crate::telemetry::metrics::StreamKind;
@@ -48,7 +47,7 @@ pub(super) async fn submit(state: &Arc<State>, request: SubmitRequest) -> RpcRes
 /// needs its own task because it takes locks, and the response stream is not polled while the client is slow.
 pub(super) fn submit_all(
     state: &Arc<State>,
-    requests: Streaming<SubmitRequest>,
+    requests: Messages<SubmitRequest>,
 ) -> ResponseStream<SubmitOutcome> {
     // All batches share one token: skipping one and writing the next would break a producer's sequence.
     let guard = CancelOnDrop::default();
@@ -93,14 +92,14 @@ impl Responder {
 
 async fn enqueue_all(
     state: Arc<State>,
-    mut requests: Streaming<SubmitRequest>,
+    mut requests: Messages<SubmitRequest>,
     token: Cancellation,
     tx: mpsc::Sender<InFlight>,
 ) -> RpcResult<()> {
     let _gauge = state.metrics.track_stream(StreamKind::Submit);
     loop {
         let request = tokio::select! {
-            request = requests.message() => request?,
+            request = requests.next() => request?,
             () = tx.closed() => return Ok(()),
             () = state.shutdown.cancelled() => return Err(shutting_down()),
         };
@@ -108,6 +107,7 @@ async fn enqueue_all(
         let (received, deadline) = (Instant::now(), deadline(&request)?);
         let token = token.expiring_at(deadline.map(Instant::into_std));
         let pending = with_deadline(deadline, &token, enqueue(&state, request, &token)).await?;
+        CallResources::current().release_request();
         if tx.send(InFlight { pending, deadline, received }).await.is_err() {
             return Ok(());
         }
@@ -121,7 +121,7 @@ async fn enqueue(
     token: &Cancellation,
 ) -> Result<PendingSubmit, Status> {
     let reads_log = matches!(request.condition, Some(submit_request::Condition::NoneWritten(_)));
-    let count = request.records.len() + request.operations.len() + row_count(&request);
+    let count = request.records.len() + request.operations.len();
     space::make_room(state).await;
     let _lock = state.push_locks.acquire(parse_collection(&request.collection)?, reads_log).await;
     let to_status = |error| to_status(state, error);
@@ -140,31 +140,22 @@ async fn enqueue(
 fn submit_batch(state: &State, request: &SubmitRequest, fail_if_full: bool) -> RpcResult<PendingSubmit> {
     let id = parse_collection(&request.collection)?;
     let options = submit_options(request, fail_if_full)?;
-    // Reject oversized columns before spending time and memory on encoding them.
-    let (size, limit) = (row_count(request) as u64, state.ingest.max_batch_size() as u64);
-    if size > limit {
-        return Err(Error::BatchSize { size, limit }.into());
+    if !request.records.is_empty() && !request.operations.is_empty() {
+        return Err(invalid_argument("records and operations are mutually exclusive"));
     }
-    match (request.records.as_slice(), request.operations.as_slice(), &request.columns) {
-        ([], [], Some(columns)) => {
-            Ok(state.ingest.submit_batch_async(id, &columns::to_batch(columns)?, &options)?)
-        }
-        (payloads, [], None) => {
-            let mut batch = Batch::new();
-            for (index, payload) in payloads.iter().enumerate() {
-                RecordView::decode(payload.clone()).map_err(|error| invalid_record(index, error))?;
-                batch.push(payload);
-            }
-            Ok(state.ingest.submit_batch_async(id, &batch, &options)?)
-        }
-        ([], operations, None) => {
-            let decode = |(index, record)| from_wire(record).map_err(|error| invalid_record(index, error));
-            let records =
-                operations.iter().cloned().enumerate().map(decode).collect::<RpcResult<Vec<_>>>()?;
-            Ok(state.ingest.submit_async(id, &records, &options)?)
-        }
-        _ => Err(invalid_argument("records, operations and columns are mutually exclusive")),
+    let mut batch = Batch::new();
+    for (index, payload) in request.records.iter().enumerate() {
+        RecordView::decode(payload.clone()).map_err(|error| invalid_record(index, error))?;
+        batch.push(payload);
     }
+    // Converting the records one at a time avoids another copy of the whole request.
+    for (index, operation) in request.operations.iter().enumerate() {
+        let record = from_wire(operation.clone()).map_err(|error| invalid_record(index, error))?;
+        batch
+            .try_push_with(|bytes| record.encode_into(bytes))
+            .map_err(|error| invalid_record(index, error))?;
+    }
+    Ok(state.ingest.submit_batch_async(id, &batch, &options)?)
 }
 
 fn submit_options(request: &SubmitRequest, fail_if_full: bool) -> RpcResult<SubmitOptions> {
@@ -213,10 +204,6 @@ async fn with_deadline<T>(
 
 fn timed_out() -> Status {
     Status::deadline_exceeded("a batch was not committed within its timeout")
-}
-
-fn row_count(request: &SubmitRequest) -> usize {
-    request.columns.as_ref().map_or(0, |columns| columns.ids.len())
 }
 
 fn to_response(appended: &Appended) -> SubmitResponse {

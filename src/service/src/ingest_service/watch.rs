@@ -7,12 +7,13 @@ use std::time::Duration;
 use stratalog::StreamId;
 use stratalog_proto::MAX_WATCHED_COLLECTIONS;
 use tokio::time::{self, MissedTickBehavior};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::{ResponseStream, parse_collection, shutting_down, spawn_stream, touch_collection};
 use crate::commits::CommitListener;
 use crate::error::RpcResult;
-use crate::limits::Reservation;
+use crate::limits::{Budget, CallResources, Quota, Reservation};
+use crate::messages::Messages;
 use crate::state::State;
 use crate::telemetry::metrics::StreamKind;
 use crate::v1::{Collection, WatchRequest, WatchResponse};
@@ -24,13 +25,13 @@ const WATCH_BYTES: u64 = 768;
 
 pub(super) fn watch(
     state: &Arc<State>,
-    mut incoming: Streaming<WatchRequest>,
+    mut incoming: Messages<WatchRequest>,
 ) -> ResponseStream<WatchResponse> {
     spawn_stream(state, |state, tx| async move {
         let _gauge = state.metrics.track_stream(StreamKind::Watch);
         let mut subscriptions = state.metrics.track_subscriptions(0);
         let mut listener = state.commits.listener();
-        let mut memory = state.budget.charge(0);
+        let mut memory = Reservation::default();
         let (mut requests, mut reported) = (0, 0);
         // PostgreSQL numbers each collection separately, so it has no log-wide progress to report.
         let has_global_order = state.ingest.is_nonblocking();
@@ -38,15 +39,16 @@ pub(super) fn watch(
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let (collections, committed) = tokio::select! {
-                request = incoming.message() => {
+                request = incoming.next() => {
                     let Some(request) = request? else { return Ok(()) };
                     requests += 1;
-                    let added = update_watch_set(&mut listener, &mut memory, &request)?;
+                    let added = update_watch_set(&mut listener, &state.budget, &mut memory, &request)?;
                     let count = request.subscriptions.map_or(listener.collections().len() as u64, u64::from);
                     subscriptions.set(count);
                     state.lookup(move |state| {
                         request.add.iter().try_for_each(|id| touch_collection(state, id).map(drop))
                     }).await?;
+                    CallResources::current().release_request();
                     (statuses(&state, added).await?, 0)
                 }
                 changed = listener.changed() => (statuses(&state, changed).await?, 0),
@@ -92,6 +94,7 @@ async fn progress(
 /// Applies a request to the watched set, and returns the collections that it adds.
 fn update_watch_set(
     listener: &mut CommitListener,
+    budget: &Budget,
     memory: &mut Reservation,
     request: &WatchRequest,
 ) -> Result<HashSet<StreamId>, Status> {
@@ -105,7 +108,7 @@ fn update_watch_set(
         return Err(Status::resource_exhausted(message));
     }
     // The tables do not shrink when collections are removed.
-    memory.resize(memory.bytes().max(count as u64 * WATCH_BYTES))?;
+    budget.grow(Quota::ReadStreams, memory, count as u64 * WATCH_BYTES)?;
     added.iter().for_each(|id| listener.add(*id));
     Ok(added)
 }

@@ -1,73 +1,230 @@
 //! The memory budget that all connections share.
+//!
+//! The budget is divided in fixed proportions, so that no kind of call can take the memory of another. Calls
+//! cannot deadlock, because each reserves from a queue only once at a time, and in the order of [`Queue`].
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::future::pending;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use stratalog_proto::status::overloaded;
-use tokio::sync::{Notify, OwnedSemaphorePermit};
+use tokio::sync::Notify;
 use tokio::time::{self, Instant};
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::warn;
 
+use super::{Pool, Reservation};
 use crate::config::Limits;
+use crate::state::CALL;
 use crate::throttle::Throttle;
 
 /// While memory is short, the client timeout is divided by this factor.
 const SHORTAGE_TIMEOUT_DIVISOR: u32 = 6;
+/// The interval at which a waiting call reports that memory is still short.
+const SHORTAGE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Tracks reserved memory, and decides how long a stalled client may hold it.
+/// Memory that calls wait for, in order.
+#[derive(Clone, Copy)]
+pub(crate) enum Queue {
+    /// Request messages as they were received. A client decides how fast it sends them.
+    Uploads,
+    /// The decoded, converted and encoded forms of requests. Only the log can delay their release.
+    Writes,
+    /// Responses. A client decides how fast it reads them.
+    Reads,
+}
+
+/// Memory that calls cannot wait for, because they use it while they wait or for an unlimited time.
+#[derive(Clone, Copy)]
+pub(crate) enum Quota {
+    /// Unary calls that return records.
+    ReadCalls,
+    /// Streams that do not write, and the collections that they watch.
+    ReadStreams,
+    WriteStreams,
+    /// The part of a unary request that a client may send before the service is ready for it.
+    Windows,
+    OtherCalls,
+}
+
+/// Hands out memory, and decides how long a stalled client may hold it.
 pub(crate) struct Budget {
-    limit: u64,
-    reserved: AtomicU64,
+    /// The parent of the quotas.
+    calls: Pool,
+    read_calls: Pool,
+    read_streams: Pool,
+    write_streams: Pool,
+    windows: Pool,
+    uploads: Pool,
+    /// The parent of `writes` and `reads`, which lets a single call exceed its half.
+    work: Pool,
+    writes: Pool,
+    reads: Pool,
+    /// These let small messages overtake large ones, whose clients may be slow.
+    small_uploads: Pool,
+    small_reads: Pool,
+    window_bytes: u32,
     client_timeout: Duration,
     last_shortage: Mutex<Option<Instant>>,
     shortage: Notify,
+    shutdown: CancellationToken,
     warnings: Throttle,
 }
 
 impl Budget {
-    pub(crate) fn new(limits: &Limits) -> Arc<Self> {
-        Arc::new(Budget {
-            limit: limits.max_memory_bytes,
-            reserved: AtomicU64::new(0),
+    /// Creates a budget that refuses to wait once `shutdown` is cancelled.
+    pub(crate) fn new(limits: &Limits, shutdown: CancellationToken) -> Self {
+        // Six units hold the largest message, which is at most a sixth of the budget.
+        let unit = limits.max_memory_bytes / 32;
+        let (calls, work) = (Pool::new(12 * unit), Pool::new(12 * unit));
+        let windows = calls.part(4 * unit);
+        Budget {
+            // The two kinds of reads together leave a quarter of `calls` for writes and health checks.
+            read_calls: calls.part(3 * unit),
+            read_streams: calls.part(6 * unit),
+            write_streams: calls.part(6 * unit),
+            window_bytes: (windows.capacity() / 256).clamp(64 << 10, 1 << 20) as u32,
+            windows,
+            calls,
+            uploads: Pool::new(6 * unit),
+            writes: work.part(6 * unit),
+            reads: work.part(6 * unit),
+            work,
+            small_uploads: Pool::new(unit),
+            small_reads: Pool::new(unit),
             client_timeout: limits.client_timeout(),
             last_shortage: Mutex::default(),
             shortage: Notify::new(),
+            shutdown,
             warnings: Throttle::default(),
-        })
+        }
     }
 
     pub(crate) fn reserved(&self) -> u64 {
-        self.reserved.load(Ordering::Relaxed)
+        let pools = [&self.calls, &self.uploads, &self.work, &self.small_uploads, &self.small_reads];
+        pools.into_iter().map(Pool::reserved).sum()
     }
 
-    pub(super) fn available(&self) -> u64 {
-        self.limit.saturating_sub(self.reserved())
+    /// Returns the HTTP/2 flow control window of a request.
+    pub(crate) fn stream_window(&self) -> u32 {
+        self.window_bytes
     }
 
-    /// Returns the maximum size of a reservation, which leaves room for the headroom and idle calls.
-    pub(crate) fn max_reservation(&self) -> u64 {
-        self.limit / 3 * 2
+    /// Returns the HTTP/2 flow control window of a connection with up to `streams` requests.
+    ///
+    /// The requests that wait for memory cannot fill it. Otherwise they would block the requests that have
+    /// their memory, and that must complete to release it.
+    pub(crate) fn connection_window(&self, streams: u32) -> u32 {
+        self.window_bytes.saturating_mul(streams.saturating_add(1)).min(i32::MAX as u32)
     }
 
-    /// Returns the memory that a reservation must leave free, so that it cannot starve smaller ones.
-    fn headroom(&self, bytes: u64) -> u64 {
-        bytes.saturating_mul(4).min(self.limit / 4)
+    /// Returns a limit for the messages that one connection is sending or has in [`Queue::Uploads`], so that
+    /// connections take turns.
+    pub(crate) fn connection_uploads(&self) -> Pool {
+        Pool::new(self.uploads.capacity() / 4)
     }
 
-    /// Reserves memory. See [`Reservation::resize`] for the errors.
-    pub(crate) fn reserve(self: &Arc<Self>, bytes: u64) -> Result<Reservation, Status> {
-        let mut reservation = self.charge(0);
-        reservation.resize(bytes)?;
-        Ok(reservation)
+    /// Returns the largest reservation that fits in the share of `queue`.
+    pub(super) fn capacity(&self, queue: Queue) -> u64 {
+        self.pools(queue).0.capacity()
     }
 
-    /// Accounts for memory that is already allocated, even if it exceeds the limit.
-    pub(crate) fn charge(self: &Arc<Self>, bytes: u64) -> Reservation {
-        self.reserved.fetch_add(bytes, Ordering::Relaxed);
-        Reservation { budget: Arc::clone(self), bytes }
+    /// Returns the largest reservation for which `queue` accepts a request.
+    pub(crate) fn max_reservation(&self, queue: Queue) -> u64 {
+        self.pools(queue).0.max_reservation()
+    }
+
+    /// Returns the largest upload or read that does not have to wait for large ones.
+    pub(super) fn small_bytes(&self) -> u64 {
+        self.small_reads.capacity() / 4
+    }
+
+    fn pools(&self, queue: Queue) -> (&Pool, Option<&Pool>) {
+        match queue {
+            Queue::Uploads => (&self.uploads, Some(&self.small_uploads)),
+            Queue::Writes => (&self.writes, None),
+            Queue::Reads => (&self.reads, Some(&self.small_reads)),
+        }
+    }
+
+    /// Reserves memory unless that requires waiting.
+    pub(crate) fn try_reserve(&self, queue: Queue, bytes: u64) -> Option<Reservation> {
+        let (main, small) = self.pools(queue);
+        let reservation = (bytes <= main.max_reservation()).then(|| main.try_acquire(bytes))?;
+        reservation.or_else(|| small.filter(|_| bytes <= self.small_bytes())?.try_acquire(bytes))
+    }
+
+    /// Waits for memory. Fails with `RESOURCE_EXHAUSTED` if there can never be enough, and otherwise like
+    /// [`wait`](Self::wait).
+    pub(crate) async fn reserve(&self, queue: Queue, bytes: u64) -> Result<Reservation, Status> {
+        if let Some(reservation) = self.try_reserve(queue, bytes) {
+            return Ok(reservation);
+        }
+        let (main, small) = self.pools(queue);
+        check_size(bytes, main.max_reservation())?;
+        let Some(small) = small.filter(|_| bytes <= self.small_bytes()) else {
+            return self.wait(main.acquire(bytes)).await;
+        };
+        self.wait(async {
+            tokio::select! {
+                reservation = main.acquire(bytes) => reservation,
+                reservation = small.acquire(bytes) => reservation,
+            }
+        })
+        .await
+    }
+
+    /// Awaits `acquire`, and reports a shortage meanwhile. Fails with `UNAVAILABLE` on shutdown, and shortly
+    /// before the call's deadline, so that the client learns that the call was not executed.
+    pub(crate) async fn wait(
+        &self,
+        acquire: impl Future<Output = Result<Reservation, Status>>,
+    ) -> Result<Reservation, Status> {
+        let expired = async {
+            let Ok((Some(deadline), _)) = CALL.try_with(|call| *call) else { return pending().await };
+            time::sleep(Instant::from_std(deadline).duration_since(Instant::now()) / 10 * 9).await;
+        };
+        let report = async {
+            loop {
+                self.report_shortage();
+                time::sleep(SHORTAGE_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            reservation = acquire => reservation,
+            () = self.shutdown.cancelled() => Err(overloaded("it is shutting down")),
+            () = expired => Err(self.refuse("its deadline is about to expire")),
+            never = report => never,
+        }
+    }
+
+    /// Reserves memory without waiting. Fails with `UNAVAILABLE` if it is in use, and with
+    /// `RESOURCE_EXHAUSTED` if there can never be enough.
+    pub(crate) fn admit(&self, quota: Quota, bytes: u64) -> Result<Reservation, Status> {
+        let pool = self.quota(quota);
+        check_size(bytes, pool.capacity())?;
+        pool.try_acquire(bytes).ok_or_else(|| self.refuse("too many others are in progress"))
+    }
+
+    fn quota(&self, quota: Quota) -> &Pool {
+        match quota {
+            Quota::ReadCalls => &self.read_calls,
+            Quota::ReadStreams => &self.read_streams,
+            Quota::WriteStreams => &self.write_streams,
+            Quota::Windows => &self.windows,
+            Quota::OtherCalls => &self.calls,
+        }
+    }
+
+    /// Grows a reservation from `quota` to `bytes`. Fails like [`admit`](Self::admit).
+    pub(crate) fn grow(&self, quota: Quota, reservation: &mut Reservation, bytes: u64) -> Result<(), Status> {
+        if bytes > reservation.bytes() {
+            check_size(bytes, self.quota(quota).capacity())?;
+            reservation.merge(self.admit(quota, bytes - reservation.bytes())?);
+        }
+        Ok(())
     }
 
     /// Returns how long a client may be inactive before its resources can be given to another client.
@@ -75,114 +232,40 @@ impl Budget {
         self.client_timeout / SHORTAGE_TIMEOUT_DIVISOR
     }
 
-    /// Returns whether memory has run short after the grace period that began at `since`.
+    /// Returns whether memory has been short after the grace period that began at `since`.
     pub(crate) fn is_needed(&self, since: Instant) -> bool {
         self.last_shortage.lock().is_some_and(|shortage| shortage > since + self.grace_period())
     }
 
-    /// Completes when memory runs short after a grace period that begins now.
-    pub(crate) async fn needed(&self) {
-        time::sleep(self.grace_period()).await;
-        self.shortage.notified().await;
-    }
-
-    /// Completes after the client timeout, or after the grace period if there is memory pressure.
+    /// Completes after the client timeout, or after the grace period if memory is short.
     pub(crate) async fn stalled(&self) {
-        let _ = time::timeout(self.client_timeout, self.needed()).await;
+        let needed = async {
+            time::sleep(self.grace_period()).await;
+            self.shortage.notified().await;
+        };
+        let _ = time::timeout(self.client_timeout, needed).await;
     }
 
-    fn report_shortage(&self) -> Status {
+    fn report_shortage(&self) {
         *self.last_shortage.lock() = Some(Instant::now());
         self.shortage.notify_waiters();
+    }
+
+    fn refuse(&self, reason: &str) -> Status {
+        self.report_shortage();
         if let Some(suppressed) = self.warnings.admit() {
-            warn!(suppressed, "rejected a request because limits.max_memory_bytes is reached");
+            warn!(suppressed, "rejected a request because limits.max_memory_bytes is reached and {reason}");
         }
         overloaded("limits.max_memory_bytes is reached")
     }
 }
 
-/// A part of the budget, which is returned when dropped.
-pub(crate) struct Reservation {
-    budget: Arc<Budget>,
-    bytes: u64,
-}
-
-impl Reservation {
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
+fn check_size(bytes: u64, limit: u64) -> Result<(), Status> {
+    if bytes <= limit {
+        return Ok(());
     }
-
-    /// Changes the size. Growing fails with `UNAVAILABLE` if the memory is in use, and with
-    /// `RESOURCE_EXHAUSTED` if it could never succeed.
-    pub(crate) fn resize(&mut self, bytes: u64) -> Result<(), Status> {
-        let budget = &self.budget;
-        if bytes <= self.bytes {
-            budget.reserved.fetch_sub(self.bytes - bytes, Ordering::Relaxed);
-        } else if bytes > budget.max_reservation() {
-            return Err(Status::resource_exhausted(format!(
-                "the request needs more than {} bytes of memory; use smaller batches or raise \
-                 limits.max_memory_bytes",
-                budget.max_reservation()
-            )));
-        } else {
-            let ceiling = budget.limit - budget.headroom(bytes);
-            let grow = |reserved| Some(reserved + bytes - self.bytes).filter(|total| *total <= ceiling);
-            let result = budget.reserved.try_update(Ordering::Relaxed, Ordering::Relaxed, grow);
-            result.map_err(|_| budget.report_shortage())?;
-        }
-        self.bytes = bytes;
-        Ok(())
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.budget.reserved.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-tokio::task_local! {
-    static CURRENT: CallResources;
-}
-
-/// The memory for a call's request and unencoded response, and its slot in the method's concurrency limit.
-///
-/// Blocking tasks share them, because such a task keeps running even if the call is cancelled.
-#[derive(Clone, Default)]
-pub(crate) struct CallResources(Arc<Mutex<Held>>);
-
-#[derive(Default)]
-struct Held {
-    memory: Vec<Reservation>,
-    slot: Option<OwnedSemaphorePermit>,
-}
-
-impl CallResources {
-    /// Returns the resources of the call that is being handled, or an empty value in a background task.
-    pub(crate) fn current() -> Self {
-        CURRENT.try_with(Clone::clone).unwrap_or_default()
-    }
-
-    /// Makes this value current while `future` runs.
-    pub(crate) fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
-        CURRENT.scope(self, future)
-    }
-
-    /// Makes this value current while `call` runs.
-    pub(crate) fn sync_scope<T>(self, call: impl FnOnce() -> T) -> T {
-        CURRENT.sync_scope(self, call)
-    }
-
-    pub(crate) fn hold(&self, reservation: Reservation) {
-        self.0.lock().memory.push(reservation);
-    }
-
-    pub(crate) fn set_slot(&self, slot: Option<OwnedSemaphorePermit>) {
-        self.0.lock().slot = slot;
-    }
-
-    /// Removes the reservations, and returns their total size.
-    pub(crate) fn release_memory(&self) -> u64 {
-        self.0.lock().memory.drain(..).map(|reservation| reservation.bytes).sum()
-    }
+    Err(Status::resource_exhausted(format!(
+        "the request needs more than {limit} bytes of memory; use smaller batches or raise \
+         limits.max_memory_bytes"
+    )))
 }

@@ -14,8 +14,8 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use prost_types::DescriptorProto;
 use prost_types::field_descriptor_proto::{Label, Type};
 
-use super::MESSAGE_BYTES;
-
+/// The memory for one decoded record or metadata entry and its converted form, excluding their contents.
+const MESSAGE_BYTES: u64 = 384;
 /// The memory for one element of a repeated string or bytes field, excluding its contents.
 const STRING_BYTES: u64 = 96;
 /// The memory for one element of a repeated numeric field, and for its converted form.

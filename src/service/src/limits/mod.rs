@@ -1,18 +1,16 @@
 //! Bounds the memory that clients can make the service hold.
 //!
-//! Memory is reserved from one [`Budget`] before it is allocated. A request that does not fit is rejected
-//! instead of queued, because a waiting request would itself hold memory and block its connection.
+//! Memory is reserved from the [`Budget`] before it is allocated. A call waits in a [`Queue`] for the memory
+//! of its messages. It is refused only if there is no room to wait, which a [`Quota`] decides.
 
 mod budget;
+mod call_resources;
 mod decode_cost;
 mod page;
+mod pool;
 
-pub(crate) use self::budget::{Budget, CallResources, Reservation};
+pub(crate) use self::budget::{Budget, Queue, Quota};
+pub(crate) use self::call_resources::CallResources;
 pub(crate) use self::decode_cost::{DecodeCost, Undecodable};
-pub(crate) use self::page::{Page, PageFormat};
-
-/// The number of copies of a request that can exist while it is received, decoded, converted and encoded.
-pub(crate) const REQUEST_COPIES: u64 = 4;
-
-/// The memory for one decoded record or metadata entry and its converted form, excluding their contents.
-const MESSAGE_BYTES: u64 = 384;
+pub(crate) use self::page::{Page, PageSize};
+pub(crate) use self::pool::{Pool, Reservation};

@@ -1,93 +1,122 @@
-//! Reads records for a response within the memory budget.
+//! Responses that consist of records.
+//!
+//! The size of the records is known only after reading them. A handler therefore reserves the memory for a
+//! [`PageSize`], and [`Page`] returns what is left over. If the records do not fit, the handler starts again
+//! with a larger size, so it never holds a part of a response while it waits for memory.
 
-use stratalog::ingest::{LogRecord, RecordView};
-use stratalog::{LogOffset, StreamId};
+use std::sync::Arc;
+use std::vec;
 
-use super::{MESSAGE_BYTES, Reservation};
-use crate::error::{RpcError, RpcResult};
-use crate::state::State;
+use bytes::Bytes;
+use stratalog::ingest::LogRecord;
+use stratalog_proto::response::ResponseFormat;
+use tonic::Status;
 
-/// The size of the records is known only after reading them, so they are read in steps of limited size.
-const MIN_STEP_BYTES: u64 = 64 << 10;
-const MAX_STEP_BYTES: u64 = 4 << 20;
-/// A step takes at most this fraction of the free memory, so that many reads can run concurrently.
-const STEPS_IN_FREE_MEMORY: u64 = 32;
-/// The growth of a stored list of one-byte strings when it is decoded, which is the worst case.
-const LIST_EXPANSION: u64 = 12;
+use super::{Budget, Queue, Reservation};
+use crate::messages;
 
-/// The representation of records in a response.
-#[derive(Clone, Copy)]
-pub(crate) enum PageFormat {
-    /// The log's binary encoding.
-    Stored,
-    /// Chroma's protobuf messages.
-    Operations,
+/// The memory for a record, excluding its payload.
+const RECORD_BYTES: u64 = 256;
+/// The size at which a part of an encoded response is passed to the connection.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// The limits of one read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PageSize {
+    pub(crate) records: usize,
+    /// The total size of the payloads.
+    pub(crate) bytes: u64,
 }
 
-impl PageFormat {
-    /// Estimates the memory for reading, converting and encoding a record.
-    fn cost(self, record: &RecordView) -> u64 {
-        let len = record.payload().len();
-        let PageFormat::Operations = self else { return MESSAGE_BYTES + 2 * len as u64 };
-        let embedding = record.embedding().map_or(0, |embedding| embedding.as_bytes().len());
-        let (mut messages, mut text) = (2, record.id().len() + record.document().map_or(0, str::len));
-        for (key, value) in record.metadata_view().iter().flat_map(|metadata| metadata.iter()) {
-            messages += 1;
-            text += key.len() + value.as_str().map_or(0, str::len);
-        }
-        let rest = len.saturating_sub(embedding + text) as u64;
-        messages * MESSAGE_BYTES + (2 * len + text) as u64 + LIST_EXPANSION * rest
+impl PageSize {
+    pub(crate) fn of(records: &[LogRecord]) -> Self {
+        let bytes = records.iter().map(|entry| entry.record.payload().len() as u64).sum();
+        PageSize { records: records.len(), bytes }
+    }
+
+    /// Returns the memory for reading and sending such a page.
+    pub(crate) fn cost(self, budget: &Budget) -> u64 {
+        self.bytes + self.records as u64 * RECORD_BYTES + buffer_bytes(budget)
+    }
+
+    /// Reduces the limits so that the page needs no memory outside the share for reads.
+    pub(crate) fn within_share(self, budget: &Budget) -> Self {
+        self.within(budget.capacity(Queue::Reads), budget)
+    }
+
+    /// Reduces the limits so that the page does not have to wait for large ones.
+    pub(crate) fn small(self, budget: &Budget) -> Self {
+        self.within(budget.small_bytes(), budget)
+    }
+
+    fn within(self, cost: u64, budget: &Budget) -> Self {
+        let records = (self.records as u64).min(cost / 2 / RECORD_BYTES) as usize;
+        PageSize { records, bytes: self.bytes.min(cost - PageSize { records, bytes: 0 }.cost(budget)) }
     }
 }
 
-/// Consecutive records, and the memory for turning them into a response.
+/// Returns the memory for the chunks that a connection buffers, or for what a backend reads in excess.
+fn buffer_bytes(budget: &Budget) -> u64 {
+    (4 * CHUNK_BYTES as u64).min(budget.small_bytes() / 4)
+}
+
+/// Consecutive records, which are encoded as one gRPC message while the client reads it.
 pub(crate) struct Page {
-    pub(crate) records: Vec<LogRecord>,
-    pub(crate) memory: Reservation,
-    /// The reason why the page ends early, if it does.
-    pub(crate) error: Option<RpcError>,
+    records: vec::IntoIter<LogRecord>,
+    format: ResponseFormat,
+    /// The message's header, until it has been sent.
+    header: Vec<u8>,
+    /// The encoded size of `records`.
+    remaining: usize,
+    memory: Arc<Reservation>,
 }
 
 impl Page {
-    /// Reads like `Ingest::read_log`. Fails only if not even one record can be returned.
-    pub(crate) fn read(
-        state: &State,
-        id: StreamId,
-        from: LogOffset,
-        max_records: usize,
-        max_bytes: u64,
-        format: PageFormat,
-    ) -> RpcResult<Page> {
-        let (mut records, mut memory) = (Vec::<LogRecord>::new(), state.budget.charge(0));
-        let (mut bytes, mut cost) = (0, 0);
-        let mut fill = || loop {
-            let remaining = max_bytes - bytes;
-            let step =
-                (state.budget.available() / STEPS_IN_FREE_MEMORY).clamp(MIN_STEP_BYTES, MAX_STEP_BYTES);
-            let step_records = (max_records - records.len()).min((step / MESSAGE_BYTES) as usize);
-            memory.resize(cost + step.min(remaining))?;
-            let next = records.last().map_or(from, |last| last.log_offset.next());
-            let entries = state.ingest.read_log(id, next, step_records, step.min(remaining))?;
-            let is_last = entries.is_empty() || (remaining <= step && entries.len() < step_records);
-            for entry in entries {
-                bytes += entry.record.payload().len() as u64;
-                if bytes > max_bytes && !records.is_empty() {
-                    break;
-                }
-                let total = cost + format.cost(&entry.record);
-                memory.resize(total.max(memory.bytes()))?;
-                cost = total;
-                records.push(entry);
-            }
-            if is_last || bytes >= max_bytes || records.len() >= max_records {
-                return RpcResult::Ok(());
-            }
-        };
-        let error = fill().err();
-        memory.resize(cost)?;
-        match error {
-            Some(error) if records.is_empty() => Err(error),
-            error => Ok(Page { records, memory, error }),
+    /// Creates a page, and releases the part of `memory` that it does not need.
+    pub(crate) fn new(
+        records: Vec<LogRecord>,
+        format: ResponseFormat,
+        mut memory: Reservation,
+        budget: &Budget,
+    ) -> Result<Self, Status> {
+        let remaining = records.iter().map(|entry| format.encoded_len(entry)).sum();
+        let unused_buffer = buffer_bytes(budget).saturating_sub(remaining as u64);
+        memory.shrink_to(PageSize::of(&records).cost(budget) - unused_buffer);
+        let header = messages::header(remaining)?.to_vec();
+        Ok(Page { records: records.into_iter(), format, header, remaining, memory: Arc::new(memory) })
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.remaining == 0
+    }
+}
+
+impl Iterator for Page {
+    type Item = Bytes;
+
+    fn next(&mut self) -> Option<Bytes> {
+        let mut bytes = std::mem::take(&mut self.header);
+        let start = bytes.len();
+        // The record that crosses the limit usually fits in the extra capacity.
+        bytes.reserve_exact(self.remaining.min(CHUNK_BYTES + CHUNK_BYTES / 8));
+        while bytes.len() < CHUNK_BYTES
+            && let Some(entry) = self.records.next()
+        {
+            self.format.encode(&entry, &mut bytes);
         }
+        self.remaining -= bytes.len() - start;
+        (!bytes.is_empty()).then(|| Bytes::from_owner(Chunk { bytes, _memory: Arc::clone(&self.memory) }))
+    }
+}
+
+/// Keeps a page's memory reserved until its last part has been written to the socket.
+struct Chunk {
+    bytes: Vec<u8>,
+    _memory: Arc<Reservation>,
+}
+
+impl AsRef<[u8]> for Chunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }

@@ -16,6 +16,7 @@ use crate::chroma::log_service_server::LogService;
 use crate::chroma::purge_from_cache_request::EntryToEvict;
 use crate::chroma::*;
 use crate::error::{RpcError, RpcResult};
+use crate::messages::send_page;
 use crate::state::State;
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -44,7 +45,7 @@ impl LogService for ChromaService {
     }
 
     async fn pull_logs(&self, request: Request<PullLogsRequest>) -> Reply<PullLogsResponse> {
-        self.handle(request, pull::pull).await
+        reply(pull::pull(&self.0, request.into_inner()).await).map(|page| send_page(page.into_inner()))
     }
 
     async fn scout_log_fragments(

@@ -1,19 +1,23 @@
 //! Handlers for `ScoutLogs` and `PullLogs`.
 
-use stratalog::LogOffset;
+use std::sync::Arc;
+
 use stratalog::ingest::LogRecord;
-use stratalog_proto::record::to_wire;
+use stratalog::{LogOffset, StreamId};
+use stratalog_proto::response::ResponseFormat;
 use tonic::Status;
 
 use super::{check_database, parse_collection, status};
-use crate::chroma::{self, PullLogsRequest, PullLogsResponse, ScoutLogsRequest, ScoutLogsResponse};
+use crate::chroma::{PullLogsRequest, ScoutLogsRequest, ScoutLogsResponse};
 use crate::error::{RpcResult, invalid_argument};
-use crate::limits::{CallResources, Page, PageFormat};
+use crate::limits::{Page, PageSize, Queue};
 use crate::markers::{self, Markers, Ownership};
 use crate::state::State;
 
 /// The protobuf overhead allowed for each record, in addition to its stored size.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
+/// The size per record that a pull reserves at first. It holds 3,072 dimensions and a short document.
+const EXPECTED_RECORD_BYTES: u64 = 16 << 10;
 
 pub(super) fn scout(state: &State, request: &ScoutLogsRequest) -> RpcResult<ScoutLogsResponse> {
     let id = parse_collection(&request.collection_id)?;
@@ -38,53 +42,76 @@ pub(super) fn scout(state: &State, request: &ScoutLogsRequest) -> RpcResult<Scou
 ///
 /// Current clients receive the whole range or an error. For legacy clients, which send no database name, the
 /// range is truncated at the end of the log and at `end_timestamp`.
-pub(super) fn pull(state: &State, request: &PullLogsRequest) -> RpcResult<PullLogsResponse> {
+pub(super) async fn pull(state: &Arc<State>, request: PullLogsRequest) -> RpcResult<Page> {
     let id = parse_collection(&request.collection_id)?;
     check_database(&request.database_name)?;
-    let count = usize::try_from(request.batch_size)
+    let records = usize::try_from(request.batch_size)
         .map_err(|_| invalid_argument("batch_size must not be negative"))?;
-    if count == 0 {
-        return Ok(PullLogsResponse::default());
+    let (budget, request) = (&state.budget, Arc::new(request));
+    let largest = PageSize { records, bytes: state.config.limits.max_message_bytes }.within_share(budget);
+    let mut size = PageSize { bytes: largest.bytes.min(records as u64 * EXPECTED_RECORD_BYTES), ..largest };
+    loop {
+        let (memory, request) =
+            (budget.reserve(Queue::Reads, size.cost(budget)).await?, Arc::clone(&request));
+        let attempt = state.blocking(move |state| match read(state, id, &request, size)? {
+            Pulled::Records(records) => {
+                Ok(Some(Page::new(records, ResponseFormat::PullLogs, memory, &state.budget)?))
+            }
+            Pulled::TooLarge(status) if size == largest => Err(status.into()),
+            Pulled::TooLarge(_) => Ok(None),
+        });
+        match attempt.await? {
+            Some(page) => return Ok(page),
+            None => size = largest,
+        }
+    }
+}
+
+enum Pulled {
+    Records(Vec<LogRecord>),
+    /// The range exceeds the size of the page or of a message.
+    TooLarge(Status),
+}
+
+fn read(state: &State, id: StreamId, request: &PullLogsRequest, size: PageSize) -> RpcResult<Pulled> {
+    if request.batch_size == 0 {
+        return Ok(Pulled::Records(Vec::new()));
     }
     Markers::read(&state.ingest, id)?.cancel_deletion(&state.ingest)?;
     let is_legacy = request.database_name.is_empty();
     let start = u64::try_from(request.start_from_offset).unwrap_or(0);
-    let end = start.saturating_add(count as u64);
+    let end = start.saturating_add(request.batch_size.unsigned_abs().into());
     let stored = state.ingest.log_offsets(id)?;
     if start < stored.start.0 || (!is_legacy && end > stored.end.0) {
         let (first, last) = (stored.start, stored.end.previous());
         let detail = format!("requested offsets {start} to {}, but the log has {first} to {last}", end - 1);
         return Err(status::purged(&detail).into());
     }
-    let limit = state.config.limits.max_message_bytes;
-    let available = end.min(stored.end.0).saturating_sub(start);
+    let available = end.min(stored.end.0).saturating_sub(start) as usize;
     if available == 0 {
-        return Ok(PullLogsResponse::default());
+        return Ok(Pulled::Records(Vec::new()));
     }
-    let Page { records, memory, error } =
-        Page::read(state, id, LogOffset(start), available as usize, limit, PageFormat::Operations)?;
-    let capacity = count_within(&records, limit);
+    let mut records = state.ingest.read_log(id, LogOffset(start), available.min(size.records), size.bytes)?;
+    let limit = state.config.limits.max_message_bytes;
+    // The first record is read whatever its size.
+    let capacity = if PageSize::of(&records).bytes > size.bytes { 0 } else { count_within(&records, limit) };
     // Clients concatenate ranges without checking for gaps, so omitting a stored record must be an error.
-    if (capacity as u64) < available {
+    if capacity < available {
         if capacity == records.len() {
-            error.map_or(Ok(()), Err)?;
             // If the read stopped at a corrupt record, report that error instead.
             state.ingest.read_log(id, LogOffset(start + capacity as u64), 1, 0)?;
         }
-        let message =
-            format!("{available} records exceed {limit} bytes; reduce batch_size to {capacity} or less");
-        return Err(Status::resource_exhausted(message).into());
+        return Ok(Pulled::TooLarge(Status::resource_exhausted(format!(
+            "{available} records exceed limits.max_message_bytes ({limit}) or limits.max_memory_bytes; reduce \
+             batch_size to {capacity} or less"
+        ))));
     }
-    CallResources::current().hold(memory);
-    let records = records
-        .iter()
-        .take(capacity)
-        .take_while(|entry| !is_legacy || entry.unix_micros.saturating_mul(1_000) <= request.end_timestamp)
-        .map(|entry| chroma::LogRecord {
-            log_offset: entry.log_offset.0 as i64,
-            record: Some(to_wire(&entry.record)),
-        });
-    Ok(PullLogsResponse { records: records.collect() })
+    if is_legacy {
+        let is_included =
+            |entry: &&LogRecord| entry.unix_micros.saturating_mul(1_000) <= request.end_timestamp;
+        records.truncate(records.iter().take_while(is_included).count());
+    }
+    Ok(Pulled::Records(records))
 }
 
 /// Returns the number of leading records that fit in a message of `limit` bytes.

@@ -4,29 +4,24 @@
 
 use stratalog::ingest::Error;
 use stratalog::{Error as LogError, ErrorKind, LogOffset, StreamId};
+use stratalog_proto::status::{to_status, with_backoff};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::advance;
 
-const BACKOFF_REASON: &str = "backoff-reason";
 const PULL_LOGS_REASON: &str = "pull-logs-reason";
-
-fn with_metadata(mut status: Status, key: &'static str, value: &'static str) -> Status {
-    status.metadata_mut().insert(key, MetadataValue::from_static(value));
-    status
-}
 
 /// Tells the client to back off until the compactor has caught up.
 pub(super) fn needs_compaction(backlog: u64, limit: u64) -> Status {
     let message = format!("log needs compaction; too full: {backlog} uncompacted records (limit {limit})");
-    with_metadata(Status::resource_exhausted(message), BACKOFF_REASON, "compaction")
+    with_backoff(Status::resource_exhausted(message), "compaction")
 }
 
 /// Like [`needs_compaction`], for the size limit in `setting`.
 pub(super) fn over_size_limit(setting: &str) -> Status {
     let message = format!("log needs compaction; too full: the uncompacted records exceed {setting}");
-    with_metadata(Status::resource_exhausted(message), BACKOFF_REASON, "compaction")
+    with_backoff(Status::resource_exhausted(message), "compaction")
 }
 
 /// Reports that records after Chroma's `position` have been purged.
@@ -42,8 +37,9 @@ pub(super) fn overrun(id: StreamId, position: LogOffset, purged: LogOffset) -> S
 
 /// Reports that some of the requested records are not in the log.
 pub(super) fn purged(detail: &str) -> Status {
-    let status = Status::not_found(format!("Some entries have been purged: {detail}"));
-    with_metadata(status, PULL_LOGS_REASON, "purged")
+    let mut status = Status::not_found(format!("Some entries have been purged: {detail}"));
+    status.metadata_mut().insert(PULL_LOGS_REASON, MetadataValue::from_static("purged"));
+    status
 }
 
 /// Reports that Chroma's position is past the end of the collection.
@@ -59,14 +55,16 @@ pub(super) fn from_error(error: &Error) -> Status {
     let message = error.to_string();
     match error {
         Error::Log(LogError::QueueFull { .. }) => {
-            with_metadata(Status::resource_exhausted(message), BACKOFF_REASON, "batching")
+            with_backoff(Status::resource_exhausted(message), "batching")
         }
-        Error::Log(cause) if cause.is_volume_full() => stratalog_proto::status::to_status(error),
+        Error::Log(cause) if cause.is_volume_full() => with_backoff(to_status(error), "volume-full"),
         Error::Log(LogError::Purged { .. } | LogError::Gone { .. }) => purged(&message),
         Error::Log(LogError::StreamExists { .. }) => Status::already_exists(message),
         Error::Log(LogError::CursorNotFound { .. }) => Status::not_found(message),
         Error::Log(LogError::ReadOnly) => Status::permission_denied("service is in read-only mode"),
-        Error::Log(LogError::Closed) | Error::Unreachable { .. } => Status::unavailable(message),
+        Error::Log(LogError::Closed) | Error::Unreachable { .. } => {
+            with_backoff(Status::unavailable(message), "unavailable")
+        }
         Error::NotARecord(_) => Status::data_loss(message),
         _ => match error.kind() {
             ErrorKind::InvalidArgument => Status::invalid_argument(message),

@@ -31,8 +31,6 @@ use crate::throttle::Throttle;
 const MAX_ANONYMOUS_CALLS: usize = 8;
 /// The time for a handler to start its response. Administrative calls can take any time and are exempt.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(600);
-/// Tonic's buffers never shrink. An idle stream with a larger one than this ends when memory is short.
-const MAX_IDLE_BUFFER_BYTES: u64 = 64 << 10;
 
 /// The middleware's state for one listener.
 pub(super) struct Admission {
@@ -92,13 +90,12 @@ impl Admission {
     async fn run(self: Arc<Self>, mut request: Request, next: Next) -> Result<Response, Status> {
         let gauge = self.state.metrics.track_request();
         let call = Arc::new(self.admit(&mut request)?);
-        let (head, body) = request.into_parts();
-        let request = Request::from_parts(head, RequestBody::limit(body, Arc::clone(&call)).await?);
+        let request = RequestBody::limit(request, Arc::clone(&call)).await?;
         call.resources.set_slot(call.method.acquire_slot().await?);
         let timeout = if call.method.role == Some(Role::Admin) { Duration::MAX } else { HANDLER_TIMEOUT };
         let response = time::timeout(timeout, call.resources.clone().scope(next.run(request))).await;
         let response = response.map_err(|_| Status::deadline_exceeded("timed out waiting for the log"))?;
-        Ok(response.map(|body| ResponseBody::limit(body, call, gauge)))
+        Ok(ResponseBody::limit(response, call, gauge))
     }
 
     /// Decides from the headers whether a call may proceed, and adds its [`Role`] to the extensions.
@@ -120,17 +117,17 @@ impl Admission {
         }
         let guard = peer.track_call();
         let overhead = if method.role.is_some() || self.peers.is_established(peer) {
-            Some(self.state.budget.reserve(CALL_BYTES)?)
+            self.state.budget.admit(method.quota, CALL_BYTES)?
         } else if peer.calls() > MAX_ANONYMOUS_CALLS {
             return Err(overloaded("this connection has too many health checks in progress"));
         } else {
-            None
+            Reservation::default()
         };
-        let (resources, authorization) = (CallResources::default(), authorization.cloned());
+        let (resources, authorization) = (CallResources::new(overhead), authorization.cloned());
         if let Some(role) = granted {
             request.extensions_mut().insert(role);
         }
-        Ok(Call { method, resources, guard, authorization, _overhead: overhead, admission: self })
+        Ok(Call { method, resources, guard, authorization, admission: self })
     }
 }
 
@@ -140,12 +137,11 @@ pub(super) struct Call {
     pub(super) resources: CallResources,
     pub(super) guard: CallGuard,
     authorization: Option<HeaderValue>,
-    _overhead: Option<Reservation>,
     admission: Arc<Admission>,
 }
 
 impl Call {
-    pub(super) fn budget(&self) -> &Arc<Budget> {
+    pub(super) fn budget(&self) -> &Budget {
         &self.admission.state.budget
     }
 
@@ -153,14 +149,5 @@ impl Call {
     pub(super) async fn revoked(&self) -> Status {
         let Some(role) = self.method.role else { return pending().await };
         self.admission.credentials.revoked(self.authorization.as_ref(), role).await
-    }
-
-    /// Completes when an idle stream must end in order to free `buffer`.
-    pub(super) async fn evicted(&self, buffer: &Reservation) -> Status {
-        if buffer.bytes() <= MAX_IDLE_BUFFER_BYTES {
-            return pending().await;
-        }
-        self.budget().needed().await;
-        Status::unavailable("the service ended this idle stream to free memory; open it again to resume")
     }
 }

@@ -15,6 +15,9 @@ use super::peers::{Peer, Registration};
 
 /// The time to wait for the client to close its side of a connection.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
+/// A connection yields after reading this much, so that the new calls run and account for their data or drop
+/// it. Otherwise, even a peer without a token could fill the connection's large flow control window.
+const YIELD_BYTES: usize = 1 << 20;
 
 /// A TCP or TLS stream.
 pub(super) trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -26,12 +29,20 @@ pub(super) struct Connection {
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
     /// Set once the sending side is shut down.
     linger: Option<Pin<Box<Sleep>>>,
+    /// The bytes that have been read since the last yield.
+    received: usize,
     registration: Registration,
 }
 
 impl Connection {
     pub(super) fn new(stream: Box<dyn Transport>, registration: Registration) -> Self {
-        Connection { stream, closed: Box::pin(registration.peer.closed()), linger: None, registration }
+        Connection {
+            stream,
+            closed: Box::pin(registration.peer.closed()),
+            linger: None,
+            received: 0,
+            registration,
+        }
     }
 
     /// Returns the stream, or an error if the service has closed the connection.
@@ -57,7 +68,15 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.stream(cx)?.poll_read(cx, buf)
+        if self.received >= YIELD_BYTES {
+            self.received = 0;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let start = buf.filled().len();
+        ready!(self.stream(cx)?.poll_read(cx, buf))?;
+        self.received += buf.filled().len() - start;
+        Poll::Ready(Ok(()))
     }
 }
 

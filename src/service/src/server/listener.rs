@@ -101,11 +101,14 @@ impl Listener {
             .into_axum_router()
             .layer(from_fn_with_state(admission, admission::handle))
             .with_state::<()>(());
+        let streams = state.config.limits.max_concurrent_requests;
         transport::Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .max_frame_size(MAX_FRAME_BYTES)
-            .max_concurrent_streams(state.config.limits.max_concurrent_requests)
+            .max_concurrent_streams(streams)
+            .initial_stream_window_size(state.budget.stream_window())
+            .initial_connection_window_size(state.budget.connection_window(streams))
             .layer(tower_layer::layer_fn(instrument))
             .serve_with_incoming_shutdown(
                 router,

@@ -12,7 +12,7 @@ use tonic::Status;
 use crate::auth::Role;
 use crate::config::Limits;
 use crate::error::internal;
-use crate::limits::DecodeCost;
+use crate::limits::{DecodeCost, Quota};
 
 /// The memory for a call's headers, tasks and initial buffers.
 pub(super) const CALL_BYTES: u64 = 32 << 10;
@@ -51,16 +51,18 @@ impl Methods {
                     | "GetAllCollectionInfoToCompact"
                     | "InspectDirtyLog"
                     | "ScrubLog" => Concurrency::Queue(slots(MAX_CONCURRENT_SCANS)),
-                    // Idle streams never time out, so limit each method's streams to a fraction of the
-                    // budget.
-                    _ if method.server_streaming() && role.is_some() => Concurrency::Reject(
-                        slots(limits.max_memory_bytes / if is_builtin { 32 } else { 4 } / CALL_BYTES),
-                        "limits.max_memory_bytes allows no more streams of this kind",
-                    ),
                     _ => Concurrency::Unlimited,
+                };
+                let quota = match method.name() {
+                    "PullLogs" | "Read" => Quota::ReadCalls,
+                    "SubmitAll" => Quota::WriteStreams,
+                    _ if method.server_streaming() => Quota::ReadStreams,
+                    _ => Quota::OtherCalls,
                 };
                 let entry = Method {
                     role,
+                    quota,
+                    is_builtin,
                     streams_requests: method.client_streaming(),
                     streams_responses: method.server_streaming(),
                     may_pause: method.name() == "Subscribe",
@@ -86,6 +88,10 @@ impl Methods {
 pub(super) struct Method {
     /// `None` for health checks, which need no token.
     pub(super) role: Option<Role>,
+    /// The source of each call's [`CALL_BYTES`].
+    pub(super) quota: Quota,
+    /// Whether tonic provides the handler.
+    pub(super) is_builtin: bool,
     pub(super) streams_requests: bool,
     pub(super) streams_responses: bool,
     /// Whether a client may stop reading responses for as long as there is enough memory.

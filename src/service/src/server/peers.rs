@@ -18,6 +18,8 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::Status;
 use tracing::warn;
 
+use super::PROGRESS_BYTES;
+use crate::limits::Pool;
 use crate::state::State;
 use crate::telemetry::metrics::GaugeGuard;
 use crate::throttle::Throttle;
@@ -56,10 +58,13 @@ impl Peers {
             self.close(&victim, "too many connections have made no authorized request");
             self.anonymous_removed.notified().await;
         }
-        let activity = Activity { calls: 0, idle_since: Instant::now(), unsent: BTreeMap::new() };
+        let now = Instant::now();
+        let activity =
+            Activity { calls: 0, idle_since: now, unsent: BTreeMap::new(), sent: 0, progressed: now };
         let peer = Arc::new(Peer {
             id: next_id(),
             address,
+            uploads: self.state.budget.connection_uploads(),
             closed: CancellationToken::new(),
             activity: activity.into(),
         });
@@ -113,15 +118,20 @@ impl Peers {
     /// cannot reset a single stream that is blocked by flow control.
     pub(super) fn close_stalled(&self) {
         let is_expired = |since: Instant| since.elapsed() >= self.state.config.limits.client_timeout();
-        let is_stalled = |unsent: &Unsent| {
-            self.state.budget.is_needed(unsent.since) || (!unsent.may_pause && is_expired(unsent.since))
+        let is_needed = |since| self.state.budget.is_needed(since);
+        // Responses wait for each other on a connection, which is not the client's fault while it keeps reading.
+        let is_stalled = |activity: &Activity| {
+            activity.unsent.values().any(|unsent| {
+                is_needed(unsent.since.max(activity.progressed))
+                    || is_expired(unsent.since) && (!unsent.may_pause || is_needed(unsent.since))
+            })
         };
         let table = self.table.lock();
         for peer in table.anonymous.values().filter(|peer| peer.idle_since().is_some_and(is_expired)) {
             peer.closed.cancel();
         }
         for peer in table.anonymous.values().chain(table.established.values()) {
-            if peer.activity.lock().unsent.values().any(is_stalled) {
+            if is_stalled(&peer.activity.lock()) {
                 self.close(peer, "the client stopped reading a response");
             }
         }
@@ -162,6 +172,8 @@ impl Drop for Registration {
 pub(super) struct Peer {
     id: u64,
     pub(super) address: SocketAddr,
+    /// Limits the messages that the client is sending, or for which it has a place in the queue.
+    pub(super) uploads: Pool,
     closed: CancellationToken,
     activity: Mutex<Activity>,
 }
@@ -171,6 +183,10 @@ struct Activity {
     /// The time at which the connection was accepted or its latest call ended.
     idle_since: Instant,
     unsent: BTreeMap<u64, Unsent>,
+    /// The bytes of responses that have been written since `progressed`.
+    sent: usize,
+    /// The time at which the client had last read another [`PROGRESS_BYTES`].
+    progressed: Instant,
 }
 
 /// A part of a response that hyper has not yet written to the socket.
@@ -205,10 +221,14 @@ impl Peer {
 pub(super) struct CallGuard(Arc<Peer>);
 
 impl CallGuard {
-    pub(super) fn track_unsent(&self, may_pause: bool) -> UnsentGuard {
+    pub(super) fn peer(&self) -> &Peer {
+        &self.0
+    }
+
+    pub(super) fn track_unsent(&self, len: usize, may_pause: bool) -> UnsentGuard {
         let id = next_id();
         self.0.activity.lock().unsent.insert(id, Unsent { since: Instant::now(), may_pause });
-        UnsentGuard { peer: Arc::clone(&self.0), id }
+        UnsentGuard { peer: Arc::clone(&self.0), id, len }
     }
 }
 
@@ -224,11 +244,17 @@ impl Drop for CallGuard {
 pub(super) struct UnsentGuard {
     peer: Arc<Peer>,
     id: u64,
+    len: usize,
 }
 
 impl Drop for UnsentGuard {
     fn drop(&mut self) {
-        self.peer.activity.lock().unsent.remove(&self.id);
+        let mut activity = self.peer.activity.lock();
+        activity.unsent.remove(&self.id);
+        activity.sent += self.len;
+        if activity.sent >= PROGRESS_BYTES {
+            (activity.sent, activity.progressed) = (0, Instant::now());
+        }
     }
 }
 

@@ -1,63 +1,98 @@
-//! Receives request messages, and passes each to tonic only after reserving the memory to process it.
+//! Receives request messages, and passes each on only after reserving the memory to process it.
 
 use std::sync::Arc;
 
 use axum::body::{Body, BodyDataStream};
+use axum::extract::Request;
 use bytes::Bytes;
 use futures_util::stream;
+use stratalog_proto::status::with_backoff;
 use tokio_stream::StreamExt as _;
 use tonic::Status;
 
 use super::PROGRESS_BYTES;
 use super::admission::Call;
-use crate::limits::{REQUEST_COPIES, Reservation, Undecodable};
+use super::methods::CALL_BYTES;
+use crate::limits::{Queue, Quota, Reservation, Undecodable};
+use crate::messages::{HEADER_BYTES, RawBody, malformed};
 
-/// A gRPC message starts with a compression flag and a 32-bit length.
-const HEADER_BYTES: usize = 5;
+/// A call's overhead includes this much for a message, and as much again for processing it. Most requests are
+/// that small, so they never wait.
+const INCLUDED_BYTES: u64 = CALL_BYTES / 4;
+/// The copies of a message that exist in addition to it: the converted records, and the encoded batch.
+const COPIES: u64 = 2;
+/// The unread data of this many streams per connection is not counted.
+const UNCOUNTED_WINDOWS: usize = 2;
 
 pub(super) struct RequestBody {
     input: Input,
     call: Arc<Call>,
-    /// Covers tonic's receive buffer, which keeps the size of the largest message in a stream.
-    buffer: Reservation,
+    /// Covers the data that the client can send while the body is not being read.
+    window: Option<Reservation>,
 }
 
 impl RequestBody {
-    /// Applies the limits to `body`. Unless it is a stream, it is received completely.
-    pub(super) async fn limit(body: Body, call: Arc<Call>) -> Result<Body, Status> {
+    /// Applies the limits to the body of `request`. Unless it is a stream, it is received completely.
+    pub(super) async fn limit(request: Request, call: Arc<Call>) -> Result<Request, Status> {
+        let (mut head, body) = request.into_parts();
         let input = Input { frames: body.into_data_stream(), unread: Bytes::new() };
-        let mut body = RequestBody { input, buffer: call.budget().charge(0), call };
-        if body.call.method.streams_requests {
-            return Ok(Body::from_stream(stream::try_unfold(body, RequestBody::next_in_stream)));
+        let (method, mut body) = (Arc::clone(&call.method), RequestBody { input, call, window: None });
+        if !method.streams_requests {
+            return Ok(Request::from_parts(head, body.next_message().await?.into()));
         }
-        let message = body.receive().await?;
-        if before_timeout(&body.call, body.input.has_more()).await? {
-            return Err(malformed("this method takes only one message"));
+        let messages = stream::try_unfold(body, RequestBody::next_in_stream);
+        if method.is_builtin {
+            return Ok(Request::from_parts(head, Body::from_stream(messages)));
         }
-        Ok(message.into())
+        RawBody::insert(&mut head.extensions, messages);
+        Ok(Request::from_parts(head, Body::empty()))
     }
 
     async fn next_in_stream(mut self) -> Result<Option<(Bytes, Self)>, Status> {
         // The handler asks for a message only when it has finished with the previous one.
-        self.call.resources.release_memory();
+        self.call.resources.release_request();
+        self.window = None;
         let has_more = tokio::select! {
             biased;
             status = self.call.revoked() => return Err(status),
             has_more = self.input.has_more() => has_more?,
-            status = self.call.evicted(&self.buffer) => return Err(status),
         };
         if !has_more {
             return Ok(None);
         }
-        let message = self.receive().await?;
-        self.buffer = self.call.budget().charge(self.buffer.bytes().max(message.len() as u64));
-        Ok(Some((message, self)))
+        // More messages can arrive until the handler asks for the next one.
+        if self.call.guard.peer().calls() > UNCOUNTED_WINDOWS {
+            self.reserve_window()?;
+        }
+        Ok(Some((self.next_message().await?, self)))
     }
 
-    /// Receives one message, including its header.
-    async fn receive(&mut self) -> Result<Bytes, Status> {
-        let (call, mut message) = (&self.call, Vec::new());
-        before_timeout(call, self.input.read(&mut message, HEADER_BYTES)).await?;
+    /// Returns one message, including its header, once there is enough memory to process it.
+    async fn next_message(&mut self) -> Result<Bytes, Status> {
+        let message = self.receive().await?;
+        let (call, contents) = (&self.call, &message[HEADER_BYTES..]);
+        if !call.method.streams_requests && before_timeout(call, self.input.has_more()).await? {
+            return Err(malformed("this method takes only one message"));
+        }
+        let cost = call.method.decode_cost.estimate(contents, call.budget().max_reservation(Queue::Writes));
+        let cost = cost.map_err(|error| match error {
+            Undecodable::Malformed => malformed("it is not valid protobuf"),
+            Undecodable::UnknownField(message, number) => Status::invalid_argument(format!(
+                "{message} has an unknown field {number}, so the request was not executed; the client is \
+                 newer than stratalogd {}, which must be upgraded",
+                env!("CARGO_PKG_VERSION")
+            )),
+        })?;
+        let cost = cost + COPIES * contents.len() as u64;
+        if cost > INCLUDED_BYTES {
+            call.resources.hold_request(call.budget().reserve(Queue::Writes, cost).await?);
+        }
+        Ok(message.into())
+    }
+
+    async fn receive(&mut self) -> Result<Vec<u8>, Status> {
+        let (call, mut message) = (Arc::clone(&self.call), Vec::new());
+        before_timeout(&call, self.input.read(&mut message, HEADER_BYTES)).await?;
         let len = u64::from(message.last_chunk().copied().map_or(0, u32::from_be_bytes));
         let limit = call.method.max_request_bytes;
         if len > limit {
@@ -68,27 +103,48 @@ impl RequestBody {
         if message.first() != Some(&0) {
             return Err(Status::unimplemented("compressed messages are not supported"));
         }
-        let copies = REQUEST_COPIES * len - self.buffer.bytes().min(len);
-        // Health checks are tiny, and must work when memory is short.
-        let mut memory = call.budget().reserve(call.method.role.map_or(0, |_| copies))?;
+        let _turn = if len > INCLUDED_BYTES { Some(self.reserve_upload(len).await?) } else { None };
         message.reserve_exact(len as usize);
         for start in (0..len as usize).step_by(PROGRESS_BYTES) {
-            before_timeout(call, self.input.read(&mut message, PROGRESS_BYTES.min(len as usize - start)))
+            before_timeout(&call, self.input.read(&mut message, PROGRESS_BYTES.min(len as usize - start)))
                 .await?;
         }
-        let cost =
-            call.method.decode_cost.estimate(&message[HEADER_BYTES..], call.budget().max_reservation());
-        let cost = cost.map_err(|error| match error {
-            Undecodable::Malformed => malformed("it is not valid protobuf"),
-            Undecodable::UnknownField(message, number) => Status::invalid_argument(format!(
-                "{message} has an unknown field {number}, so the request was not executed; the client is \
-                 newer than stratalogd {}, which must be upgraded",
-                env!("CARGO_PKG_VERSION")
-            )),
-        })?;
-        memory.resize(memory.bytes() + cost)?;
-        call.resources.hold(memory);
-        Ok(message.into())
+        Ok(message)
+    }
+
+    /// Waits for the memory to receive `len` bytes, and returns the message's place among its connection's
+    /// uploads. The client timeout does not apply meanwhile.
+    async fn reserve_upload(&mut self, len: u64) -> Result<Reservation, Status> {
+        let call = Arc::clone(&self.call);
+        let (budget, uploads) = (call.budget(), &call.guard.peer().uploads);
+        let turn = match uploads.try_acquire(len) {
+            Some(turn) => turn,
+            None => {
+                self.reserve_window()?;
+                budget.wait(uploads.acquire(len)).await?
+            }
+        };
+        let memory = match budget.try_reserve(Queue::Uploads, len) {
+            Some(memory) => memory,
+            None => {
+                self.reserve_window()?;
+                budget.reserve(Queue::Uploads, len).await?
+            }
+        };
+        call.resources.hold_request(memory);
+        if !call.method.streams_requests {
+            self.window = None;
+        }
+        Ok(turn)
+    }
+
+    fn reserve_window(&mut self) -> Result<(), Status> {
+        if self.window.is_none() {
+            let (budget, method) = (self.call.budget(), &self.call.method);
+            let quota = if method.streams_requests { method.quota } else { Quota::Windows };
+            self.window = Some(budget.admit(quota, budget.stream_window().into())?);
+        }
+        Ok(())
     }
 }
 
@@ -126,12 +182,7 @@ async fn before_timeout<T>(call: &Call, read: impl Future<Output = Result<T, Sta
         biased;
         result = read => result,
         () = call.budget().stalled() => {
-            Err(Status::deadline_exceeded("timed out waiting for the rest of the request"))
+            Err(with_backoff(Status::deadline_exceeded("timed out waiting for the rest of the request"), "timeout"))
         }
     }
-}
-
-/// Returns the status that gRPC specifies for a request that cannot be parsed.
-fn malformed(reason: &str) -> Status {
-    Status::internal(format!("failed to decode the request: {reason}"))
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::body::{Body, HttpBody as _};
 use axum::http::HeaderMap;
+use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream;
 use http_body_util::{BodyExt as _, StreamBody};
@@ -14,29 +15,42 @@ use super::PROGRESS_BYTES;
 use super::admission::Call;
 use super::methods::CALL_BYTES;
 use super::peers::UnsentGuard;
-use crate::limits::Reservation;
+use crate::limits::{Queue, Quota, Reservation};
+use crate::messages::RawBody;
 use crate::telemetry::metrics::GaugeGuard;
+
+/// Frames up to this size count as a call's overhead. Tonic joins small messages into frames of over 32 KiB.
+const INCLUDED_BYTES: u64 = CALL_BYTES * 3 / 2;
 
 pub(super) struct ResponseBody {
     inner: Body,
+    /// Whether the handler has reserved the memory for the frames.
+    is_reserved: bool,
     call: Arc<Call>,
     /// The rest of the current frame, and the memory for all of it.
-    current: Option<(Bytes, Arc<Reservation>)>,
-    /// Covers tonic's send buffer, which keeps the size of the largest frame.
-    buffer: Arc<Reservation>,
+    current: Option<(Bytes, Option<Arc<Reservation>>)>,
     _gauge: GaugeGuard,
 }
 
 impl ResponseBody {
-    /// Applies the limits to `inner`.
-    pub(super) fn limit(inner: Body, call: Arc<Call>, _gauge: GaugeGuard) -> Body {
+    /// Applies the limits to the body of `response`.
+    pub(super) fn limit(response: Response, call: Arc<Call>, _gauge: GaugeGuard) -> Response {
         // An error consists only of headers, which must end the stream.
-        if inner.is_end_stream() {
-            return inner;
+        if response.body().is_end_stream() {
+            return response;
         }
-        let body =
-            ResponseBody { inner, current: None, buffer: call.budget().charge(0).into(), call, _gauge };
-        Body::new(StreamBody::new(stream::unfold(Some(body), |body| async {
+        if !call.method.streams_requests {
+            call.resources.release_request();
+        }
+        let raw = RawBody::take(response.extensions()).map(Body::from_stream);
+        response.map(|inner| {
+            let (is_reserved, inner) = (raw.is_some(), raw.unwrap_or(inner));
+            ResponseBody { inner, is_reserved, call, current: None, _gauge }.into_body()
+        })
+    }
+
+    fn into_body(self) -> Body {
+        Body::new(StreamBody::new(stream::unfold(Some(self), |body| async {
             let mut body = body?;
             Some(match body.next_frame().await.transpose()? {
                 Ok(frame) => (Ok(frame), Some(body)),
@@ -53,16 +67,18 @@ impl ResponseBody {
             Some(current) => current,
             None => match self.next_inner_frame().await?.map(Frame::into_data) {
                 Some(Ok(data)) => {
-                    let memory = self.reserve(data.len() as u64)?;
-                    (data, memory)
+                    let memory =
+                        Self::reserve(&self.call, if self.is_reserved { 0 } else { data.len() as u64 });
+                    (data, memory.await?.map(Arc::new))
                 }
                 trailers => return Ok(trailers.and_then(Result::err)),
             },
         };
+        let bytes = rest.split_to(rest.len().min(PROGRESS_BYTES));
         let chunk = Chunk {
-            bytes: rest.split_to(rest.len().min(PROGRESS_BYTES)),
-            _memory: Arc::clone(&memory),
-            _timeout: self.call.guard.track_unsent(self.call.method.may_pause),
+            _memory: memory.clone(),
+            _timeout: self.call.guard.track_unsent(bytes.len(), self.call.method.may_pause),
+            bytes,
             _call: Arc::clone(&self.call),
         };
         self.current = (!rest.is_empty()).then_some((rest, memory));
@@ -78,22 +94,28 @@ impl ResponseBody {
             frame = self.inner.frame() => {
                 frame.transpose().map_err(|error| Status::from_error(error.into_inner()))
             }
-            status = self.call.evicted(&self.buffer) => Err(status),
         }
     }
 
-    fn reserve(&mut self, len: u64) -> Result<Arc<Reservation>, Status> {
-        // Streaming handlers limit their own messages. The responses to writes are small, so only a call
-        // without side effects can be rejected here.
-        let mut is_covered = true;
-        if !self.call.method.streams_responses {
-            self.call.resources.set_slot(None);
-            is_covered = len <= CALL_BYTES + self.call.resources.release_memory();
-        }
-        let budget = self.call.budget();
-        let memory = Arc::new(if is_covered { budget.charge(len) } else { budget.reserve(len)? });
-        if len >= self.buffer.bytes() {
-            self.buffer = Arc::clone(&memory);
+    /// Waits for the memory to keep a frame that tonic has encoded until the client has read it.
+    async fn reserve(call: &Call, len: u64) -> Result<Option<Reservation>, Status> {
+        let (budget, is_unary) = (call.budget(), !call.method.streams_responses);
+        let memory = if len <= INCLUDED_BYTES {
+            None
+        } else if let Some(memory) = budget.try_reserve(Queue::Reads, len) {
+            Some(memory)
+        } else if is_unary {
+            // The responses to writes are small, so only a call without side effects can be refused here.
+            let _waiting = budget.admit(Quota::ReadCalls, len)?;
+            Some(budget.reserve(Queue::Reads, len).await?)
+        } else {
+            // Streaming handlers limit their own messages. Their calls have been executed in part, so the
+            // status must not say otherwise.
+            let memory = budget.reserve(Queue::Reads, len).await;
+            Some(memory.map_err(|status| Status::new(status.code(), status.message()))?)
+        };
+        if is_unary {
+            call.resources.set_slot(None);
         }
         Ok(memory)
     }
@@ -102,7 +124,7 @@ impl ResponseBody {
 /// A part of a frame. Hyper drops it once it has been written to the socket.
 struct Chunk {
     bytes: Bytes,
-    _memory: Arc<Reservation>,
+    _memory: Option<Arc<Reservation>>,
     _timeout: UnsentGuard,
     _call: Arc<Call>,
 }

@@ -3,11 +3,9 @@
 use std::sync::mpsc;
 
 use stratalog::ingest::{Consumer as _, LogRecord, OperationRecord, Producer as _};
-use stratalog::{Log, LogOffset, StreamId, SubscribeOptions};
+use stratalog::{Log, StreamId, SubscribeOptions};
 use stratalog_service::v1::read_request::Start;
-use stratalog_service::v1::{
-    Columns, ReadRequest, ReadResponse, ResetRequest, SnapshotRequest, SubmitRequest, Text,
-};
+use stratalog_service::v1::{ReadRequest, ReadResponse, ResetRequest, SnapshotRequest, SubmitRequest};
 use testkit::TIMEOUT;
 use tonic::{Code, Streaming};
 
@@ -116,40 +114,6 @@ async fn reset_cancels_only_callers_subscriptions() {
     caller.submit_embeddings(collection, &[OperationRecord::add("after")]).unwrap();
     assert_eq!(rx.recv_timeout(TIMEOUT).unwrap(), "after");
     drop((caller, other));
-    service.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn columnar_records_round_trip() {
-    let service = TestServer::start().await;
-    let (mut client, id) = (service.ingest_client().await, new_id());
-    let text = |text: Option<&str>| Text { text: text.map(str::to_owned) };
-    let columns = Columns {
-        operation: 2,
-        ids: vec!["a".into(), "b".into()],
-        embeddings: [1.0f32, 2.0, 3.0, 4.0].iter().flat_map(|number| number.to_le_bytes()).collect(),
-        documents: vec![text(Some("")), text(None)],
-        ..Default::default()
-    };
-    let request =
-        |columns| SubmitRequest { collection: id.clone(), columns: Some(columns), ..Default::default() };
-    client.submit(request(columns.clone())).await.unwrap();
-    let stored = service.ingest.read_log(id.parse().unwrap(), LogOffset(1), 10, 1 << 20).unwrap();
-    let actual: Vec<_> = stored.iter().map(LogRecord::to_record).collect();
-    let expected = [
-        OperationRecord::upsert("a").embedding([1.0f32, 2.0]).document(""),
-        OperationRecord::upsert("b").embedding([3.0f32, 4.0]),
-    ];
-    assert_eq!(actual, expected);
-    for (invalid, message) in [
-        (Columns { embeddings: vec![0; 12].into(), ..columns.clone() }, "embeddings: expected 2 rows"),
-        (Columns { embeddings: vec![0; 7].into(), ..columns.clone() }, "embeddings: expected 2 rows"),
-        (Columns { uris: vec![text(None)], ..columns.clone() }, "uris: expected 0 or 2 entries"),
-        (Columns { operation: 9, ..columns.clone() }, "operation: expected 0 to 4, found 9"),
-        (Columns { ids: vec![], ..columns }, "expected"),
-    ] {
-        assert_rejected(client.submit(request(invalid)).await, Code::InvalidArgument, message);
-    }
     service.shutdown().await;
 }
 

@@ -8,18 +8,19 @@ use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use prost::Message;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use stratalog::ingest::{Error, Ingest, OperationRecord, Producer as _};
+use stratalog::ingest::{Error, Ingest, IngestOptions, OperationRecord, Producer as _};
+use stratalog::storage::MemoryStorage;
 use stratalog::{LogOffset, StreamId};
 use stratalog_client::ClientOptions;
 use stratalog_proto::status::is_overloaded;
 use stratalog_service::{Config, chroma, v1};
-use testkit::TIMEOUT;
+use testkit::{TIMEOUT, wrapped};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
-use tokio::time::{sleep, timeout};
-use tokio_stream::StreamExt as _;
-use tonic::{Code, Status};
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
@@ -88,6 +89,15 @@ impl RawClient {
         }
     }
 
+    /// Starts a call, and returns once a single-threaded service has run it as far as it can.
+    async fn start(&mut self, method: &str, message: Bytes, len: usize) -> ResponseFuture {
+        let response = self.send(method, message, len).await.unwrap();
+        for _ in 0..2 {
+            self.call(HEALTH, Bytes::new()).await.unwrap();
+        }
+        response
+    }
+
     async fn wait_until_closed(mut self) {
         let _ = timeout(TIMEOUT, &mut self.connection).await.unwrap();
     }
@@ -123,6 +133,17 @@ fn fill(ingest: &Ingest, mib: usize) -> Bytes {
         ..Default::default()
     };
     request.encode_to_vec().into()
+}
+
+fn push_of(bytes: usize) -> chroma::PushLogsRequest {
+    let vector = chroma::Vector { dimension: bytes as i32 / 4, vector: vec![0; bytes].into(), encoding: 0 };
+    let records = vec![chroma::OperationRecord { vector: Some(vector), ..record(0) }];
+    chroma::PushLogsRequest { records, ..push_request(&new_id()) }
+}
+
+#[track_caller]
+fn assert_retryable(status: &Status) {
+    assert!(is_overloaded(status) && status.metadata().contains_key("backoff-reason"), "{status:?}");
 }
 
 /// Encodes `contents` in nested length-delimited fields with the given numbers.
@@ -198,9 +219,15 @@ async fn abusive_clients_stay_within_budget(divisor: usize) {
         client
     };
     abusers.spawn(send_unfinished(HEALTH));
-    for (method, message, count) in
-        [(PUSH, empty_records, 1), (PULL, pull.clone(), 40), (SNAPSHOT, Bytes::new(), 20)]
-    {
+    // These pulls take the memory for reads in turn, each until its connection is closed.
+    for message in vec![pull; 80] {
+        abusers.spawn(async move {
+            let (mut client, _) = RawClient::call_once(address, PULL, Bytes::new()).await;
+            let _ = client.send(PULL, message.clone(), message.len()).await;
+            client
+        });
+    }
+    for (method, message, count) in [(PUSH, empty_records, 1), (SNAPSHOT, Bytes::new(), 20)] {
         for message in vec![message; count] {
             abusers.spawn(async move { RawClient::call_once(address, method, message).await.0 });
         }
@@ -231,13 +258,6 @@ async fn abusive_clients_stay_within_budget(divisor: usize) {
     };
     spawn_blocking(ordinary_client).await.unwrap();
     let _connections = (silent.await.unwrap(), abusers.join_all().await, producers.join_all().await);
-    // Concurrent pulls crowd each other out, so repeat them one at a time until the budget is full.
-    let mut readers = Vec::new();
-    while readers.len() < 40
-        && let (reader, Ok(())) = RawClient::call_once(address, PULL, pull.clone()).await
-    {
-        readers.push(reader);
-    }
     let _writer = send_unfinished(PUSH).await;
     spawn_blocking(ordinary_client).await.unwrap();
     check_health(address).await;
@@ -260,7 +280,7 @@ async fn messages_that_expand_when_decoded_are_rejected() {
         (PUSH, nest(&[2, 3], empty(1))),                 // Metadata entries
         (PUSH, nest(&[2, 3, 1, 2, 9], empty(1))),        // A list of strings
         (PUSH, nest(&[2, 3, 1, 2, 7, 1], vec![0; MIB])), // A list of integers
-        (SUBMIT, nest(&[8], empty(6))),                  // The metadata column
+        (SUBMIT, empty(2)),                              // Encoded records
     ] {
         assert_rejected(client.call(method, message).await, Code::ResourceExhausted, "use smaller batches");
     }
@@ -302,41 +322,176 @@ async fn stalled_clients_time_out() {
     service.shutdown().await;
 }
 
+#[tokio::test]
+async fn pulls_wait_in_order_without_delaying_other_calls() {
+    let mut service = TestServer::with_config(small_budget(3_600)).await;
+    fill(&service.ingest, 2);
+    // Only one of these fits in the memory for reads.
+    let request = chroma::PullLogsRequest {
+        collection_id: LARGE.to_string(),
+        start_from_offset: 1,
+        batch_size: 1_000,
+        end_timestamp: i64::MAX,
+        database_name: String::new(),
+    };
+    let (pull, mut queue) = (Bytes::from(request.encode_to_vec()), Vec::new());
+    for _ in 0..5 {
+        let mut client = RawClient::connect(service.address).await;
+        queue.push((client.start(PULL, pull.clone(), pull.len()).await, client));
+    }
+
+    let id = new_id();
+    service.push(&id, 2).await.unwrap();
+    assert_eq!(service.pull(&id, 1, 2).await.unwrap().len(), 2);
+    // On a slow machine, the deadline can expire before the refusal arrives.
+    let status = loop {
+        let mut request = Request::new(request.clone());
+        request.set_timeout(Duration::from_millis(300));
+        match service.client.pull_logs(request).await.unwrap_err() {
+            status if status.code() == Code::Cancelled => {}
+            status => break status,
+        }
+    };
+    assert_retryable(&status);
+
+    // The queue is bounded, and a full one leaves room for writes and health checks.
+    let mut flood = JoinSet::new();
+    for (mut client, request) in vec![(service.client.clone(), request); 100] {
+        flood.spawn(async move { client.pull_logs(request).await.map(drop) });
+    }
+    assert_retryable(&flood.join_next().await.unwrap().unwrap().unwrap_err());
+    service.client.push_logs(push_of(MIB)).await.unwrap();
+    let mut writer = RawClient::connect(service.address).await;
+    writer.call(PUSH, push_of(4).encode_to_vec()).await.unwrap();
+    writer.call(HEALTH, Bytes::new()).await.unwrap();
+
+    // These clients never read, so a pull that overtook another would block it.
+    for (response, mut client) in queue {
+        client.headers(response).await.unwrap();
+        client.connection.abort();
+    }
+    let results = timeout(TIMEOUT, flood.join_all()).await.unwrap();
+    results.iter().filter_map(|result| result.as_ref().err()).for_each(assert_retryable);
+    assert!(results.iter().filter(|result| result.is_ok()).count() >= 40);
+    drop(writer);
+    service.shutdown().await;
+}
+
+/// The pushes that wait must not use up the flow control window that the others need to complete.
+#[tokio::test(flavor = "multi_thread")]
+async fn pushes_on_one_connection_take_turns() {
+    let service = TestServer::with_config(small_budget(3_600)).await;
+    let mut pushes = JoinSet::new();
+    for mut client in vec![service.client.clone(); 20] {
+        pushes.spawn(async move { client.push_logs(push_of(MIB)).await.map(drop).unwrap() });
+    }
+    timeout(3 * TIMEOUT, pushes.join_all()).await.unwrap();
+    service.shutdown().await;
+}
+
+#[tokio::test]
+async fn waiting_for_memory_is_not_a_stall() {
+    let gate = wrapped::Gate::default();
+    let log = IngestOptions::new().open_storage(gate.before("write", &MemoryStorage::with_system_clock()));
+    let service = TestServer::with_ingest(log.unwrap(), small_budget(500)).await;
+    gate.close();
+    let (mut client, blocked) = (service.client.clone(), gate.clone());
+    let first = tokio::spawn(async move { client.push_logs(push_of(2 * MIB)).await });
+    spawn_blocking(move || blocked.wait_until_blocked()).await.unwrap();
+    let (mut client, push) = (RawClient::connect(service.address).await, push_of(2 * MIB).encode_to_vec());
+    let second = client.start(PUSH, push.clone().into(), push.len()).await;
+    advance_clock(Duration::from_secs(501)).await;
+    client.call(HEALTH, Bytes::new()).await.unwrap();
+    gate.open();
+    first.await.unwrap().unwrap();
+    client.headers(second).await.unwrap();
+    drop(client);
+    service.shutdown().await;
+}
+
+#[tokio::test]
+async fn idle_upload_gives_way_to_waiting_ones() {
+    let service = TestServer::with_config(small_budget(3_000)).await;
+    let mut idle = RawClient::connect(service.address).await;
+    let unfinished = idle.start(PUSH, Bytes::new(), 3 * MIB).await;
+    let (mut client, push) = (RawClient::connect(service.address).await, push_of(2 * MIB).encode_to_vec());
+    let waiting = client.start(PUSH, push.clone().into(), push.len()).await;
+    // A small push overtakes both.
+    service.client.clone().push_logs(push_of(100_000)).await.unwrap();
+    advance_clock(Duration::from_secs(501)).await;
+    assert_rejected(idle.headers(unfinished).await, Code::DeadlineExceeded, "backoff-reason");
+    client.headers(waiting).await.unwrap();
+    drop((idle, client));
+    service.shutdown().await;
+}
+
+#[tokio::test]
+async fn idle_reader_gives_way_to_waiting_ones() {
+    let service = TestServer::with_config(small_budget(3_000)).await;
+    let (pull, mut idle) = (fill(&service.ingest, 2), RawClient::connect(service.address).await);
+    idle.call(PULL, pull.clone()).await.unwrap();
+    let mut client = RawClient::connect(service.address).await;
+    let waiting = client.start(PULL, pull.clone(), pull.len()).await;
+    advance_clock(Duration::from_secs(501)).await;
+    idle.wait_until_closed().await;
+    client.headers(waiting).await.unwrap();
+    client.connection.abort();
+    service.shutdown().await;
+}
+
+#[tokio::test]
+async fn shutdown_refuses_waiting_requests() {
+    let service = TestServer::with_config(small_budget(3_600)).await;
+    let mut client = RawClient::connect(service.address).await;
+    let _unfinished = client.start(PUSH, Bytes::new(), 3 * MIB).await;
+    let waiting = client.start(PUSH, Bytes::new(), 3 * MIB).await;
+    let shutdown = tokio::spawn(service.shutdown());
+    assert_retryable(&client.headers(waiting).await.unwrap_err());
+    client.connection.abort();
+    shutdown.await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn client_retries_until_memory_is_free() {
-    let mut service = TestServer::with_config(small_budget(3_600)).await;
-    let (pull, mut hog) = (fill(&service.ingest, 2), RawClient::connect(service.address).await);
-    let mut result = Ok(());
-    for _ in 0..9 {
-        result = hog.call(PULL, pull.clone()).await;
-    }
-    assert!(is_overloaded(&result.unwrap_err()));
-    service.push(&new_id(), 10).await.unwrap();
-
+    let service = TestServer::with_config(small_budget(3_600)).await;
     let (client, id) = (connect(service.address), new_id().parse().unwrap());
+    let (mut stub, mut hog) = (service.ingest_client().await, Vec::new());
+    let status = loop {
+        let (tx, rx) = tokio::sync::mpsc::channel(1);
+        match stub.submit_all(ReceiverStream::new(rx)).await {
+            Ok(stream) => hog.push((tx, stream)),
+            Err(status) => break status,
+        }
+    };
+    assert_retryable(&status);
+
     let submit = |bytes| client.submit_async(id, &[document(bytes)], &Default::default()).unwrap();
-    let [first, large, last] = [1, 2 * MIB, 1].map(submit);
-    first.await.unwrap();
-    sleep(Duration::from_millis(100)).await;
-    assert_eq!(service.ingest.log_offsets(id).unwrap().end, LogOffset(2));
-    drop(hog);
-    assert_eq!(large.await.unwrap().first_log_offset, LogOffset(2));
-    assert_eq!(last.await.unwrap().first_log_offset, LogOffset(3));
+    let batches = [1, 2 * MIB, 1].map(submit);
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert_eq!(service.ingest.log_offsets(id).unwrap().end, LogOffset(1));
+    drop((stub, hog));
+    for (batch, offset) in batches.into_iter().zip(1..) {
+        assert_eq!(batch.await.unwrap().first_log_offset, LogOffset(offset));
+    }
     drop(client);
     service.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_streams_give_up_their_buffers() {
-    let service = TestServer::with_config(small_budget(6)).await;
-    service.ingest.submit_embedding(LARGE, &document(2 * MIB)).unwrap();
+    let service = TestServer::with_config(small_budget(3_600)).await;
     let request = v1::ReadRequest { collection: LARGE.to_string(), ..Default::default() };
     let mut pages = service.ingest_client().await.subscribe(request).await.unwrap().into_inner();
-    pages.message().await.unwrap();
-    let end = tokio::spawn(async move { pages.filter_map(Result::err).next().await.unwrap() });
-    // This batch does not fit next to the subscription's buffer.
-    connect(service.address).submit_embedding(StreamId::from_u128(2), &document(3 * MIB - 1_000)).unwrap();
-    timeout(TIMEOUT, end).await.unwrap().unwrap();
+    let client = connect(service.address);
+    // Each of these needs nearly all the memory for uploads, and then for reads.
+    for offset in 1..=2 {
+        client.submit_embedding(LARGE, &document(3 * MIB - 1_000)).unwrap();
+        let page = timeout(TIMEOUT, pages.message()).await.unwrap().unwrap().unwrap();
+        assert_eq!(page.records[0].log_offset, offset);
+    }
+    let reserved = || metric(service.status_address.unwrap(), "reserved_memory_bytes").unwrap();
+    testkit::wait_until("only the streams themselves are counted", || reserved() < MIB as u64 / 4);
+    drop((client, pages));
     service.shutdown().await;
 }
 

@@ -13,6 +13,7 @@ mod conformance;
 mod cursors;
 #[cfg(feature = "postgres")]
 mod differential;
+mod encoding;
 mod fencing;
 mod full_volume;
 mod hostile_input;

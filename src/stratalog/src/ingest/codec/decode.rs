@@ -534,6 +534,44 @@ impl<'a> ValueView<'a> {
         if let Value::Bool(value) = self.0 { Some(value) } else { None }
     }
 
+    /// Returns the elements if the value is a list of strings.
+    #[must_use]
+    pub fn as_str_list(&self) -> Option<impl Iterator<Item = &'a str> + Clone + use<'a>> {
+        if let Value::StrList(strings) = &self.0 { Some(strings.iter()) } else { None }
+    }
+
+    /// Returns the elements if the value is a list of integers.
+    #[must_use]
+    pub fn as_int_list(&self) -> Option<impl Iterator<Item = i64> + Clone + use<'a>> {
+        let Value::IntList(list) = self.0 else { return None };
+        Some(list.iter().copied().map(i64::from_le_bytes))
+    }
+
+    /// Returns the elements if the value is a list of floats.
+    #[must_use]
+    pub fn as_float_list(&self) -> Option<impl Iterator<Item = f64> + Clone + use<'a>> {
+        let Value::FloatList(list) = self.0 else { return None };
+        Some(list.iter().copied().map(f64::from_le_bytes))
+    }
+
+    /// Returns the elements if the value is a list of booleans.
+    #[must_use]
+    pub fn as_bool_list(&self) -> Option<impl Iterator<Item = bool> + Clone + use<'a>> {
+        if let Value::BoolList(list) = self.0 { Some(list.iter().map(|byte| *byte == 1)) } else { None }
+    }
+
+    /// Returns the index, value and optional token of each entry if the value is a sparse vector.
+    #[must_use]
+    pub fn as_sparse_vector(
+        &self,
+    ) -> Option<impl Iterator<Item = (u32, f32, Option<&'a str>)> + Clone + use<'a>> {
+        let Value::Sparse(Sparse { indices, values, tokens }) = self.0.clone() else { return None };
+        let mut tokens = tokens.as_ref().map(StrList::iter);
+        Some(indices.iter().zip(values).map(move |(index, value)| {
+            (u32::from_le_bytes(*index), f32::from_le_bytes(*value), tokens.as_mut().and_then(Iterator::next))
+        }))
+    }
+
     /// Returns an owned copy of the value.
     #[must_use]
     pub fn to_value(&self) -> MetadataValue {
@@ -555,12 +593,15 @@ impl<'a> ValueView<'a> {
     }
 }
 
-impl StrList<'_> {
-    fn to_vec(&self) -> Vec<String> {
+impl<'a> StrList<'a> {
+    fn iter(&self) -> impl Iterator<Item = &'a str> + Clone + use<'a> {
         let mut bytes = self.bytes.clone();
+        (0..self.count).map_while(move |_| Some(bytes.string("a string").ok()?.as_str()))
+    }
+
+    fn to_vec(&self) -> Vec<String> {
         let mut strings = Vec::with_capacity(self.count);
-        strings
-            .extend((0..self.count).map_while(|_| Some(bytes.string("a string").ok()?.as_str().to_owned())));
+        strings.extend(self.iter().map(str::to_owned));
         strings
     }
 }
