@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::Result;
-use stratalog::storage::{Access, DirectoryEntry, DiskStorage, Mapping, Storage, StorageFile, StorageLock};
+use stratalog::storage::DiskStorage;
 use stratalog::{Durability, SeqId};
+use testkit::wrapped::{Hooks, WrappedStorage};
 
 use crate::append::options;
 use crate::payload::{batch, stream};
@@ -61,9 +62,8 @@ fn with_purge(params: &Params<'_>) -> Result<Outcome> {
 
 /// Counts the writes and syncs of durable appends. With `purge`, only the last few segments are retained.
 fn count_writes(params: &Params<'_>, purge: bool) -> Result<Outcome> {
-    let counters = Arc::new(Counters::default());
-    let storage =
-        CountingStorage { inner: DiskStorage::create(params.directory)?, counters: counters.clone() };
+    let storage = WrappedStorage::new(Arc::new(DiskStorage::create(params.directory)?), Counters::default());
+    let counters = Arc::clone(&storage.hooks);
     let log = options(Durability::Sync)
         .segment_bytes(4 << 20)
         .checkpoint_bytes(8 << 20)
@@ -120,112 +120,15 @@ impl Counters {
     fn snapshot(&self) -> (u64, u64) {
         (self.bytes.load(Ordering::Relaxed), self.syncs.load(Ordering::Relaxed))
     }
-
-    fn record_sync(&self) {
-        self.syncs.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn record_write(&self, bytes: u64) {
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
-    }
 }
 
-/// Disk storage that counts writes and syncs.
-#[derive(Debug)]
-struct CountingStorage {
-    inner: DiskStorage,
-    counters: Arc<Counters>,
-}
-
-impl CountingStorage {
-    fn file(&self, inner: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
-        Arc::new(CountingFile { inner, counters: Arc::clone(&self.counters) })
-    }
-}
-
-impl Storage for CountingStorage {
-    fn name(&self) -> String {
-        self.inner.name()
+impl Hooks for Counters {
+    fn before(&self, operation: &str, _file: &str) -> io::Result<()> {
+        self.syncs.fetch_add(operation.starts_with("sync").into(), Ordering::Relaxed);
+        Ok(())
     }
 
-    fn lock(&self) -> stratalog::Result<Box<dyn StorageLock>> {
-        self.inner.lock()
-    }
-
-    fn list(&self) -> io::Result<Vec<DirectoryEntry>> {
-        self.inner.list()
-    }
-
-    /// Preallocation writes no data, so it is not counted.
-    fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn StorageFile>> {
-        self.inner.create(name, len).map(|file| self.file(file))
-    }
-
-    fn open(&self, name: &str, access: Access) -> io::Result<Arc<dyn StorageFile>> {
-        self.inner.open(name, access).map(|file| self.file(file))
-    }
-
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.inner.rename(from, to)
-    }
-
-    fn remove(&self, name: &str) -> io::Result<()> {
-        self.inner.remove(name)
-    }
-
-    fn sync_directory(&self) -> io::Result<()> {
-        self.counters.record_sync();
-        self.inner.sync_directory()
-    }
-
-    fn unix_micros(&self) -> i64 {
-        self.inner.unix_micros()
-    }
-
-    fn random(&self) -> u64 {
-        self.inner.random()
-    }
-}
-
-#[derive(Debug)]
-struct CountingFile {
-    inner: Arc<dyn StorageFile>,
-    counters: Arc<Counters>,
-}
-
-impl StorageFile for CountingFile {
-    fn size(&self) -> io::Result<u64> {
-        self.inner.size()
-    }
-
-    fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
-        self.inner.read_at(buffer, position)
-    }
-
-    fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
-        self.counters.record_write(bytes.len() as u64);
-        self.inner.write_at(bytes, position)
-    }
-
-    fn store_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
-        self.counters.record_write(bytes.len() as u64);
-        self.inner.store_at(bytes, position)
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.inner.set_len(len)
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        self.counters.record_sync();
-        self.inner.sync()
-    }
-
-    fn needs_zero_fill(&self) -> bool {
-        self.inner.needs_zero_fill()
-    }
-
-    fn map(&self, len: u64) -> io::Result<Option<Mapping>> {
-        self.inner.map(len)
+    fn wrote(&self, bytes: usize) {
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }

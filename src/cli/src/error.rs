@@ -68,6 +68,13 @@ impl CliError {
         Self::new(Exit::Failed, message)
     }
 
+    /// Returns the error for a command that needs a Cargo feature.
+    #[cfg(not(all(feature = "bench", feature = "parquet")))]
+    pub(crate) fn missing_feature(feature: &str) -> Self {
+        Self::new(Exit::Usage, format!("this build of stratalog lacks the `{feature}` feature"))
+            .help("install the full version: cargo install --locked --path src/cli --all-features")
+    }
+
     /// Adds a hint on how to fix the problem.
     pub(crate) fn help(self, help: impl Into<String>) -> Self {
         self.map_failure(|failure| failure.help.push(Help::Text(help.into())))

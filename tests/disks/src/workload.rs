@@ -13,11 +13,12 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use stratalog::storage::DiskStorage;
 use stratalog::{Appended, Error, Log, Options, SeqId, StreamId};
+use testkit::wrapped::WrappedStorage;
 
 use crate::derive_rng;
 use crate::history::{HistoryWriter, Message};
 use crate::payload::{self, BatchId};
-use crate::unsynced::NoSyncStorage;
+use crate::unsynced::NoSync;
 
 pub(crate) const STREAMS: u128 = 4;
 pub(crate) const CURSOR: &str = "reader";
@@ -138,7 +139,7 @@ fn open(options: &WorkloadOptions) -> stratalog::Result<Log> {
     let storage = DiskStorage::create(&options.dir)?;
     let log_options = self::options(options.segment_bytes);
     if options.without_sync {
-        log_options.open_storage(Arc::new(NoSyncStorage(storage)))
+        log_options.open_storage(Arc::new(WrappedStorage::new(Arc::new(storage), NoSync)))
     } else {
         log_options.open_storage(Arc::new(storage))
     }

@@ -64,37 +64,17 @@ fn v1_log_is_readable() {
     assert_eq!(RecordView::decode(operation.payload).unwrap().to_record(), full_record());
 }
 
-/// The first builds of version 1 had no control records.
-#[test]
-fn v1_log_without_control_records_is_readable() {
-    for (name, records) in [("closed", 8), ("crashed", 6)] {
-        let storage = in_memory(&read(
-            &PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../data/golden/v1-first")).join(name),
-        ));
-        assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean());
-        let log = open(&storage);
-        assert_eq!(read_all(&log), expected_records()[..records], "{name}");
-        assert!(log.cursors().is_empty() && log.purge_point(A).is_none());
-        log.advance_cursor(A, "reader", SeqId(2)).unwrap();
-        log.purge_consumed(A).unwrap();
-        log.close().unwrap();
-        assert_eq!(read_all(&open(&storage)), expected_records()[2..records], "{name}");
-        assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean());
-    }
-}
-
-/// Only compacted segments use version 2.
 #[test]
 fn compacted_log_matches_golden_files() {
-    let files = read(Path::new(COMPACTED));
+    let files = golden("compacted");
     let segment = &files["00000000000000000001.segment"];
-    assert_eq!((segment[8], segment[60]), (2, 5), "version and flags");
+    assert_eq!((segment[8], segment[60]), (1, 5), "version and flags");
     let storage = in_memory(&files);
     assert!(check::verify(&storage, &mut |_| {}).unwrap().is_clean());
     let log = open(&storage);
     assert_eq!(read_all(&log), compacted_records());
     assert_eq!(log.purge_point(B).unwrap().seq_id, SeqId(6));
-    // Checkpoints still use version 1, which the other tests cover.
+    // The other tests cover checkpoints.
     let actual = write_compacted_log();
     assert_eq!(actual.keys().collect::<Vec<_>>(), files.keys().collect::<Vec<_>>());
     for (name, bytes) in actual.iter().filter(|(name, _)| !name.starts_with("checkpoint")) {
@@ -125,8 +105,6 @@ fn write_attributes() -> Files {
     log.close().unwrap();
     files(&storage)
 }
-
-const COMPACTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/golden/v2/compacted");
 
 /// Returns the records of the compacted log: the first eight golden records, without stream B.
 fn compacted_records() -> Vec<Record> {
@@ -254,8 +232,7 @@ fn regenerate_golden_files() {
         (directory("closed"), closed),
         (directory("attributes"), write_attributes()),
     ];
-    for (directory, files) in
-        directories.into_iter().chain([(PathBuf::from(COMPACTED), write_compacted_log())])
+    for (directory, files) in directories.into_iter().chain([(directory("compacted"), write_compacted_log())])
     {
         fs::create_dir_all(&directory).unwrap();
         for (file, bytes) in files {

@@ -22,6 +22,12 @@ pub trait Hooks: Send + Sync {
     fn after(&self, _operation: &str, _file: &str) -> io::Result<()> {
         Ok(())
     }
+    /// Performs a call that returns nothing. An override can skip the call or change its result.
+    fn perform(&self, _operation: &str, call: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
+        call()
+    }
+    /// Runs after a successful write.
+    fn wrote(&self, _bytes: usize) {}
     fn read(&self, _bytes: usize) -> io::Result<()> {
         Ok(())
     }
@@ -53,6 +59,10 @@ impl<H: Hooks + 'static, S: Storage + ?Sized> WrappedStorage<H, S> {
 
     fn run<T>(&self, operation: &str, name: &str, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         run(self.hooks.as_ref(), operation, name, call)
+    }
+
+    fn perform(&self, operation: &str, name: &str, call: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
+        self.run(operation, name, || self.hooks.perform(operation, call))
     }
 
     fn file(&self, name: &str, file: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
@@ -116,13 +126,13 @@ impl<H: Hooks + 'static, S: Storage + ?Sized> Storage for WrappedStorage<H, S> {
         self.run("open", name, || self.inner.open(name, access)).map(|file| self.file(name, file))
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.run("rename", from, || self.inner.rename(from, to))
+        self.perform("rename", from, &|| self.inner.rename(from, to))
     }
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.run("remove", name, || self.inner.remove(name))
+        self.perform("remove", name, &|| self.inner.remove(name))
     }
     fn sync_directory(&self) -> io::Result<()> {
-        self.run("sync directory", "", || self.inner.sync_directory())
+        self.perform("sync directory", "", &|| self.inner.sync_directory())
     }
     fn unix_micros(&self) -> i64 {
         self.hooks.unix_micros().unwrap_or_else(|| self.inner.unix_micros())
@@ -141,6 +151,10 @@ struct WrappedFile<H> {
 impl<H: Hooks> WrappedFile<H> {
     fn run<T>(&self, operation: &str, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         run(self.hooks.as_ref(), operation, &self.name, call)
+    }
+
+    fn perform(&self, operation: &str, call: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
+        self.run(operation, || self.hooks.perform(operation, call))
     }
 }
 
@@ -163,21 +177,21 @@ impl<H: Hooks + 'static> StorageFile for WrappedFile<H> {
         let mut attempted = false;
         let result = self.run("write", || {
             attempted = true;
-            self.file.write_at(bytes, position)
+            self.hooks.perform("write", &|| self.file.write_at(bytes, position))
         });
         if !attempted && self.hooks.tears_writes() {
             self.file.write_at(&bytes[..bytes.len() / 2], position)?;
         }
-        result
+        result.inspect(|()| self.hooks.wrote(bytes.len()))
     }
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.run("set_len", || self.file.set_len(len))
+        self.perform("set_len", &|| self.file.set_len(len))
     }
     fn sync(&self) -> io::Result<()> {
-        self.run("sync", || self.file.sync())
+        self.perform("sync", &|| self.file.sync())
     }
     fn flush_range(&self, start: u64, end: u64) -> io::Result<()> {
-        self.run(&format!("flush_range {start}..{end}"), || self.file.flush_range(start, end))
+        self.perform(&format!("flush_range {start}..{end}"), &|| self.file.flush_range(start, end))
     }
     fn needs_zero_fill(&self) -> bool {
         self.file.needs_zero_fill()

@@ -31,7 +31,7 @@ pub(crate) use enabled::run;
 
 #[cfg(not(feature = "parquet"))]
 pub(crate) fn run(_: &Args, _: &mut crate::output::Output) -> Result<crate::Exit, crate::CliError> {
-    Err(crate::parquet::missing_feature())
+    Err(crate::CliError::missing_feature("parquet"))
 }
 
 #[cfg(feature = "parquet")]

@@ -16,7 +16,6 @@ mod purge;
 mod recover;
 mod repair;
 mod restore;
-mod serve;
 mod snapshot;
 mod stat;
 mod subscribe;
@@ -47,7 +46,6 @@ pub(crate) enum Command {
     Repair(repair::Args),
     Snapshot(snapshot::Args),
     Restore(restore::Args),
-    Serve(serve::Args),
     Bench(bench::Args),
     Demo(demo::Args),
     Completions(completions::Args),
@@ -91,7 +89,6 @@ impl Command {
             Self::Repair(args) => (repair::run(args, out), &args.log.dir, None),
             Self::Snapshot(args) => (snapshot::run(args, out), args.log.target().location, None),
             Self::Restore(args) => (restore::run(args, out), &args.dir, None),
-            Self::Serve(args) => return serve::run(args),
             Self::Bench(args) => return bench::run(args, out),
             Self::Demo(args) => return demo::run(args, out),
             Self::Completions(args) => return completions::run(args, out),

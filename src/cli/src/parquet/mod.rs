@@ -14,9 +14,6 @@ pub(crate) mod write;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-#[cfg(not(feature = "parquet"))]
-use crate::error::{CliError, Exit};
-
 /// The first bytes of a Parquet file.
 pub(crate) const MAGIC: &[u8; 4] = b"PAR1";
 
@@ -48,10 +45,4 @@ pub(crate) fn is_parquet(file: &File) -> bool {
     file.metadata().is_ok_and(|metadata| metadata.is_file())
         && file.read_exact_at(&mut magic, 0).is_ok()
         && magic == *MAGIC
-}
-
-#[cfg(not(feature = "parquet"))]
-pub(crate) fn missing_feature() -> CliError {
-    CliError::new(Exit::Usage, "this build of stratalog lacks the `parquet` feature")
-        .help("install the full version: cargo install --locked --path src/cli --all-features")
 }

@@ -19,7 +19,6 @@ mod purge_crash;
 mod read;
 mod remote;
 mod resume;
-mod serve;
 mod snapshot;
 mod subscribe;
 mod support;

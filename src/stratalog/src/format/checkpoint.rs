@@ -22,7 +22,7 @@ use bytes::Bytes;
 use super::control::{Control, PRODUCER_ENTRY_BYTES, ProducerEntry};
 use super::field::Field;
 use super::{
-    ALIGNMENT, CHECKPOINT_MAGIC, DATA_START, FORMAT_VERSION, FormatError, HeaderError, HeaderLogId, MAX_NEXT,
+    ALIGNMENT, CHECKPOINT_MAGIC, DATA_START, FormatError, HeaderError, HeaderLogId, MAX_NEXT,
     MAX_SEGMENT_SEQS, check_header, new_header, update_checksum,
 };
 use crate::ids::{LogId, ProducerId, SeqId, StreamId};
@@ -130,7 +130,7 @@ pub(crate) struct Checkpoint {
 
 impl Checkpoint {
     pub(crate) fn decode(bytes: &Bytes) -> Result<Checkpoint, HeaderError> {
-        let (header, body) = check_header::<HEADER_BYTES>(bytes, CHECKPOINT_MAGIC, FORMAT_VERSION)?;
+        let (header, body) = check_header::<HEADER_BYTES>(bytes, CHECKPOINT_MAGIC)?;
         let Some([segments, streams, _]) =
             section_ends(header).filter(|[.., end]| *end == bytes.len() as u64)
         else {
@@ -359,7 +359,6 @@ pub(super) fn declared_file_size(header: &[u8]) -> Option<u64> {
 pub(crate) struct ProducerTable(Bytes);
 
 impl ProducerTable {
-    /// Decodes the table, sorting it if necessary. Earlier versions wrote the entries in append order.
     pub(crate) fn decode(bytes: Bytes) -> Result<ProducerTable, FormatError> {
         let (entries, rest) = bytes.as_chunks::<PRODUCER_ENTRY_BYTES>();
         if !rest.is_empty() {
@@ -373,17 +372,10 @@ impl ProducerTable {
             }
         }
         let id = |entry: &[u8; PRODUCER_ENTRY_BYTES]| ProducerEntry::read_producer(entry);
-        let table = if entries.is_sorted_by_key(id) {
-            ProducerTable(bytes)
-        } else {
-            let mut sorted = entries.to_vec();
-            sorted.sort_unstable_by_key(id);
-            ProducerTable(sorted.into_flattened().into())
-        };
-        match table.entries().is_sorted_by(|a, b| id(a) < id(b)) {
-            true => Ok(table),
-            false => Err(FormatError::new(0, "unique producer IDs", "a duplicate")),
+        if !entries.is_sorted_by(|a, b| id(a) < id(b)) {
+            return Err(FormatError::new(0, "producer IDs in ascending order", "a duplicate or a lower ID"));
         }
+        Ok(ProducerTable(bytes))
     }
 
     fn entries(&self) -> &[[u8; PRODUCER_ENTRY_BYTES]] {
@@ -538,18 +530,15 @@ mod tests {
     }
 
     #[test]
-    fn producer_table_sorts_entries() {
+    fn producer_table_finds_and_filters_entries() {
         let entries = [producer_entry(1, 30), producer_entry(4, 10), producer_entry(7, 20)];
-        for order in [[0, 1, 2], [1, 2, 0]] {
-            let table = ProducerTable::decode(encode_producers(&order.map(|i: usize| entries[i]))).unwrap();
-            assert_eq!(table.iter().collect::<Vec<_>>(), entries);
-            assert!(entries.iter().all(|entry| table.find(&entry.id.producer) == Some(*entry)));
-            assert_eq!(table.find(&ProducerId([5; 16])), None);
-            assert_eq!(
-                table.filtered(|entry| entry.first_seq > 15).iter().collect::<Vec<_>>(),
-                [entries[0], entries[2]]
-            );
-        }
+        let table = ProducerTable::decode(encode_producers(&entries)).unwrap();
+        assert_eq!(table.iter().collect::<Vec<_>>(), entries);
+        assert!(entries.iter().all(|entry| table.find(&entry.id.producer) == Some(*entry)));
+        assert_eq!(table.find(&ProducerId([5; 16])), None);
+        let filtered = table.filtered(|entry| entry.first_seq > 15);
+        assert_eq!(filtered.iter().collect::<Vec<_>>(), [entries[0], entries[2]]);
+        assert!(ProducerTable::decode(encode_producers(&[entries[1], entries[0]])).is_err());
     }
 
     #[test]

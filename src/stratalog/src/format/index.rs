@@ -17,8 +17,7 @@ use bytes::Bytes;
 
 use super::field::Field;
 use super::{
-    ALIGNMENT, FORMAT_VERSION, FormatError, HeaderError, HeaderLogId, INDEX_MAGIC, check_header, new_header,
-    update_checksum,
+    ALIGNMENT, FormatError, HeaderError, HeaderLogId, INDEX_MAGIC, check_header, new_header, update_checksum,
 };
 use crate::ids::{LogId, StreamId};
 
@@ -150,7 +149,7 @@ pub(super) fn declared_file_size(header: &[u8]) -> Option<u64> {
 
 impl Index {
     pub(crate) fn decode(bytes: &Bytes) -> Result<Index, HeaderError> {
-        let (header, body) = check_header::<HEADER_BYTES>(bytes, INDEX_MAGIC, FORMAT_VERSION)?;
+        let (header, body) = check_header::<HEADER_BYTES>(bytes, INDEX_MAGIC)?;
         let identity = Identity {
             log_id: HeaderLogId::get(header),
             base: Base::get(header),

@@ -14,10 +14,8 @@ use crate::error::Error;
 use crate::ids::{LogId, SeqId};
 use field::Field;
 
-/// The format version of all files except compacted segments.
+/// The format version of all files.
 pub(crate) const FORMAT_VERSION: u32 = 1;
-/// The format version of compacted segments, which older releases would otherwise report as corrupt.
-pub(crate) const COMPACTED_VERSION: u32 = 2;
 
 pub(crate) const SEGMENT_MAGIC: [u8; 8] = *b"STRATSEG";
 pub(crate) const CHECKPOINT_MAGIC: [u8; 8] = *b"STRATCKP";
@@ -90,12 +88,8 @@ pub(crate) fn update_checksum(bytes: &mut [u8]) {
 
 /// Validates the magic, version and checksum, and splits `bytes` into the `N`-byte header and the body.
 ///
-/// A version above `max_version` is reported as unsupported rather than corrupt.
-fn check_header<const N: usize>(
-    bytes: &[u8],
-    magic: [u8; 8],
-    max_version: u32,
-) -> Result<(&[u8; N], &[u8]), HeaderError> {
+/// A version above [`FORMAT_VERSION`] is reported as unsupported rather than corrupt.
+fn check_header<const N: usize>(bytes: &[u8], magic: [u8; 8]) -> Result<(&[u8; N], &[u8]), HeaderError> {
     let Some((header, body)) = bytes.split_first_chunk::<N>() else {
         let found = format!("{} bytes", bytes.len());
         return Err(FormatError::new(0, format!("a header of {N} bytes"), found).into());
@@ -109,22 +103,17 @@ fn check_header<const N: usize>(
         return fail(Magic::AT, quote(magic), quote(found_magic));
     }
     let (stored, version) = (Checksum::get(header), Version::get(header));
-    let versions = FORMAT_VERSION..=max_version;
-    if versions.contains(&version) && stored == file_checksum(version, bytes) {
-        return Ok((header, body));
-    }
-    // If the checksum matches a different version, the version field itself is corrupt.
-    if let Some(candidate) = versions.clone().find(|candidate| stored == file_checksum(*candidate, bytes)) {
-        return fail(Version::AT, format!("format version {candidate}"), version.to_string());
-    }
-    match version {
-        // 0 was never a version.
-        0 => fail(Version::AT, format!("format version {FORMAT_VERSION}"), "0".to_owned()),
-        version if versions.contains(&version) => {
-            let computed = file_checksum(version, bytes);
+    let computed = file_checksum(FORMAT_VERSION, bytes);
+    match (version, stored == computed) {
+        (FORMAT_VERSION, true) => Ok((header, body)),
+        (FORMAT_VERSION, false) => {
             fail(Checksum::AT, format!("checksum {computed:#010x}"), format!("{stored:#010x}"))
         }
-        found => Err(HeaderError::Newer { found, supported: max_version }),
+        // The version field itself is corrupt.
+        (0, _) | (_, true) => {
+            fail(Version::AT, format!("format version {FORMAT_VERSION}"), version.to_string())
+        }
+        (found, false) => Err(HeaderError::Newer { found, supported: FORMAT_VERSION }),
     }
 }
 
@@ -247,7 +236,6 @@ mod tests {
     fn constants_match_specification() {
         let numbers = [
             ("FORMAT_VERSION", u64::from(FORMAT_VERSION)),
-            ("COMPACTED_VERSION", u64::from(COMPACTED_VERSION)),
             ("SEGMENT_HEADER_BYTES", SEGMENT_HEADER_BYTES as u64),
             ("DATA_START", DATA_START),
             ("ALIGNMENT", ALIGNMENT),

@@ -9,10 +9,7 @@
 //! ```
 
 use super::field::Field;
-use super::{
-    FORMAT_VERSION, FormatError, HeaderError, HeaderLogId, ORIGIN_MAGIC, check_header, new_header,
-    update_checksum,
-};
+use super::{FormatError, HeaderError, HeaderLogId, ORIGIN_MAGIC, check_header, new_header, update_checksum};
 use crate::ids::{LogId, SeqId};
 
 /// The size of the file.
@@ -55,7 +52,7 @@ impl OriginFile {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<OriginFile, HeaderError> {
-        let (header, rest) = check_header::<ORIGIN_BYTES>(bytes, ORIGIN_MAGIC, FORMAT_VERSION)?;
+        let (header, rest) = check_header::<ORIGIN_BYTES>(bytes, ORIGIN_MAGIC)?;
         if !rest.is_empty() {
             let found = format!("{} bytes", bytes.len());
             return Err(FormatError::new(0, format!("{ORIGIN_BYTES} bytes"), found).into());

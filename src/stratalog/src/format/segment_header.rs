@@ -12,8 +12,8 @@
 
 use super::field::Field;
 use super::{
-    COMPACTED_VERSION, FormatError, HeaderError, HeaderLogId, MAX_NEXT, MAX_SEGMENT_SEQS,
-    SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, Version, check_header, new_header, update_checksum,
+    FormatError, HeaderError, HeaderLogId, MAX_NEXT, MAX_SEGMENT_SEQS, SEGMENT_HEADER_BYTES, SEGMENT_MAGIC,
+    check_header, new_header, update_checksum,
 };
 use crate::ids::{LogId, SeqId};
 
@@ -28,7 +28,7 @@ type End = Field<u64, { Flags::END }>;
 const FLAG_REWRITTEN: u32 = 1;
 /// Set if the file was previously another segment, so stale data may follow the last frame.
 const FLAG_RECYCLED: u32 = 2;
-/// Set if the omitted records were purged or are covered by a checkpoint. Requires [`COMPACTED_VERSION`].
+/// Set if the omitted records were purged or are covered by a checkpoint.
 const FLAG_COMPACTED: u32 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,9 +67,6 @@ impl SegmentHeader {
         let flag = |set: bool, flag: u32| if set { flag } else { 0 };
         let flags = flag(self.rewritten, FLAG_REWRITTEN) | flag(self.recycled, FLAG_RECYCLED);
         Flags::set(&mut bytes, flags | flag(self.compacted, FLAG_COMPACTED));
-        if self.compacted {
-            Version::set(&mut bytes, COMPACTED_VERSION);
-        }
         End::set(&mut bytes, self.end);
         update_checksum(&mut bytes);
         bytes
@@ -77,11 +74,9 @@ impl SegmentHeader {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<SegmentHeader, HeaderError> {
         let bytes = bytes.get(..SEGMENT_HEADER_BYTES).unwrap_or(bytes);
-        let (bytes, _) = check_header::<SEGMENT_HEADER_BYTES>(bytes, SEGMENT_MAGIC, COMPACTED_VERSION)?;
+        let (bytes, _) = check_header::<SEGMENT_HEADER_BYTES>(bytes, SEGMENT_MAGIC)?;
         let flags = Flags::get(bytes);
-        let compacted = flags & FLAG_COMPACTED != 0;
-        let flags_ok = flags & !(FLAG_REWRITTEN | FLAG_RECYCLED | FLAG_COMPACTED) == 0;
-        if !flags_ok || compacted != (Version::get(bytes) == COMPACTED_VERSION) {
+        if flags & !(FLAG_REWRITTEN | FLAG_RECYCLED | FLAG_COMPACTED) != 0 {
             return Err(FormatError::new(Flags::AT as u64, "known flags", format!("{flags:#010x}")).into());
         }
         let header = SegmentHeader {
@@ -91,7 +86,7 @@ impl SegmentHeader {
             created_micros: CreatedMicros::get(bytes),
             salt: Salt::get(bytes),
             rewritten: flags & FLAG_REWRITTEN != 0,
-            compacted,
+            compacted: flags & FLAG_COMPACTED != 0,
             recycled: flags & FLAG_RECYCLED != 0,
             end: End::get(bytes),
         };
@@ -190,29 +185,8 @@ mod tests {
             newer[8] = 5;
             assert!(matches!(SegmentHeader::decode(&newer), Err(HeaderError::Invalid(_))), "a flipped bit");
             newer[12] ^= 1;
-            let expected = HeaderError::Newer { found: 5, supported: COMPACTED_VERSION };
+            let expected = HeaderError::Newer { found: 5, supported: 1 };
             assert_eq!(SegmentHeader::decode(&newer), Err(expected));
         }
-    }
-
-    /// Version 1 readers report a file as newer only if its checksum is also invalid for version 1.
-    #[test]
-    fn version_1_readers_see_compacted_segment_as_newer() {
-        let compacted = compacted().encode();
-        let (stored, version_1) = (&compacted[12..16], crc32fast::hash(&compacted[16..]));
-        assert_eq!(compacted[8..12], 2u32.to_le_bytes());
-        assert_ne!(stored, version_1.to_le_bytes());
-    }
-
-    #[test]
-    fn rejects_flags_inconsistent_with_version() {
-        let mut compacted = compacted().encode();
-        compacted[8] = 1;
-        update_checksum(&mut compacted);
-        assert!(matches!(SegmentHeader::decode(&compacted), Err(HeaderError::Invalid(_))));
-        let mut plain = header().encode();
-        plain[8] = 2;
-        update_checksum(&mut plain);
-        assert!(matches!(SegmentHeader::decode(&plain), Err(HeaderError::Invalid(_))));
     }
 }

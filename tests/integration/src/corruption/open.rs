@@ -215,7 +215,7 @@ fn removed_lock_file_is_recreated_and_excludes_writers() {
         fill(&log, round * 40..round * 40 + 20);
         fs::remove_file(&lock).unwrap();
         assert_locked(options().open(dir.path()));
-        // The next segment or checkpoint recreates the file, which earlier builds rely on.
+        // The next segment or checkpoint recreates the file.
         fill(&log, round * 40 + 20..round * 40 + 40);
         assert!(lock.exists());
         let error = options().open(dir.path()).unwrap_err();

@@ -72,8 +72,6 @@ fn restored_log_keeps_mode_and_group() {
     }
 }
 
-/// An earlier version that ran with a stricter umask left the lock file more accessible than the newest
-/// files.
 #[test]
 fn new_files_are_no_more_accessible_than_checkpoints() {
     let dir = tempfile::tempdir().unwrap();

@@ -88,7 +88,8 @@ pub(super) enum Rows {}
 #[cfg(not(feature = "parquet"))]
 impl Rows {
     pub(super) fn open(name: &OsStr, _: &ColumnArgs) -> Result<Option<Rows>, CliError> {
-        let error = || parquet::missing_feature().context(format!("cannot read {}", display_name(name)));
+        let error =
+            || CliError::missing_feature("parquet").context(format!("cannot read {}", display_name(name)));
         open_parquet(name)?.map_or(Ok(None), |_| Err(error()))
     }
 

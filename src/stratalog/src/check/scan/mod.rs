@@ -137,51 +137,78 @@ impl<'a> LogScan<'a> {
         if can_restart && order.incomplete {
             return Ok(None);
         }
-        self.result.report.findings.append(&mut order.findings);
-        if let Some(error) = order.fatal_error.take() {
-            self.result.fatal_error.get_or_insert(error);
-        }
-        self.result.order.log_id = order.log_id;
-        self.result.drop_foreign_checkpoints(&order);
-        self.result.note_overrun_cursors();
-        let checkpoints = self.result.checkpoints.iter().map(|file| file.checkpoint.durable());
-        let headers = order.slots.iter().filter_map(|slot| match &slot.content {
-            SlotContent::Segment(header) | SlotContent::CorruptHeader(_, Some(header)) => {
-                Some(header.durable_upto)
-            }
-            _ => None,
-        });
-        // A snapshot records its own length. An unreadable ORIGIN is reported with the other files.
-        let has_origin = self.files.iter().any(|file| file.kind == FileKind::Origin);
-        let origin = if has_origin { read_origin(self.storage).ok().flatten() } else { None };
-        let snapshot_end =
-            origin.filter(|origin| !origin.was_opened_for_writing()).map(|origin| origin.last_seq);
-        self.result.end.durable = checkpoints.chain(headers).chain(snapshot_end).max().unwrap_or(0);
-        self.result.end.last_micros =
-            self.result.newest_checkpoint().map_or(0, |newest| newest.header.last_micros);
-        self.result.controls = ControlTracker::new(self.result.newest_checkpoint());
-        self.result.controls.mark_live(&order.live_ranges);
-        self.result.streams.load_start_offsets(&order.freed);
+        self.check_order(&mut order);
+        self.result.end.durable = self.durable_end(&order.slots);
+        self.load_checkpoint_state(&order);
         let slots = std::mem::take(&mut order.slots);
         if !self.scan_segments(slots, &mut order.freed, can_restart)? {
             return Ok(None);
         }
         self.result.order = order;
+        if !self.check_checkpoints(can_restart) {
+            return Ok(None);
+        }
+        self.check_other_files()?;
+        Ok(Some(self.finish()))
+    }
+
+    /// Reports the problems found while ordering the segments, and drops the checkpoints of other logs.
+    fn check_order(&mut self, order: &mut SegmentOrder) {
+        self.result.report.findings.append(&mut order.findings);
+        if let Some(error) = order.fatal_error.take() {
+            self.result.fatal_error.get_or_insert(error);
+        }
+        self.result.order.log_id = order.log_id;
+        self.result.drop_foreign_checkpoints(order);
+    }
+
+    /// Returns the highest SeqId that a checkpoint, a segment header or a snapshot records as durable.
+    fn durable_end(&self, slots: &[Slot]) -> u64 {
+        let checkpoints = self.result.checkpoints.iter().map(|file| file.checkpoint.durable());
+        let headers = slots.iter().filter_map(|slot| match &slot.content {
+            SlotContent::Segment(header) | SlotContent::CorruptHeader(_, Some(header)) => {
+                Some(header.durable_upto)
+            }
+            _ => None,
+        });
+        // An unreadable ORIGIN is reported with the other files.
+        let has_origin = self.files.iter().any(|file| file.kind == FileKind::Origin);
+        let origin = if has_origin { read_origin(self.storage).ok().flatten() } else { None };
+        let snapshot_end =
+            origin.filter(|origin| !origin.was_opened_for_writing()).map(|origin| origin.last_seq);
+        checkpoints.chain(headers).chain(snapshot_end).max().unwrap_or(0)
+    }
+
+    /// Initializes the state that the frames are compared with.
+    fn load_checkpoint_state(&mut self, order: &SegmentOrder) {
+        self.result.note_overrun_cursors();
+        self.result.end.last_micros =
+            self.result.newest_checkpoint().map_or(0, |newest| newest.header.last_micros);
+        self.result.controls = ControlTracker::new(self.result.newest_checkpoint());
+        self.result.controls.mark_live(&order.live_ranges);
+        self.result.streams.load_start_offsets(&order.freed);
+    }
+
+    /// Compares the checkpoints with the scanned segments. Returns `false` if the scan must restart.
+    fn check_checkpoints(&mut self, can_restart: bool) -> bool {
         self.result.check_checkpoint_positions();
         self.result.check_checkpoint_segments();
         self.check_recovery();
         if self.result.lacks_required_checkpoint() {
             if can_restart {
-                return Ok(None);
+                return false;
             }
             self.result.report_missing_checkpoint();
         }
-        self.check_other_files()?;
+        true
+    }
+
+    fn finish(mut self) -> ScanResult {
         self.result.report.last_seq_id = SeqId(self.result.next_seq.saturating_sub(1));
         self.result.report.durable = SeqId(self.result.end.durable);
         self.result.report.findings.sort_by(|a, b| (&a.file, a.position).cmp(&(&b.file, b.position)));
         self.advance(self.progress.total);
-        Ok(Some(self.result))
+        self.result
     }
 
     fn advance(&mut self, done: u64) {

@@ -1,8 +1,8 @@
 //! The single-writer lock, which is held on both the directory and its `LOCK` file.
 //!
 //! The directory lock excludes other writers even if `LOCK` is removed or replaced. However, some file
-//! systems cannot lock directories and earlier versions only lock the file, so the writer also verifies that
-//! it still owns `LOCK` before it creates, renames or removes a file.
+//! systems cannot lock directories, so the writer also verifies that it still owns `LOCK` before it creates,
+//! renames or removes a file.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -136,8 +136,8 @@ fn inherit_permissions(file: &File, directory: &Directory) -> io::Result<()> {
 /// Returns the permissions of new files, which follow the lock file regardless of the current user and
 /// umask. Otherwise maintenance could expose a private log's records, or lock out the users of a shared one.
 ///
-/// The mode is further restricted to that of the checkpoints. Unlike the lock file, they are replaced
-/// regularly, so they reflect the most recent umask of a log that an earlier version wrote.
+/// The mode is further restricted to that of the checkpoints, in case the lock file was recreated or copied
+/// with a wider one.
 fn file_permissions(lock_file: &File, directory: &Directory) -> io::Result<Permissions> {
     let lock = Permissions::from_file(lock_file)?;
     let mode = checkpoint_permissions(directory).fold(lock.mode, |mode, checkpoint| mode & checkpoint.mode);

@@ -1,60 +1,22 @@
-//! The `bench` command: runs the benchmark harness in a temporary directory on the user's disk.
+//! Runs the benchmark harness in a temporary directory on the user's disk.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use bytesize::ByteSize;
 use stratalog_bench::{Dataset, Machine, Report, Runner, Sample, Settings, Workload, baseline, log};
 
+use super::Args;
 use crate::error::{CliError, Exit};
 use crate::output::{self, Output};
 use crate::stop_signal::StopSignal;
-use crate::{log_directory, parse, progress};
+use crate::{log_directory, progress};
 
 const DIR_PREFIX: &str = "stratalog-bench-";
 const REQUIRED_SPACE: ByteSize = ByteSize::gib(1);
 const MIN_RELIABLE_SECONDS: u32 = 20;
-
-/// Benchmark a disk and identify the bottleneck.
-///
-/// Each workload is compared with a baseline that performs only the necessary writes, syncs and
-/// checksums. The command needs 1 GiB in a temporary subdirectory of DIR, which it removes when it
-/// finishes or is interrupted.
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    /// Directory on the disk to measure; it must not contain a log
-    #[arg(long, value_name = "DIR")]
-    dir: PathBuf,
-
-    /// Approximate duration; use at least 20 for reliable results
-    #[arg(long, value_name = "N", default_value_t = 60, allow_negative_numbers = true,
-        value_parser = parse::number_in(1..=3600))]
-    seconds: u32,
-
-    /// Size of each record in bytes
-    #[arg(long, value_name = "N", default_value_t = 2048, allow_negative_numbers = true,
-        value_parser = parse::number_in(1..=262_144))]
-    record_bytes: u32,
-
-    /// Numbers of concurrent producers to measure, from 2 to 256
-    #[arg(long, value_name = "N,...", default_value = "4,16,64", value_delimiter = ',',
-        allow_negative_numbers = true, value_parser = parse::number_in(2..=256))]
-    producers: Vec<u32>,
-
-    /// Keep the temporary logs
-    #[arg(long)]
-    keep: bool,
-
-    /// Also write a self-contained HTML report
-    #[arg(long, value_name = "FILE")]
-    html: Option<PathBuf>,
-
-    /// Print JSON instead of text
-    #[arg(long)]
-    json: bool,
-}
 
 pub(crate) fn run(args: &Args, out: &mut Output) -> Result<Exit, CliError> {
     let stop = StopSignal::install()?;
